@@ -14,7 +14,7 @@ use std::time::Duration;
 use folkmoot_client::Client;
 use folkmoot_client::view::ClusterView;
 use folkmoot_node::runtime::huge_pages;
-use folkmoot_node::runtime::settings::Ready;
+use folkmoot_node::runtime::startup::Ready;
 use folkmoot_system::process::Process as Usage;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::signals::{Signals, stopped};
@@ -226,7 +226,7 @@ pub fn spawn(mut command: Command, settings: &str, log: &Path) -> Result<Child, 
     let mut started = || {
         let messages = File::options().create(true).append(true).open(log)?;
         command.stdin(Stdio::piped()).stderr(messages).process_group(0).kill_on_drop(true);
-        huge_pages::restored_for(|| command.spawn())
+        huge_pages::with_original_setting(|| command.spawn())
     };
     started().map_err(|error| Error::Failed(format!("cannot start a process that logs to {}: {error}", log.display())))
 }

@@ -10,11 +10,11 @@ use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Patch, Revision, Write};
 use folkmoot_core::engine::paxos::Decision;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, Waiter};
-use folkmoot_core::engine::{Awaited, Replica, schemas};
+use folkmoot_core::engine::{AwaitedDurability, Replica, schemas};
 use folkmoot_fleet::capacity::{self, Amounts, Capacities};
 use folkmoot_fleet::deciding::{DecideError, decide};
 use folkmoot_fleet::host::either;
-use folkmoot_fleet::leases::{LockError, ask_lock, held, renew};
+use folkmoot_fleet::leases::{LockError, held_error, propose_lock_change, renew};
 use folkmoot_fleet::write::WriteError;
 use folkmoot_fleet::{Host, handover};
 use serde_json::{Map, Value as Json};
@@ -78,7 +78,7 @@ struct ActorCopy {
 /// Takes or renews the lock. Returns its token, and whether earlier writes may be missing.
 async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64>) -> Result<(u64, bool), String> {
     // A later answer would leave too little of the lease.
-    let asked = host.clock();
+    let asked = host.monotonic_now();
     let half = Duration::from_millis(lock.lease.0 / 2);
     let late = |()| "the voters did not answer within half of the lease".to_owned();
     if let Some(token) = kept {
@@ -87,19 +87,23 @@ async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64
             renewed => return renewed.map(|_| (token, false)).map_err(|error| error.to_string()),
         }
     }
-    let waiter = Waiter { holder, request: host.draw(), lease_ms: lock.lease.0 };
-    let asking = ask_lock(host, &lock.name, LockChange::Acquire { waiter, waits: false, expired: None });
+    let waiter = Waiter { holder, request: host.new_request_id(), lease_ms: lock.lease.0 };
+    let asking = propose_lock_change(host, &lock.name, LockChange::Acquire { waiter, waits: false, expired: None });
     let grant = match either(asking, host.sleep_until(asked + half)).await.map_err(late)? {
-        Ok(LockVerdict::Granted(granted)) => handover::grant(host, &lock.name, granted, asked).await,
-        Ok(verdict) => return Err(held(verdict.lock()).to_string()),
+        Ok(LockVerdict::Granted(granted)) => handover::complete_grant(host, &lock.name, granted, asked).await,
+        Ok(verdict) => return Err(held_error(verdict.lock()).to_string()),
         Err(error) => return Err(error.to_string()),
     };
-    if grant.expires < host.clock() + half / 2 { Err(late(())) } else { Ok((grant.token, grant.writes_may_be_missing)) }
+    if grant.expires < host.monotonic_now() + half / 2 {
+        Err(late(()))
+    } else {
+        Ok((grant.token, grant.writes_may_be_missing))
+    }
 }
 
 /// Asks the voters to set the fields if `tests` hold. It first creates a missing document, as a patch does.
 async fn swap(host: &SimHost, address: &Address, tests: Fields, set: Fields) -> Result<(), DecideError> {
-    if host.look(|replica| replica.view(address.as_str()).is_none()) {
+    if host.read_replica(|replica| replica.view(address.as_str()).is_none()) {
         // If this fails, the decision reports the missing document.
         let _ = host.write(&[(address.clone(), Write::Put(Map::new()))]);
     }
@@ -107,7 +111,7 @@ async fn swap(host: &SimHost, address: &Address, tests: Fields, set: Fields) -> 
         fields.into_iter().map(|(field, value)| (field, Some(value).filter(|it| !it.is_null()))).collect()
     };
     let decision = Decision { tests: values(tests), set: values(set), ..Decision::default() };
-    decide(host, host.draw(), address, &decision).await.map(drop)
+    decide(host, host.new_request_id(), address, &decision).await.map(drop)
 }
 
 /// Gives the first documents the values of their quorum fields. The actors begin after that.
@@ -119,7 +123,7 @@ async fn decide_first_values(host: SimHost, documents: Vec<(Address, Fields)>) {
             host.sleep(Duration::from_millis(50)).await;
         }
     }
-    let setup = host.look(|replica| (replica.id(), replica.own_seq()));
+    let setup = host.read_replica(|replica| (replica.id(), replica.own_seq()));
     host.report(move |programs, _| programs.acting.setup = Some(setup));
 }
 
@@ -155,14 +159,14 @@ async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, i
     let plan = |replica: &Replica| -> Result<Vec<_>, String> {
         changes.iter().map(|(name, change)| write_of(name, change, replica)).collect()
     };
-    let writes: Vec<(Address, Write)> = match host.look(plan) {
+    let writes: Vec<(Address, Write)> = match host.read_replica(plan) {
         Ok(writes) => writes,
         Err(cause) => return fail(cause),
     };
-    let before = host.look(Replica::own_seq);
+    let before = host.read_replica(Replica::own_seq);
     match if writes.is_empty() { Ok(()) } else { host.write(&writes) } {
         Ok(()) if writes.is_empty() => {}
-        Ok(()) if host.look(Replica::own_seq) == before => stop("its write changed nothing".into()),
+        Ok(()) if host.read_replica(Replica::own_seq) == before => stop("its write changed nothing".into()),
         Ok(()) => {
             let mut told = BTreeMap::<&String, Vec<String>>::new();
             for ((name, change), (_, write)) in changes.iter().zip(&writes) {
@@ -176,7 +180,7 @@ async fn perform(host: &SimHost, copy: usize, action: Action, decided: Fields, i
         Err(error @ WriteError::Plan { .. }) => return fail(format!("the node refuses its write: {error}")),
         Err(error) => return stop(error.to_string()),
     }
-    if host.durable().await.is_ok()
+    if host.wait_durable().await.is_ok()
         && let Some(worker) = &action.release
         && let Err(error) = capacities.release(worker, &action.document).await
     {
@@ -213,7 +217,7 @@ async fn limit_workers(host: SimHost, mut workers: BTreeMap<String, Amounts>) {
     while !workers.is_empty() {
         for (worker, limits) in &workers {
             if capacities.read(worker).is_ok_and(|read| read.escrow.limits.is_nothing()) {
-                _ = capacities.limit(worker, limits).await;
+                _ = capacities.set_limits(worker, limits).await;
             }
         }
         workers.retain(|worker, _| !capacities.read(worker).is_ok_and(|read| !read.escrow.limits.is_nothing()));
@@ -233,7 +237,7 @@ impl Acting {
             for host in actor.homes(world.plan.scenario.cluster.nodes) {
                 // Each copy has its own random numbers, so that `shrink` can remove the others.
                 let mut rng = Rng::of(world.plan.seed, &format!("actor {} on {host}", actor.name));
-                let at_us = actor.from.us().saturating_add(rng.below(actor.every.us()));
+                let at_us = actor.from.as_us().saturating_add(rng.below(actor.every.as_us()));
                 world.at(at_us, Next::Turn { copy: self.copies.len() });
                 self.copies.push(ActorCopy { actor: index, host, rng, turns: 0, kept: None, token: None });
             }
@@ -258,14 +262,14 @@ impl Acting {
     }
 
     /// Begins a turn, unless the node is down or the last turn still runs. Plans the next one.
-    pub(super) fn take_turn(&mut self, world: &mut World, copy: usize) {
+    pub(super) fn admit_next(&mut self, world: &mut World, copy: usize) {
         let ActorCopy { actor, host, turns, kept, .. } = self.copies[copy];
         let actor = &world.plan.scenario.actors[actor];
         let until_ms = actor.until_ms(world.plan.scenario.healed_ms());
         if world.now_us / 1_000 >= until_ms || Some(turns) == actor.turns {
             return;
         }
-        let every_us = actor.every.us();
+        let every_us = actor.every.as_us();
         let lock = actor.lock.clone();
         let holder = actor.name.clone();
         let gap_us = every_us / 2 + self.copies[copy].rng.below(every_us);
@@ -376,7 +380,7 @@ impl Acting {
             }
             if let Some((name, token)) = unlock {
                 // If this fails, the lease ends by itself.
-                let _ = ask_lock(&sim_host, &name, LockChange::Release { token }).await;
+                let _ = propose_lock_change(&sim_host, &name, LockChange::Release { token }).await;
             }
         });
     }
@@ -490,7 +494,7 @@ impl Driver {
             let Ok(address) = Address::parse(&name) else { continue };
             let mut refused = None;
             self.locally(0, std::slice::from_ref(&name), |replica, now| {
-                refused = replica.write(&[(address, write)], Awaited::Here, now).err();
+                refused = replica.write(&[(address, write)], AwaitedDurability::Here, now).err();
             });
             if let Some(error) = refused {
                 self.world.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
@@ -509,6 +513,6 @@ fn documents_at(world: &World, host: usize, is_chosen: impl Fn(&str) -> bool) ->
     let collections = replica.state().collections().filter(|(collection, _)| is_chosen(collection));
     let stored = collections.flat_map(|(collection, _)| replica.state().collection(collection));
     stored
-        .filter_map(|(name, stored)| Some((name.to_string(), replica.documents().show(name, stored)?.fields)))
+        .filter_map(|(name, stored)| Some((name.to_string(), replica.documents().view_of(name, stored)?.fields)))
         .collect()
 }

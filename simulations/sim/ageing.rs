@@ -12,7 +12,7 @@ use folkmoot_core::document::batch::{Dots, OpRef};
 use folkmoot_core::document::plan::Write;
 
 use folkmoot_core::engine::state::State;
-use folkmoot_core::engine::{Awaited, Loaded, Now, Replica};
+use folkmoot_core::engine::{AwaitedDurability, LoadedStore, Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
@@ -67,7 +67,7 @@ impl World {
         let before = copies(replica, &[name.to_owned()]);
         let from = replica.own_seq();
         let address = Address::parse(name).expect("the name is valid");
-        replica.write(&[(address, write)], Awaited::Here, now).expect("nothing forbids the write");
+        replica.write(&[(address, write)], AwaitedDurability::Here, now).expect("nothing forbids the write");
         let verdict = self.ledger.record(replica, from, &before, 0);
         self.record_verdict(0, verdict);
     }
@@ -102,7 +102,7 @@ impl Driver {
         world.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
         for restart in 1..=u64::from(ageing.restarts) {
             let host = world.rng.index(sleeper);
-            world.at(ageing.every.us().saturating_mul(restart), Next::Restart { host });
+            world.at(ageing.every.as_us().saturating_mul(restart), Next::Restart { host });
         }
     }
 
@@ -112,10 +112,10 @@ impl Driver {
         let name = format!("former-{start}");
         let world = &mut self.world;
         let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
-        let config = world.config(host, &Loaded::default());
+        let config = world.config(host, &LoadedStore::default());
         let mut now = world.now(host);
         now.wall_ms -= 2 * world.limits.departed_ms;
-        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
+        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), LoadedStore::default(), now);
         if is_replaced {
             self.programs.evictions.history.leaves(node);
             let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
@@ -137,7 +137,7 @@ impl Driver {
             self.stop(host, true);
             return self.start(host);
         }
-        process.replica.stop_counting(now);
+        process.replica.close_counters(now);
         self.flush(host);
         self.world.due_at(host, self.world.now_us + STOP_US, Due::Stopped);
     }
@@ -161,7 +161,7 @@ fn deliver(writer: &Replica, state: &mut State) {
         return;
     };
     let mut ops = Vec::new();
-    for (document, cells) in writer.state().names_from(Bound::Unbounded) {
+    for (document, cells) in writer.state().documents_from(Bound::Unbounded) {
         for cell in cells.cells() {
             for entry in cell.entries().filter(|entry| entry.dot.slot() == own) {
                 let op = OpRef { document, key: cell.key, value: entry.value, at: entry.at, supersedes: Dots::new() };

@@ -174,7 +174,7 @@ fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
     assert!(cluster.run_until(30).fired.is_empty(), "{:?}", cluster.fired);
     // A gateway has the most links. Its loss changes the relay trees.
     let replica = |host: &usize| cluster.world().hosts[*host].replica().unwrap();
-    let others = (0..40).filter(|host| !replica(host).ballots().is_voter(&replica(host).id().node));
+    let others = (0..40).filter(|host| !replica(host).consensus().is_voter(&replica(host).id().node));
     let off = others.max_by_key(|host| replica(host).membership().wanted_links().len()).unwrap();
     cluster.simulation.driver.stop(off, true);
     let wanted = (0..40).filter(|host| *host != off).map(|host| ("partition".to_owned(), host));

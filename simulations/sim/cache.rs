@@ -11,7 +11,7 @@ use folkmoot_fleet::cache::{
 };
 
 use super::flows::SimHost;
-use super::oracle::cache::{History, ProcessId, check_bounds};
+use super::oracle::cache::{CacheHistory, ProcessId, check_bounds};
 use super::oracle::state::Shadow;
 use super::oracle::{Verdict, wrong};
 use super::plain::plain;
@@ -33,7 +33,7 @@ pub struct Caches {
     /// The cache of each host's current process.
     memories: BTreeMap<usize, Arc<CacheMemory>>,
     calls: u64,
-    history: History,
+    history: CacheHistory,
 }
 
 /// A call of a tool.
@@ -128,7 +128,7 @@ impl Caches {
 }
 
 /// Lets the oracle check an event. It gets the process, the writes that the process has, and the time in ms.
-fn observe(host: &SimHost, check: impl FnOnce(&mut History, ProcessId, &Shadow, u64) -> Verdict + Send + 'static) {
+fn observe(host: &SimHost, check: impl FnOnce(&mut CacheHistory, ProcessId, &Shadow, u64) -> Verdict + Send + 'static) {
     let index = host.index();
     host.report(move |programs, world| {
         let Some(process) = &world.hosts[index].process else { return };
@@ -214,8 +214,8 @@ async fn get_or_compute(cache: Cache<SimHost>, call: Call) {
 
 async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
     if cache.begin_invalidation(&invalidation).is_ok() {
-        let replica = cache.host.look(Replica::id);
-        let seq = cache.host.look(Replica::own_seq);
+        let replica = cache.host.read_replica(Replica::id);
+        let seq = cache.host.read_replica(Replica::own_seq);
         cache.host.report(move |programs, world| {
             let dot = (world.ledger.number(&replica), seq);
             programs.caches.history.invalidated(invalidation, dot);

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::engine::checkpoint::Mark;
+use folkmoot_core::engine::checkpoint::CheckpointMark;
 use folkmoot_core::engine::paxos::Registers;
 
 use super::oracle::checkpoints::{check_chain, check_restores};
@@ -20,7 +20,7 @@ pub(super) struct Checkpoints {
     taken: u64,
     host: usize,
     chain: Vec<Vec<u8>>,
-    mark: Option<Mark>,
+    mark: Option<CheckpointMark>,
 }
 
 impl Checkpoints {
@@ -55,7 +55,7 @@ impl Checkpoints {
         let host = self.host;
         let now = world.now(self.host);
         let Some(process) = &mut world.hosts[host].process else { return };
-        let held = process.replica.ballots().acceptor().registers();
+        let held = process.replica.consensus().acceptor().registers();
         let accepted = held.filter_map(|(name, held)| Some((name.to_string(), held.accepted.clone()?)));
         let registers = process.replica.membership().has_quorum().then_some(Arc::new(accepted.collect::<Registers>()));
         let Ok(snapshot) = process.replica.checkpoint(self.mark.as_ref(), registers.clone(), now) else { return };

@@ -2,7 +2,7 @@
 
 use folkmoot_core::engine::session::Dropped;
 use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_core::engine::{AwaitedDurability, Now, Replica};
 
 use super::conflict_actions::ConflictActions;
 use super::driver::Driver;
@@ -57,7 +57,7 @@ impl Clients {
         let workload = &world.plan.scenario.workload;
         let rate = workload.rate;
         let read = workload.read;
-        if world.now_us >= workload.until.us() || rate <= 0.0 {
+        if world.now_us >= workload.until.as_us() || rate <= 0.0 {
             return;
         }
         if world.statistics.writes == 0 {
@@ -188,7 +188,7 @@ impl World {
         let here = own.map_or(0, |own| replica.disk().durable().get(own));
         let is_done = |waiting: &Waiting| match waiting.disks {
             1 => here >= waiting.seq,
-            disks => replica.membership().replicated(waiting.seq) >= disks,
+            disks => replica.membership().copies_of_own_ops(waiting.seq) >= disks,
         };
         let done: Vec<Waiting> = process.waiting.iter().copied().filter(is_done).collect();
         if done.is_empty() {
@@ -242,7 +242,7 @@ impl World {
             }
             // Reports do not count if the disk was tampered with afterwards, or if its host was cloned.
             let is_bound = other.disk.epoch == 0 && other.stays && !self.has_twin(*index);
-            is_bound && replica.membership().reported_of_us(&other.node) >= seq
+            is_bound && replica.membership().own_seq_durable_at(&other.node) >= seq
         };
         (0..self.hosts.len()).filter(reported).map(|index| self.disk_epoch(index)).collect()
     }
@@ -254,7 +254,7 @@ impl World {
 
     /// The time of a write for the measurements, which leave out the writes before the workload: those get 0.
     pub(super) fn measured_us(&self) -> u64 {
-        if self.now_us < self.plan.scenario.workload.from.us() { 0 } else { self.now_us }
+        if self.now_us < self.plan.scenario.workload.from.as_us() { 0 } else { self.now_us }
     }
 
     pub(super) fn disk_epoch(&self, host: usize) -> DiskEpoch {
@@ -272,9 +272,9 @@ impl Driver {
         documents: &[String],
     ) -> bool {
         let awaited = match transaction.durability {
-            Durability::Memory => Awaited::No,
-            Durability::Local => Awaited::Here,
-            Durability::Replicas(_) => Awaited::Members,
+            Durability::Memory => AwaitedDurability::No,
+            Durability::Local => AwaitedDurability::Here,
+            Durability::Replicas(_) => AwaitedDurability::Members,
         };
         if let Some(process) = &self.world.hosts[home].process {
             self.programs.retention.tallies.before_writes(&transaction.writes, &process.replica, &process.shadow);

@@ -111,9 +111,9 @@ impl Simulation {
             // Only all voters together can free a register.
             let frees = world
                 .staying_replicas()
-                .filter_map(|replica| replica.ballots().voters())
+                .filter_map(|replica| replica.consensus().voters())
                 .flat_map(|it| &it.set)
-                .all(|voter| world.staying_replicas().any(|it| it.ballots().store() == voter.store));
+                .all(|voter| world.staying_replicas().any(|it| it.consensus().store() == voter.store));
             for host in driver.world.stayers() {
                 let Some(sim_host) = driver.world.hosts[host].process.as_ref().map(|it| it.sim_host.clone()) else {
                     continue;

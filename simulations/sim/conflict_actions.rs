@@ -43,7 +43,7 @@ impl ConflictActions {
                 let replica = world.hosts[home].replica()?;
                 let is_free =
                     |it: &&Conflict| !it.siblings.is_empty() && !LEFT_ALONE.contains(&collection_of(&it.document));
-                let open: Vec<Conflict> = replica.conflicts().within().filter(is_free).cloned().collect();
+                let open: Vec<Conflict> = replica.conflicts().in_single_documents().filter(is_free).cloned().collect();
                 world.rng.pick(&open)?.clone()
             }
         };

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use folkmoot_core::conflict::advisor::simulated::{BY_FIELD, CHANGES, Operator};
+use folkmoot_core::conflict::advisor::simulated::{BY_FIELD, CHANGES, SimulatedOperator};
 use folkmoot_core::conflict::advisor::{Decision, Habits, Kind, TrainedModel, simulated, train};
 use serde_json::{Value as Json, json};
 
@@ -37,7 +37,7 @@ const FIELDS: [&str; 18] = [
 /// second one does the same at first, and later takes the smaller number.
 static MODELS: LazyLock<Vec<Json>> = LazyLock::new(|| [BY_FIELD, CHANGES].into_iter().filter_map(taught_by).collect());
 
-fn taught_by(operator: Operator) -> Option<Json> {
+fn taught_by(operator: SimulatedOperator) -> Option<Json> {
     let about_ours = |mut decision: Decision| {
         if decision.case.kind == Kind::Number {
             decision.case.collection = COLLECTION.to_owned();
@@ -158,7 +158,7 @@ mod tests {
         let mut rng = Rng::new(7);
         for _ in 0..200 {
             let schema = Schema::from_json(&schema(&mut rng).to_string()).unwrap();
-            ConflictDetector::check(&schema).unwrap();
+            ConflictDetector::check_expressions(&schema).unwrap();
             if let Some(policy) = policy(&mut rng) {
                 parse_policy(&policy.to_string()).unwrap();
             }

@@ -10,7 +10,7 @@ use folkmoot_core::engine::paxos::{FieldsChange, FieldsOutcome, FieldsVerdict, Q
 use serde_json::json;
 
 use super::driver::Driver;
-use super::oracle::decisions::Asked;
+use super::oracle::decisions::DecisionRequest;
 use super::plain::plain;
 use super::probe::Probe;
 use super::quorum_requests::{Question, Request};
@@ -109,7 +109,7 @@ impl Decisions {
         world: &mut World,
         host: usize,
         place: (usize, usize),
-        asked: &Asked,
+        asked: &DecisionRequest,
         outcome: QuorumResult,
     ) {
         let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
@@ -120,12 +120,12 @@ impl Decisions {
     }
 
     /// Updates the client's last seen value and its lock token from the answer.
-    fn learn(&mut self, world: &mut World, place: (usize, usize), asked: &Asked, verdict: &FieldsVerdict) {
-        self.seen.insert(place, verdict.guard.fields.get(FIELD).map(<[u8]>::to_vec));
+    fn learn(&mut self, world: &mut World, place: (usize, usize), asked: &DecisionRequest, verdict: &FieldsVerdict) {
+        self.seen.insert(place, verdict.register.fields.get(FIELD).map(<[u8]>::to_vec));
         match &verdict.outcome {
             FieldsOutcome::Done if asked.change.release => drop(self.held.remove(&place)),
             FieldsOutcome::Done if asked.change.take.is_some() => {
-                self.held.insert(place, verdict.guard.lock.token);
+                self.held.insert(place, verdict.register.lock.token);
             }
             FieldsOutcome::NotHolder => {
                 world.probes.reached(Probe::StaleTokenDecidesNothing);

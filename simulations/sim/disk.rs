@@ -12,17 +12,17 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::disk::salvage::Salvage;
 use folkmoot_core::engine::hooks::Hooks;
-use folkmoot_core::engine::rows::journal::Change;
+use folkmoot_core::engine::rows::journal::JournalChange;
 use folkmoot_core::engine::rows::keys::POSITION;
-use folkmoot_core::engine::rows::log::{Append, Contents, Header, SECTOR_BYTES};
-use folkmoot_core::engine::rows::persist::{DiskWrite, Flush, Tree, WriteBatch};
-use folkmoot_core::engine::{LoadError, Loaded, Loader, Mutant, Ticket};
+use folkmoot_core::engine::rows::log::{LogAppend, LogFileContents, LogFileHeader, SECTOR_BYTES};
+use folkmoot_core::engine::rows::persist::{DiskWrite, Flush, StoreTree, WriteBatch};
+use folkmoot_core::engine::{DiskWriteId, LoadError, LoadedStore, Mutant, StoreLoader};
 use folkmoot_core::history::archive::MemoryFiles;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::rng::Rng;
 
-type Place = (Tree, Vec<u8>);
+type Place = (StoreTree, Vec<u8>);
 
 #[derive(Clone, Debug)]
 struct Row {
@@ -66,7 +66,7 @@ pub struct Disk {
     image: Image,
     /// The previous version of each replaced or removed row. [`Disk::lose_write`] brings one back.
     before: BTreeMap<Place, Row>,
-    pub in_flight: BTreeMap<Ticket, DiskWrite>,
+    pub in_flight: BTreeMap<DiskWriteId, DiskWrite>,
     /// The flush whose redo file is synced. A start would finish it, so the model of the store has its rows already.
     redo: Option<Arc<Flush>>,
     /// The files of the archive. They stay when the store is rebuilt or restored.
@@ -95,14 +95,14 @@ pub enum Damage {
 impl Image {
     /// Keeps only the state and the cluster id, so that another node can start from the image.
     pub fn shared(mut self) -> Self {
-        self.rows.retain(|(tree, key), _| !matches!(tree, Tree::Audit | Tree::Ballots) && key != POSITION);
+        self.rows.retain(|(tree, key), _| !matches!(tree, StoreTree::Audit | StoreTree::Ballots) && key != POSITION);
         Self { rows: self.rows, ..Self::default() }
     }
 
-    fn note_committed(&mut self, tree: Tree, key: &[u8], value: Option<&[u8]>) {
+    fn note_committed(&mut self, tree: StoreTree, key: &[u8], value: Option<&[u8]>) {
         match (tree, value) {
-            (Tree::Ballots, Some(value)) => self.ballots.insert(key.to_vec(), value.to_vec()),
-            (Tree::Ballots, None) => self.ballots.remove(key),
+            (StoreTree::Ballots, Some(value)) => self.ballots.insert(key.to_vec(), value.to_vec()),
+            (StoreTree::Ballots, None) => self.ballots.remove(key),
             _ => None,
         };
     }
@@ -110,15 +110,15 @@ impl Image {
 
 impl Disk {
     /// Completes a write. Returns `false` if it is not in flight.
-    pub fn finish(&mut self, ticket: Ticket) -> bool {
+    pub fn finish(&mut self, ticket: DiskWriteId) -> bool {
         match self.in_flight.remove(&ticket) {
             None => return false,
             Some(DiskWrite::Append(append)) => {
                 self.write_log(&append, &append.sectors());
                 self.log_end = self.log_end + append.bytes();
                 self.watermark = append.number;
-                for change in Change::read_all(&append.record) {
-                    if let Ok(Change::Row { tree, key, value }) = change {
+                for change in JournalChange::read_all(&append.record) {
+                    if let Ok(JournalChange::Row { tree, key, value }) = change {
                         self.image.note_committed(tree, key, value);
                     }
                 }
@@ -134,7 +134,7 @@ impl Disk {
     }
 
     /// Syncs the redo file of a flush, which stays in flight. Returns `false` if the write has no such step left.
-    pub fn sync_redo(&mut self, ticket: Ticket) -> bool {
+    pub fn sync_redo(&mut self, ticket: DiskWriteId) -> bool {
         let Some(DiskWrite::Flush(flush)) = self.in_flight.get(&ticket).cloned() else { return false };
         let is_new = !self.redo.replace(flush.clone()).is_some_and(|redo| Arc::ptr_eq(&redo, &flush));
         if is_new {
@@ -151,7 +151,7 @@ impl Disk {
         }
     }
 
-    fn write_log(&mut self, append: &Append, sectors: &[u8]) {
+    fn write_log(&mut self, append: &LogAppend, sectors: &[u8]) {
         if append.starts_file() {
             self.log_end = 0;
         }
@@ -177,7 +177,7 @@ impl Disk {
     }
 
     /// Interrupts a write. An append loses at least one sector. Returns `false` if the write is not in flight.
-    pub fn fail(&mut self, ticket: Ticket, rng: &mut Rng) -> bool {
+    pub fn fail(&mut self, ticket: DiskWriteId, rng: &mut Rng) -> bool {
         let Some(write) = self.in_flight.remove(&ticket) else { return false };
         if let DiskWrite::Append(append) = write {
             let mut sectors = append.sectors();
@@ -253,7 +253,7 @@ impl Disk {
             sector.fill(0);
             return self.note_tampered();
         }
-        let cells: Vec<Place> = self.before.keys().filter(|(tree, _)| *tree == Tree::Cells).cloned().collect();
+        let cells: Vec<Place> = self.before.keys().filter(|(tree, _)| *tree == StoreTree::Cells).cloned().collect();
         if let Some(place) = rng.pick(&cells)
             && let Some(old) = self.before.remove(place)
         {
@@ -269,7 +269,8 @@ impl Disk {
 
     /// In half of the calls, returns a sector of a log file that the next start must replay.
     fn maybe_sector(&mut self, rng: &mut Rng) -> Option<&mut [u8]> {
-        let position = Header::decode(&self.image.rows.get(&(Tree::Meta, POSITION.to_vec()))?.bytes).ok()?;
+        let position =
+            LogFileHeader::decode(&self.image.rows.get(&(StoreTree::Meta, POSITION.to_vec()))?.bytes).ok()?;
         let file = self.image.log.get_mut(&position.first).filter(|_| rng.happens(0.5))?;
         let index = rng.index(file.len() / SECTOR_BYTES);
         file.chunks_mut(SECTOR_BYTES).nth(index)
@@ -280,12 +281,12 @@ impl Disk {
         self.image.rows.values_mut().nth(at)
     }
 
-    fn tree(&self, tree: Tree) -> impl Iterator<Item = (&Place, &Row)> {
+    fn tree(&self, tree: StoreTree) -> impl Iterator<Item = (&Place, &Row)> {
         self.image.rows.range((tree, Vec::new())..).take_while(move |(place, _)| place.0 == tree)
     }
 
     pub fn log_records(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        self.image.log.iter().flat_map(|(first, file)| Contents::read(*first, file).records)
+        self.image.log.iter().flat_map(|(first, file)| LogFileContents::read(*first, file).records)
     }
 
     pub fn is_tampered(&self) -> bool {
@@ -298,29 +299,29 @@ impl Disk {
     }
 
     /// Reads the store and replays the log, as a node does at its start.
-    pub fn load(&self, hooks: &Hooks) -> Result<Loaded, Damage> {
-        let mut loader = Loader::default();
-        for tree in Tree::LOADED {
+    pub fn load(&self, hooks: &Hooks) -> Result<LoadedStore, Damage> {
+        let mut loader = StoreLoader::default();
+        for tree in StoreTree::LOADED {
             for (place, row) in self.tree(tree) {
                 if checksum(place, &row.bytes) != row.checksum {
                     return Err(Damage::Checksum(tree.name()));
                 }
-                loader.row(tree, &place.1, &row.bytes)?;
+                loader.load_row(tree, &place.1, &row.bytes)?;
             }
         }
-        let mut replay = loader.replay(hooks.clone())?;
-        self.image.log.iter().try_for_each(|(first, file)| replay.file(*first, file))?;
+        let mut replay = loader.into_replay(hooks.clone())?;
+        self.image.log.iter().try_for_each(|(first, file)| replay.apply_file(*first, file))?;
         Ok(replay.finish(self.watermark)?)
     }
 
     /// Replaces a damaged store by a new one, and loads it with the data that could be recovered.
-    pub fn quarantine(&mut self, node: NodeId, hooks: &Hooks) -> Result<Loaded, Damage> {
+    pub fn quarantine(&mut self, node: NodeId, hooks: &Hooks) -> Result<LoadedStore, Damage> {
         let mut salvage = Salvage::new(node);
         let rows = Salvage::TREES.into_iter().flat_map(|tree| self.tree(tree));
         let intact = rows.filter(|(place, row)| checksum(place, &row.bytes) == row.checksum);
-        intact.for_each(|((tree, key), row)| salvage.row(*tree, key, &row.bytes));
+        intact.for_each(|((tree, key), row)| salvage.add_row(*tree, key, &row.bytes));
         let log = std::mem::take(&mut self.image.log);
-        log.iter().for_each(|(first, file)| salvage.file(*first, file));
+        log.iter().for_each(|(first, file)| salvage.add_file(*first, file));
         self.wipe();
         if hooks.planted(Mutant::LogOutlivesStore) {
             self.image.log = log;

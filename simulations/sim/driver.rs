@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 
-use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::housekeeping::HousekeepingWrite;
+use folkmoot_core::engine::keys::NodeKeys;
 use folkmoot_core::engine::message::Message;
-use folkmoot_core::engine::own::OwnWrite;
 use folkmoot_core::engine::{Input, Output};
 
 use super::client::Sessions;
@@ -98,7 +98,10 @@ impl Driver {
                 let now = self.world.now(host);
                 // First apply the quarantined writes of replicas that are no longer fenced. These writes must not count
                 // as writes of this node.
-                self.world.hosts[host].process.iter_mut().for_each(|process| process.replica.take_in_released(now));
+                self.world.hosts[host]
+                    .process
+                    .iter_mut()
+                    .for_each(|process| process.replica.apply_released_batches(now));
                 self.programs.evictions.note_absences(&self.world);
 
                 self.write_own(host);
@@ -124,7 +127,7 @@ impl Driver {
         let asked = self.world.hosts[host]
             .replica()
             .filter(|_| may_decide)
-            .map(|replica| replica.ballots().documents_asked(replica.state()));
+            .map(|replica| replica.consensus().documents_with_requests(replica.state()));
         if let Some(asked) = asked.filter(|asked| !asked.is_empty()) {
             self.locally(host, &asked, |replica, now| replica.handle(input, now));
         } else if let Some(process) = &mut self.world.hosts[host].process {
@@ -146,13 +149,15 @@ impl Driver {
     fn write_own_once(&mut self, host: usize) {
         let now = self.world.now(host);
         let Some(replica) = self.world.hosts[host].replica() else { return };
-        for own in replica.own_writes(now) {
+        for own in replica.housekeeping_due(now) {
             self.programs.evictions.on_own_write(&mut self.world, host, &own);
-            self.world.probes.reached_if(Probe::HeadSigned, own == OwnWrite::SignedHead);
-            self.world.probes.reached_if(Probe::SettledByVote, matches!(own, OwnWrite::Vote(_)));
-            let documents =
-                self.world.hosts[host].replica().map(|replica| replica.documents_of(&own, now)).unwrap_or_default();
-            self.locally(host, &documents, |replica, now| replica.write_own(&own, now));
+            self.world.probes.reached_if(Probe::HeadSigned, own == HousekeepingWrite::SignedHead);
+            self.world.probes.reached_if(Probe::SettledByVote, matches!(own, HousekeepingWrite::Vote(_)));
+            let documents = self.world.hosts[host]
+                .replica()
+                .map(|replica| replica.documents_changed_by(&own, now))
+                .unwrap_or_default();
+            self.locally(host, &documents, |replica, now| replica.write_housekeeping(&own, now));
         }
     }
 

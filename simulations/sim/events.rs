@@ -7,7 +7,7 @@ use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::engine::Event;
 use folkmoot_core::engine::incident::Incident;
-use folkmoot_core::engine::message::Refusal;
+use folkmoot_core::engine::message::LinkRefusal;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::driver::Driver;
@@ -37,15 +37,15 @@ fn describe(event: &Event) -> String {
         Event::Partitioned(members) => {
             format!("cannot reach {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
         }
-        Event::AtWork => "sees that a member has begun or ceased to work".to_owned(),
-        Event::Neighbours => "needs other links".to_owned(),
+        Event::LiveIncarnationChanged => "sees that a member has begun or ceased to work".to_owned(),
+        Event::NeighboursChanged => "needs other links".to_owned(),
         Event::ClusterKnown(_) => "knows its cluster".to_owned(),
         Event::Refused { peer, refusal } => plain(&format!("{peer} refuses this node: {refusal:?}")),
         Event::ClosedGate { peer } => format!("refuses {peer}, whose gate is closed"),
         Event::CaughtUp { peer, cells, took_ms, .. } => format!("caught up with {peer}: {cells} cells in {took_ms} ms"),
         Event::Incident(incident) => format!("raises the alert {}", incident.kind()),
         Event::ConflictDetected(conflict) => of(conflict, "is detected"),
-        Event::ConflictTurned(conflict) => of(conflict, "has changed"),
+        Event::ConflictChanged(conflict) => of(conflict, "has changed"),
         Event::ConflictEscalated(conflict) => of(conflict, "is escalated"),
         Event::ConflictOverdue(conflict) => of(conflict, "is overdue"),
         Event::ConflictEnded(conflict) => of(conflict, "has ended"),
@@ -168,7 +168,7 @@ impl Driver {
                 probes.reached_if(Probe::ByPolicy, conflict.policy.is_some());
                 Expectations::on_conflict(&mut self.world, host, &conflict);
             }
-            Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
+            Event::ConflictChanged(_) => probes.reached(Probe::ConflictTurned),
             Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),
             Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
             Event::Answered { id, outcome } => self.on_answer(host, id, outcome),
@@ -178,14 +178,14 @@ impl Driver {
                 self.world.record_verdict(host, verdict);
             }
             Event::LockPassed(_) => probes.reached(Probe::LockHandedOn),
-            Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => {
+            Event::Refused { refusal: LinkRefusal::NameTaken { .. }, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Refused)
             }
-            Event::Refused { refusal: Refusal::Forgotten, .. } => {
+            Event::Refused { refusal: LinkRefusal::Forgotten, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Forgotten)
             }
-            Event::AtWork | Event::ClosedGate { .. } => {}
-            Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
+            Event::LiveIncarnationChanged | Event::ClosedGate { .. } => {}
+            Event::Liveness { .. } | Event::NeighboursChanged | Event::ClusterKnown(_) | Event::Refused { .. } => {}
         }
     }
 }

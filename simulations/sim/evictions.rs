@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Expiry;
-use folkmoot_core::engine::members::expiry::Absence;
-use folkmoot_core::engine::members::forgetting::Gone;
-use folkmoot_core::engine::own::OwnWrite;
+use folkmoot_core::engine::housekeeping::HousekeepingWrite;
+use folkmoot_core::engine::members::expiry::AbsenceUpdate;
+use folkmoot_core::engine::members::forgetting::GoneUpdate;
 use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_fleet::members::evict;
 
-use super::oracle::decisions::Asked;
-use super::oracle::evictions::History;
+use super::oracle::decisions::DecisionRequest;
+use super::oracle::evictions::EvictionHistory;
 use super::oracle::expiry::Absences;
 use super::oracle::{Verdict, locks};
 use super::probe::Probe;
@@ -31,7 +31,7 @@ pub struct Evictions {
     rng: Rng,
     /// The faults that have ended in an eviction.
     done: BTreeSet<usize>,
-    pub history: History,
+    pub history: EvictionHistory,
     absences: Absences,
 }
 
@@ -66,9 +66,9 @@ impl Evictions {
         &mut self,
         world: &mut World,
         (member, voters): (NodeId, Option<Voters>),
-        asked: &Asked,
+        asked: &DecisionRequest,
         outcome: &QuorumResult,
-        ballots: &locks::History,
+        ballots: &locks::LockHistory,
     ) -> Verdict {
         match outcome {
             Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => {
@@ -77,7 +77,13 @@ impl Evictions {
                 let later = ballots.voters_since(voters.as_ref().map_or(0, |voters| voters.version));
                 let voters: Vec<&Voters> = voters.iter().chain(later).collect();
                 let replicas: Vec<_> = world.hosts.iter().filter_map(|host| host.replica()).collect();
-                return self.history.agreed(member, &asked.document, verdict.guard.fields.version, &voters, &replicas);
+                return self.history.agreed(
+                    member,
+                    &asked.document,
+                    verdict.register.fields.version,
+                    &voters,
+                    &replicas,
+                );
             }
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
                 world.probes.reached(Probe::EvictionRefused)
@@ -96,7 +102,7 @@ impl Evictions {
         let is_up = |host: &usize| world.hosts[*host].is_up();
         let reaches = |from: usize, to: usize| is_up(&to) && world.network.has_route(from, to);
         let has_quorum = |host: &usize| {
-            let ballots = world.hosts[*host].replica().map(|replica| replica.ballots());
+            let ballots = world.hosts[*host].replica().map(|replica| replica.consensus());
             let voters = ballots.filter(|it| it.is_voter(&world.hosts[*host].node)).and_then(|it| it.voters());
             voters
                 .is_some_and(|it| it.is_quorum(|voter| world.host_of(&voter.node).is_some_and(|to| reaches(*host, to))))
@@ -107,16 +113,16 @@ impl Evictions {
     }
 
     /// Call this before a node makes one of its own writes.
-    pub(super) fn on_own_write(&mut self, world: &mut World, host: usize, own: &OwnWrite) {
-        if let OwnWrite::Gone(due) = own {
+    pub(super) fn on_own_write(&mut self, world: &mut World, host: usize, own: &HousekeepingWrite) {
+        if let HousekeepingWrite::Gone(due) = own {
             let after_ms = world.plan.scenario.cluster.forget_after.map_or(Expiry::EPHEMERAL.forget_ms, |it| it.0);
-            for (member, _) in due.iter().filter(|(_, gone)| *gone == Gone::ForGood) {
+            for (member, _) in due.iter().filter(|(_, gone)| *gone == GoneUpdate::ForGood) {
                 world.probes.reached(Probe::MemberForgotten);
                 world.record_verdict(host, self.absences.check_forgotten(member, after_ms));
             }
         }
-        let OwnWrite::Absences(due) = own else { return };
-        for (member, _) in due.iter().filter(|(_, absence)| *absence == Absence::Expired) {
+        let HousekeepingWrite::Absences(due) = own else { return };
+        for (member, _) in due.iter().filter(|(_, absence)| *absence == AbsenceUpdate::Expired) {
             self.history.leaves(*member);
             world.probes.reached(Probe::MemberExpired);
             world.expired_us.insert(*member, world.now_us);

@@ -71,14 +71,14 @@ impl Expectations {
     /// Plans the deadlines that begin while faults or writes go on.
     pub(super) fn plan_deadlines(world: &mut World) {
         if world.plan.scenario.expects(Expectation::Members) {
-            world.at(world.plan.scenario.cluster.start_within.us(), Next::LookAtMembers);
+            world.at(world.plan.scenario.cluster.start_within.as_us(), Next::LookAtMembers);
         }
         for (expect, Expect { within, after, .. }) in world.plan.scenario.expects.clone().into_iter().enumerate() {
             let Some((within, after)) = within.zip(after) else { continue };
             let from = Millis(world.plan.scenario.time_of(after));
             if from.0 < world.plan.scenario.calm_ms() {
-                world.at(from.us(), Next::Deadline { expect });
-                world.at(from.us().saturating_add(within.us()), Next::Deadline { expect });
+                world.at(from.as_us(), Next::Deadline { expect });
+                world.at(from.as_us().saturating_add(within.as_us()), Next::Deadline { expect });
             }
         }
     }
@@ -252,7 +252,7 @@ fn differing(world: &World, host: usize) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let others = world.staying_replicas().filter(|other| other.state().digest() != here.state().digest());
     for other in others.take(SHOWN_MAX) {
-        let all = [here, other].into_iter().flat_map(|replica| replica.state().names_from(Bound::Unbounded));
+        let all = [here, other].into_iter().flat_map(|replica| replica.state().documents_from(Bound::Unbounded));
         let different = all.filter(|(name, _)| fields(here, name) != fields(other, name));
         names.extend(different.map(|(name, _)| name.to_string()));
     }

@@ -9,7 +9,7 @@ use std::sync::{Arc, LazyLock};
 use cel::common::ast::{CallExpr, EntryExpr, Expr};
 use cel::parser::Parser;
 use cel::{Context, Env, ExecutionError, IdedExpr, Value};
-use folkmoot_core::conflict::variables::{of_json, to_json};
+use folkmoot_core::conflict::variables::{json_to_cel, to_json};
 use folkmoot_core::document::settings::EXPRESSION_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -84,7 +84,7 @@ impl Expression {
         context.add_function("sum", sum).map_err(|error| error.to_string())?;
         context.add_function(IN_ORDER, in_order).map_err(|error| error.to_string())?;
         for (name, value) in variables.iter().filter(|(name, _)| self.uses(name)) {
-            context.add_variable_as_val(name.as_str(), of_json(value));
+            context.add_variable_as_val(name.as_str(), json_to_cel(value));
         }
         let stack_bytes = (self.levels + 2) * STACK_BYTES_PER_LEVEL;
         let value = stacker::maybe_grow(stack_bytes, stack_bytes, || context.resolve(&self.tree));

@@ -93,7 +93,7 @@ impl Fences {
     }
 
     fn may_discard(&self, world: &World, home: usize) -> bool {
-        let voters = world.hosts[home].replica().and_then(|replica| replica.ballots().voters());
+        let voters = world.hosts[home].replica().and_then(|replica| replica.consensus().voters());
         let enough = voters.is_some_and(|voters| voters.next.is_none() && voters.set.len() >= VOTERS_MIN);
         enough && self.discards < DISCARDS_MAX
     }
@@ -131,7 +131,7 @@ impl Fences {
         let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
         let released = verdict.outcome == FieldsOutcome::Done && next == Some(FenceState::Released);
         world.probes.reached_if(Probe::Released, released);
-        let decided = verdict.guard.fields.get(FIELD).and_then(|bytes| Value::decode(bytes).ok());
+        let decided = verdict.register.fields.get(FIELD).and_then(|bytes| Value::decode(bytes).ok());
         let decided = decided.and_then(|value| serde_json::from_value(value.into_json()).ok());
         self.decided.insert(replica, decided);
     }
@@ -141,8 +141,9 @@ impl Driver {
     /// An operator restarts a node whose writes were discarded.
     pub(super) fn restart_discarded(&mut self, host: usize) {
         // The replica may not have reached its fence yet.
-        let fence =
-            |replica: &Replica| replica.fences().bars(replica.state().replica_table().slot(&replica.id())?, u64::MAX);
+        let fence = |replica: &Replica| {
+            replica.fences().barring_state(replica.state().replica_table().slot(&replica.id())?, u64::MAX)
+        };
         // A voter can learn of the decision before it has the document. If it restarts in between, it keeps the writes,
         // and its errors ask for another restart.
         let asks_again = |replica: &Replica| {

@@ -15,12 +15,12 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::members::member;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumRequestId, QuorumResult};
-use folkmoot_core::engine::{Awaited, Now, Replica, write};
+use folkmoot_core::engine::{AwaitedDurability, Now, Replica, write};
 use folkmoot_fleet::Host;
-use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::host::{FellBehind, locked};
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
-use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
+use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use folkmoot_fleet::write::WriteError;
 
 use super::driver::Driver;
@@ -81,7 +81,7 @@ struct HostState {
     members: Mutex<(u64, Vec<Waker>)>,
     is_disk_failing: Mutex<bool>,
     is_leaving: Mutex<bool>,
-    tables: Tables,
+    tables: UpkeepState,
     notes: Notes,
     /// Reports that the world has not received yet.
     reports: Mutex<Vec<Report>>,
@@ -91,14 +91,14 @@ struct HostState {
     taken_up: Mutex<BTreeSet<usize>>,
     drawn: Mutex<u64>,
     queue_index: Mutex<QueueIndex>,
-    accounts: Accounts<Duration>,
+    accounts: EscrowAccounts<Duration>,
 }
 
 /// Names of the changed documents, in order, and the workflows that wait for the next change below a prefix.
 type Changed = (Vec<Arc<str>>, BTreeMap<String, Vec<Waker>>);
 
 /// The notes on the disk of a host.
-pub type Notes = Arc<Mutex<BTreeMap<Note, Vec<u8>>>>;
+pub type Notes = Arc<Mutex<BTreeMap<StateFile, Vec<u8>>>>;
 
 /// What a workflow borrows while it is polled, and what it has done with that.
 struct Loan {
@@ -188,14 +188,15 @@ impl SimHost {
     /// Writes as a client does: also the values that are unchanged.
     pub(super) fn write(&self, writes: &[(Address, Write)]) -> Result<(), WriteError> {
         let documents = writes.iter().map(|(address, _)| address.to_string()).collect();
-        let written = self.step(documents, |replica, now| replica.write(writes, Awaited::Here, now));
+        let written = self.step(documents, |replica, now| replica.write(writes, AwaitedDurability::Here, now));
         written.map(drop).map_err(|error| WriteError::of(writes, error))
     }
 
     /// Writes the node's own member document, unless the node has left on purpose.
     pub(super) fn announce(&self) {
         if !*locked(&self.0.is_leaving) {
-            let (own, is_back) = self.look(|it| (member::name(it.id().node), it.membership().is_written_off()));
+            let (own, is_back) =
+                self.read_replica(|it| (member::name(it.id().node), it.membership().is_marked_as_left()));
             if self.step(vec![own], |replica, now| replica.announce_self(&[], "", now)).is_ok() && is_back {
                 self.reached(Probe::CameBack);
             }
@@ -294,7 +295,7 @@ impl SimHost {
 impl Host for SimHost {
     type Time = Duration;
 
-    fn clock(&self) -> Duration {
+    fn monotonic_now(&self) -> Duration {
         Duration::from_micros(self.now().mono_us)
     }
 
@@ -304,7 +305,7 @@ impl Host for SimHost {
 
     fn sleep_until(&self, at: Duration) -> impl Future<Output = ()> + Send {
         poll_fn(move |context| {
-            if self.clock() >= at {
+            if self.monotonic_now() >= at {
                 return Poll::Ready(());
             }
             register(locked(&self.0.timers).entry(at).or_default(), context);
@@ -312,7 +313,7 @@ impl Host for SimHost {
         })
     }
 
-    fn draw(&self) -> RequestId {
+    fn new_request_id(&self) -> RequestId {
         let mut drawn = locked(&self.0.drawn);
         *drawn += 1;
         // Clients count their request ids from 1. The ids of workflows have the host in their upper bits, so they never
@@ -320,13 +321,13 @@ impl Host for SimHost {
         RequestId((self.0.host as u128 + 1) << 96 | u128::from(self.0.generation) << 64 | u128::from(*drawn))
     }
 
-    fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
+    fn read_replica<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
         look(&locked(&self.0.loan).as_ref().expect("a workflow looks at the replica only while it is polled").replica)
     }
 
-    async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+    async fn propose(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         tasks::check_deletion(self, name);
-        let id = self.step(vec![name.to_owned()], |replica, now| replica.ask_about(name, request.clone(), now));
+        let id = self.step(vec![name.to_owned()], |replica, now| replica.propose(name, request.clone(), now));
         let host = self.index();
         let name = name.to_owned();
         let subject = self.subject();
@@ -346,25 +347,25 @@ impl Host for SimHost {
         .await
     }
 
-    fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
-        self.write_by(|replica| vec![(address.clone(), Write::Edits(edits(replica)))])
+    fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
+        self.write_with(|replica| vec![(address.clone(), Write::Edits(edits(replica)))])
     }
 
-    fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        let writes = self.look(writes);
+    fn write_with(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
+        let writes = self.read_replica(writes);
         if self.subject() == knowledge::TASK {
             knowledge::check_removal(self, &writes);
         }
         writes.iter().for_each(|(address, _)| tasks::check_deletion(self, address.as_str()));
-        let writes = writes.into_iter().map(|(address, write)| (address, write.of_upkeep()));
+        let writes = writes.into_iter().map(|(address, write)| (address, write.skip_unchanged_edits()));
         self.write(&writes.collect::<Vec<_>>())
     }
 
-    async fn durable(&self) -> Result<(), WriteError> {
-        let seq = self.look(Replica::own_seq);
+    async fn wait_durable(&self) -> Result<(), WriteError> {
+        let seq = self.read_replica(Replica::own_seq);
         poll_fn(|context| {
             let own = |replica: &Replica| replica.state().replica_table().slot(&replica.id());
-            if self.look(|replica| own(replica).map_or(0, |own| replica.disk().durable().get(own))) >= seq {
+            if self.read_replica(|replica| own(replica).map_or(0, |own| replica.disk().durable().get(own))) >= seq {
                 return Poll::Ready(Ok(()));
             }
             locked(&self.0.disk).push(context.waker().clone());
@@ -373,15 +374,15 @@ impl Host for SimHost {
         .await
     }
 
-    fn changes(&self) -> u64 {
+    fn change_count(&self) -> u64 {
         locked(&self.0.changed).0.len() as u64
     }
 
-    fn changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send {
-        self.changed_in(changes, "")
+    fn wait_for_change(&self, changes: u64) -> impl Future<Output = ()> + Send {
+        self.wait_for_change_in(changes, "")
     }
 
-    fn changed_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
+    fn wait_for_change_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
         poll_fn(move |context| {
             if self.next_changed(&mut changes, prefix) != Ok(None) {
                 return Poll::Ready(());
@@ -403,11 +404,11 @@ impl Host for SimHost {
         &self.0.queue_index
     }
 
-    fn accounts(&self) -> &Accounts<Duration> {
+    fn escrow_accounts(&self) -> &EscrowAccounts<Duration> {
         &self.0.accounts
     }
 
-    async fn to_end<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
+    async fn run_to_completion<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         work.await
     }
 
@@ -416,20 +417,20 @@ impl Host for SimHost {
     }
 
     fn planted(&self, mutant: Mutant) -> bool {
-        self.look(|replica| replica.config().hooks.planted(mutant))
+        self.read_replica(|replica| replica.config().hooks.planted(mutant))
     }
 }
 
 impl UpkeepHost for SimHost {
-    fn tables(&self) -> &Tables {
+    fn upkeep_state(&self) -> &UpkeepState {
         &self.0.tables
     }
 
-    fn member_changes(&self) -> u64 {
+    fn member_change_count(&self) -> u64 {
         locked(&self.0.members).0
     }
 
-    fn members_changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send {
+    fn wait_for_member_change(&self, changes: u64) -> impl Future<Output = ()> + Send {
         poll_fn(move |context| {
             let (now, waiting) = &mut *locked(&self.0.members);
             if *now != changes {
@@ -440,7 +441,7 @@ impl UpkeepHost for SimHost {
         })
     }
 
-    fn takes_writes(&self) -> bool {
+    fn can_write(&self) -> bool {
         !*locked(&self.0.is_disk_failing)
     }
 
@@ -448,7 +449,7 @@ impl UpkeepHost for SimHost {
         Some(self.step(Vec::new(), step))
     }
 
-    fn remove_by(
+    fn remove_with(
         &self,
         select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), write::WriteError>,
@@ -457,18 +458,18 @@ impl UpkeepHost for SimHost {
         let documents: Vec<String> = selected.iter().map(Address::to_string).collect();
         let host = self.index();
         let task = self.subject();
-        let before = self.look(|replica| copies(replica, &documents));
+        let before = self.read_replica(|replica| copies(replica, &documents));
         self.step(documents, |replica, now| remove(replica, &selected, now))
             .map_err(|error| WriteError::of(&[], error))?;
         self.report(move |programs, world| programs.retention.on_removed(world, host, &task, &before));
         Ok(())
     }
 
-    fn load(&self, note: Note) -> Option<Vec<u8>> {
+    fn load(&self, note: StateFile) -> Option<Vec<u8>> {
         locked(&self.0.notes).get(&note).cloned()
     }
 
-    async fn save(&self, note: Note, bytes: Vec<u8>) -> Result<(), String> {
+    async fn save(&self, note: StateFile, bytes: Vec<u8>) -> Result<(), String> {
         locked(&self.0.notes).insert(note, bytes);
         Ok(())
     }

@@ -3,7 +3,9 @@
 use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::engine::past::archive_record;
 use folkmoot_core::engine::rows::persist::DiskWrite;
-use folkmoot_core::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
+use folkmoot_core::history::archive::{
+    Archive, ArchiveFiles, ArchiveUpkeep, ArchiveView, ExchangeOutput, HistoryExchange, Retention,
+};
 
 use super::driver::Driver;
 use super::fault::FaultKind;
@@ -21,16 +23,16 @@ const FETCH_US: u64 = 20_000_000;
 
 /// The archive of a process.
 #[derive(Debug)]
-pub struct History {
+pub struct ProcessArchive {
     archive: Archive,
-    exchange: Exchange,
-    upkeep: Upkeep,
+    exchange: HistoryExchange,
+    upkeep: ArchiveUpkeep,
     rng: Rng,
 }
 
 impl World {
     /// Opens the archive of a new process. Each host draws its own retention.
-    pub(super) fn open_history(&mut self, host: usize) -> Option<History> {
+    pub(super) fn open_history(&mut self, host: usize) -> Option<ProcessArchive> {
         if self.is_large() {
             return None;
         }
@@ -47,9 +49,9 @@ impl World {
         let archive = Archive::open(disk.history.clone()).ok()?;
         disk.log_records().for_each(|record| _ = archive_record(&archive, &record));
         self.due_at(host, self.now_us + rng.below(TICK_US), Due::History);
-        let exchange = Exchange::new(PATIENCE_MS, rng.bits());
-        let upkeep = Upkeep::new(retention, PATIENCE_MS);
-        Some(History { archive, exchange, upkeep, rng })
+        let exchange = HistoryExchange::new(PATIENCE_MS, rng.bits());
+        let upkeep = ArchiveUpkeep::new(retention, PATIENCE_MS);
+        Some(ProcessArchive { archive, exchange, upkeep, rng })
     }
 
     /// Passes a write of the disk to the archive: a flush when it starts, and an append when it is durable.
@@ -71,7 +73,7 @@ impl World {
     /// Draws a time of the run, or the stamp of an op. Such a stamp can be far in the future.
     fn draw_time(&mut self, host: usize) -> HybridTime {
         let history = self.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
-        let Some(History { rng, .. }) = history else { return HybridTime(0) };
+        let Some(ProcessArchive { rng, .. }) = history else { return HybridTime(0) };
         let writer = self.ledger.all().nth(rng.index(self.ledger.all().count()));
         match writer.and_then(|(_, ops)| rng.pick(ops)).filter(|_| rng.happens(0.5)) {
             Some(op) => HybridTime(op.stamp.0.saturating_sub(rng.below(2))),
@@ -79,15 +81,22 @@ impl World {
         }
     }
 
-    fn view(&self, host: usize) -> Option<View> {
+    fn view(&self, host: usize) -> Option<ArchiveView> {
         let process = self.hosts[host].process.as_ref()?;
-        Some(process.history.as_ref()?.archive.view(process.replica.live()).expect("files in memory do not fail"))
+        Some(
+            process
+                .history
+                .as_ref()?
+                .archive
+                .view(process.replica.live_state_info())
+                .expect("files in memory do not fail"),
+        )
     }
 
     /// A reader ends the pauses between the requests for missing ops.
     fn hurry_history(&mut self, host: usize) {
         let history = self.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
-        history.into_iter().for_each(|history| history.exchange.hurry());
+        history.into_iter().for_each(|history| history.exchange.reset_backoff());
     }
 
     /// A time becomes final without the members that have expired or were evicted. If one returns with a clock that is
@@ -109,7 +118,8 @@ impl World {
         self.statistics.past_answers += u64::from(past.is_complete());
         let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
         // A clock report says nothing about the ops of a restarted member, or of a copy of the member.
-        if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {
+        if replica.members_with_unknown_ops(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none())
+        {
             let first = (0..self.plan.scenario.cluster.nodes).filter(|other| !self.returns_into_past(*other, at));
             let first = Vec::from_iter(first).into_iter().map(|other| &self.hosts[other]);
             let writers = first.filter(|other| !other.disturbed).filter_map(|other| Some(other.replica()?.id()));
@@ -134,10 +144,10 @@ impl Driver {
         let now = world.now(host);
         let is_up = world.hosts[host].is_up();
         let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
-        let Some(History { archive, exchange, upkeep, rng }) = &mut process.history else { return };
-        let now = process.replica.surroundings(now);
+        let Some(ProcessArchive { archive, exchange, upkeep, rng }) = &mut process.history else { return };
+        let now = process.replica.archive_context(now);
         if let Some((peer, message)) = &message {
-            exchange.handle(archive, *peer, message, &now);
+            exchange.handle_message(archive, *peer, message, &now);
         } else {
             exchange.tick(archive, &now);
             upkeep
@@ -145,7 +155,7 @@ impl Driver {
                 .expect("files in memory do not fail");
         }
         for output in exchange.take_outputs() {
-            if let Output::Send { peer, message } = output {
+            if let ExchangeOutput::Send { peer, message } = output {
                 process.replica.send_for_archive(peer, &message);
             }
         }
@@ -180,7 +190,7 @@ impl Simulation {
 
 fn could_know_more(world: &World, host: usize, at: HybridTime) -> bool {
     let (Some(replica), Some(view)) = (world.hosts[host].replica(), world.view(host)) else { return false };
-    let is_neighbour = |other: &usize| replica.peers().neighbours().any(|node| node == world.hosts[*other].node);
+    let is_neighbour = |other: &usize| replica.peers().established_ids().any(|node| node == world.hosts[*other].node);
     let peers =
         || Vec::from_iter(world.stayers().into_iter().filter(is_neighbour).filter_map(|other| world.view(other)));
     !view.at(at).is_complete() && view.could_complete(at, peers().iter())

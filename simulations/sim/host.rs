@@ -124,7 +124,7 @@ pub struct Process {
     pub sim_host: SimHost,
     /// The next planned wake-up of its workflows, µs.
     pub wakes_us: u64,
-    pub history: Option<super::history::History>,
+    pub history: Option<super::history::ProcessArchive>,
     pub shadow: Shadow,
     /// Set at the end of a long pause.
     pub thaw: Option<Thaw>,

@@ -5,11 +5,13 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::{Dot, HybridTime, Slot};
 use folkmoot_core::document::Address;
-use folkmoot_core::document::batch::{Batch, Dots, FullIds, OpReader, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
+use folkmoot_core::document::batch::{
+    Batch, Dots, FullIds, OpReader, OpRef, OpWriter, OwnSlots, PeerSlots, chain_hash,
+};
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::keys::Keys;
-use folkmoot_core::engine::message::{Beat, Digests, Message, Pulse};
+use folkmoot_core::engine::keys::NodeKeys;
+use folkmoot_core::engine::message::{Digests, HeartbeatKind, HeartbeatStatus, Message};
 
 use super::driver::Driver;
 use super::fault::Attack;
@@ -63,7 +65,7 @@ impl World {
             own.push(seq, &op);
             full.push(seq, &op);
         }
-        let hash = chain(&previous, &replica.id(), batch.first, batch.count, &full.into_bytes());
+        let hash = chain_hash(&previous, &replica.id(), batch.first, batch.count, &full.into_bytes());
         let signature = self.hosts[host].keys.sign(&hash);
         let ops = own.into_bytes();
         let first = batch.first;
@@ -156,7 +158,7 @@ fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
             has_data: true,
             times: Default::default(),
             attributes: Default::default(),
-            pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
+            status: HeartbeatStatus { kind: HeartbeatKind::Steady, cannot_write: false, votes: 0 },
         }
         .encode()
         .into(),

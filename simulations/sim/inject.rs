@@ -34,13 +34,13 @@ impl Faults {
     pub(super) fn plan(world: &mut World) {
         let faults = world.plan.scenario.faults.clone();
         for (index, fault) in faults.iter().enumerate() {
-            world.at(fault.at.us(), Next::Fault { fault: index });
+            world.at(fault.at.as_us(), Next::Fault { fault: index });
             if matches!(fault.kind, FaultKind::Restore | FaultKind::Rewind) {
                 let age_us = fault.ms.unwrap_or(0).unsigned_abs() * 1_000;
-                world.at(fault.at.us().saturating_sub(age_us), Next::Image { fault: index });
+                world.at(fault.at.as_us().saturating_sub(age_us), Next::Image { fault: index });
             }
             if let Some(heal) = fault.heal {
-                world.at(heal.us(), Next::Heal { fault: index });
+                world.at(heal.as_us(), Next::Heal { fault: index });
             }
         }
     }
@@ -236,7 +236,7 @@ impl Faults {
                     });
                 }
                 healed.into_iter().for_each(|(from, to)| world.heal(from, to));
-                world.after(fault.period.unwrap_or(Millis(500)).us(), Next::Step { fault: index, step: step + 1 });
+                world.after(fault.period.unwrap_or(Millis(500)).as_us(), Next::Step { fault: index, step: step + 1 });
             }
             _ => {
                 // Most steps cut off one more node. Every third step restores the connection between two random nodes.

@@ -38,12 +38,12 @@ const MAIL: &str = "mail";
 #[derive(Debug, Default)]
 pub struct Instances {
     rng: Rng,
-    mocks: Vec<Mock>,
+    mocks: Vec<MockInstance>,
     judge: Judge,
 }
 
 #[derive(Debug)]
-pub(super) struct Mock {
+pub(super) struct MockInstance {
     pub instance: Instance,
     pub address: Address,
     pub host: usize,
@@ -67,7 +67,7 @@ impl Instances {
         if !workload.mix.contains_key(&Kind::Instance) {
             return;
         }
-        let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
+        let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.as_us()).mono_us);
         if self.find(host, WEB).is_none() {
             self.add_mocks(host);
         }
@@ -76,12 +76,12 @@ impl Instances {
         world.begin_flow(host, None, move |sim_host| async move {
             let own = Mutex::new(OwnInstances::default());
             let prober = MockProber(sim_host.clone());
-            let checks = locked(&own).check(sim_host.clone(), prober.clone());
+            let checks = locked(&own).run_checks(sim_host.clone(), prober.clone());
             let others = either(follow(&sim_host, &own, &documents), send_heartbeats(&prober, &own));
             let _ = either(sim_host.sleep_until(end), either(others, checks)).await;
         });
         world.begin_flow(host, None, move |sim_host| async move {
-            while sim_host.clock() < end {
+            while sim_host.monotonic_now() < end {
                 sim_host.report(move |programs, world| {
                     let Self { mocks, judge, .. } = &mut programs.instances;
                     judge.look(world, host, mocks);
@@ -103,9 +103,9 @@ impl Instances {
         }
         match removes {
             true => transaction.writes.push((mock.address.clone(), Write::Delete)),
-            false => {
-                transaction.writes.extend(instance::register(mock.instance.clone(), old.as_ref()).unwrap_or_default())
-            }
+            false => transaction
+                .writes
+                .extend(instance::plan_registration(mock.instance.clone(), old.as_ref()).unwrap_or_default()),
         }
         let at = self.rng.index(self.mocks.len());
         if world.now_us >= self.mocks[at].holds_us {
@@ -140,10 +140,10 @@ impl Instances {
             let recover = (service != WEB && self.rng.happens(0.5)).then(|| "restart".to_owned());
             let spec = InstanceSpec { checks: vec![check], failures: FAILURES, recover, ..InstanceSpec::new(80) };
             let instance = instance::new(service, &node_name(host), service, spec).expect("the definition is valid");
-            let address = instance::document(&instance).expect("the definition is valid");
+            let address = instance::document_address(&instance).expect("the definition is valid");
             // Some instances never fail.
             let holds_us = if self.rng.happens(0.3) { u64::MAX } else { self.rng.below(STEADY_US.0) };
-            self.mocks.push(Mock {
+            self.mocks.push(MockInstance {
                 instance,
                 address,
                 host,
@@ -212,15 +212,15 @@ impl Prober for MockProber {
 async fn follow(host: &SimHost, own: &Mutex<OwnInstances>, documents: &[String]) {
     let mut known = vec![None; documents.len()];
     loop {
-        let changes = host.changes();
+        let changes = host.change_count();
         for (name, old) in documents.iter().zip(&mut known) {
-            let new = host.look(|replica| instance::read(replica, name)).map(Arc::new);
+            let new = host.read_replica(|replica| instance::read(replica, name)).map(Arc::new);
             if *old != new {
-                locked(own).replace(old.as_ref(), new.as_ref());
+                locked(own).on_document_changed(old.as_ref(), new.as_ref());
                 *old = new;
             }
         }
-        host.changed_since(changes).await;
+        host.wait_for_change(changes).await;
     }
 }
 
@@ -232,7 +232,7 @@ async fn send_heartbeats(prober: &MockProber, own: &Mutex<OwnInstances>) {
         let mode =
             host.query(move |programs, _| Some(programs.instances.mocks[programs.instances.find(index, MAIL)?].mode));
         let mode = mode.await.filter(|mode| *mode != Mode::Hanging);
-        if let Some((mode, mail)) = mode.zip(locked(own).with_id(MAIL)) {
+        if let Some((mode, mail)) = mode.zip(locked(own).get(MAIL)) {
             // The next heartbeat repeats a write that fails.
             let _ = mail.on_heartbeat(host, prober, 0, mode == Mode::Up);
         }

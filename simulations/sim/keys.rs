@@ -2,7 +2,7 @@
 //! cryptography.
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::keys::NodeKeys;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 /// The keys of one simulated node. Every node could compute the signatures of another node. Hostile members never do
@@ -19,7 +19,7 @@ fn signature(node: &NodeId, message: &[u8; 32]) -> [u8; 64] {
     signature
 }
 
-impl Keys for SimKeys {
+impl NodeKeys for SimKeys {
     fn node(&self) -> NodeId {
         self.0
     }

@@ -1,7 +1,7 @@
 //! Clients share statements that contradict each other, decide between them, and undo their decisions. They also write
 //! the vectors and the conflicts, as a real node would. The upkeep may remove nothing that still has an effect.
 
-use folkmoot_core::conflict::knowledge::{DISPUTES, PAIR, Pair, Statement, reopening, statements};
+use folkmoot_core::conflict::knowledge::{DISPUTES, PAIR, Statement, StatementPair, reopen_marker, statements};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
@@ -32,7 +32,7 @@ pub(super) fn act(world: &mut World, home: usize, transaction: &mut Transaction)
     let Some(replica) = world.hosts[home].replica() else { return };
     let writes = match read(replica, name) {
         None => add(replica, name, world.now(home).wall_ms),
-        Some(_) if draw < 2 => statement::remove(name).map(|write| vec![write]),
+        Some(_) if draw < 2 => statement::plan_removal(name).map(|write| vec![write]),
         Some(_) => decide(replica, draw, pick),
     };
     transaction.writes.extend(writes.unwrap_or_default());
@@ -51,7 +51,10 @@ fn add(replica: &Replica, name: &str, at: u64) -> Option<Vec<(Address, Write)>> 
         let observe = Edit::SetKey { field: OBSERVATIONS.into(), key: city.into(), value: text.into() };
         let edits = vec![set("name", json!("Ada")), set("entityType", json!("person")), observe];
         writes.push((Address::parse(document).ok()?, Write::Upsert(edits)));
-        writes.push((Address::parse(&statement::vector_of(name)).ok()?, Write::Upsert(vec![set(OWNER, json!(name))])));
+        writes.push((
+            Address::parse(&statement::vector_document_of(name)).ok()?,
+            Write::Upsert(vec![set(OWNER, json!(name))]),
+        ));
     }
     let new = statements_in(document, fields.as_object()?).pop()?;
     let writer = replica.id().to_string();
@@ -71,11 +74,11 @@ fn decide(replica: &Replica, draw: u64, pick: u64) -> Option<Vec<(Address, Write
     let all = disputes(replica);
     let (name, pair, decision) = all.get(pick.checked_rem(all.len() as u64)? as usize)?;
     let value = match decision {
-        Some(_) => reopening(&pick.to_string()),
+        Some(_) => reopen_marker(&pick.to_string()),
         None if draw < 4 => json!(pair[draw as usize % 2]),
         None => json!("Ada has two homes"),
     };
-    let replacement = value.as_str().and_then(|text| statement::replace(name, pair, text));
+    let replacement = value.as_str().and_then(|text| statement::plan_replacement(name, pair, text));
     let decision = (Address::parse(name).ok()?, Write::Edits(vec![set(CLASS, value)]));
     Some([decision].into_iter().chain(replacement.into_iter().flatten()).collect())
 }
@@ -85,7 +88,9 @@ pub(super) fn check_removal(host: &SimHost, writes: &[(Address, Write)]) {
     let Some((address, write)) = writes.first() else { return };
     let name = address.to_string();
     let at = host.index();
-    let Some((probe, is_needed, is_decision)) = host.look(|replica| judge(replica, &name, write)) else { return };
+    let Some((probe, is_needed, is_decision)) = host.read_replica(|replica| judge(replica, &name, write)) else {
+        return;
+    };
     host.report(move |_, world| {
         world.probes.reached(probe);
         if is_needed || is_decision && world.now_us + world.hosts[at].clock.skipped_us < GRACE_US {
@@ -117,7 +122,7 @@ fn disputes(replica: &Replica) -> Vec<(String, [Statement; 2], Option<Json>)> {
     let dispute = |name: &str| {
         let view = replica.view(name)?;
         let decision = view.fields.get(CLASS).filter(|_| !view.siblings.contains_key(CLASS)).cloned();
-        Some((name.to_owned(), statements(&Pair::of(&view.fields)?.siblings)?, decision))
+        Some((name.to_owned(), statements(&StatementPair::from_fields(&view.fields)?.siblings)?, decision))
     };
     replica.state().visible_in(DISPUTES).filter_map(|(name, _)| dispute(name)).collect()
 }

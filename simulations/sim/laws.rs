@@ -6,7 +6,7 @@ use folkmoot_model::{self as model, Field, Kind, Operation, Rejection, Schema, V
 use serde_json::json;
 
 use super::driver::Driver;
-use super::oracle::laws::History;
+use super::oracle::laws::WriteHistory;
 use super::oracle::{Violation, wrong};
 use super::probe::Probe;
 use super::retention::Retention;
@@ -22,7 +22,7 @@ const WRITES_MAX: usize = 24;
 pub struct Laws {
     rng: Rng,
     schema: Schema,
-    documents: Vec<(History, Client)>,
+    documents: Vec<(WriteHistory, Client)>,
     /// The documents that clients write now.
     current: Vec<usize>,
 }
@@ -37,7 +37,7 @@ impl Laws {
         let current = &mut self.current[self.rng.index(count)];
         if self.documents.get(*current).is_none_or(|(history, _)| history.len() >= WRITES_MAX) {
             *current = self.documents.len();
-            self.documents.push((History::new(format!("{COLLECTION}/{current}")), Client::default()));
+            self.documents.push((WriteHistory::new(format!("{COLLECTION}/{current}")), Client::default()));
         }
         *current
     }
@@ -114,7 +114,7 @@ impl Laws {
         self.documents.retain(|(history, _)| !retention.has_lost_writes(history.name()));
         for host in world.stayers() {
             let Some(process) = &world.hosts[host].process else { continue };
-            let check = |history: &History| history.check(&self.schema, &process.replica, &process.shadow);
+            let check = |history: &WriteHistory| history.check(&self.schema, &process.replica, &process.shadow);
             let verdict = self.documents.iter().try_for_each(|(history, _)| check(history).map(drop));
             world.record_verdict(host, verdict);
         }

@@ -64,7 +64,7 @@ impl Leased {
             }
         }
         world.begin_flow(host, None, move |sim_host| async move {
-            while sim_host.clock() < end {
+            while sim_host.monotonic_now() < end {
                 sim_host.report(move |programs, world| programs.leased.note_routes(world, host));
                 sim_host.sleep(LOOK).await;
             }
@@ -72,7 +72,7 @@ impl Leased {
     }
 
     fn note_routes(&mut self, world: &World, host: usize) {
-        let Some(voters) = world.hosts[host].replica().and_then(|replica| replica.ballots().voters()) else { return };
+        let Some(voters) = world.hosts[host].replica().and_then(|replica| replica.consensus().voters()) else { return };
         let reaches = |other: usize| world.hosts[other].is_up() && world.network.has_route(host, other);
         if !voters.is_quorum(|voter| world.host_of(&voter.node).is_some_and(reaches)) {
             self.cut_off_us[host] = world.now_us;
@@ -126,9 +126,9 @@ async fn supervise(host: SimHost, vm: usize, other: usize) {
     let mut was_alive = false;
     let mut has_lost = false;
     loop {
-        let is_alive = host.look(|replica| replica.membership().liveness(&node) != Liveness::Down);
+        let is_alive = host.read_replica(|replica| replica.membership().liveness(&node) != Liveness::Down);
         was_alive |= is_alive;
-        let has_quorum = host.look(|replica| replica.membership().has_quorum());
+        let has_quorum = host.read_replica(|replica| replica.membership().has_quorum());
         let grant = match own {
             _ if !has_quorum => None,
             Some(token) => match vms.renew(&id, token).await {

@@ -5,7 +5,7 @@ use std::fmt;
 
 use folkmoot_core::clock::Millis;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_fleet::leases::LeaseNews;
+use folkmoot_fleet::leases::LeaseLogRecord;
 
 use super::names::node_name;
 use super::story::{Written, seconds};
@@ -86,8 +86,8 @@ impl fmt::Display for Lease {
 
 impl Leases {
     /// Notes an answer that `node` got from the voters. Call this in the order of time.
-    pub fn note(&mut self, at_us: u64, node: usize, news: LeaseNews) {
-        let LeaseNews { lock, token, holder, lease_ms, renewal, is_grant } = news;
+    pub fn note(&mut self, at_us: u64, node: usize, news: LeaseLogRecord) {
+        let LeaseLogRecord { lock, token, holder, lease_ms, renewal, is_grant } = news;
         let until_us = at_us.saturating_add(lease_ms.saturating_mul(1_000));
         if let Some(last) = self.0.iter_mut().rfind(|lease| lease.lock == lock) {
             if last.token == token && holder.is_some() && renewal > last.renewal && !last.is_released {
@@ -204,9 +204,13 @@ mod tests {
         for (second, node, token, renewal, is_grant) in [(1, 0, 1, 0, true), (2, 0, 1, 1, false), (6, 1, 2, 0, true)] {
             let lock = "cron".into();
             let holder = Some("me".into());
-            leases.note(second * SECOND, node, LeaseNews { lock, token, holder, lease_ms: 3_000, renewal, is_grant });
+            leases.note(
+                second * SECOND,
+                node,
+                LeaseLogRecord { lock, token, holder, lease_ms: 3_000, renewal, is_grant },
+            );
         }
-        leases.note(8 * SECOND, 1, LeaseNews { lock: "cron".into(), token: 2, ..LeaseNews::default() });
+        leases.note(8 * SECOND, 1, LeaseLogRecord { lock: "cron".into(), token: 2, ..LeaseLogRecord::default() });
         leases
     }
 

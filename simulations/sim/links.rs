@@ -45,7 +45,7 @@ impl World {
     fn wanted(&self, host: usize) -> Vec<usize> {
         let large = self.is_large();
         match self.hosts[host].replica() {
-            Some(replica) if replica.membership().in_tree() || (large && replica.cluster().is_some()) => {
+            Some(replica) if replica.membership().uses_tree() || (large && replica.cluster().is_some()) => {
                 let wanted = replica.membership().wanted_links();
                 let is_linked =
                     |node| self.host_of(node).is_some_and(|it| self.network.between.contains_key(&pair(host, it)));

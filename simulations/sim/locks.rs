@@ -7,7 +7,7 @@ use folkmoot_core::engine::paxos::{QuorumError, QuorumReply, QuorumResult};
 
 use super::driver::Driver;
 use super::oracle::fence::Resources;
-use super::oracle::locks::{History, Place};
+use super::oracle::locks::{LockHistory, Place};
 use super::oracle::wrong;
 use super::plain::plain;
 use super::probe::Probe;
@@ -31,11 +31,11 @@ pub struct Locks {
     again: BTreeMap<(usize, usize), RequestId>,
     requests: u128,
     resources: Resources,
-    pub history: History,
+    pub history: LockHistory,
 }
 
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct PendingLockRequest {
     client: usize,
     lock: usize,
     request: Option<RequestId>,
@@ -91,17 +91,23 @@ impl Locks {
         }
         let (change, request) = self.next_change(client, lock);
         let floor = self.history.place(lock);
-        Some(Self::request(world, home, change, Asked { client, lock, request, floor }))
+        Some(Self::request(world, home, change, PendingLockRequest { client, lock, request, floor }))
     }
 
-    fn request(world: &mut World, host: usize, change: LockChange, asked: Asked) -> Request {
+    fn request(world: &mut World, host: usize, change: LockChange, asked: PendingLockRequest) -> Request {
         let name = name(asked.lock);
         world.note(host, None, What::Write, || plain(&format!("client {} asks {change:?} of {name}", asked.client)));
         Request::Lock { host, name, change, asked }
     }
 
     /// Handles the answer to a client's request.
-    pub(super) fn on_answer(&mut self, world: &mut World, host: usize, asked: Asked, outcome: QuorumResult) {
+    pub(super) fn on_answer(
+        &mut self,
+        world: &mut World,
+        host: usize,
+        asked: PendingLockRequest,
+        outcome: QuorumResult,
+    ) {
         let place = (asked.client, asked.lock);
         match outcome {
             Ok(QuorumReply::Lock(verdict)) => {
@@ -132,7 +138,7 @@ impl Locks {
                 self.held.remove(&place);
             }
             // The lock was released, renewed or read. Forget the token if the client no longer holds the lock.
-            LockVerdict::Is(lock) => {
+            LockVerdict::Current(lock) => {
                 let token = self.held.get(&place).copied();
                 if token.is_some_and(|token| lock.token > token || lock.held.is_none()) {
                     self.held.remove(&place);
@@ -154,7 +160,7 @@ impl Simulation {
         let floor = self.driver.programs.locks.history.place(0);
         let is_decided = |driver: &Driver| driver.world.probes.count(Probe::Decided) > decided;
         let is_alive = self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_decided, |driver| {
-            let asked = Asked { client: 0, lock: 0, request: None, floor };
+            let asked = PendingLockRequest { client: 0, lock: 0, request: None, floor };
             let request = Locks::request(&mut driver.world, home, LockChange::Read, asked);
             driver.ask(Some(request));
         });

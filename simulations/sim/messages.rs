@@ -8,7 +8,7 @@ use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Position, Prior
 
 use super::driver::Driver;
 use super::oracle::ledger::GlobalDot;
-use super::oracle::messages::{History, Sent, check_priorities};
+use super::oracle::messages::{MessageHistory, Sent, check_priorities};
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::rng::Rng;
@@ -25,7 +25,7 @@ const RECIPIENTS: [&str; 5] = ["r0", "r1", "r2", "group:builders", "all"];
 #[derive(Debug, Default)]
 pub struct Messages {
     rng: Rng,
-    history: History,
+    history: MessageHistory,
     /// For each client: its number as a sender, and the first op of its last message.
     senders: BTreeMap<usize, (u64, GlobalDot)>,
     receivers: [Receiver; RECEIVERS],

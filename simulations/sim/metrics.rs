@@ -7,7 +7,7 @@ use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::metrics::Ranking;
 use folkmoot_fleet::workers::{Assignment, COLLECTION, Needs, Worker, WorkerSpec, metrics, worker_of};
 
-use super::oracle::metrics::{History, check_spread};
+use super::oracle::metrics::{MetricHistory, check_spread};
 use super::plain::plain;
 use super::probe::Probe;
 use super::rng::Rng;
@@ -25,7 +25,7 @@ const MAX_AGE_MS: u64 = 400;
 pub struct Metrics {
     rng: Rng,
     published: u64,
-    history: History,
+    history: MetricHistory,
 }
 
 impl Metrics {

@@ -4,7 +4,7 @@
 use folkmoot_core::engine::message::{MemberAttributes, Reachability};
 
 use super::host::Host;
-use super::network::{Network, pair};
+use super::network::{SimulatedNetwork, pair};
 use super::oracle::{Verdict, voters};
 use super::probe::Probe;
 use super::scenario::Expectation;
@@ -23,7 +23,7 @@ pub struct Circuit {
     is_broken: bool,
 }
 
-impl Network {
+impl SimulatedNetwork {
     /// True if no other host can dial this host.
     pub fn is_behind_nat(&self, host: usize) -> bool {
         self.settings.behind_nat.contains(&host)
@@ -141,7 +141,7 @@ fn judge_voters(world: &World) -> Verdict {
             region: world.network.region(host),
             is_behind_nat: world.network.is_behind_nat(host),
             abstains: world.plan.scenario.cluster.non_voting.contains(&host),
-            votes: replica.ballots().is_voter(&replica.id().node),
+            votes: replica.consensus().is_voter(&replica.id().node),
         })
     };
     voters::check(&world.stayers().into_iter().filter_map(member).collect::<Vec<_>>())

@@ -73,7 +73,7 @@ impl NetworkFaults {
 }
 
 #[derive(Debug, Default)]
-pub struct Network {
+pub struct SimulatedNetwork {
     pub settings: Settings,
     pub faults: NetworkFaults,
     pub links: BTreeMap<u64, Link>,
@@ -105,7 +105,7 @@ pub fn pair(a: usize, b: usize) -> (usize, usize) {
     (a.min(b), a.max(b))
 }
 
-impl Network {
+impl SimulatedNetwork {
     pub fn new(settings: Settings, seed: u64) -> Self {
         Self {
             settings,

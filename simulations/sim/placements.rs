@@ -8,15 +8,15 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::paxos::Guard;
+use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacities, Capacity, CapacityError, ESCROW, Escrow, Placed};
 use serde_json::Map;
 
 use super::flows::SimHost;
-use super::oracle::capacity::History;
-use super::oracle::decisions::Asked;
+use super::oracle::capacity::CapacityHistory;
+use super::oracle::decisions::DecisionRequest;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
@@ -41,7 +41,7 @@ pub struct Placements {
     rng: Rng,
     /// How often clients released each thing on each worker.
     releases: BTreeMap<Place, u64>,
-    pub history: History,
+    pub history: CapacityHistory,
 }
 
 fn worker(worker: usize) -> String {
@@ -71,7 +71,7 @@ impl Placements {
     }
 
     /// Checks and records a quorum's decision about the capacity of a worker.
-    pub fn decided(&mut self, document: &str, guard: &Guard) -> Verdict {
+    pub fn decided(&mut self, document: &str, guard: &DocumentRegister) -> Verdict {
         let Some(worker) = (0..WORKERS).find(|worker| name(*worker) == document) else { return Ok(()) };
         match escrow_of(guard.fields.get(ESCROW)) {
             Ok(escrow) => self.history.answered(worker, guard.fields.version, &escrow),
@@ -81,7 +81,7 @@ impl Placements {
 
     /// Tells the oracle which disk a host has when it reclaims the right of a replica. This disk may lack some placements
     /// that the replica made with this right.
-    pub(super) fn on_question(&mut self, world: &World, host: usize, asked: &Asked) {
+    pub(super) fn on_question(&mut self, world: &World, host: usize, asked: &DecisionRequest) {
         let Some(worker) = (0..WORKERS).find(|worker| name(*worker) == asked.document) else { return };
         let rights = |fields: &[(String, Option<Vec<u8>>)]| Some(escrow_of(fields.first()?.1.as_deref()).ok()?.rights);
         let (Some(before), Some(after)) = (rights(&asked.change.tests), rights(&asked.change.set)) else { return };
@@ -119,7 +119,7 @@ impl Placements {
 
         if read.escrow.limits.is_nothing() {
             return world.begin_flow(home, None, move |sim_host| async move {
-                let _ = Capacities::on(sim_host).limit(&worker(at), &amount(LIMIT)).await;
+                let _ = Capacities::on(sim_host).set_limits(&worker(at), &amount(LIMIT)).await;
             });
         }
         let thing = self.rng.index(THINGS);
@@ -158,7 +158,7 @@ impl Placements {
             let (_, void) = read.placements();
             let is_void = void.iter().any(|placed| !read.escrow.rights.contains_key(&placed.by));
             world.probes.reached_if(Probe::PlacementVoid, is_void);
-            world.record_verdict(host, History::check_read(&read));
+            world.record_verdict(host, CapacityHistory::check_read(&read));
         }
     }
 
@@ -176,7 +176,7 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
     let capacities = Capacities::on(host.clone());
     let index = host.index();
     let thing = thing(at.1);
-    let me = host.look(Replica::id).to_string();
+    let me = host.read_replica(Replica::id).to_string();
     let right = || capacities.read(&worker(at.0)).ok().and_then(|read| read.escrow.rights.get(&me).cloned());
     let before = right();
     let by = me.clone();

@@ -5,7 +5,7 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL, OPENED};
 use folkmoot_core::engine::paxos::Take;
 use folkmoot_core::engine::paxos::lock::RequestId;
-use folkmoot_core::engine::{Awaited, Input, Now, Output, Replica};
+use folkmoot_core::engine::{AwaitedDurability, Input, Now, Output, Replica};
 use folkmoot_fleet::vms::{self, Vm, VmSpec, fields_of};
 use serde_json::{Value as Json, json};
 
@@ -63,8 +63,9 @@ impl World {
             let request = RequestId(u128::MAX - vm as u128);
             let run = Vm::run(Take { holder: worker.clone(), lease: LEASE, request });
             let Ok(change) = run.change(request, replica.schemas().of(vms::COLLECTION).0) else { continue };
-            self.record_change(replica, &name, |replica, now| _ = replica.ask_fields(&name, change, now));
-            let Some((guard, view)) = replica.ballots().acceptor().guard(&name).zip(replica.view(&name)) else {
+            self.record_change(replica, &name, |replica, now| _ = replica.propose_fields_change(&name, change, now));
+            let Some((guard, view)) = replica.consensus().acceptor().document_register(&name).zip(replica.view(&name))
+            else {
                 continue;
             };
             let edits = vms::started(&Vm::of(&name, &view.fields, Vec::new()), &worker, guard.lock.token);
@@ -95,7 +96,9 @@ impl World {
 
     fn write_recorded(&mut self, replica: &mut Replica, name: &str, write: Write) {
         let Ok(address) = Address::parse(name) else { return };
-        self.record_change(replica, name, |replica, now| _ = replica.write(&[(address, write)], Awaited::Here, now));
+        self.record_change(replica, name, |replica, now| {
+            _ = replica.write(&[(address, write)], AwaitedDurability::Here, now)
+        });
     }
 
     fn record_change(&mut self, replica: &mut Replica, name: &str, change: impl FnOnce(&mut Replica, Now)) {
@@ -132,7 +135,7 @@ impl Driver {
             let index = world.add_host();
             let skew = world.rng.between(0, 2 * cluster.skew_ms) as i64 - cluster.skew_ms as i64;
             world.hosts[index].clock.offset_ms = skew;
-            let start_us = if host == 0 { 0 } else { world.rng.below(cluster.start_within.us() + 1) };
+            let start_us = if host == 0 { 0 } else { world.rng.below(cluster.start_within.as_us() + 1) };
             if world.sleeper() != Some(host) {
                 world.at(start_us, Next::Start { host });
             }

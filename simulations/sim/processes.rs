@@ -5,7 +5,7 @@ use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::hooks::{Hooks, Mutant};
 use folkmoot_core::engine::rows::persist::DiskWrite;
-use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
+use folkmoot_core::engine::{AwaitedDurability, Config, DiskWriteId, Input, LoadError, LoadedStore, Replica};
 
 use super::disk::{Damage, DiskFault};
 use super::driver::{Driver, WATCH_US};
@@ -42,7 +42,7 @@ impl World {
         NodeId(node)
     }
 
-    pub(super) fn config(&mut self, host: usize, loaded: &Loaded) -> Config {
+    pub(super) fn config(&mut self, host: usize, loaded: &LoadedStore) -> Config {
         let mut incarnation = [0; 16];
         incarnation[..8].copy_from_slice(&self.rng.bits().to_le_bytes());
         incarnation[8..].copy_from_slice(&self.rng.bits().to_le_bytes());
@@ -59,7 +59,7 @@ impl World {
         Config {
             name: self.hosts[host].name.clone(),
             incarnation: Incarnation(incarnation),
-            found: founds.then_some(CLUSTER),
+            cluster_to_create: founds.then_some(CLUSTER),
             joins: !founds,
             rebuilt: std::mem::take(&mut self.hosts[host].was_rebuilt),
             disk_id: self.hosts[host].disk.id,
@@ -79,7 +79,7 @@ impl World {
     }
 
     /// Reads the disk of a host, and lets the oracle check the result.
-    pub(super) fn load(&mut self, host: usize) -> Result<Loaded, Damage> {
+    pub(super) fn load(&mut self, host: usize) -> Result<LoadedStore, Damage> {
         let loaded = self.hosts[host].disk.load(&Hooks::new(self.hooks.mutant, 0, 0));
         self.record_verdict(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
         self.probes.reached_if(Probe::TornRecord, loaded.as_ref().is_ok_and(|loaded| !loaded.log.warnings.is_empty()));
@@ -87,7 +87,7 @@ impl World {
         loaded
     }
 
-    fn set_aside(&mut self, host: usize) -> Loaded {
+    fn set_aside(&mut self, host: usize) -> LoadedStore {
         let Host { disk, node, .. } = &mut self.hosts[host];
         let loaded = disk.quarantine(*node, &Hooks::new(self.hooks.mutant, 0, 0));
         self.record_verdict(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
@@ -101,7 +101,7 @@ impl World {
         loaded
     }
 
-    pub(super) fn disk_starts(&mut self, host: usize, ticket: Ticket) {
+    pub(super) fn disk_starts(&mut self, host: usize, ticket: DiskWriteId) {
         let [low, high] = self.plan.scenario.disk.sync_ms;
         let us = ((low + self.rng.unit() * (high - low)) * 1_000.0) as u64;
         let (us, works) = match self.hosts[host].disk.fault {
@@ -149,7 +149,7 @@ impl Driver {
         }
         world.probes.reached_if(Probe::Restarted, world.hosts[host].generation > 0);
         let loaded = match world.load(host) {
-            Ok(loaded) => match loaded.discarded(&world.hosts[host].node) {
+            Ok(loaded) => match loaded.discard_reason(&world.hosts[host].node) {
                 None => loaded,
                 Some(reason) => {
                     world.note(host, None, What::Disk, || format!("set aside: {reason}"));
@@ -270,7 +270,7 @@ impl Driver {
         }
     }
 
-    pub(super) fn disk_done(&mut self, host: usize, ticket: Ticket, works: bool) {
+    pub(super) fn disk_done(&mut self, host: usize, ticket: DiskWriteId, works: bool) {
         let end = if works { "is durable" } else { "failed" };
         let detail = ticket.0 ^ u64::from(works) << 63;
         let world = &mut self.world;
@@ -295,7 +295,7 @@ impl Driver {
     pub(super) fn write(&mut self, host: usize, writes: &[(Address, Write)]) {
         let documents: Vec<String> = writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
         self.locally(host, &documents, |replica, now| {
-            let _ = replica.write(writes, Awaited::Here, now);
+            let _ = replica.write(writes, AwaitedDurability::Here, now);
         });
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use folkmoot_core::engine::paxos::{FieldsOutcome, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult};
-use folkmoot_fleet::leases::LeaseNews;
+use folkmoot_fleet::leases::LeaseLogRecord;
 use folkmoot_fleet::{capacity, tasks, vms};
 
 use super::acting::Acting;
@@ -100,7 +100,7 @@ impl Programs {
             _ => None,
         };
         asked.iter().for_each(|asked| self.placements.on_question(world, host, asked));
-        let voters = || world.hosts[host].replica()?.ballots().voters().cloned();
+        let voters = || world.hosts[host].replica()?.consensus().voters().cloned();
         let eviction = name.strip_prefix("members/").and_then(|id| Some((id.parse().ok()?, voters())));
         Question::Flow(FlowQuestion { subject, name, asked, eviction }.into())
     }
@@ -123,7 +123,8 @@ impl Programs {
             Question::Flow(question) => {
                 let takes = question.asked.as_ref().is_some_and(|asked| asked.change.take.is_some());
                 if world.plan.scenario.is_about_own_program()
-                    && let Some(news) = outcome.as_ref().ok().and_then(|it| LeaseNews::of(&question.name, takes, it))
+                    && let Some(news) =
+                        outcome.as_ref().ok().and_then(|it| LeaseLogRecord::of(&question.name, takes, it))
                 {
                     world.evidence.leases.note(world.now_us, host, news);
                 }
@@ -162,9 +163,9 @@ impl Programs {
                     });
                 }
                 match collection {
-                    Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.guard),
-                    Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.guard, &world.decided),
-                    Some(capacity::COLLECTION) => self.placements.decided(name, &verdict.guard),
+                    Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.register),
+                    Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.register, &world.decided),
+                    Some(capacity::COLLECTION) => self.placements.decided(name, &verdict.register),
                     _ => Ok(()),
                 }
             }

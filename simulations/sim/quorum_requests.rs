@@ -8,7 +8,7 @@ use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequestId, QuorumResult, 
 use super::driver::Driver;
 
 use super::locks;
-use super::oracle::decisions::Asked;
+use super::oracle::decisions::DecisionRequest;
 use super::trace::What;
 use super::world::World;
 
@@ -16,9 +16,9 @@ use super::world::World;
 #[derive(Debug)]
 pub(super) enum Question {
     /// A client asks about a lock.
-    Lock(locks::Asked),
+    Lock(locks::PendingLockRequest),
     /// A client asks about a field of a document.
-    Decision { client: usize, document: usize, asked: Box<Asked> },
+    Decision { client: usize, document: usize, asked: Box<DecisionRequest> },
     /// A client sets the fence of a replica to the given state. With `None`, the client only reads the fence.
     Fence(ReplicaId, Option<FenceState>),
     /// A workflow asks about a register.
@@ -31,7 +31,7 @@ pub(super) struct FlowQuestion {
     pub subject: String,
     pub name: String,
     /// Set if the question is about decided fields.
-    pub asked: Option<Asked>,
+    pub asked: Option<DecisionRequest>,
     /// Set for an eviction: the member, and the voters that the node knew when it asked.
     pub eviction: Option<(NodeId, Option<Voters>)>,
 }
@@ -39,7 +39,7 @@ pub(super) struct FlowQuestion {
 /// A question that a client wants its node to ask the voters.
 #[derive(Debug)]
 pub(super) enum Request {
-    Lock { host: usize, name: String, change: LockChange, asked: locks::Asked },
+    Lock { host: usize, name: String, change: LockChange, asked: locks::PendingLockRequest },
     Fields { host: usize, name: String, change: FieldsChange, question: Question },
 }
 
@@ -59,11 +59,11 @@ impl Driver {
         }
     }
 
-    fn ask_lock(&mut self, host: usize, name: &str, change: LockChange, asked: locks::Asked) {
+    fn ask_lock(&mut self, host: usize, name: &str, change: LockChange, asked: locks::PendingLockRequest) {
         let now = self.world.now(host);
         let world = &mut self.world;
         let Some(process) = &mut world.hosts[host].process else { return };
-        let id = process.replica.ask_lock(name, change, now);
+        let id = process.replica.propose_lock_change(name, change, now);
         world.trace.step(world.now_us, host, What::Write, id.0);
         world.record_question(host, id, Question::Lock(asked));
         self.flush(host);
@@ -74,7 +74,7 @@ impl Driver {
         let sim_host = process.sim_host.clone();
         let mut asked = QuorumRequestId(0);
         self.locally(host, &[name.to_owned()], |replica, now| {
-            let id = replica.ask_fields(name, change, now);
+            let id = replica.propose_fields_change(name, change, now);
             sim_host.report(move |_, world| world.record_question(host, id, question));
             asked = id;
         });

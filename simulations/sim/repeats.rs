@@ -5,25 +5,25 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::{Address, Edit, Write};
-use folkmoot_fleet::repeats::{Admission, NumberedWrite, Refusal, Retention, Ticket, plan_expiry};
+use folkmoot_fleet::repeats::{Admission, ClientRetention, NumberedWrite, Refusal, Ticket, plan_expiry};
 
 use super::driver::Driver;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::ledger::GlobalDot;
-use super::oracle::repeats::{History, check_memory};
+use super::oracle::repeats::{RepeatHistory, check_memory};
 use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::{COUNTER, Transaction};
 use super::world::World;
 
 /// The nodes remember few clients, so that records expire while their clients repeat.
-const RETENTION: Retention = Retention { clients_max: 16, idle_ms: 4_000 };
+const RETENTION: ClientRetention = ClientRetention { clients_max: 16, idle_ms: 4_000 };
 const DOCUMENT: &str = "counters/numbered";
 
 #[derive(Debug, Default)]
 pub struct Repeats {
     rng: Rng,
-    history: History,
+    history: RepeatHistory,
     clients: BTreeMap<usize, Client>,
     /// Requests that the network delivers later. Nobody waits for their answers.
     delayed: Vec<Request>,

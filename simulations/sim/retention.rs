@@ -17,10 +17,10 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::cache::{Cache, CacheMemory};
 use folkmoot_fleet::tasks::{QUEUE_DEFAULT, RetentionChange, retention};
 use folkmoot_fleet::upkeep::idempotency::{AT_MS, REQUEST};
-use folkmoot_fleet::upkeep::workers::{Machine, note_worker, report_host};
-use folkmoot_fleet::upkeep::{self, Parts};
-use folkmoot_fleet::workers::automatic::Contact;
-use folkmoot_fleet::workers::{self, HOST_METRICS, Resources, Status, Worker, WorkerSpec, measured, worker_of};
+use folkmoot_fleet::upkeep::workers::{HostMetricsSource, record_implicit_heartbeat, report_host};
+use folkmoot_fleet::upkeep::{self, UpkeepOptions};
+use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
+use folkmoot_fleet::workers::{self, HOST_METRICS, Resources, Status, Worker, WorkerSpec, measurements, worker_of};
 use serde_json::{Value as Json, json};
 
 use super::driver::Driver;
@@ -72,11 +72,11 @@ struct Renewal {
     creation: HybridTime,
 }
 
-impl Machine for SimHost {
+impl HostMetricsSource for SimHost {
     async fn measure(&mut self) -> Vec<(&'static str, Json)> {
         let changing = self.now().mono_us + 10_000_000_000;
         HOST_METRICS
-            .map(|name| (name, json!(if measured::SIZES.contains(&name) { 1_u64 << 34 } else { changing })))
+            .map(|name| (name, json!(if measurements::SIZES.contains(&name) { 1_u64 << 34 } else { changing })))
             .into()
     }
 
@@ -95,7 +95,7 @@ impl Retention {
         let Some(sim_host) = world.hosts[host].process.as_ref().map(|process| process.sim_host.clone()) else { return };
         let cache = Cache::on(sim_host.clone(), memory);
         let announcer = sim_host.clone();
-        let parts = Parts { cache, key_age: KEY_AGE, announce: Box::new(move || announcer.announce()) };
+        let parts = UpkeepOptions { cache, key_age: KEY_AGE, announce: Box::new(move || announcer.announce()) };
         for (name, task) in upkeep::tasks(&sim_host, parts) {
             world.begin_flow(host, Some(name.to_owned()), |_| task);
         }
@@ -144,12 +144,15 @@ impl Retention {
         world.probes.reached(Probe::WorkerChanged);
         let Some(worker) = worker_at(world, home, host).filter(|_| draw >= 2) else {
             return world.begin_flow(home, None, move |sim_host| async move {
-                note_worker(&sim_host, Contact { worker: &format!("auto-{draw}"), host: None, may_write: false });
+                record_implicit_heartbeat(
+                    &sim_host,
+                    ImplicitHeartbeat { worker: &format!("auto-{draw}"), host: None, may_write: false },
+                );
             });
         };
         let capacity = Some(Resources([("cpus".to_owned(), 4)].into()));
         let edits = match draw {
-            2..4 => workers::become_status(&worker, Status::Draining),
+            2..4 => workers::change_status(&worker, Status::Draining),
             4..8 if host % 3 != 2 => return transaction.writes.extend(self.undrain(&worker, host)),
             _ => workers::update(Some(&worker), &WorkerSpec { capacity, ..WorkerSpec::default() }),
         };
@@ -158,7 +161,7 @@ impl Retention {
 
     fn undrain(&mut self, worker: &Worker, host: usize) -> Option<(Address, Write)> {
         self.undrained.insert(host);
-        edit(worker, workers::become_status(worker, Status::Active).ok()?)
+        edit(worker, workers::change_status(worker, Status::Active).ok()?)
     }
 
     pub fn has_lost_writes(&self, document: &str) -> bool {
@@ -271,7 +274,7 @@ impl Retention {
         };
         let state = process.replica.state();
         let deleted = state.document(name).filter(|document| leftovers::is_deleted(document));
-        let lost = deleted.into_iter().flat_map(leftovers::of).flat_map(|cell| cell.valued());
+        let lost = deleted.into_iter().flat_map(leftovers::of).flat_map(|cell| cell.live_entries());
         let mut writers = lost.filter_map(|entry| world.host_of(&state.replica_table().id(entry.dot.slot()).node));
         let is_owed = |writer: &usize| {
             let renewals = self.renewals.get(name).into_iter().flatten();
@@ -315,7 +318,7 @@ impl Driver {
 
 /// The stamps of a document's creations. Concurrent creations merge, so it can have several.
 fn creations(document: &Document) -> impl Iterator<Item = HybridTime> {
-    document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.at)
+    document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.live_entries()).map(|entry| entry.at)
 }
 
 /// The worker of `host`, as the node at `home` knows it.
@@ -349,8 +352,8 @@ fn check_key(world: &World, host: usize, name: &str, record: &Document) -> Verdi
 /// Checks that the last write of a field is at least this old, by the true time.
 fn check_age(world: &World, host: usize, name: &str, document: &Document, field: &str, age_ms: u64) -> Verdict {
     let Some(process) = &world.hosts[host].process else { return Ok(()) };
-    let document = leftovers::without(document);
-    let entries = document.cells_of(field).flat_map(|cell| cell.valued());
+    let document = leftovers::strip(document);
+    let entries = document.cells_of(field).flat_map(|cell| cell.live_entries());
     let written_us =
         entries.filter_map(|entry| Some(world.ledger.op(process.shadow.slots().global(entry.dot))?.at_us)).max();
     let true_ms = (world.now_us + world.hosts[host].clock.skipped_us - written_us.unwrap_or_default()) / 1_000;

@@ -3,7 +3,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use folkmoot_core::engine::{Loaded, Replica};
+use folkmoot_core::engine::{LoadedStore, Replica};
 use serde::Serialize;
 
 use super::acting::Acting;
@@ -167,7 +167,7 @@ impl World {
 impl Simulation {
     /// Waits until all remaining nodes agree, then checks that they still agree later.
     fn second_act(&mut self, healed_us: u64) -> Option<u64> {
-        let deadline_us = healed_us.saturating_add(self.driver.world.plan.scenario.converged_within().us());
+        let deadline_us = healed_us.saturating_add(self.driver.world.plan.scenario.converged_within().as_us());
         if !self.lift_fences(deadline_us) {
             // A replica stays fenced, so the nodes cannot agree.
             return None;
@@ -290,7 +290,7 @@ impl Simulation {
 
     /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
     /// node was cloned, or if it is hostile.
-    fn check_audit(&mut self, host: usize, loaded: &Loaded) {
+    fn check_audit(&mut self, host: usize, loaded: &LoadedStore) {
         let world = &mut self.driver.world;
         let at = &world.hosts[host];
         let node = at.node;
@@ -340,7 +340,7 @@ fn nodes_agree(world: &World) -> bool {
 
 /// True if a node has not yet reported a partition that has ended.
 fn has_unreported_partitions(world: &World) -> bool {
-    world.staying_replicas().any(|replica| replica.cuts().has_unreported())
+    world.staying_replicas().any(|replica| replica.partitions().has_unreported())
 }
 
 fn planned_cut(world: &World) -> Option<Cut> {
@@ -348,7 +348,9 @@ fn planned_cut(world: &World) -> Option<Cut> {
     let groups = fault.groups.as_ref()?;
     let heal = fault.heal?;
     let calm = |host: &Host| {
-        host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.membership().in_tree())
+        host.generation == 1
+            && !host.disturbed
+            && host.replica().is_some_and(|replica| !replica.membership().uses_tree())
     };
     let covered = groups.iter().map(Vec::len).sum::<usize>() == world.hosts.len();
     let long = fault.at.0 >= CUT_MS_MIN.0 && heal.0 >= fault.at.0 + CUT_MS_MIN.1;
@@ -357,7 +359,7 @@ fn planned_cut(world: &World) -> Option<Cut> {
         return None;
     }
     let sides = groups.iter().map(|group| group.iter().map(|host| world.hosts[*host].node).collect());
-    Some(Cut { from_us: fault.at.us(), until_us: heal.us(), epoch_ms: EPOCH_MS, sides: sides.collect() })
+    Some(Cut { from_us: fault.at.as_us(), until_us: heal.as_us(), epoch_ms: EPOCH_MS, sides: sides.collect() })
 }
 
 /// The sum of all sequence numbers in the clocks of the remaining nodes. It changes with every op that arrives.

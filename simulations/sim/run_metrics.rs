@@ -71,7 +71,7 @@ impl World {
     }
 
     fn idle_us(&self) -> Range<u64> {
-        let from_us = self.plan.scenario.workload.from.us();
+        let from_us = self.plan.scenario.workload.from.as_us();
         from_us / 3 * 2..from_us
     }
 

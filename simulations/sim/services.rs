@@ -10,7 +10,7 @@ use folkmoot_fleet::services::{Answer, COLLECTION, Check, CheckOutcome, Prober, 
 use folkmoot_fleet::{Host, services};
 
 use super::flows::SimHost;
-use super::oracle::services::{History, Truth};
+use super::oracle::services::{ServiceHistory, Truth};
 use super::probe::Probe;
 use super::rng::Rng;
 use super::workload::{Kind, Transaction};
@@ -27,12 +27,12 @@ const STEADY_US: (u64, u64) = (2_000_000, 7_000_000);
 #[derive(Debug, Default)]
 pub struct Services {
     rng: Rng,
-    pub(super) mocks: Vec<Mock>,
-    pub(super) history: History,
+    pub(super) mocks: Vec<MockService>,
+    pub(super) history: ServiceHistory,
 }
 
 #[derive(Debug)]
-pub(super) struct Mock {
+pub(super) struct MockService {
     pub address: Address,
     pub spec: ServiceSpec,
     /// The service is on the same side of each partition as this host. It survives the death of the host's node.
@@ -85,7 +85,7 @@ impl Services {
             // Some services never fail.
             let holds_us = if rng.happens(0.2) { u64::MAX } else { rng.below(STEADY_US.0) };
             let Ok(address) = services::address(id) else { continue };
-            mocks.push(Mock {
+            mocks.push(MockService {
                 address,
                 spec,
                 near,
@@ -96,7 +96,7 @@ impl Services {
                 holds_us,
             });
         }
-        Self { rng, mocks, history: History::default() }
+        Self { rng, mocks, history: ServiceHistory::default() }
     }
 
     fn find(&self, service: &str) -> Option<usize> {
@@ -117,7 +117,7 @@ impl Services {
         if !workload.mix.contains_key(&Kind::Service) {
             return;
         }
-        let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
+        let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.as_us()).mono_us);
 
         world.begin_flow(host, None, move |sim_host| async move {
             let checks = services::monitor(sim_host.clone(), MockProber(sim_host.clone()));
@@ -137,7 +137,9 @@ impl Services {
         let mock = &mut self.mocks[at];
         let write = match services::is_service(replica, mock.address.as_str()) {
             true => self.rng.happens(0.002).then_some(Write::Delete),
-            false => services::define(replica, &mock.address, &mock.spec, now).ok().map(|it| Write::Upsert(vec![it])),
+            false => services::plan_definition(replica, &mock.address, &mock.spec, now)
+                .ok()
+                .map(|it| Write::Upsert(vec![it])),
         };
         if let Some(write) = write {
             mock.defined_us = now_us;

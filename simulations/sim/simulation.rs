@@ -34,7 +34,7 @@ impl Simulation {
         self.driver.add_first_hosts();
         let world = &mut self.driver.world;
         if world.plan.scenario.has_workload() {
-            world.at(world.plan.scenario.workload.from.us(), Next::Client);
+            world.at(world.plan.scenario.workload.from.as_us(), Next::Client);
         }
         Faults::plan(world);
         self.driver.programs.acting.plan(world);
@@ -85,7 +85,7 @@ impl Simulation {
             Next::Notice { link, host } => self.driver.notice(link, host),
             Next::Closed { link, host } => self.driver.close_end(link, host, "the other end closed"),
             Next::Client => self.clients.act(&mut self.driver),
-            Next::Turn { copy } => self.driver.programs.acting.take_turn(&mut self.driver.world, copy),
+            Next::Turn { copy } => self.driver.programs.acting.admit_next(&mut self.driver.world, copy),
             Next::Deadline { expect } => self.driver.expectations.on_deadline(&mut self.driver.world, expect),
             Next::LookAtMembers => self.driver.expectations.look_at_members(&mut self.driver.world),
             Next::Fault { fault } => self.faults.begin(&mut self.driver, fault),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
-use folkmoot_core::engine::paxos::Guard;
+use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
     AFTER, COLLECTION, DUE_MS, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows,
@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::driver::Driver;
 use super::flows::SimHost;
-use super::oracle::decisions::History;
+use super::oracle::decisions::DecisionHistory;
 use super::oracle::fence::Resources;
 use super::oracle::tasks::Prerequisites;
 use super::oracle::{Verdict, tasks, wrong};
@@ -108,7 +108,7 @@ impl Tasks {
     }
 
     /// Checks a decision that a quorum made about a task.
-    pub fn decided(&mut self, task: &str, guard: &Guard, history: &History) -> Verdict {
+    pub fn decided(&mut self, task: &str, guard: &DocumentRegister, history: &DecisionHistory) -> Verdict {
         tasks::check(task, history)?;
         self.resources.held("tasks", task, &guard.lock)
     }
@@ -185,14 +185,14 @@ fn retry(world: &mut World, home: usize, task: usize) {
 pub(super) fn check_deletion(host: &SimHost, name: &str) {
     if host.subject() == "retention" {
         let index = host.index();
-        let verdict = host.look(|replica| tasks::check_unneeded(replica, name, host.now()));
+        let verdict = host.read_replica(|replica| tasks::check_unneeded(replica, name, host.now()));
         host.report(move |_, world| world.record_verdict(index, verdict));
     }
 }
 
 /// Checks whether version 0.3, which knows neither `after` nor `due_ms`, would hand out this task too early.
 fn check_previous_version(host: &SimHost, task: usize) {
-    let Some(mut fields) = host.look(|replica| Some(replica.view(&name(task))?.fields)) else { return };
+    let Some(mut fields) = host.read_replica(|replica| Some(replica.view(&name(task))?.fields)) else { return };
     fields.retain(|field, _| field != AFTER && field != DUE_MS);
     let seen = Task::of(&id(task), &fields, Vec::new());
     let index = host.index();

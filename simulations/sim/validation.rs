@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::clock::{Incarnation, Millis, NodeId, ReplicaId, ReplicaTable};
 use folkmoot_core::conflict::ConflictDetector;
-use folkmoot_core::crdt::based::{Tips, Versioning};
+use folkmoot_core::crdt::ancestry::{ChainTips, Versioning};
 use folkmoot_core::document::address::check_collection;
-use folkmoot_core::document::collections::{self, Property, Writes};
-use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::collections::{self, AllowedWrites, CollectionProperty};
+use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::document::rule::Rule;
 use folkmoot_core::document::{Address, PlanError, Planner, Schema, Write, builtin, plan};
 use folkmoot_core::engine::Limits;
@@ -79,7 +79,7 @@ fn each<K: ToString, T>(
 pub(super) fn check_writable(collection: &str) -> Result<(), String> {
     check_collection(collection).map_err(|error| error.to_string())?;
     match collections::find(collection) {
-        Some(own) if own.writes != Writes::Any || Property::AdminsOnly.holds_for(collection) => {
+        Some(own) if own.writes != AllowedWrites::Any || CollectionProperty::AdminsOnly.holds_for(collection) => {
             Err(format!("Folkmoot uses the collection `{collection}` itself: choose another name"))
         }
         _ => Ok(()),
@@ -251,7 +251,7 @@ impl Scenario {
         each("collections", &self.collections, |name, schema| {
             check_writable(name).map_err(|cause| at("", cause))?;
             builtin::check(name, schema).map_err(|error| at(&format!("fields.{}", error.field), &error))?;
-            ConflictDetector::check(schema).map_err(|error| {
+            ConflictDetector::check_expressions(schema).map_err(|error| {
                 let is_meant = |rule: &Rule| error.place == format!("rule `{}`", rule.name);
                 let rule = schema.rules.iter().position(is_meant).map(|index| format!("rules.{index}.check"));
                 let field = || format!("fields.{}", error.place.split('`').nth(1).unwrap_or_default());
@@ -353,12 +353,12 @@ fn try_put(address: &Address, schema: Schema, write: Write) -> Result<(), PlanEr
     let mut replica_table = ReplicaTable::default();
     let me = replica_table.intern(ReplicaId { node: NodeId([0; 32]), incarnation: Incarnation([0; 16]) });
     let planner = Planner {
-        schema: &builtin::in_force(address.collection(), schema),
+        schema: &builtin::effective_schema(address.collection(), schema),
         replica_table: &replica_table,
         me: me.expect("an empty table has room"),
-        versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: address.as_str() },
-        drafts: &Drafts::inline(),
-        saves_room: false,
+        versioning: Versioning { tips: &ChainTips::default(), next_seq: 1, document: address.as_str() },
+        drafts: &EditDrafts::inline(),
+        is_size_limited: false,
         may_have_leftovers: true,
     };
     plan(None, planner, &write, &mut Vec::new())

@@ -22,7 +22,7 @@ use serde_json::Map;
 use super::driver::Driver;
 use super::flows::SimHost;
 use super::names::node_name as worker;
-use super::oracle::vms::{History, Pins};
+use super::oracle::vms::{Pins, VmHistory};
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::rng::Rng;
@@ -50,7 +50,7 @@ pub struct Vms {
     /// The VMs that have run since everything was healed. This field is `None` until the final check begins. The final
     /// check stops each VM as soon as the VM runs.
     closing: Option<BTreeSet<usize>>,
-    pub history: History,
+    pub history: VmHistory,
     pins: Pins,
 }
 
@@ -240,7 +240,7 @@ impl Vms {
         }
         world.begin_flow(home, None, move |sim_host| async move {
             let limits: Amounts = [("cpus", VMS_MAX as u64)].into_iter().collect();
-            let _ = Capacities::on(sim_host).limit(&worker(home), &limits).await;
+            let _ = Capacities::on(sim_host).set_limits(&worker(home), &limits).await;
         });
     }
 

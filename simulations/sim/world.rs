@@ -11,12 +11,12 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::incident::Incident;
 use folkmoot_core::engine::paxos::QuorumRequestId;
-use folkmoot_core::engine::{Limits, Now, Replica, Ticket};
+use folkmoot_core::engine::{DiskWriteId, Limits, Now, Replica};
 
 use super::evidence::Evidence;
 use super::flows::Flows;
 use super::host::Host;
-use super::network::Network;
+use super::network::SimulatedNetwork;
 use super::oracle::durability::Promises;
 use super::oracle::ledger::Ledger;
 use super::oracle::{Finding, Verdict, decisions};
@@ -72,7 +72,7 @@ pub(super) enum Due {
     },
     // The disk has finished a write, or failed.
     Disk {
-        ticket: Ticket,
+        ticket: DiskWriteId,
         works: bool,
     },
     // The operator learns that writes of the node were discarded.
@@ -107,7 +107,7 @@ pub struct World {
     pub(super) started_on: BTreeMap<NodeId, usize>,
     /// The time at which each member has expired last, in µs.
     pub(super) expired_us: BTreeMap<NodeId, u64>,
-    pub(super) network: Network,
+    pub(super) network: SimulatedNetwork,
     pub(super) ledger: Ledger,
     pub(super) promises: Promises,
     pub(super) rng: Rng,
@@ -120,7 +120,7 @@ pub struct World {
     /// The questions that the voters have not answered yet. The key is (host, generation of the host, question id).
     pub(super) asked: BTreeMap<(usize, u64, QuorumRequestId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
-    pub(super) decided: decisions::History,
+    pub(super) decided: decisions::DecisionHistory,
     pub(super) evidence: Evidence,
     /// The first violation that an oracle found.
     pub finding: Option<Finding>,
@@ -175,7 +175,7 @@ impl std::fmt::Debug for World {
 
 impl World {
     pub fn new(plan: Plan, hooks: HookChoice, trace: Trace) -> Self {
-        let network = Network::new(plan.scenario.network.clone(), plan.seed);
+        let network = SimulatedNetwork::new(plan.scenario.network.clone(), plan.seed);
         Self { limits: plan.limits(), network, rng: Rng::of(plan.seed, "world"), trace, hooks, plan, ..Self::default() }
     }
 
@@ -218,11 +218,11 @@ impl World {
 
     /// True if a majority of the voters is running. A voter counts only if it still has the store with its promises.
     pub(super) fn has_quorum(&self) -> bool {
-        let voters = self.staying_replicas().filter_map(|replica| replica.ballots().voters());
+        let voters = self.staying_replicas().filter_map(|replica| replica.consensus().voters());
         let Some(voters) = voters.max_by_key(|voters| voters.version) else { return false };
         voters.is_quorum(|voter| {
             let mut here = self.staying_replicas().filter(|replica| replica.id().node == voter.node);
-            here.any(|replica| replica.ballots().store() == voter.store)
+            here.any(|replica| replica.consensus().store() == voter.store)
         })
     }
 

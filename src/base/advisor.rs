@@ -114,7 +114,7 @@ pub struct Case {
     /// How serious the conflict is.
     pub severity: Severity,
     /// The earlier choices of the person who last decided on this field. Each strategy has a share, and the shares add
-    /// up to 1. See `Habits::before` in the core.
+    /// up to 1. See `Habits::recent_shares` in the core.
     #[serde(default)]
     pub habit: BTreeMap<Resolver, f64>,
 }

@@ -155,7 +155,7 @@ pub struct Conflict {
     pub siblings: Vec<Sibling>,
     /// The changes that are missing from the merged value.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub overruled: Vec<Lost>,
+    pub overruled: Vec<Overruled>,
     /// Explains the status, for example why a resolver failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
@@ -245,7 +245,7 @@ impl Severity {
 /// A change to a part of a value. The merge has overruled this change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "Overruled")]
-pub struct Lost {
+pub struct Overruled {
     /// The path within the value, such as `spec.ports[name=http].port`.
     pub path: String,
     /// The value that was kept. `None` if the result has no value at this path.

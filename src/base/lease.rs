@@ -1,6 +1,6 @@
 //! Measures a lease at its holder. The holder uses its own clock. It starts the timer before it sends its request. It
 //! stops using the lock before the lease ends. A node that wants the lock waits longer than the lease, see
-//! `Holding::patience_us` in the core.
+//! `Holding::takeover_wait_us` in the core.
 
 use std::ops::Add;
 use std::time::Duration;

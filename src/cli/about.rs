@@ -2,7 +2,7 @@
 
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
-use folkmoot_node::net::Protocols;
+use folkmoot_node::net::ProtocolRange;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
@@ -116,7 +116,7 @@ pub fn build() -> Value {
     json!({
         "name": "folkmoot",
         "version": env!("CARGO_PKG_VERSION"),
-        "protocols": { "oldest": Protocols::SUPPORTED.oldest, "newest": Protocols::SUPPORTED.newest },
+        "protocols": { "oldest": ProtocolRange::SUPPORTED.oldest, "newest": ProtocolRange::SUPPORTED.newest },
         "profile": PROFILE,
         "quic": cfg!(feature = "quic"),
         "s3": cfg!(feature = "s3"),

@@ -128,7 +128,7 @@ enum Command {
     #[command(hide = true)]
     Guard(guard::GuardArgs),
     #[command(subcommand)]
-    Config(groups::Config),
+    Config(groups::ConfigGroup),
     /// Print the version
     Version,
 }

@@ -7,10 +7,10 @@ use clap::{ArgGroup, Args, Subcommand};
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::Contents;
+use folkmoot_core::engine::CheckpointContents;
 use folkmoot_core::engine::checkpoint::Checkpoint;
 use folkmoot_node::recovery::checkpoints;
-use folkmoot_node::recovery::checkpoints::{CheckpointsError, Rescued, Source, is_id};
+use folkmoot_node::recovery::checkpoints::{CheckpointsError, RescuedStore, Source, is_checkpoint_id};
 use folkmoot_node::runtime::names::is_internal;
 use folkmoot_node::store::{CheckpointKeys, Cipher, Encryptor, durable};
 use folkmoot_terminal::api::ApiArg;
@@ -20,7 +20,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use tempfile::NamedTempFile;
 
-use crate::encryption::KeyArg;
+use crate::encryption::EncryptionKeyArg;
 use crate::history::print_diffs;
 use crate::shared_args::RemoteArgs;
 
@@ -53,7 +53,7 @@ pub enum CheckpointCommand {
         /// A file, a directory or an s3:// URL [default: the destination of the node]
         location: Option<String>,
         #[command(flatten)]
-        key: KeyArg,
+        key: EncryptionKeyArg,
     },
     /// Describe a checkpoint
     Show(Named),
@@ -68,7 +68,7 @@ pub enum CheckpointCommand {
         /// Compare only documents whose names begin with this text, as in vms/. A star stands for any text
         prefix: Option<String>,
         #[command(flatten)]
-        key: KeyArg,
+        key: EncryptionKeyArg,
     },
     Rm(ForgetArgs),
     /// Save a checkpoint as one file that needs no other files. The file is encrypted only if you give a key
@@ -89,7 +89,7 @@ pub enum CheckpointCommand {
         /// The new file
         file: PathBuf,
         #[command(flatten)]
-        key: KeyArg,
+        key: EncryptionKeyArg,
     },
 }
 
@@ -98,7 +98,7 @@ pub struct Named {
     /// An id, a file, a directory or an s3:// URL
     checkpoint: String,
     #[command(flatten)]
-    key: KeyArg,
+    key: EncryptionKeyArg,
 }
 
 /// Delete checkpoints from the destination of the node.
@@ -139,14 +139,14 @@ pub async fn checkpoint(
         }
         CheckpointCommand::Ls { location, key } => list(&api, location, &key, output).await,
         CheckpointCommand::Show(Named { checkpoint, key }) => {
-            let view = match is_id(&checkpoint) {
+            let view = match is_checkpoint_id(&checkpoint) {
                 true => api.client()?.checkpoints().get(&checkpoint).await?,
                 false => source(&checkpoint, key.read()?.as_deref())?.describe().await?,
             };
             show(&view, output)
         }
         CheckpointCommand::Verify(Named { checkpoint, key }) => {
-            let view = match is_id(&checkpoint) {
+            let view = match is_checkpoint_id(&checkpoint) {
                 true => api.client()?.checkpoints().verify(&checkpoint).await?,
                 false => source(&checkpoint, key.read()?.as_deref())?.verify().await?,
             };
@@ -155,8 +155,8 @@ pub async fn checkpoint(
         CheckpointCommand::Diff { from, to, prefix, key } => {
             let key = key.read()?;
             let key = key.as_deref();
-            let from = Contents::of(load(&api, &from, key).await?);
-            let to = Contents::of(load(&api, &to, key).await?);
+            let from = CheckpointContents::of(load(&api, &from, key).await?);
+            let to = CheckpointContents::of(load(&api, &to, key).await?);
             diff(&from, &to, &NamePattern::new(&prefix.unwrap_or_default()), output)
         }
         CheckpointCommand::Rm(args) => forget(&api, args, output).await,
@@ -189,7 +189,7 @@ fn source(location: &str, key: Option<&[u8; 32]>) -> Result<Source, Error> {
 }
 
 async fn load(api: &ApiArg, checkpoint: &str, key: Option<&[u8; 32]>) -> Result<Checkpoint, Error> {
-    if !is_id(checkpoint) {
+    if !is_checkpoint_id(checkpoint) {
         return Ok(source(checkpoint, key)?.load().await?.1);
     }
     let mut file = Vec::new();
@@ -201,7 +201,7 @@ async fn load(api: &ApiArg, checkpoint: &str, key: Option<&[u8; 32]>) -> Result<
     Ok(Checkpoint::load(&[file]).map_err(CheckpointsError::from)?)
 }
 
-async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Output) -> Result<(), Error> {
+async fn list(api: &ApiArg, location: Option<String>, key: &EncryptionKeyArg, output: Output) -> Result<(), Error> {
     let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"])
         .wrap(&[7])
         .if_empty("no checkpoints");
@@ -246,7 +246,7 @@ fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
     output.either(view, || Block::from(table))
 }
 
-fn diff(from: &Contents, to: &Contents, names: &NamePattern, output: Output) -> Result<(), Error> {
+fn diff(from: &CheckpointContents, to: &CheckpointContents, names: &NamePattern, output: Output) -> Result<(), Error> {
     let mut from = from.documents(names.start()).peekable();
     let mut to = to.documents(names.start()).peekable();
     while let Some(name) = from.peek().into_iter().chain(to.peek()).map(|(name, _)| name).min().cloned() {
@@ -272,7 +272,7 @@ async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Res
     let checkpoint = &named.checkpoint;
     let key = named.key.read()?;
     let mut file = NewFile::create(path, key.as_deref())?;
-    if is_id(checkpoint) {
+    if is_checkpoint_id(checkpoint) {
         api.client()?.checkpoints().export(checkpoint, |piece| file.write(piece)).await?;
     } else {
         let mut pieces = source(checkpoint, key.as_deref())?.export().await?;
@@ -280,14 +280,14 @@ async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Res
             file.write(&piece?)?;
         }
     }
-    if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
+    if key.is_none() && is_checkpoint_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
         output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
     }
     file.finish(key.as_deref(), output).await
 }
 
 async fn rescue(store: &Path, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
-    let Rescued { snapshot, lost_commits, has_data, replaced } = checkpoints::rescue(store, key)?;
+    let RescuedStore { snapshot, lost_commits, has_data, replaced } = checkpoints::rescue(store, key)?;
     let mut file = NewFile::create(path, key)?;
     snapshot.encode(|piece| file.write(piece))?;
     file.finish(key, output).await?;

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use folkmoot_core::document::toml::check_toml;
-use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
+use folkmoot_node::{JoinSetting, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::{
     CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path, variable,
@@ -110,12 +110,12 @@ fn read_sources(flags: &Layer, file: Option<&Path>, ignored_variable: Option<&st
 pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> Result<Config, Error> {
     let given: Layer = [defaults, file, variables, flags].into_iter().flatten().collect();
     let mut settings = NodeSettings::read(&given)?;
-    settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(Join::String));
+    settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(JoinSetting::String));
     // The daemon reads the file again. This check lets `config show` and a reload refuse a bad file.
     let alerts = settings.alerts_file.as_deref().map(folkmoot_node::AlertSettings::read).transpose();
     alerts.map_err(|error| Error::Usage(error.to_string()))?;
-    let is_remote = |join: &Join| matches!(join, Join::String(string) if string.is_remote());
-    let advertises = settings.advertise.iter().any(|address| folkmoot_node::net::is_open(address));
+    let is_remote = |join: &JoinSetting| matches!(join, JoinSetting::String(string) if string.is_remote());
+    let advertises = settings.advertise.iter().any(|address| folkmoot_node::net::is_exposed(address));
     let spans_hosts = advertises || settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);
     if spans_hosts && given["listen"].origin == "default" {
         settings.listen = vec![LISTEN_FOR_OTHER_HOSTS.to_owned()];
@@ -335,7 +335,10 @@ mod tests {
         assert_eq!(config(file, &[], Layer::new()).unwrap().settings.join.len(), 2);
         let variables = [("FOLKMOOT_JOIN", "10.0.0.1:1, /dns4/a/tcp/2,")];
         let settings = config(file, &variables, Layer::new()).unwrap().settings;
-        assert_eq!(settings.join, ["/ip4/10.0.0.1/tcp/1", "/dns4/a/tcp/2"].map(|text| Join::Address(text.to_owned())));
+        assert_eq!(
+            settings.join,
+            ["/ip4/10.0.0.1/tcp/1", "/dns4/a/tcp/2"].map(|text| JoinSetting::Address(text.to_owned()))
+        );
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use folkmoot_lab::processes::FAULTS_FILE_VARIABLE;
-use folkmoot_node::net::is_open;
+use folkmoot_node::net::is_exposed;
 use folkmoot_node::secret::Secret;
 use folkmoot_node::store::{DataDirError, ownership};
 use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
@@ -94,7 +94,7 @@ async fn run_once(
     }
     if node.keys().has_key()
         && settings.trust_loopback
-        && !settings.listen.iter().chain(&settings.advertise).any(|address| is_open(address))
+        && !settings.listen.iter().chain(&settings.advertise).any(|address| is_exposed(address))
     {
         tracing::warn!(
             "this node has a cluster key, but other hosts cannot connect to it. If they should, set --listen"
@@ -158,7 +158,7 @@ async fn run_once(
         let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     }
     let is_saved = node.shutdown().await;
-    node.data().supervisor().check()?;
+    node.data().supervisor().check_intact()?;
     if !is_saved && outcome.is_ok() {
         let text = "the disk did not take the last writes: check it before you start the node again. Writes that were \
                     confirmed as saved are not affected";

@@ -28,14 +28,14 @@ const FILE_BYTES_MAX: u64 = 1 << 10;
 
 /// The key of a command that reads or writes checkpoint files without a node.
 #[derive(Debug, Args)]
-pub struct KeyArg {
+pub struct EncryptionKeyArg {
     /// The key of encrypted checkpoint files [default: $FOLKMOOT_ENCRYPTION_KEY_FILE, or the key in
     /// $FOLKMOOT_ENCRYPTION_KEY]
     #[arg(long, value_name = "FILE")]
     encryption_key_file: Option<String>,
 }
 
-impl KeyArg {
+impl EncryptionKeyArg {
     pub fn read(&self) -> Result<Option<Secret>, Error> {
         let file = self.encryption_key_file.clone().or_else(|| variable(FILE_VARIABLE));
         find(file.as_deref().map(key_path).transpose().map_err(Error::Usage)?.as_deref())

@@ -59,18 +59,18 @@ pub async fn agent(RemoteArgs { api, command }: RemoteArgs<Agent>, output: Outpu
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Config {
+pub enum ConfigGroup {
     #[command(flatten)]
     Own(about::ConfigCommand),
     Completions(about::CompletionsArgs),
     Man(man::ManArgs),
 }
 
-pub fn config(command: Config, output: Output) -> Result<(), Error> {
+pub fn config(command: ConfigGroup, output: Output) -> Result<(), Error> {
     match command {
-        Config::Own(command) => about::config(command, output),
-        Config::Completions(args) => about::completions(&args, output),
-        Config::Man(args) => man::man(&args, output),
+        ConfigGroup::Own(command) => about::config(command, output),
+        ConfigGroup::Completions(args) => about::completions(&args, output),
+        ConfigGroup::Man(args) => man::man(&args, output),
     }
 }
 

@@ -8,7 +8,7 @@ use folkmoot_terminal::output::{Output, Table, word, word_of};
 use serde_json::{Map, Value};
 
 use crate::message::{say_if_dropped, say_if_mistyped};
-use crate::shared_args::{KeyArg, RemoteArgs};
+use crate::shared_args::{IdempotencyKeyArg, RemoteArgs};
 
 /// Share facts among agents, and find duplicates and contradictions.
 ///
@@ -52,7 +52,7 @@ pub enum KnowledgeCommand {
         #[arg(long)]
         id: Option<String>,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     /// List items, and the observations in the memory of agents
     Ls {

@@ -37,7 +37,7 @@ The lock of a VM is called vms/ID: `folkmoot vm run` acquires it.
 Without a quorum, every change is refused with exit code 7.")]
 #[command(mut_subcommands = describe_id("NAME", "The lock's name"))]
 pub enum LockCommand {
-    Run(job::RunArgs),
+    Run(job::LockRunArgs),
     /// List the periods of `lock run --once`, and how their runs ended
     #[command(after_long_help = "\
 Examples:

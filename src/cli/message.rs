@@ -12,7 +12,7 @@ use futures::TryStreamExt;
 use serde_json::Value;
 
 use crate::input;
-use crate::shared_args::{KeyArg, RemoteArgs};
+use crate::shared_args::{IdempotencyKeyArg, RemoteArgs};
 
 /// Send messages to one worker or agent, to a group, or to all.
 ///
@@ -51,7 +51,7 @@ pub enum MessageCommand {
         #[arg(long)]
         task: Option<String>,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     /// List the messages that a receiver has not acknowledged
     ///

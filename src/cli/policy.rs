@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, WriteOptions};
 use folkmoot_contract::{Conflict, Page, PolicyChange};
-use folkmoot_core::conflict::sample::{Missed, Sample, try_policy};
+use folkmoot_core::conflict::sample::{FailedExpectation, SampleConflict, try_policy};
 use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::toml::from_toml;
@@ -77,7 +77,7 @@ pub struct PolicyName {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Cases {
-    cases: Vec<Sample>,
+    cases: Vec<SampleConflict>,
 }
 
 pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, output: Output) -> Result<(), Error> {
@@ -154,7 +154,7 @@ fn test(policy: &Path, cases: &Path, output: Output) -> Result<(), Error> {
             let value = tried.value.as_ref().map_or_else(|| tried.cause.clone().unwrap_or_default(), Value::to_string);
             let by = tried.rule.as_ref().map(|rule| format!(" by {rule} ({})", tried.resolver.unwrap_or("none")));
             let line = format!("{mark:6} {} {}: {value}{}", tried.document, tried.field, by.unwrap_or_default());
-            let missed = tried.missed.iter().map(|Missed { what, expected, came }| {
+            let missed = tried.missed.iter().map(|FailedExpectation { what, expected, came }| {
                 format!("\n         {what}: expected {}, got {}", named(what, expected), named(what, came))
             });
             Block(line + &missed.collect::<String>())

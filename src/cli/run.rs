@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_node::cluster::keys::wait_for_open_address;
-use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_node::runtime::supervisor::TaskLifetime;
 use folkmoot_node::{CheckpointSource, Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
@@ -117,7 +117,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.
-        node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
+        node.data().supervisor().spawn("signals", TaskLifetime::UntilNodeStops, async { _ = signals.await });
         announce(ready, node, output);
     };
     let ended = daemon::run(config, key, restore, args.short_retentions, on_ready, received).await;

@@ -9,7 +9,7 @@ use folkmoot_core::document::{Address, Schema, builtin};
 use folkmoot_core::engine::schemas::COLLECTION;
 use folkmoot_core::query;
 use folkmoot_node::data::schemas;
-use folkmoot_node::data::schemas::Trial;
+use folkmoot_node::data::schemas::SchemaDryRun;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use serde_json::{Value, json};
@@ -191,17 +191,17 @@ async fn check_change(
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
     let effect = check_change(client, collection, &schema, output).await?;
-    let mut unused: Vec<_> = schema.index.iter().map(|name| query::Path::dotted(name)).collect();
+    let mut unused: Vec<_> = schema.index.iter().map(|name| query::FieldPath::parse(name)).collect();
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));
-    let trial = Trial::new(collection, schema);
+    let trial = SchemaDryRun::new(collection, schema);
     let mut all = 0_u64;
     let mut misfitting = 0_u64;
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
         unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
-        let misfits = trial.misfits(&name, document.fields);
+        let misfits = trial.violations(&name, document.fields);
         all = all + 1;
         misfitting = misfitting + u64::from(!misfits.is_empty());
         misfits.iter().try_for_each(|misfit| {

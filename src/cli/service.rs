@@ -44,7 +44,7 @@ pub enum ServiceCommand {
     /// Register an instance on this host, or define a service outside the fleet
     Add(Box<AddArgs>),
     /// List the services and the instances with their health
-    Ls(LsArgs),
+    Ls(ServiceLsArgs),
     /// Show the definition and the status of a service
     Show {
         /// The name of the service
@@ -72,7 +72,7 @@ pub enum ServiceCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct LsArgs {
+pub struct ServiceLsArgs {
     /// Only this service
     name: Option<String>,
     /// Only the instances with this tag
@@ -273,7 +273,11 @@ fn is_absent(error: &folkmoot_client::Error) -> bool {
     matches!(error.status(), Some(403 | 404))
 }
 
-async fn list(client: &Client, LsArgs { name, tag, available, watch }: LsArgs, output: Output) -> Result<(), Error> {
+async fn list(
+    client: &Client,
+    ServiceLsArgs { name, tag, available, watch }: ServiceLsArgs,
+    output: Output,
+) -> Result<(), Error> {
     let query =
         InstanceQuery { service: name.clone(), tag, available: available.then_some(true), ..Default::default() };
     if watch {

@@ -33,7 +33,7 @@ pub struct Id {
 
 // The option of commands that are safe to repeat with a key. This is not a doc comment, for the same reason as above.
 #[derive(Debug, Args)]
-pub struct KeyArg {
+pub struct IdempotencyKeyArg {
     /// A unique name for this write, such as a UUID. If you repeat the command with the same key, it changes nothing
     /// and prints the first result. Keys expire, by default after 24 hours
     #[arg(long, value_name = "KEY")]

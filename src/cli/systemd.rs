@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use folkmoot_contract::{ClusterView, redact};
 use folkmoot_node::Node;
-use folkmoot_node::runtime::supervisor::Ends;
+use folkmoot_node::runtime::supervisor::TaskLifetime;
 use folkmoot_terminal::escape;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::many;
@@ -39,7 +39,7 @@ impl Reporter {
     pub fn start(node: &Node) -> Self {
         Self(std::env::var_os("NOTIFY_SOCKET").map(|_| {
             send(&status(node), Some(NotifyState::Ready));
-            node.data().supervisor().spawn("systemd", Ends::WithNode, report(node.clone()))
+            node.data().supervisor().spawn("systemd", TaskLifetime::UntilNodeStops, report(node.clone()))
         }))
     }
 

@@ -15,12 +15,12 @@ use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::{Output, Table, brief, many};
 
 use crate::lock::warn_of_writes;
-use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, describe_id};
+use crate::shared_args::{ClaimArgs, HoldArgs, Id, IdempotencyKeyArg, RemoteArgs, describe_id};
 use crate::{input, job, shared_args};
 
 /// The description of a new task.
 #[derive(Debug, Args)]
-pub struct SpecArgs {
+pub struct TaskSpecArgs {
     /// The work to do, as JSON
     #[arg(long, value_name = "JSON", default_value = "null")]
     payload: String,
@@ -41,7 +41,7 @@ pub struct SpecArgs {
     after: Vec<String>,
 }
 
-impl SpecArgs {
+impl TaskSpecArgs {
     fn of(self, queue: String) -> Result<TaskSpec, Error> {
         let Self { payload, priority, max_attempts, backoff, delay, after } = self;
         let payload = input::value(&payload)?;
@@ -78,9 +78,9 @@ pub enum TaskCommand {
         #[arg(long, default_value = "default")]
         queue: String,
         #[command(flatten)]
-        spec: SpecArgs,
+        spec: TaskSpecArgs,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     /// Claim a task for a worker, and print the token
     Claim {
@@ -289,9 +289,9 @@ pub enum QueueCommand {
         /// The queue's name
         queue: String,
         #[command(flatten)]
-        spec: SpecArgs,
+        spec: TaskSpecArgs,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     /// Get the next task for a worker
     Claim {

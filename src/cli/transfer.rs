@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_client::{Body, Client, RequestOptions};
 use folkmoot_contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::json;
 use folkmoot_fleet::cache::is_copy;
 use folkmoot_terminal::api::ApiArg;
@@ -123,7 +123,7 @@ async fn lacks_data(client: &Client) -> bool {
 const SCHEMAS: &str = "schemas";
 
 fn portable(collections: impl Iterator<Item = String>) -> Vec<String> {
-    schemas_first(collections.filter(|name| !Property::OfCluster.holds_for(name)).collect())
+    schemas_first(collections.filter(|name| !CollectionProperty::OfCluster.holds_for(name)).collect())
 }
 
 fn schemas_first(mut collections: Vec<String>) -> Vec<String> {

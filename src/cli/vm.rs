@@ -12,7 +12,7 @@ use folkmoot_terminal::output::{Output, Table, word_of};
 use jiff::Timestamp;
 use serde_json::json;
 
-use crate::shared_args::{HoldArgs, Id, KeyArg, RemoteArgs, amount, describe_id};
+use crate::shared_args::{HoldArgs, Id, IdempotencyKeyArg, RemoteArgs, amount, describe_id};
 use crate::{input, job};
 
 /// The pause between two reads while a VM stops.
@@ -53,7 +53,7 @@ pub enum VmCommand {
         #[arg(long, value_name = "MODE", default_value = "auto")]
         failover: Mode,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     Run(job::VmRunArgs),
     /// Renew the lease, after `vm run` without a command
@@ -120,7 +120,7 @@ pub enum VmCommand {
         #[arg(long)]
         hide: bool,
         #[command(flatten)]
-        key: KeyArg,
+        key: IdempotencyKeyArg,
     },
     /// Show a VM
     Show(Id),

@@ -33,11 +33,11 @@ Examples:
 #[command(mut_subcommands = describe_id("ID", "The worker's id"))]
 pub enum WorkerCommand {
     /// Register a worker with its capacity and labels
-    Register(SpecArgs),
+    Register(WorkerSpecArgs),
     /// Change a worker's capacity and labels. This does not count as a heartbeat
     ///
     /// If you give any resource, give all of them: they replace the whole capacity. Other labels stay.
-    Update(SpecArgs),
+    Update(WorkerSpecArgs),
     /// Send a heartbeat
     Heartbeat {
         /// The worker's id
@@ -163,7 +163,7 @@ pub fn warn_of_misspelling(resources: &[(String, u64)], output: Output) {
 }
 
 #[derive(Debug, Args)]
-pub struct SpecArgs {
+pub struct WorkerSpecArgs {
     /// The worker's id
     id: String,
     #[command(flatten)]
@@ -176,7 +176,7 @@ pub struct SpecArgs {
     no_labels: Vec<String>,
 }
 
-impl SpecArgs {
+impl WorkerSpecArgs {
     /// Returns the worker's id and its new settings. If any resources are given, they replace all earlier resources.
     fn spec(self, output: Output) -> (String, WorkerSpec) {
         let set = self.labels.into_iter().map(|(name, value)| (name, Some(value)));

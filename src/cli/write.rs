@@ -10,7 +10,7 @@ use folkmoot_terminal::output::Output;
 use serde_json::Value;
 
 use crate::input;
-use crate::shared_args::KeyArg;
+use crate::shared_args::IdempotencyKeyArg;
 
 /// The arguments that all write commands share.
 #[derive(Debug, Args)]
@@ -30,7 +30,7 @@ pub struct WriteArgs {
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
     #[command(flatten)]
-    key: KeyArg,
+    key: IdempotencyKeyArg,
     #[command(flatten)]
     api: ApiArg,
 }

@@ -1,7 +1,7 @@
 //! `/v1/conflicts` and `/v1/ledger`: conflicts, decisions on them, and values that were overruled.
 
 use folkmoot_base::conflict;
-pub use folkmoot_base::conflict::Lost as Overruled;
+pub use folkmoot_base::conflict::Overruled;
 use folkmoot_base::conflict::{Class, Severity, Status};
 use folkmoot_base::policy::{Escalate, To};
 pub use folkmoot_base::resolver::Criterion;

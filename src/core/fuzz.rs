@@ -9,14 +9,14 @@ use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::document::batch::{OwnSlots, PeerSlots};
 use crate::document::page::Page;
 use crate::engine::hooks::Hooks;
-use crate::engine::keys::{Ed25519, Keys};
+use crate::engine::keys::{Ed25519, NodeKeys};
 use crate::engine::message::chunk::read_cells;
-use crate::engine::message::{Founding, Hello, Message, PROTOCOL};
+use crate::engine::message::{FoundingReadiness, Hello, Message, PROTOCOL};
 use crate::engine::paxos::StoreId;
 use crate::engine::rows::keys::POSITION;
-use crate::engine::rows::log::{Append, Header};
-use crate::engine::rows::persist::Tree;
-use crate::engine::{Config, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica};
+use crate::engine::rows::log::{LogAppend, LogFileHeader};
+use crate::engine::rows::persist::StoreTree;
+use crate::engine::{Config, Input, Limits, LinkId, LoadedStore, Now, Output, Replica, StoreLoader};
 
 /// Reads a message, and the cells of a chunk.
 pub fn message(bytes: &[u8]) {
@@ -42,7 +42,7 @@ pub fn conversation(bytes: &[u8]) {
     let hello = Hello {
         replica: ReplicaId { node: peer, incarnation: Incarnation([7; 16]) },
         cluster: Some(cluster),
-        founding: Founding::Never,
+        founding: FoundingReadiness::Never,
         name: "other".into(),
         software: String::new(),
         store: StoreId([7; 16]),
@@ -64,11 +64,11 @@ pub fn conversation(bytes: &[u8]) {
 }
 
 fn replica(cluster: ClusterId, now: Now) -> Replica {
-    let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[1; 32]));
+    let keys: Arc<dyn NodeKeys> = Arc::new(Ed25519::from_seed(&[1; 32]));
     let config = Config {
         name: "fuzzed".into(),
         incarnation: Incarnation([1; 16]),
-        found: Some(cluster),
+        cluster_to_create: Some(cluster),
         joins: false,
         rebuilt: false,
         disk_id: 0,
@@ -81,7 +81,7 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
         hooks: Hooks::default(),
         custom_resolvers: crate::conflict::CustomResolvers::default(),
     };
-    let mut replica = Replica::new(config, keys, Loaded::default(), now);
+    let mut replica = Replica::new(config, keys, LoadedStore::default(), now);
     // The replica answers only after its cluster id is on the disk.
     let outputs: Vec<Output> = replica.drain().collect();
     for output in outputs {
@@ -96,32 +96,32 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
 /// Reads the rows of a store. Each row has a tree, the length of the key, the length of the value, the key and the
 /// value. A length takes two bytes. A row without a tree is a record of the log.
 pub fn store(bytes: &[u8]) {
-    let file = Header { store: [0; 16], acceptor: [0; 16], first: 1, cluster: None };
-    let mut loader = Loader::default();
+    let file = LogFileHeader { store: [0; 16], acceptor: [0; 16], first: 1, cluster: None };
+    let mut loader = StoreLoader::default();
     let mut log = Vec::new();
     let mut number = 0;
-    for (tree, key, value) in rows(bytes).chain([(Some(Tree::Meta), POSITION, &*file.encode())]) {
+    for (tree, key, value) in rows(bytes).chain([(Some(StoreTree::Meta), POSITION, &*file.encode())]) {
         let Some(tree) = tree else {
             number += 1;
-            log.extend(Append { file, number, record: value.to_vec() }.sectors());
+            log.extend(LogAppend { file, number, record: value.to_vec() }.sectors());
             continue;
         };
-        if loader.row(tree, key, value).is_err() {
+        if loader.load_row(tree, key, value).is_err() {
             break;
         }
     }
-    if let Ok(mut replay) = loader.replay(Hooks::default()) {
-        let _ = replay.file(1, &log).and_then(|()| replay.finish(0));
+    if let Ok(mut replay) = loader.into_replay(Hooks::default()) {
+        let _ = replay.apply_file(1, &log).and_then(|()| replay.finish(0));
     }
 }
 
-fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Option<Tree>, &[u8], &[u8])> {
+fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Option<StoreTree>, &[u8], &[u8])> {
     std::iter::from_fn(move || {
         let ([tree, k0, k1, v0, v1], after) = rest.split_first_chunk::<5>()?;
         let (key, after) = after.split_at_checked(usize::from(u16::from_le_bytes([*k0, *k1])))?;
         let (value, after) = after.split_at_checked(usize::from(u16::from_le_bytes([*v0, *v1])))?;
         rest = after;
-        let tree = [Some(Tree::Meta), Some(Tree::Cells), None][usize::from(*tree) % 3];
+        let tree = [Some(StoreTree::Meta), Some(StoreTree::Cells), None][usize::from(*tree) % 3];
         Some((tree, key, value))
     })
 }
@@ -225,7 +225,7 @@ mod tests {
                     world.deliver(pair.0, pair.1);
                 }
             }
-            world.pass(500);
+            world.advance_time(500);
         }
         let keep = |target: &str, name: &str, bytes: &[u8]| {
             fs::create_dir_all(corpus(target)).unwrap();
@@ -235,13 +235,15 @@ mod tests {
         keep("conversation", "catch-up", &conversation);
         let mut rows = Vec::new();
         for ((tree, key), value) in world.disk(0) {
-            let Some(number) = [Tree::Meta, Tree::Cells].iter().position(|other| *other == tree) else { continue };
+            let Some(number) = [StoreTree::Meta, StoreTree::Cells].iter().position(|other| *other == tree) else {
+                continue;
+            };
             rows.push(number as u8);
             rows.extend((key.len() as u16).to_le_bytes());
             rows.extend((value.len() as u16).to_le_bytes());
             rows.extend(&key);
             rows.extend(&value);
-            if tree == Tree::Cells {
+            if tree == StoreTree::Cells {
                 keep("page", &format!("{}", key.len()), &value);
             }
         }

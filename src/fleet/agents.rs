@@ -114,9 +114,9 @@ pub fn task_and_agent(id: &str) -> Option<(&str, &str)> {
 
 /// Returns the edits that apply a change. They also write a heartbeat.
 pub fn change(agent: &Agent, change: &AgentChange, now_ms: u64) -> Result<Vec<Edit>, AgentError> {
-    is_here(agent)?;
-    let mut edits = vec![beat(now_ms)];
-    edits.extend(words(change)?);
+    check_not_left(agent)?;
+    let mut edits = vec![heartbeat_edit(now_ms)];
+    edits.extend(role_and_state_edits(change)?);
     let mut keys: Vec<&String> = agent.data.keys().collect();
     for (key, value) in &change.data {
         check_name("a key of the data", key)?;
@@ -140,7 +140,7 @@ pub fn change(agent: &Agent, change: &AgentChange, now_ms: u64) -> Result<Vec<Ed
     if keys.len() > DATA_MAX { Err(AgentError::TooMuchData) } else { Ok(edits) }
 }
 
-fn is_here(agent: &Agent) -> Result<(), AgentError> {
+fn check_not_left(agent: &Agent) -> Result<(), AgentError> {
     if agent.has_left() { Err(AgentError::Left(agent.agent.clone())) } else { Ok(()) }
 }
 
@@ -149,7 +149,7 @@ pub fn join(role: Option<&str>, others: usize, now_ms: u64) -> Result<Vec<Edit>,
     if others >= AGENTS_MAX {
         return Err(AgentError::TooManyAgents);
     }
-    let mut edits = vec![beat(now_ms), set("agent_state", JOINED)];
+    let mut edits = vec![heartbeat_edit(now_ms), set("agent_state", JOINED)];
     if let Some(role) = role {
         check_name("a role", role)?;
         edits.push(set("agent_role", role));
@@ -162,7 +162,7 @@ pub fn leave() -> Vec<Edit> {
     vec![set("agent_state", LEFT)]
 }
 
-fn words(change: &AgentChange) -> Result<Vec<Edit>, AgentError> {
+fn role_and_state_edits(change: &AgentChange) -> Result<Vec<Edit>, AgentError> {
     let mut edits = Vec::new();
     if let Some(role) = &change.role {
         check_name("a role", role)?;
@@ -182,7 +182,7 @@ fn set(field: &str, value: &str) -> Edit {
     Edit::Set { field: field.into(), value: value.into() }
 }
 
-fn beat(now_ms: u64) -> Edit {
+fn heartbeat_edit(now_ms: u64) -> Edit {
     Edit::Set { field: "agent_heartbeat".into(), value: now_ms.into() }
 }
 
@@ -248,7 +248,7 @@ mod tests {
         let edits = change(json!({ "old": null, "new": [1], "no": null })).unwrap();
         let made = Edit::SetKey { field: field(), key: "new".into(), value: json!([1]) };
         let taken = Edit::UnsetKey { field: field(), key: "old".into() };
-        assert_eq!(edits, [beat(7), made, taken]);
+        assert_eq!(edits, [heartbeat_edit(7), made, taken]);
         let many: Map<String, Json> = (0..DATA_MAX).map(|n| (n.to_string(), n.into())).collect();
         assert_eq!(change(Json::Object(many)), Err(AgentError::TooMuchData));
         assert!(matches!(change(json!({ "x": "x".repeat(VALUE_BYTES_MAX) })), Err(AgentError::TooLong { .. })));

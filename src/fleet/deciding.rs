@@ -7,7 +7,7 @@ use folkmoot_core::document::decided::OWNERS;
 use folkmoot_core::engine::consensus::owners;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{
-    Decision, DecisionError, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply,
+    DecidedFields, Decision, DecisionError, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply,
     QuorumRequest,
 };
 use serde_json::{Map, Value as Json};
@@ -105,27 +105,27 @@ pub async fn decide<H: Host>(
     address: &Address,
     decision: &Decision,
 ) -> Result<Decided<H::Time>, DecideError> {
-    if !host.look(|replica| replica.state().is_visible(address.as_str())) {
+    if !host.read_replica(|replica| replica.state().is_visible(address.as_str())) {
         return Err(DecideError::NotFound(address.clone()));
     }
-    decide_ahead(host, request, address, decision).await
+    decide_before_creation(host, request, address, decision).await
 }
 
 /// Like [`decide`], but in a built-in collection it also works before the document exists. The decision is stored under
 /// the document's name.
-pub async fn decide_ahead<H: Host>(
+pub async fn decide_before_creation<H: Host>(
     host: &H,
     request: RequestId,
     address: &Address,
     decision: &Decision,
 ) -> Result<Decided<H::Time>, DecideError> {
-    let change = host.look(|replica| decision.change(request, replica.schemas().of(address.collection()).0));
+    let change = host.read_replica(|replica| decision.change(request, replica.schemas().of(address.collection()).0));
     let change = change.map_err(|error| match error {
         DecisionError::Field(field) => DecideError::Field { field, collection: address.collection().to_owned() },
         DecisionError::Invalid(why) => DecideError::Invalid(why),
     })?;
-    let asked = host.clock();
-    let FieldsVerdict { outcome, guard } = ask_as_owner(host, address, &change).await?;
+    let asked = host.monotonic_now();
+    let FieldsVerdict { outcome, register: guard } = propose_as_owner(host, address, &change).await?;
     let holder = || guard.lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
     let address = address.clone();
     let now = guard.lock.token;
@@ -149,12 +149,12 @@ pub async fn decide_ahead<H: Host>(
 
 /// Asks a quorum for the decided fields of a document. Later reads at this node show this state or a newer one.
 pub async fn read_decided<H: Host>(host: &H, address: &Address) -> Result<Decided<H::Time>, DecideError> {
-    let guard = ask_fields(host, address, FieldsChange::read(RequestId(0))).await?.guard;
+    let guard = propose_fields(host, address, FieldsChange::read(RequestId(0))).await?.register;
     Ok(Decided { version: guard.fields.version, fields: fields_of(host, address, &guard.fields), grant: None })
 }
 
 /// Proposes a change of quorum fields, and waits for the decision.
-pub async fn ask_fields<H: Host>(
+pub async fn propose_fields<H: Host>(
     host: &H,
     address: &Address,
     change: FieldsChange,
@@ -162,43 +162,44 @@ pub async fn ask_fields<H: Host>(
     if host.is_stopping() {
         return Err(DecideError::ShuttingDown);
     }
-    match host.ask(address.as_str(), QuorumRequest::Fields(change)).await? {
+    match host.propose(address.as_str(), QuorumRequest::Fields(change)).await? {
         QuorumReply::Fields(verdict) => Ok(verdict),
         _ => Err(QuorumError::Unknown.into()),
     }
 }
 
-/// Like [`ask_fields`], but the change neither sees nor keeps the fields of a deleted document with the same name.
-async fn ask_as_owner<H: Host>(
+/// Like [`propose_fields`], but the change neither sees nor keeps the fields of a deleted document with the same name.
+async fn propose_as_owner<H: Host>(
     host: &H,
     address: &Address,
     change: &FieldsChange,
 ) -> Result<FieldsVerdict, DecideError> {
-    let mut known: Option<Fields> = None;
+    let mut known: Option<DecidedFields> = None;
     for _ in 0..OWNER_TRIES_MAX {
         let name = address.as_str();
-        let old =
-            known.as_ref().filter(|it| host.look(|replica| owners::are_of_predecessor(name, it, replica.state())));
-        let request = old.map(|old| (host.draw(), old));
-        let next = host.look(|replica| match request {
-            Some((request, old)) => Some(owners::clearing(request, change.token, name, old, replica.state())),
-            None => owners::tie(change.clone(), address, known.as_ref(), replica.state()),
+        let old = known
+            .as_ref()
+            .filter(|it| host.read_replica(|replica| owners::are_of_predecessor(name, it, replica.state())));
+        let request = old.map(|old| (host.new_request_id(), old));
+        let next = host.read_replica(|replica| match request {
+            Some((request, old)) => Some(owners::clearing_change(request, change.token, name, old, replica.state())),
+            None => owners::bind_to_document(change.clone(), address, known.as_ref(), replica.state()),
         });
         let next = next.ok_or_else(|| DecideError::NotFound(address.clone()))?;
         let is_clearing = old.is_some();
-        let verdict = ask_fields(host, address, next).await?;
+        let verdict = propose_fields(host, address, next).await?;
         match &verdict.outcome {
             FieldsOutcome::Done if is_clearing => {}
             FieldsOutcome::Differs(field) if field == OWNERS => {}
             _ => return Ok(verdict),
         }
-        known = Some(verdict.guard.fields);
+        known = Some(verdict.register.fields);
     }
     Err(QuorumError::Unknown.into())
 }
 
-fn fields_of<H: Host>(host: &H, address: &Address, fields: &Fields) -> Map<String, Json> {
-    if host.look(|replica| owners::are_of_predecessor(address.as_str(), fields, replica.state())) {
+fn fields_of<H: Host>(host: &H, address: &Address, fields: &DecidedFields) -> Map<String, Json> {
+    if host.read_replica(|replica| owners::are_of_predecessor(address.as_str(), fields, replica.state())) {
         return Map::new();
     }
     let value = |bytes: &Vec<u8>| Value::decode(bytes).ok().map(Value::into_json);

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use folkmoot_core::engine::checkpoint::Checkpoint;
-use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::keys::NodeKeys;
 use folkmoot_core::engine::write::WriteError;
-use folkmoot_core::engine::{Config, Now, Replica, Restoring};
+use folkmoot_core::engine::{Config, Now, Replica, RestoringReplica};
 use serde_json::{Map, Value as Json, json};
 
 use super::capacity::{self, ESCROW, Escrow, FREED, PLACED};
@@ -17,8 +17,13 @@ use super::{tasks, vms};
 ///
 /// The first fencing token depends on the second of `now`. Carry out the replica's outputs only after that second has
 /// ended. Otherwise another restore could begin with the same token.
-pub fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Replica, WriteError> {
-    let mut restoring = Restoring::new(checkpoint, config, keys, now)?;
+pub fn restore(
+    checkpoint: Checkpoint,
+    config: Config,
+    keys: Arc<dyn NodeKeys>,
+    now: Now,
+) -> Result<Replica, WriteError> {
+    let mut restoring = RestoringReplica::new(checkpoint, config, keys, now)?;
     restoring.adjust(vms::COLLECTION, vms::restored);
     // Unlike an import, a checkpoint keeps the time of each write. So the delay of a task needs no correction.
     restoring.adjust(tasks::COLLECTION, |fields| tasks::restored(fields, 0));

@@ -20,11 +20,11 @@ use folkmoot_core::engine::session::SessionToken;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
-use super::capacity::Accounts;
+use super::capacity::EscrowAccounts;
 use super::tasks::queue_index::QueueIndex;
 use super::write::{Broken, WriteError};
 
-/// The number of names that [`Host::names`] reads under one hold of the lock.
+/// The number of names that [`Host::document_names`] reads under one hold of the lock.
 const NAMES_AT_ONCE: usize = 1_024;
 
 /// The error of a reader that follows the changes of documents and was too slow: the node has dropped some changes
@@ -47,7 +47,7 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
         + Sub<Output = Duration>;
 
     /// The current monotonic time.
-    fn clock(&self) -> Self::Time;
+    fn monotonic_now(&self) -> Self::Time;
 
     /// The time in the form that the engine uses.
     fn now(&self) -> Now;
@@ -57,21 +57,21 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
 
     /// Completes after this much time.
     fn sleep(&self, length: Duration) -> impl Future<Output = ()> + Send {
-        self.sleep_until(self.clock() + length)
+        self.sleep_until(self.monotonic_now() + length)
     }
 
     /// Returns an id that was never used before.
-    fn draw(&self) -> RequestId;
+    fn new_request_id(&self) -> RequestId;
 
     /// Reads the replica. The replica is locked meanwhile, so `look` must not block.
-    fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R;
+    fn read_replica<R>(&self, look: impl FnOnce(&Replica) -> R) -> R;
 
     /// The names of the visible documents that start with `prefix`, in order. Writes go on meanwhile. So note the
     /// position of the changes before this call, and follow them afterwards.
-    fn names(&self, prefix: &str) -> Vec<Arc<str>> {
+    fn document_names(&self, prefix: &str) -> Vec<Arc<str>> {
         let mut names: Vec<Arc<str>> = Vec::new();
         loop {
-            let page: Vec<Arc<str>> = self.look(|replica| {
+            let page: Vec<Arc<str>> = self.read_replica(|replica| {
                 let rest = replica.state().visible(prefix, names.last().map(|name| &**name));
                 rest.take(NAMES_AT_ONCE).map(|(name, _)| name.clone()).collect()
             });
@@ -89,37 +89,37 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     }
 
     /// Asks the voters about a lock, or about the decided fields of a document, and waits for the outcome.
-    fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send;
+    fn propose(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send;
 
     /// Edits a document that exists. `edits` computes the edits from the current state. Nobody changes the document
     /// until the edits are written.
-    fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError>;
+    fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError>;
 
     /// Edits a document that exists. Readers see the edit at once.
     fn edit(&self, address: &Address, edits: Vec<Edit>) -> Result<(), WriteError> {
-        self.edit_by(address, |_| edits)
+        self.edit_with(address, |_| edits)
     }
 
     /// Creates, changes or deletes documents in one transaction. `writes` computes the writes from the current state.
     /// Readers see them at once. This method does not check for frozen conflicts, so use it only for fields that cannot
     /// conflict.
-    fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError>;
+    fn write_with(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError>;
 
     /// Waits until everything that this node has written is on its disk.
-    fn durable(&self) -> impl Future<Output = Result<(), WriteError>> + Send;
+    fn wait_durable(&self) -> impl Future<Output = Result<(), WriteError>> + Send;
 
     /// The number of document changes since the node started.
-    fn changes(&self) -> u64;
+    fn change_count(&self) -> u64;
 
     /// Waits until the number of document changes differs from the argument `changes`.
-    fn changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send;
+    fn wait_for_change(&self, changes: u64) -> impl Future<Output = ()> + Send;
 
     /// Waits until a document whose name starts with `prefix` has changed after the position `changes`. Completes at
     /// once if that position is lost. It may also complete early, as it does on a node that stops.
-    fn changed_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
+    fn wait_for_change_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
         async move {
             while self.next_changed(&mut changes, prefix) == Ok(None) {
-                self.changed_since(changes).await;
+                self.wait_for_change(changes).await;
             }
         }
     }
@@ -132,10 +132,10 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     fn queue_index(&self) -> &Mutex<QueueIndex>;
 
     /// The rights of this process to place things on workers.
-    fn accounts(&self) -> &Accounts<Self::Time>;
+    fn escrow_accounts(&self) -> &EscrowAccounts<Self::Time>;
 
     /// Runs `work` to its end, even if the caller stops waiting.
-    fn to_end<T: Send + 'static>(
+    fn run_to_completion<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = T> + Send;
@@ -161,8 +161,8 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
 
 /// Returns the fields of a document on this node, and the names of the fields that may be outdated. Decided fields may
 /// be outdated while this node reaches no quorum.
-pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String, Json>, Vec<String>)> {
-    host.look(|replica| {
+pub(super) fn read_fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String, Json>, Vec<String>)> {
+    host.read_replica(|replica| {
         let view = replica.view(address.as_str())?;
         let stale = if replica.membership().has_quorum() { Vec::new() } else { view.decided };
         Some((view.fields, stale))
@@ -170,26 +170,26 @@ pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String
 }
 
 /// Returns the result of `work`, or `None` if the deadline `at` passes first.
-pub(super) async fn by<H: Host, T>(host: &H, at: H::Time, work: impl Future<Output = T> + Send) -> Option<T> {
+pub(super) async fn timeout_at<H: Host, T>(host: &H, at: H::Time, work: impl Future<Output = T> + Send) -> Option<T> {
     either(work, host.sleep_until(at)).await.ok()
 }
 
 /// An async lock that works on any runtime. Only one workflow holds it at a time.
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<Waiting>);
+pub(super) struct AsyncLock(Mutex<AsyncLockState>);
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct AsyncLockState {
     is_taken: bool,
     wakers: Vec<Waker>,
 }
 
-/// The guard of a [`Turns`] lock. Dropping the guard releases the lock.
+/// The guard of a [`AsyncLock`] lock. Dropping the guard releases the lock.
 #[derive(Debug)]
-pub(super) struct Turn<'a>(&'a Turns);
+pub(super) struct AsyncLockGuard<'a>(&'a AsyncLock);
 
-impl Turns {
-    pub async fn take(&self) -> Turn<'_> {
+impl AsyncLock {
+    pub async fn lock(&self) -> AsyncLockGuard<'_> {
         poll_fn(|context| {
             let mut waiting = locked(&self.0);
             if waiting.is_taken {
@@ -200,11 +200,11 @@ impl Turns {
             Poll::Ready(())
         })
         .await;
-        Turn(self)
+        AsyncLockGuard(self)
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for AsyncLockGuard<'_> {
     fn drop(&mut self) {
         let mut waiting = locked(&self.0.0);
         waiting.is_taken = false;
@@ -223,10 +223,10 @@ mod tests {
 
     #[test]
     fn one_workflow_has_its_turn_at_a_time() {
-        let turns = Turns::default();
+        let turns = AsyncLock::default();
         let mut context = std::task::Context::from_waker(Waker::noop());
-        let mut first = Box::pin(turns.take());
-        let mut second = Box::pin(turns.take());
+        let mut first = Box::pin(turns.lock());
+        let mut second = Box::pin(turns.lock());
         let Poll::Ready(turn) = first.as_mut().poll(&mut context) else { panic!("the turn must be free") };
         assert!(second.as_mut().poll(&mut context).is_pending());
         drop(turn);

@@ -9,7 +9,7 @@ pub use folkmoot_base::lock::{Grant, LockError, WRITES_MAY_BE_MISSING, not_held}
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::decision::check_lock;
-use folkmoot_core::engine::paxos::lock::{Expired, LockChange, LockVerdict};
+use folkmoot_core::engine::paxos::lock::{ExpiredGrant, LockChange, LockVerdict};
 use folkmoot_core::engine::paxos::{LeaseState, Lock, QuorumError, QuorumReply};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ use super::handover;
 use super::host::Host;
 
 /// The first voter acts on an expired lease at once. Each further voter waits this much longer than the one before.
-const APART_US: u64 = 1_000_000;
+const VOTER_STAGGER_US: u64 = 1_000_000;
 
 /// Identifies a lease that has run out, by its fencing token and its count of renewals. If the holder renews the lease
 /// after all, the count rises, and this value no longer matches.
@@ -30,14 +30,18 @@ pub struct LeaseEnd {
 }
 
 /// The error that names the current holder of a lock.
-pub fn held(lock: &Lock) -> LockError {
+pub fn held_error(lock: &Lock) -> LockError {
     let holder = lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
     LockError::Held { holder, token: lock.token }
 }
 
 /// Proposes a change of a lock, and waits for the decision.
-pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Result<LockVerdict, QuorumError> {
-    match host.ask(name, handover::request(host, name, change)).await? {
+pub async fn propose_lock_change<H: Host>(
+    host: &H,
+    name: &str,
+    change: LockChange,
+) -> Result<LockVerdict, QuorumError> {
+    match host.propose(name, handover::lock_request(host, name, change)).await? {
         QuorumReply::Lock(verdict) => Ok(verdict),
         _ => Err(QuorumError::Unknown),
     }
@@ -46,7 +50,7 @@ pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Resu
 /// A log record of the state of a lease, taken from an answer of the voters about a lock, a task or a VM. Tests use
 /// these records to reconstruct who held which lease, and when.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct LeaseNews {
+pub struct LeaseLogRecord {
     /// The name of the lock, or of the document.
     pub lock: String,
     /// The latest fencing token.
@@ -61,7 +65,7 @@ pub struct LeaseNews {
     pub is_grant: bool,
 }
 
-impl LeaseNews {
+impl LeaseLogRecord {
     /// The target of the lines in the log of a node. They have the level `debug`.
     pub const LOG_TARGET: &'static str = "folkmoot::leases";
 
@@ -70,7 +74,7 @@ impl LeaseNews {
         let (lock, is_grant) = match reply {
             QuorumReply::Lock(verdict) => (verdict.lock(), matches!(verdict, LockVerdict::Granted(_))),
             QuorumReply::Fields(verdict) => {
-                (&verdict.guard.lock, takes && verdict.outcome == folkmoot_core::engine::paxos::FieldsOutcome::Done)
+                (&verdict.register.lock, takes && verdict.outcome == folkmoot_core::engine::paxos::FieldsOutcome::Done)
             }
             _ => return None,
         };
@@ -84,7 +88,7 @@ impl LeaseNews {
 /// Asks a quorum for the state of a lock. If somebody holds the lock, this node starts to watch its lease.
 pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError> {
     check_lock(name)?;
-    Ok(ask_lock(host, name, LockChange::Read).await?.lock().clone())
+    Ok(propose_lock_change(host, name, LockChange::Read).await?.lock().clone())
 }
 
 /// Returns the state of a worker's lease, as far as this node knows. `name` is the document name of the task or VM, and
@@ -92,13 +96,13 @@ pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError>
 ///
 /// Only voters see renewals. So when a lease ends, they change the document: they take the task or VM back, or else
 /// they record the end. Any other member can rely on the document, but only while it has the latest writes.
-pub fn lease_of<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> LeaseState {
+pub fn lease_state<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> LeaseState {
     let now = host.now();
     let guesses = host.planted(Mutant::LeaseGuessed);
-    host.look(|replica| match (replica.ballots().is_voter(&replica.id().node), replica.membership()) {
+    host.read_replica(|replica| match (replica.consensus().is_voter(&replica.id().node), replica.membership()) {
         (_, membership) if !membership.has_quorum() => LeaseState::Unknown,
         (true, _) if lease_end(replica, name, recorded, now.mono_us).is_some() => LeaseState::Expired,
-        (true, membership) => membership.lease(name, now),
+        (true, membership) => membership.lease_state(name, now),
         _ if guesses => LeaseState::Held,
         (false, membership) if !membership.is_up_to_date(now) => LeaseState::Unknown,
         _ if recorded.is_some() => LeaseState::Expired,
@@ -111,7 +115,7 @@ pub fn lease_of<H: Host>(host: &H, name: &str, recorded: Option<LeaseEnd>) -> Le
 /// voters, also at a member that does not vote.
 pub fn lease_end(replica: &Replica, name: &str, recorded: Option<LeaseEnd>, now_us: u64) -> Option<LeaseEnd> {
     let ended_by = |at_us: u64| {
-        let Expired { token, renewal, .. } = replica.ballots().watch().expired(name, at_us)?;
+        let ExpiredGrant { token, renewal, .. } = replica.consensus().lease_timers().expired(name, at_us)?;
         Some(LeaseEnd { token, renewal })
     };
     ended_by(now_us).or_else(|| recorded.filter(|recorded| ended_by(u64::MAX) == Some(*recorded)))
@@ -119,29 +123,29 @@ pub fn lease_end(replica: &Replica, name: &str, recorded: Option<LeaseEnd>, now_
 
 /// The expired locks in `collection` on which this voter should act now: the id of each document, and the length of its
 /// lease. Other members get an empty list.
-pub fn lapsed<H: Host>(host: &H, collection: &str) -> Vec<(String, Duration)> {
+pub fn expired_leases<H: Host>(host: &H, collection: &str) -> Vec<(String, Duration)> {
     let prefix = format!("{collection}/");
     let now_us = host.now().mono_us;
-    host.look(|replica| {
-        let ballots = replica.ballots();
-        let Some(place) = ballots.place(&replica.id().node) else { return Vec::new() };
+    host.read_replica(|replica| {
+        let ballots = replica.consensus();
+        let Some(place) = ballots.position(&replica.id().node) else { return Vec::new() };
         let lapsed = |name: &str| {
-            let held = ballots.acceptor().guard(name)?.lock.held?;
+            let held = ballots.acceptor().document_register(name)?.lock.held?;
             Some((name.strip_prefix(&prefix)?.to_owned(), Duration::from_millis(held.lease_ms)))
         };
-        let until_us = now_us.saturating_sub(APART_US * place as u64);
-        ballots.watch().all_expired(&prefix, until_us).filter_map(lapsed).collect()
+        let until_us = now_us.saturating_sub(VOTER_STAGGER_US * place as u64);
+        ballots.lease_timers().all_expired(&prefix, until_us).filter_map(lapsed).collect()
     })
 }
 
 /// Renews the lease. The new lease starts at the time of this call.
 pub async fn renew<H: Host>(host: &H, name: &str, token: u64) -> Result<Grant<H::Time>, LockError> {
     check_lock(name)?;
-    let asked = host.clock();
-    let lock = match ask_lock(host, name, LockChange::Renew { token }).await? {
-        LockVerdict::Is(lock) => lock,
+    let asked = host.monotonic_now();
+    let lock = match propose_lock_change(host, name, LockChange::Renew { token }).await? {
+        LockVerdict::Current(lock) => lock,
         LockVerdict::NotHolder(lock) => return Err(LockError::NotHolder { token, now: lock.token }),
-        verdict => return Err(held(verdict.lock())),
+        verdict => return Err(held_error(verdict.lock())),
     };
     let Some(held) = lock.held else { return Err(LockError::NotHolder { token, now: lock.token }) };
     let expires = asked + Duration::from_millis(held.lease_ms);
@@ -157,7 +161,7 @@ impl<H: Host> Renewer for HostRenewer<H> {
     type Time = H::Time;
 
     fn time(&self) -> H::Time {
-        self.0.clock()
+        self.0.monotonic_now()
     }
 
     fn wait_until(&self, at: H::Time) -> impl Future<Output = ()> + Send {

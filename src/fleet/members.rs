@@ -2,8 +2,8 @@
 //! [`eviction`](folkmoot_core::engine::members::eviction) has the rules.
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost};
-use folkmoot_core::engine::members::member::Departure;
+use folkmoot_core::engine::members::eviction::{EvictionNotAgreed, NotLost};
+use folkmoot_core::engine::members::member::DepartureKind;
 use folkmoot_core::engine::paxos::QuorumRequest;
 
 use crate::deciding::DecideError;
@@ -26,22 +26,27 @@ pub enum EvictError {
 
 /// Asks a quorum to evict a member, and then records its departure. `by` names who asks.
 pub async fn evict<H: Host>(host: &H, member: NodeId, by: &str) -> Result<(), EvictError> {
-    let request = host.draw();
+    let request = host.new_request_id();
     let now = host.now();
-    let (address, change) = host.look(|replica| replica.membership().plan_eviction(&member, by, request, now))?;
+    let (address, change) =
+        host.read_replica(|replica| replica.membership().plan_eviction(&member, by, request, now))?;
     if host.is_stopping() {
         return Err(DecideError::ShuttingDown.into());
     }
     let own = host.clone();
     // If the client disconnects after the decision, the departure is still written.
-    host.to_end(async move {
-        let outcome = own.ask(address.as_str(), QuorumRequest::Fields(change)).await;
-        own.look(|replica| replica.membership().agreed_to_evict(&outcome)).map_err(|error| match error {
-            NotAgreed::Quorum(error) => DecideError::Quorum(error),
-            NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
-        })?;
-        own.edit(&address, Departure::Lost.edits())?;
-        Ok(own.durable().await?)
+    host.run_to_completion(async move {
+        let outcome = own.propose(address.as_str(), QuorumRequest::Fields(change)).await;
+        own.read_replica(|replica| replica.membership().check_eviction_agreed(&outcome)).map_err(
+            |error| match error {
+                EvictionNotAgreed::Quorum(error) => DecideError::Quorum(error),
+                EvictionNotAgreed::Held { holder, token } => {
+                    DecideError::Held { address: address.clone(), holder, token }
+                }
+            },
+        )?;
+        own.edit(&address, DepartureKind::Lost.edits())?;
+        Ok(own.wait_durable().await?)
     })
     .await
 }

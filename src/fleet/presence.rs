@@ -15,7 +15,7 @@ use std::sync::Mutex;
 
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::crdt::map::key_cell;
+use folkmoot_core::crdt::map::map_cell_key;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::{Now, Replica};
@@ -26,7 +26,7 @@ use crate::{agents, workers};
 
 /// The names of the two fields in which the document of a worker or an agent records whether it is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Presence {
+pub struct PresenceFields {
     /// The field with the time of the last heartbeat that was written. Its time to live is the longest silence that
     /// still counts as alive.
     pub heartbeat: &'static str,
@@ -35,15 +35,15 @@ pub struct Presence {
 }
 
 /// What this node must write for a heartbeat that has just arrived: that the worker or agent has appeared, or nothing
-/// if this node has already recorded that. [`Contacts::note`] adds it to the edits of the request.
+/// if this node has already recorded that. [`HeartbeatTable::record`] adds it to the edits of the request.
 #[derive(Clone, Debug)]
-pub struct Due {
-    presence: Presence,
+pub struct PresenceUpdate {
+    presence: PresenceFields,
     /// `None` if this node has recorded the presence already.
     edits: Option<Vec<Edit>>,
 }
 
-impl Presence {
+impl PresenceFields {
     /// The fields of a worker.
     pub const WORKER: Self = Self { heartbeat: "heartbeat", nodes: "present_at" };
     /// The fields of an agent.
@@ -65,17 +65,18 @@ impl Presence {
     }
 
     /// True if some node gets the heartbeats.
-    pub fn is_held(self, replica: &Replica, name: &str) -> bool {
-        self.holders(replica, name).iter().any(|holder| replica.membership().is_at_work(holder))
+    pub fn has_live_receiver(self, replica: &Replica, name: &str) -> bool {
+        self.heartbeat_receivers(replica, name).iter().any(|holder| replica.membership().is_live(holder))
     }
 
     /// The incarnations of nodes that have recorded an appearance, and no silence since.
-    pub fn holders(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
+    pub fn heartbeat_receivers(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
         let Some(document) = replica.state().document(name) else { return Vec::new() };
         let table = replica.state().replica_table();
         let mut holders = Vec::new();
         for cell in document.cells_of(self.nodes) {
-            let writers = cell.valued().filter(|entry| is_true(entry.value)).map(|entry| *table.id(entry.dot.slot()));
+            let writers =
+                cell.live_entries().filter(|entry| is_true(entry.value)).map(|entry| *table.id(entry.dot.slot()));
             // A copy of the key, for example in an import, says nothing about the present.
             holders.extend(writers.filter(|writer| *cell.key == *self.key(&writer.node)));
         }
@@ -83,15 +84,15 @@ impl Presence {
     }
 
     /// The time of the last heartbeat in these fields, in ms since the Unix epoch.
-    pub fn recorded_ms(self, fields: &Map<String, Json>) -> Option<u64> {
+    pub fn last_heartbeat_ms(self, fields: &Map<String, Json>) -> Option<u64> {
         let ended = fields.get(self.nodes).and_then(Json::as_object).into_iter().flat_map(Map::values);
         ended.chain(fields.get(self.heartbeat)).filter_map(Json::as_u64).max()
     }
 
     /// The edits that a heartbeat at this node needs now.
-    pub fn due(self, replica: &Replica, name: &str) -> Due {
-        let is_recorded = self.holders(replica, name).contains(&replica.id());
-        Due { presence: self, edits: (!is_recorded).then(|| self.appearance(replica, name)) }
+    pub fn plan_update(self, replica: &Replica, name: &str) -> PresenceUpdate {
+        let is_recorded = self.heartbeat_receivers(replica, name).contains(&replica.id());
+        PresenceUpdate { presence: self, edits: (!is_recorded).then(|| self.appearance(replica, name)) }
     }
 
     /// The edits that record an appearance at this node. They also remove the keys that are needless now, so that the
@@ -112,13 +113,13 @@ impl Presence {
     }
 
     fn key(self, node: &NodeId) -> Vec<u8> {
-        key_cell(self.nodes, FieldKind::Lww, &node.to_string()).to_vec()
+        map_cell_key(self.nodes, FieldKind::Lww, &node.to_string()).to_vec()
     }
 }
 
 /// True if these edits of the document with this name only change the key of one node, as a silence does.
 pub fn changes_only_presence(name: &str, edits: &[Edit]) -> bool {
-    matches!((Presence::of(name), edits), (Some(presence), [Edit::SetKey { field, .. }]) if field == presence.nodes)
+    matches!((PresenceFields::of(name), edits), (Some(presence), [Edit::SetKey { field, .. }]) if field == presence.nodes)
 }
 
 fn is_true(value: Option<&[u8]>) -> bool {
@@ -130,11 +131,11 @@ fn is_true(value: Option<&[u8]>) -> bool {
 /// The in-memory table of the workers and agents that send heartbeats to this node, with the time of each one's last
 /// heartbeat. It saves a write for each heartbeat. An entry stays until its sender has fallen silent.
 #[derive(Debug, Default)]
-pub struct Contacts(Mutex<BTreeMap<Address, (Presence, Now)>>);
+pub struct HeartbeatTable(Mutex<BTreeMap<Address, (PresenceFields, Now)>>);
 
-impl Contacts {
+impl HeartbeatTable {
     /// Records a heartbeat. `edits` are those of its request, with the heartbeat's field. Returns the edits to write.
-    pub fn note(&self, address: &Address, due: &Due, mut edits: Vec<Edit>, now: Now) -> Vec<Edit> {
+    pub fn record(&self, address: &Address, due: &PresenceUpdate, mut edits: Vec<Edit>, now: Now) -> Vec<Edit> {
         locked(&self.0).insert(address.clone(), (due.presence, now));
         match &due.edits {
             Some(further) => edits.extend(further.iter().cloned()),
@@ -147,7 +148,8 @@ impl Contacts {
     /// heartbeat. This happens after the `PUT` of a copied document, for example. Otherwise nobody would record the
     /// silence.
     pub fn adopt(&self, replica: &Replica, name: &str, now: Now) {
-        let held = Presence::of(name).filter(|presence| presence.holders(replica, name).contains(&replica.id()));
+        let held = PresenceFields::of(name)
+            .filter(|presence| presence.heartbeat_receivers(replica, name).contains(&replica.id()));
         if let (Some(presence), Ok(address)) = (held, name.parse()) {
             locked(&self.0).entry(address).or_insert((presence, now));
         }
@@ -159,17 +161,17 @@ impl Contacts {
     }
 
     /// The time of the last heartbeat at this node.
-    pub fn last(&self, address: &Address) -> Option<Now> {
+    pub fn last_heartbeat(&self, address: &Address) -> Option<Now> {
         locked(&self.0).get(address).map(|(_, at)| *at)
     }
 
     /// The monotonic time at which the next worker or agent falls silent, in ms.
-    pub fn due_ms(&self, replica: &Replica) -> Option<u64> {
+    pub fn next_timeout_ms(&self, replica: &Replica) -> Option<u64> {
         locked(&self.0).iter().map(|(address, contact)| end_ms(replica, address, *contact)).min()
     }
 
     /// The writes that record up to `most` silences. Call it again afterwards, to forget those that were written.
-    pub fn silences(&self, replica: &Replica, most: usize, now: Now) -> Vec<(Address, Write)> {
+    pub fn plan_silence_writes(&self, replica: &Replica, most: usize, now: Now) -> Vec<(Address, Write)> {
         let own = replica.id();
         let mut writes = Vec::new();
         locked(&self.0).retain(|address, &mut (presence, last)| {
@@ -177,7 +179,8 @@ impl Contacts {
                 return true;
             }
             let name = address.as_str();
-            let is_recorded = replica.state().is_visible(name) && presence.holders(replica, name).contains(&own);
+            let is_recorded =
+                replica.state().is_visible(name) && presence.heartbeat_receivers(replica, name).contains(&own);
             if is_recorded && writes.len() < most {
                 let field = presence.nodes.to_owned();
                 let key = own.node.to_string();
@@ -192,6 +195,6 @@ impl Contacts {
     }
 }
 
-fn end_ms(replica: &Replica, address: &Address, (presence, last): (Presence, Now)) -> u64 {
+fn end_ms(replica: &Replica, address: &Address, (presence, last): (PresenceFields, Now)) -> u64 {
     last.mono_ms().saturating_add(presence.ttl_ms(replica, address.as_str()))
 }

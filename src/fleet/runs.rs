@@ -2,7 +2,7 @@
 //!
 //! The record is one quorum field of the document `locks/NAME`. A process reads the record, changes it, and writes it
 //! back only if nobody has changed it meanwhile. A process starts the job only after the voters have accepted its
-//! [`Run`]. So a period starts at most once, whatever happens to leases and clocks.
+//! [`JobRun`]. So a period starts at most once, whatever happens to leases and clocks.
 
 use folkmoot_core::document::Address;
 use serde::{Deserialize, Serialize};
@@ -26,9 +26,9 @@ pub fn document_of_lock(name: &str) -> String {
 
 /// The recent runs of a job that runs once per period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Runs {
+pub struct RunHistory {
     /// The runs, in the order of their periods. Each period has at most one run.
-    pub items: Vec<Run>,
+    pub items: Vec<JobRun>,
     /// The highest period that was dropped from the record. A missing period up to this one may or may not have run.
     pub forgotten: Option<String>,
     /// The longest planned time between two starts, in milliseconds. Only the alert `job_missed` uses it.
@@ -39,7 +39,7 @@ pub struct Runs {
 /// The record of the last attempt to run a periodic job in one period, such as one night: who started it, when, and how
 /// it ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Run {
+pub struct JobRun {
     /// The name of the period for which the job ran.
     pub period: String,
     /// How far a run has come.
@@ -76,24 +76,24 @@ pub enum RunState {
 
 /// The reason why a periodic job must not start in a period: it has already run then, or may have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum RunRefusal {
     /// The period already has this run.
-    Started(Run),
+    Started(JobRun),
     /// The period is older than the record.
     Forgotten,
 }
 
-impl Runs {
+impl RunHistory {
     /// The run of a period, if it is still recorded.
-    pub fn get(&self, period: &str) -> Option<&Run> {
+    pub fn get(&self, period: &str) -> Option<&JobRun> {
         self.items.iter().find(|run| run.period == period)
     }
 
     /// Marks the runs of other processes as unknown, if they have not ended. Only the holder of the lock may call this.
     /// `id` is the id of the holder. Returns the marked runs.
-    pub fn mark_abandoned(&mut self, id: &str) -> Vec<Run> {
+    pub fn mark_abandoned(&mut self, id: &str) -> Vec<JobRun> {
         let abandoned = self.items.iter_mut().filter(|run| run.state == RunState::Running && run.id != id);
-        let mark = |run: &mut Run| {
+        let mark = |run: &mut JobRun| {
             run.state = RunState::Unknown;
             run.clone()
         };
@@ -103,17 +103,17 @@ impl Runs {
     /// Records the start of a run. With `again`, it may replace any run that is not done. Returns the replaced run.
     ///
     /// A process may repeat this call until it starts the command, because the answer of the voters can be lost.
-    pub fn begin(&mut self, run: Run, again: bool) -> Result<Option<Run>, Refusal> {
+    pub fn begin(&mut self, run: JobRun, again: bool) -> Result<Option<JobRun>, RunRefusal> {
         if let Some(old) = self.items.iter_mut().find(|old| old.period == run.period) {
             let may_replace = old.id == run.id || again && old.state != RunState::Done;
             return if may_replace {
                 Ok(Some(std::mem::replace(old, run)))
             } else {
-                Err(Refusal::Started(old.clone()))
+                Err(RunRefusal::Started(old.clone()))
             };
         }
         if !again && self.forgotten.as_ref().is_some_and(|forgotten| run.period <= *forgotten) {
-            return Err(Refusal::Forgotten);
+            return Err(RunRefusal::Forgotten);
         }
         if self.items.len() >= RUNS_MAX {
             self.forgotten = self.forgotten.take().max(Some(self.items.remove(0).period));
@@ -125,13 +125,13 @@ impl Runs {
 
     /// Records the end of a run. A late report also replaces the state `unknown`. Returns false if the record no longer
     /// has this run.
-    pub fn end(&mut self, ended: &Run) -> bool {
+    pub fn end(&mut self, ended: &JobRun) -> bool {
         self.items.iter_mut().find(|run| run.id == ended.id).map(|run| *run = ended.clone()).is_some()
     }
 
-    /// Undoes [`Runs::begin`]. Call this only if the command has not started. `replaced` is the run that `begin` has
+    /// Undoes [`RunHistory::begin`]. Call this only if the command has not started. `replaced` is the run that `begin` has
     /// replaced.
-    pub fn withdraw(&mut self, id: &str, replaced: Option<Run>) {
+    pub fn withdraw(&mut self, id: &str, replaced: Option<JobRun>) {
         let Some(place) = self.items.iter().position(|run| run.id == id) else { return };
         match replaced {
             Some(replaced) => self.items[place] = replaced,
@@ -171,18 +171,18 @@ mod tests {
 
     use super::*;
 
-    fn run(period: &str, id: &str) -> Run {
+    fn run(period: &str, id: &str) -> JobRun {
         let period = period.to_owned();
         let id = id.to_owned();
         let holder = "ash".to_owned();
-        Run { period, state: RunState::Running, code: None, holder, token: 1, id, started_ms: 5, ended_ms: None }
+        JobRun { period, state: RunState::Running, code: None, holder, token: 1, id, started_ms: 5, ended_ms: None }
     }
 
     #[test]
     fn a_period_starts_once_but_its_own_process_may_repeat_the_request() {
-        let mut runs = Runs::default();
+        let mut runs = RunHistory::default();
         assert_eq!(runs.begin(run("mon", "a"), false), Ok(None));
-        assert_eq!(runs.begin(run("mon", "b"), false), Err(Refusal::Started(run("mon", "a"))));
+        assert_eq!(runs.begin(run("mon", "b"), false), Err(RunRefusal::Started(run("mon", "a"))));
         assert_eq!(runs.begin(run("mon", "a"), false), Ok(Some(run("mon", "a"))));
         runs.withdraw("b", None);
         assert_eq!(runs.items.len(), 1);
@@ -192,29 +192,29 @@ mod tests {
 
     #[test]
     fn an_abandoned_run_is_unknown_until_its_holder_reports_the_end() {
-        let mut runs = Runs { items: vec![run("mon", "a")], ..Runs::default() };
-        let unknown = Run { state: RunState::Unknown, ..run("mon", "a") };
+        let mut runs = RunHistory { items: vec![run("mon", "a")], ..RunHistory::default() };
+        let unknown = JobRun { state: RunState::Unknown, ..run("mon", "a") };
         assert_eq!((runs.mark_abandoned("a"), runs.mark_abandoned("b")), (vec![], vec![unknown.clone()]));
         assert_eq!(runs.mark_abandoned("c"), []);
-        assert_eq!(runs.begin(run("mon", "b"), false), Err(Refusal::Started(unknown)));
-        let done = Run { state: RunState::Done, code: Some(0), ..run("mon", "a") };
+        assert_eq!(runs.begin(run("mon", "b"), false), Err(RunRefusal::Started(unknown)));
+        let done = JobRun { state: RunState::Done, code: Some(0), ..run("mon", "a") };
         assert!(runs.end(&done));
-        assert_eq!(runs.begin(run("mon", "b"), true), Err(Refusal::Started(done)));
+        assert_eq!(runs.begin(run("mon", "b"), true), Err(RunRefusal::Started(done)));
     }
 
     #[test]
     fn a_repeated_run_hides_the_first_run_unless_it_is_withdrawn() {
-        let unknown = Run { state: RunState::Unknown, ..run("mon", "a") };
-        let mut runs = Runs { items: vec![unknown.clone()], ..Runs::default() };
+        let unknown = JobRun { state: RunState::Unknown, ..run("mon", "a") };
+        let mut runs = RunHistory { items: vec![unknown.clone()], ..RunHistory::default() };
         let replaced = runs.begin(run("mon", "b"), true).unwrap();
-        assert!(!runs.end(&Run { state: RunState::Done, ..run("mon", "a") }));
+        assert!(!runs.end(&JobRun { state: RunState::Done, ..run("mon", "a") }));
         runs.withdraw("b", replaced);
         assert_eq!(runs.items, [unknown]);
     }
 
     #[test]
     fn no_period_starts_twice_after_the_record_has_dropped_it() {
-        let mut runs = Runs::default();
+        let mut runs = RunHistory::default();
         // These periods do not come in their sort order.
         let periods = (0..3 * RUNS_MAX).map(|n| (n * 7 % (3 * RUNS_MAX)).to_string());
         let started: Vec<String> = periods.filter(|period| runs.begin(run(period, period), false).is_ok()).collect();
@@ -223,14 +223,14 @@ mod tests {
         for period in &started {
             assert!(runs.begin(run(period, "other"), false).is_err(), "{period}");
         }
-        assert_eq!(runs.begin(run("0", "other"), false), Err(Refusal::Forgotten));
+        assert_eq!(runs.begin(run("0", "other"), false), Err(RunRefusal::Forgotten));
         assert_eq!(runs.begin(run("0", "other"), true), Ok(None));
     }
 
     #[test]
     fn the_largest_record_fits_into_its_quorum_field() {
         let text = "\"".repeat(TEXT_MAX);
-        let largest = Run {
+        let largest = JobRun {
             state: RunState::Unknown,
             code: Some(255),
             holder: text.clone(),
@@ -239,7 +239,7 @@ mod tests {
             ended_ms: Some(u64::MAX),
             ..run(&"x".repeat(TEXT_MAX), &"f".repeat(32))
         };
-        let runs = Runs { items: vec![largest; RUNS_MAX], forgotten: Some(text), every_ms: Some(u64::MAX) };
+        let runs = RunHistory { items: vec![largest; RUNS_MAX], forgotten: Some(text), every_ms: Some(u64::MAX) };
         assert!(Value::encode_json(&json!(runs)).len() < 480 * RUNS_MAX);
         assert_eq!(builtin(COLLECTION).unwrap().field(FIELD).map(|field| field.kind), Some(FieldKind::Quorum));
     }

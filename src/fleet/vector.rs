@@ -1,5 +1,5 @@
 //! Reads embeddings, and compresses them to one byte for each dimension. The search for the nearest documents and the
-//! comparison of knowledge both rank by [`Probe::bound`], and then score the best candidates with [`Unit::cosine`].
+//! comparison of knowledge both rank by [`QueryVector::cosine_upper_bound`], and then score the best candidates with [`UnitVector::cosine`].
 //!
 //! A compressed vector records the length of its rounding error. By the Cauchy-Schwarz inequality, the rounding changes
 //! a cosine by at most this length. So the compressed form gives an upper bound for the exact score.
@@ -37,9 +37,9 @@ pub enum VectorError {
 
 /// An embedding that was validated and scaled to the length 1, so the cosine of two of them is their dot product.
 #[derive(Debug)]
-pub struct Unit(Vec<f64>);
+pub struct UnitVector(Vec<f64>);
 
-impl Unit {
+impl UnitVector {
     /// Checks an embedding, and scales it.
     pub fn of(embedding: &Embedding) -> Result<Self, VectorError> {
         match embedding {
@@ -122,7 +122,7 @@ impl Unit {
 /// The embeddings of one document, quantized to one byte for each dimension. A search uses this form to rule out most
 /// documents cheaply, before it computes exact cosines.
 #[derive(Debug)]
-pub struct Compressed {
+pub struct QuantizedVectors {
     /// The number of dimensions of each embedding.
     pub dimensions: usize,
     factors: Box<[i8]>,
@@ -131,9 +131,9 @@ pub struct Compressed {
     error: f64,
 }
 
-impl Compressed {
+impl QuantizedVectors {
     /// Returns `None` for an empty list. All vectors must have the same number of dimensions.
-    pub fn of(units: &[Unit]) -> Option<Self> {
+    pub fn of(units: &[UnitVector]) -> Option<Self> {
         let dimensions = units.first()?.dimensions();
         let step = units.iter().map(|unit| largest(&unit.0)).fold(0.0, f64::max) / f64::from(i8::MAX);
         let mut factors = Vec::with_capacity(units.len() * dimensions);
@@ -143,18 +143,18 @@ impl Compressed {
 }
 
 /// The embedding of a query, prepared for comparisons with many documents. It has the exact form for final scores, and
-/// a form with two bytes for each dimension that gives quick upper bounds against [`Compressed`] embeddings.
+/// a form with two bytes for each dimension that gives quick upper bounds against [`QuantizedVectors`] embeddings.
 #[derive(Debug)]
-pub struct Probe {
+pub struct QueryVector {
     /// The exact form.
-    pub unit: Unit,
+    pub unit: UnitVector,
     factors: Vec<i16>,
     error: f64,
 }
 
-impl Probe {
+impl QueryVector {
     /// Prepares a vector for many comparisons.
-    pub fn of(unit: Unit) -> Self {
+    pub fn of(unit: UnitVector) -> Self {
         let mut factors = Vec::with_capacity(unit.dimensions());
         let error = unit.round(1.0 / QUERY_STEPS, |factor| factors.push(factor));
         Self { unit, factors, error }
@@ -162,7 +162,7 @@ impl Probe {
 
     /// An upper bound for the cosine between the query and any embedding of the document. `None` if the document has
     /// another number of dimensions.
-    pub fn bound(&self, document: &Compressed) -> Option<f64> {
+    pub fn cosine_upper_bound(&self, document: &QuantizedVectors) -> Option<f64> {
         if document.dimensions != self.factors.len() {
             return None;
         }
@@ -187,7 +187,7 @@ mod tests {
 
     #[test]
     fn the_cosine_depends_only_on_directions() {
-        let unit = |numbers: &[f32]| Unit::of(&Embedding::pack(numbers));
+        let unit = |numbers: &[f32]| UnitVector::of(&Embedding::pack(numbers));
         let cosine = |one: &[f32], other: &[f32]| unit(one).unwrap().cosine(&unit(other).unwrap());
         assert_eq!(cosine(&[2.0, 0.0], &[5.0, 0.0]), Some(1.0));
         assert_eq!(cosine(&[1.0, 0.0], &[-1.0, 0.0]), Some(-1.0));

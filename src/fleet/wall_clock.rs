@@ -10,6 +10,6 @@ pub(crate) const WRONG_MS: u64 = 600_000;
 /// So on a node that is cut off, this time falls behind. Use it only where a late time is safe.
 pub fn plausible_ms(replica: &Replica, now: Now) -> u64 {
     let others = replica.members().present().filter(|member| *member != replica.id().node);
-    let reported_ms = others.map(|member| replica.clock_reports().heard_until(&member).ms()).max();
+    let reported_ms = others.map(|member| replica.clock_reports().reported_until(&member).ms()).max();
     reported_ms.filter(|ms| *ms > 0 && now.wall_ms > ms.saturating_add(WRONG_MS)).unwrap_or(now.wall_ms)
 }

@@ -9,7 +9,7 @@
 //! | `labels` | `map` | each label merges separately |
 //! | `running_tasks` | `orset` | reported by the worker itself |
 //! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
-//! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them: see [`measured`] |
+//! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them: see [`measurements`] |
 //! | `automatic` | `lww` | a claim added the worker: see [`automatic`] |
 //! | `left_drained` | `lww` | the worker is still drained when it returns |
 //! | `metrics` | `map` of `lww` | each metric merges separately: see [`metrics`] |
@@ -19,7 +19,7 @@
 
 pub mod automatic;
 mod drain;
-pub mod measured;
+pub mod measurements;
 pub mod metrics;
 
 use std::cmp::Reverse;
@@ -40,7 +40,7 @@ pub use self::drain::{Withheld, admit, check_takes_work};
 use super::name::{NameError, check_name};
 use crate::broken_as_write_error;
 use crate::capacity::CapacityError;
-use crate::presence::Presence;
+use crate::presence::PresenceFields;
 use crate::write::WriteError;
 
 /// The collection with one document for each worker.
@@ -60,9 +60,9 @@ pub const HOST_METRICS: [&str; 8] = [
 ];
 
 /// True if only the worker itself or its node writes this field.
-pub fn is_own(field: &str) -> bool {
+pub fn is_self_reported(field: &str) -> bool {
     HOST_METRICS.contains(&field)
-        || ["heartbeat", Presence::WORKER.nodes, automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"]
+        || ["heartbeat", PresenceFields::WORKER.nodes, automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"]
             .contains(&field)
 }
 
@@ -152,7 +152,7 @@ pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
         id: id.to_owned(),
         status: status_of(fields.get("status").and_then(Json::as_str)),
         alive,
-        heartbeat_ms: Presence::WORKER.recorded_ms(fields),
+        heartbeat_ms: PresenceFields::WORKER.last_heartbeat_ms(fields),
         capacity: fields.get("capacity").and_then(|json| Resources::deserialize(json).ok()).unwrap_or_default(),
         labels: labels.filter_map(|(label, value)| Some((label.clone(), value.as_str()?.to_owned()))).collect(),
         automatic: automatic.is_some(),
@@ -169,7 +169,7 @@ pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
 }
 
 /// Sets the status, for example to drain the worker or to let it take work again.
-pub fn become_status(worker: &Worker, status: Status) -> Result<Vec<Edit>, WorkerError> {
+pub fn change_status(worker: &Worker, status: Status) -> Result<Vec<Edit>, WorkerError> {
     match worker.status {
         Status::Gone => Err(WorkerError::Gone(worker.id.clone())),
         now if now == status => Ok(Vec::new()),
@@ -183,7 +183,7 @@ pub fn heartbeat(worker: &Worker, running: Option<&BTreeSet<String>>, now_ms: u6
     if worker.status == Status::Gone {
         return Err(WorkerError::Gone(worker.id.clone()));
     }
-    let mut edits = vec![beat(now_ms)];
+    let mut edits = vec![heartbeat_edit(now_ms)];
     let Some(running) = running else { return Ok(edits) };
     if running.len() > RUNNING_MAX {
         return Err(WorkerError::TooMany { what: "running tasks", max: RUNNING_MAX });
@@ -203,13 +203,13 @@ pub fn heartbeat(worker: &Worker, running: Option<&BTreeSet<String>>, now_ms: u6
 /// Registers a new or known worker. The worker becomes active, unless it is draining.
 pub fn register(now: Option<&Worker>, spec: &WorkerSpec, now_ms: u64) -> Result<Vec<Edit>, WorkerError> {
     let mut edits = update(now, spec)?;
-    edits.push(beat(now_ms));
-    edits.extend(arrive(now));
+    edits.push(heartbeat_edit(now_ms));
+    edits.extend(registration_status_edit(now));
     Ok(edits)
 }
 
 /// Returns the status of a worker that registers, as an edit. Returns `None` if the worker is active or draining.
-pub fn arrive(now: Option<&Worker>) -> Option<Edit> {
+pub fn registration_status_edit(now: Option<&Worker>) -> Option<Edit> {
     let stays = now.is_some_and(|worker| matches!(worker.status, Status::Active | Status::Draining));
     let status = if now.is_some_and(|worker| worker.left_drained) { Status::Draining } else { Status::Active };
     (!stays).then(|| set_status(status))
@@ -256,7 +256,7 @@ pub fn leave(worker: &Worker) -> Vec<Edit> {
     vec![set_status(Status::Gone), Edit::Set { field: "left_drained".into(), value: is_drained.into() }]
 }
 
-fn beat(now_ms: u64) -> Edit {
+fn heartbeat_edit(now_ms: u64) -> Edit {
     Edit::Set { field: "heartbeat".into(), value: now_ms.into() }
 }
 

@@ -231,7 +231,7 @@ impl WriteError {
 /// Fails if a quorum fenced this node. A fenced node cannot write. So it should not request a lock for work that
 /// needs writes.
 pub(super) fn check_fence<H: Host>(host: &H) -> Result<(), WriteError> {
-    host.look(|replica| replica.check_unfenced()).map_err(|error| WriteError::of(&[], error))
+    host.read_replica(|replica| replica.check_unfenced()).map_err(|error| WriteError::of(&[], error))
 }
 
 impl From<DecideError> for WriteError {

@@ -3,7 +3,7 @@
 use folkmoot_contract::{Conflict, Conflicts, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::view::present;
-use folkmoot_fleet::knowledge::{Class, Query};
+use folkmoot_fleet::knowledge::{Class, TextQuery};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -49,7 +49,7 @@ pub(crate) async fn search(call: Call, Search { text, kind, after }: Search) -> 
     let parameters =
         json!({ "text": text, "type": kind, "memory": call.memory, "after": after, "limit": PAGE_LEN_DEFAULT });
     let mut page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
-    let query = text.as_deref().and_then(Query::of);
+    let query = text.as_deref().and_then(TextQuery::of);
     for item in &mut page.items {
         let is_long = |value: &Value| value.to_string().len() > EXCERPT_BYTES_MAX;
         let content = item.remove("content").and_then(|it| it.as_str().map(str::to_owned)).unwrap_or_default();
@@ -57,7 +57,7 @@ pub(crate) async fn search(call: Call, Search { text, kind, after }: Search) -> 
             call.warn("long texts are cut; read_document (knowledge/ID) and open_nodes return them whole".to_owned());
         }
         item.retain(|_, value| !is_long(value));
-        item.insert("content".to_owned(), Query::excerpt(query.as_ref(), &content, EXCERPT_BYTES_MAX).into());
+        item.insert("content".to_owned(), TextQuery::excerpt(query.as_ref(), &content, EXCERPT_BYTES_MAX).into());
     }
     Ok(json!(page).into())
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::conflict::knowledge::Statement;
-use folkmoot_fleet::knowledge::{Query, Words};
+use folkmoot_fleet::knowledge::{TermFrequencies, TextQuery};
 use serde::Serialize;
 use serde_json::json;
 
@@ -33,7 +33,7 @@ pub(crate) fn literal(graph: &Graph, query: &str) -> Option<Graph> {
 /// The entities with the best observations, the best first. The `similar` entities follow. Also returns true if a match
 /// or a part of an entity was left out.
 pub(crate) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (Graph, bool) {
-    let query = Query::of(text);
+    let query = TextQuery::of(text);
     let mut places = query.as_ref().map(|query| rank(graph, query)).unwrap_or_default();
     let mut seen: BTreeSet<Place> = places.iter().copied().collect();
     places.extend(containing(graph, text).filter(|place| seen.insert(*place)));
@@ -47,7 +47,9 @@ pub(crate) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (
     for (entity, observation) in places {
         order.extend((!best.contains_key(&entity)).then_some(entity));
         let text = observation.map(|it| &graph.entities[entity].observations[it]);
-        best.entry(entity).or_default().extend(text.map(|it| Query::excerpt(query.as_ref(), it, EXCERPT_BYTES_MAX)));
+        best.entry(entity)
+            .or_default()
+            .extend(text.map(|it| TextQuery::excerpt(query.as_ref(), it, EXCERPT_BYTES_MAX)));
     }
     let mut found = Graph::default();
     let mut room = FOUND_BYTES_MAX - size(&Graph::default());
@@ -73,15 +75,15 @@ pub(crate) fn ranked(graph: &Graph, text: &str, similar: &BTreeSet<String>) -> (
     (found, is_cut)
 }
 
-fn rank(graph: &Graph, query: &Query) -> Vec<Place> {
+fn rank(graph: &Graph, query: &TextQuery) -> Vec<Place> {
     let words = |(entity, observation): Place| {
         let Entity { name, entity_type, observations } = &graph.entities[entity];
         let Some(content) = observation.map(|it| observations[it].clone()) else {
-            return Words::of(&format!("{name} {entity_type}"));
+            return TermFrequencies::of(&format!("{name} {entity_type}"));
         };
-        Words::of_statement(&Statement { entity: Some(name.clone()), content, ..Statement::default() })
+        TermFrequencies::of_statement(&Statement { entity: Some(name.clone()), content, ..Statement::default() })
     };
-    let (places, words): (Vec<Place>, Vec<Words>) = places(graph).map(|it| (it, words(it))).unzip();
+    let (places, words): (Vec<Place>, Vec<TermFrequencies>) = places(graph).map(|it| (it, words(it))).unzip();
     query.rank(&words.iter().collect::<Vec<_>>()).into_iter().map(|hit| places[hit.index]).collect()
 }
 

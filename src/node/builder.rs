@@ -9,37 +9,37 @@ use std::time::Duration;
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::conflict::{Case, CustomResolvers};
 use folkmoot_core::engine::hooks::Hooks;
-use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 use folkmoot_core::engine::message::{MESSAGE_BYTES_MAX, MemberAttributes};
-use folkmoot_core::engine::{Config, Expiry, Limits, Loaded, Now, Replica};
+use folkmoot_core::engine::{Config, Expiry, Limits, LoadedStore, Now, Replica};
 use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
-use folkmoot_fleet::upkeep::{self, Parts};
+use folkmoot_fleet::upkeep::{self, UpkeepOptions};
 use rand::random;
 use zeroize::Zeroizing;
 
 use crate::cluster::forgotten;
-use crate::cluster::handle::Members;
-use crate::cluster::keys::{Join, JoinString, Keeper, Sources, Start};
+use crate::cluster::handle::MembershipHandle;
+use crate::cluster::keys::{JoinSetting, JoinString, KeyDistributor, KeySettings, StartupKeys};
 use crate::data::idempotency::KeyRetention;
-use crate::data::{DataNode, DataState, Extensions};
+use crate::data::{DataNode, DataState, UpperLayerHooks};
 use crate::fleet::Fleet;
 use crate::fleet::services::CheckSettings;
 use crate::monitoring::Monitor;
-use crate::monitoring::alerts::Alerting;
-use crate::recovery::checkpoints::{Schedule, Source, Writer};
+use crate::monitoring::alerts::SharedAlerts;
+use crate::recovery::checkpoints::{CheckpointWriter, Schedule, Source};
 use crate::recovery::disaster;
 use crate::recovery::disaster::wait_restored;
-use crate::runtime::archive::Archiver;
-use crate::runtime::chaos::Faults;
+use crate::runtime::archive::ArchiveHandle;
+use crate::runtime::chaos::ChaosState;
 use crate::runtime::disk_budget::DiskBudget;
-use crate::runtime::driver::{Effects, run_network};
+use crate::runtime::driver::{IoHandles, run_network};
 use crate::runtime::handle::{Runtime, wall_ms};
 use crate::runtime::memory::MemoryBudget;
-use crate::runtime::open::{self, Opened};
-use crate::runtime::settings::RunError;
-use crate::runtime::stop::{Owner, ports_closed};
-use crate::runtime::supervisor::Ends;
+use crate::runtime::open::{self, OpenedStore};
+use crate::runtime::startup::RunError;
+use crate::runtime::stop::{RuntimeOwner, wait_for_closed_ports};
+use crate::runtime::supervisor::TaskLifetime;
 use crate::secret::Secret;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 use crate::{Cache, Checkpoints, EmbeddingsEndpoint, Instances, Knowledge, Node, Services, net};
@@ -55,7 +55,7 @@ pub struct Builder {
     keeps_history: Option<bool>,
     /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
-    join: Vec<Result<Join, String>>,
+    join: Vec<Result<JoinSetting, String>>,
     swarm_key: Option<Secret>,
     insecure: bool,
     trust_loopback: bool,
@@ -86,7 +86,11 @@ impl Node {
     pub fn builder() -> Builder {
         // A new member gets the rows of all replicas at once.
         let queue_bytes_max = 64 * folkmoot_core::engine::limits::JOIN_REPLICAS_MAX;
-        let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, queue_bytes_max, ..net::Limits::default() };
+        let limits = net::TransportLimits {
+            message_bytes_max: MESSAGE_BYTES_MAX,
+            queue_bytes_max,
+            ..net::TransportLimits::default()
+        };
         Builder {
             name: "node".to_owned(),
             data_dir: None,
@@ -398,15 +402,16 @@ impl Builder {
 
     async fn start_once(mut self) -> Result<Node, RunError> {
         for address in &mut self.network.listen {
-            *address = net::listen_address(address)?;
+            *address = net::parse_listen_address(address)?;
         }
         for address in &mut self.network.advertise {
-            *address = net::advertised_address(address)?;
+            *address = net::parse_advertised_address(address)?;
         }
         if self.network.listen.is_empty() && !self.network.advertise.is_empty() {
             return Err(RunError::Settings("a node that advertises an address must also listen: set --listen".into()));
         }
-        let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
+        let checkpoints =
+            CheckpointWriter::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
         let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
         let skips_restore = self.restore.take_if(|_| was_restored).is_some();
         let mut sources = self.key_sources()?;
@@ -421,18 +426,18 @@ impl Builder {
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
         dir.iter().try_for_each(|dir| crate::cluster::second_cluster::check_marker(dir.path()))?;
-        let former_peers = dir.as_deref().map(forgotten::begin_again).transpose()?.unwrap_or_default();
+        let former_peers = dir.as_deref().map(forgotten::prepare_rejoin).transpose()?.unwrap_or_default();
         let checkpoint_keys =
             CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
             Some(dir) => dir.node_key()?,
             None => Secret::random(),
         };
-        let mut start = Start::read(dir.as_deref(), sources)?;
-        let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
-        let Opened { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
+        let mut start = StartupKeys::load(dir.as_deref(), sources)?;
+        let keys: Arc<dyn NodeKeys> = Arc::new(Ed25519::from_seed(&seed));
+        let OpenedStore { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
         if skips_restore {
-            disaster::skip(&loaded, !self.network.seeds.is_empty())?;
+            disaster::skip_restore(&loaded, !self.network.seeds.is_empty())?;
         }
         let needs_marker = self.restore.is_some() && store.is_some();
         let checkpoint = checkpoint.map(|checkpoint| disaster::check_empty(checkpoint, &loaded)).transpose()?.flatten();
@@ -440,8 +445,8 @@ impl Builder {
         start.choose(loaded.cluster, restores)?;
         let cluster = match (&lost, &checkpoint) {
             (Some(lost), Some(checkpoint)) => {
-                let cluster = start.inherit(lost, checkpoint.header().cluster)?;
-                disaster::check_lost(lost).await.map(|()| cluster)?
+                let cluster = start.inherit_ca(lost, checkpoint.header().cluster)?;
+                disaster::check_cluster_is_down(lost).await.map(|()| cluster)?
             }
             _ => ClusterId(random()),
         };
@@ -459,16 +464,16 @@ impl Builder {
             disaster::set_old_history_aside(dir)?;
         }
         let retention = self.keeps_history.unwrap_or(!self.is_ephemeral()).then_some(self.history);
-        let history = Archiver::open(store.as_ref().and(dir.as_deref()), retention)?;
-        store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
+        let history = ArchiveHandle::open(store.as_ref().and(dir.as_deref()), retention)?;
+        store.iter().for_each(|(_, log)| history.0.recover_from_log(log.dir()));
         let known = loaded.cluster.is_some() || restores;
-        let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
+        let config = net::Config { secret_key: seed, keys: start.network_keys(), ..self.network.clone() };
         if config.listen.iter().any(|address| net::has_fixed_port(address)) {
-            ports_closed().await;
+            wait_for_closed_ports().await;
         }
         let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
         let (network, events) = network?.unzip();
-        let (effects, engines) = Effects::new(network, history);
+        let (effects, engines) = IoHandles::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
                 "this node has left its cluster, or `members leave` did not finish. To rejoin, start it with --join. \
@@ -480,7 +485,7 @@ impl Builder {
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
         let memory = MemoryBudget::new(self.memory_budget);
-        self.limits.staged_bytes = memory.staged_bytes();
+        self.limits.staged_bytes = memory.staged_bytes_max();
         self.limits.memory_bytes = memory.bytes;
         let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
@@ -495,13 +500,15 @@ impl Builder {
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
 
         // From here on, an error drops the node, which stops it.
-        let node =
-            Node::new(monitor.clone(), Owner::new(inner.clone(), dir.as_ref().map(Arc::downgrade).unwrap_or_default()));
+        let node = Node::new(
+            monitor.clone(),
+            RuntimeOwner::new(inner.clone(), dir.as_ref().map(Arc::downgrade).unwrap_or_default()),
+        );
         let started = engines.start(inner, store, dir, keys);
         started.map_err(|error| {
             let cause = format!("cannot start a thread: {error}. Raise the limit of processes");
             // This ends the threads that have started.
-            RunError::Failed(inner.supervisor.fail(cause).cause)
+            RunError::Failed(inner.supervisor.mark_broken(cause).cause)
         })?;
         // This also carries out the first outputs of the replica: rows to store, and the first timer.
         inner.with_replica(|replica, _| {
@@ -511,35 +518,47 @@ impl Builder {
             })
         })?;
         // Dial the members that were loaded from the store.
-        inner.write_book(&inner.replica.read());
+        inner.update_address_book(&inner.replica.read());
         if let Some(events) = events {
-            inner.supervisor.spawn("network", Ends::WithNode, run_network(inner.clone(), events, members.clone()));
+            inner.supervisor.spawn(
+                "network",
+                TaskLifetime::UntilNodeStops,
+                run_network(inner.clone(), events, members.clone()),
+            );
         }
         if restores {
             wait_restored(data).await?;
-            disaster::tell_about_clients(lost.is_some());
+            disaster::log_client_advice(lost.is_some());
         }
         if let Some(dir) = data_dir.filter(|_| needs_marker) {
             disaster::mark_restored(&dir);
         }
         node.alerts().configure(self.alerts.clone());
         node.spawn_tasks(self.key_retention.age);
-        inner.supervisor.spawn("forgotten", Ends::WhenDone, forgotten::watch(members.clone(), self.data_dir.clone()));
+        inner.supervisor.spawn(
+            "forgotten",
+            TaskLifetime::UntilDone,
+            forgotten::record_when_forgotten(members.clone(), self.data_dir.clone()),
+        );
         if let Some(writer) = writer {
-            Writer::start(writer, data.clone());
+            CheckpointWriter::start(writer, data.clone());
         }
         if !known && joins {
             inner.supervisor.spawn(
                 "founding",
-                Ends::WhenDone,
-                crate::cluster::membership::found_with_others(members.clone()),
+                TaskLifetime::UntilDone,
+                crate::cluster::membership::bootstrap_with_seeds(members.clone()),
             );
         }
         if !known && !joins && searches {
-            members.found_unless_one_exists().await?;
+            members.bootstrap_unless_cluster_on_lan().await?;
         }
         if self.host_report {
-            inner.supervisor.spawn("host report", Ends::WhenDone, crate::fleet::host::report(data.clone()));
+            inner.supervisor.spawn(
+                "host report",
+                TaskLifetime::UntilDone,
+                crate::fleet::host::report_this_host(data.clone()),
+            );
         }
         if founds {
             // The node is ready when the id of the new cluster is on the disk.
@@ -549,7 +568,7 @@ impl Builder {
         node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
         if known
             && self.is_ephemeral()
-            && let Some(error) = members.forgotten_at_start().await
+            && let Some(error) = members.check_forgotten_at_start().await
         {
             node.shutdown().await;
             return Err(error);
@@ -557,7 +576,7 @@ impl Builder {
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
         members.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         members.announce(String::new);
-        inner.supervisor.check()?;
+        inner.supervisor.check_intact()?;
         Ok(node)
     }
 
@@ -565,20 +584,20 @@ impl Builder {
     fn assemble(
         &self,
         replica: Replica,
-        effects: Effects,
+        effects: IoHandles,
         (memory, disk): (MemoryBudget, DiskBudget),
-        (start, dir): (Start, Option<&Arc<DataDir>>),
-        writer: Option<Arc<Writer>>,
+        (start, dir): (StartupKeys, Option<&Arc<DataDir>>),
+        writer: Option<Arc<CheckpointWriter>>,
     ) -> Arc<Monitor> {
-        let extensions = Extensions {
-            find_checkpoint: Writer::finder(writer.clone()),
+        let extensions = UpperLayerHooks {
+            find_checkpoint: CheckpointWriter::checkpoint_finder(writer.clone()),
             resolution_writes: crate::fleet::knowledge::replacement_writes,
         };
         let state = DataState::new(self.key_retention, extensions, dir.map(Arc::downgrade).unwrap_or_default());
-        let keeper = Keeper::new(start, dir);
-        let alerting = Arc::<Alerting>::default();
+        let keeper = KeyDistributor::new(start, dir);
+        let alerting = Arc::<SharedAlerts>::default();
         let listeners = vec![state.clone().conflict_listener(), alerting.clone().conflict_listener()];
-        let runtime = Runtime::new(replica, effects, listeners, Faults::new(self.chaos), memory, disk);
+        let runtime = Runtime::new(replica, effects, listeners, ChaosState::new(self.chaos), memory, disk);
         let node = DataNode::new(Arc::new(runtime), state);
         let services = Services::new(&node, self.checks.clone());
         let fleet = Fleet {
@@ -587,7 +606,7 @@ impl Builder {
             knowledge: Knowledge::new(&node, self.embeddings.clone()),
             services,
         };
-        let members = Members::new(&node, keeper);
+        let members = MembershipHandle::new(&node, keeper);
         let checkpoints = Checkpoints::new(&node, writer);
         Arc::new(Monitor { node, members, fleet, checkpoints, alerting, trends: Default::default() })
     }
@@ -604,7 +623,7 @@ impl Builder {
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
-            found,
+            cluster_to_create: found,
             joins: !self.network.seeds.is_empty(),
             rebuilt,
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
@@ -624,38 +643,38 @@ impl Builder {
     }
 
     /// Passes the addresses to join to the network. Returns the settings that decide which cluster key the node uses.
-    fn key_sources(&mut self) -> Result<Sources, RunError> {
+    fn key_sources(&mut self) -> Result<KeySettings, RunError> {
         let mut string: Option<JoinString> = None;
         for join in std::mem::take(&mut self.join) {
             match join.map_err(RunError::Settings)? {
-                Join::Address(_) if self.restore.is_some() => {
+                JoinSetting::Address(_) if self.restore.is_some() => {
                     let why = "--restore creates a new cluster, so this node cannot join an address: remove it from \
                                --join, and from `join` in the settings. Then let the others join this node";
                     return Err(RunError::Settings(why.to_owned()));
                 }
-                Join::Address(address) => self.network.seeds.push(address),
-                Join::String(_) if string.is_some() => {
+                JoinSetting::Address(address) => self.network.seeds.push(address),
+                JoinSetting::String(_) if string.is_some() => {
                     let why = "give only one join string: check --join, --join-file and the settings of the same names";
                     return Err(RunError::Settings(why.to_owned()));
                 }
-                Join::String(given) if self.restore.is_some() => string = Some(given),
-                Join::String(given) => self.network.seeds.extend_from_slice(string.insert(given).addresses()),
+                JoinSetting::String(given) if self.restore.is_some() => string = Some(given),
+                JoinSetting::String(given) => self.network.seeds.extend_from_slice(string.insert(given).addresses()),
             }
         }
         // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
         let needs_key = !self.insecure && self.network.allow.is_none();
-        let open = self.network.listen.iter().chain(&self.network.advertise).find(|address| net::is_open(address));
+        let open = self.network.listen.iter().chain(&self.network.advertise).find(|address| net::is_exposed(address));
         let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
         let exposed = exposed.filter(|_| needs_key).cloned();
         let swarm_key = self.swarm_key.take();
-        Ok(Sources { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
+        Ok(KeySettings { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
     }
 
-    fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<Opened, RunError> {
+    fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<OpenedStore, RunError> {
         if let Some(dir) = dir.filter(|_| self.store != StoreKind::Memory) {
             return open::open(dir, self.store, node, !self.network.seeds.is_empty());
         }
-        Ok(Opened { store: None, loaded: Loaded::default(), set_aside: None })
+        Ok(OpenedStore { store: None, loaded: LoadedStore::default(), set_aside: None })
     }
 }
 
@@ -668,33 +687,80 @@ impl Node {
         let monitor = self.monitor();
         let supervisor = node.supervisor();
         let announcer = members.clone();
-        let parts =
-            Parts { cache: fleet.cache.0.clone(), key_age, announce: Box::new(move || announcer.announce_again()) };
+        let parts = UpkeepOptions {
+            cache: fleet.cache.0.clone(),
+            key_age,
+            announce: Box::new(move || announcer.announce_again()),
+        };
         for (name, task) in upkeep::tasks(node, parts) {
             let inner = node.inner.clone();
-            supervisor.spawn(name, Ends::WithNode, async move { _ = inner.unless_stopping(task).await });
+            supervisor.spawn(name, TaskLifetime::UntilNodeStops, async move { _ = inner.unless_stopping(task).await });
         }
-        supervisor.spawn("watchdog", Ends::WithNode, crate::runtime::watchdog::count_ticks(node.inner.clone()));
-        supervisor.spawn("cursors", Ends::WithNode, crate::data::find::forget_idle_cursors(node.clone()));
-        supervisor.spawn("keys", Ends::WhenDone, crate::cluster::keys::keep(members.keys()));
-        supervisor.spawn("knowledge", Ends::WithNode, crate::fleet::knowledge::follow(fleet.knowledge.clone()));
-        supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(node.clone()));
-        supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(node.clone()));
-        supervisor.spawn("attributes", Ends::WhenDone, crate::runtime::attributes::follow(node.inner.clone()));
-        supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(fleet.services.clone()));
-        supervisor.spawn("instances", Ends::WithNode, crate::fleet::instances::follow(fleet.instances.clone()));
-        supervisor.spawn("alerts", Ends::WithNode, crate::monitoring::alerts::evaluate_regularly(monitor.clone()));
-        supervisor.spawn("inspection", Ends::WithNode, crate::monitoring::alerts::inspect_regularly(monitor.clone()));
-        supervisor.spawn("webhook", Ends::WithNode, crate::monitoring::alerts::notify(monitor.clone()));
-        supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(node.clone()));
-        supervisor.spawn("trends", Ends::WithNode, crate::monitoring::trends::sample(monitor.clone()));
+        supervisor.spawn(
+            "watchdog",
+            TaskLifetime::UntilNodeStops,
+            crate::runtime::watchdog::count_ticks(node.inner.clone()),
+        );
+        supervisor.spawn("cursors", TaskLifetime::UntilNodeStops, crate::data::find::forget_idle_cursors(node.clone()));
+        supervisor.spawn("keys", TaskLifetime::UntilDone, crate::cluster::keys::distribute_keys(members.keys()));
+        supervisor.spawn(
+            "knowledge",
+            TaskLifetime::UntilNodeStops,
+            crate::fleet::knowledge::run_upkeep(fleet.knowledge.clone()),
+        );
+        supervisor.spawn("reports", TaskLifetime::UntilNodeStops, crate::fleet::messages::send_reports(node.clone()));
+        supervisor.spawn(
+            "advisor",
+            TaskLifetime::UntilNodeStops,
+            crate::data::advisor::retrain_on_decisions(node.clone()),
+        );
+        supervisor.spawn(
+            "attributes",
+            TaskLifetime::UntilDone,
+            crate::runtime::reachability::track_reachability(node.inner.clone()),
+        );
+        supervisor.spawn(
+            "services",
+            TaskLifetime::UntilNodeStops,
+            crate::fleet::services::run_checks(fleet.services.clone()),
+        );
+        supervisor.spawn(
+            "instances",
+            TaskLifetime::UntilNodeStops,
+            crate::fleet::instances::run_discovery(fleet.instances.clone()),
+        );
+        supervisor.spawn(
+            "alerts",
+            TaskLifetime::UntilNodeStops,
+            crate::monitoring::alerts::evaluate_regularly(monitor.clone()),
+        );
+        supervisor.spawn(
+            "inspection",
+            TaskLifetime::UntilNodeStops,
+            crate::monitoring::alerts::inspect_regularly(monitor.clone()),
+        );
+        supervisor.spawn(
+            "webhook",
+            TaskLifetime::UntilNodeStops,
+            crate::monitoring::alerts::deliver_notifications(monitor.clone()),
+        );
+        supervisor.spawn(
+            "watches",
+            TaskLifetime::UntilNodeStops,
+            crate::data::filtered::forget_idle_sessions(node.clone()),
+        );
+        supervisor.spawn(
+            "trends",
+            TaskLifetime::UntilNodeStops,
+            crate::monitoring::trends::sample_regularly(monitor.clone()),
+        );
     }
 
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
     /// the ports are bound.
     async fn wait_listening(&self, wanted: usize) {
         const WAIT: Duration = Duration::from_secs(2);
-        let Some(net) = &self.data().inner.effects.net else { return };
+        let Some(net) = &self.data().inner.io.net else { return };
         if !self.data().inner.wait_until(WAIT, || net.listen_addresses().len() >= wanted).await {
             tracing::warn!("a listener has no address yet; this node announces it later");
         }
@@ -718,7 +784,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let traits = |node: &Node| {
             let inner = &node.data().inner;
-            (inner.replica.read().config().expiry.is_ephemeral, inner.effects.history.archive.keeps_history())
+            (inner.replica.read().config().expiry.is_ephemeral, inner.io.history.archive.keeps_history())
         };
         assert_eq!(traits(&first), (false, true));
         let joining = |name| Node::builder().name(name).join(&first.listen_addresses()[0]);
@@ -742,7 +808,7 @@ mod tests {
             let mut builder = Node::builder().name(format!("n{number}")).region(region).listen("127.0.0.1:0");
             builder.limits.mesh_members = 2;
             builder.vote = region == "west";
-            if let Some(net) = nodes.first().and_then(|first| first.data().inner.effects.net.as_ref()) {
+            if let Some(net) = nodes.first().and_then(|first| first.data().inner.io.net.as_ref()) {
                 builder = builder.ephemeral(false).join(net.listen_addresses()[0].to_string());
             }
             nodes.push(builder.start().await.unwrap());
@@ -750,7 +816,7 @@ mod tests {
         for node in &nodes {
             until_reached(node, 5).await;
         }
-        for node in nodes.iter().filter(|node| !node.data().inner.replica.read().ballots().is_voter(&node.id())) {
+        for node in nodes.iter().filter(|node| !node.data().inner.replica.read().consensus().is_voter(&node.id())) {
             node.chaos().set_blocked(nodes.iter().map(Node::id));
             until_reached(node, 0).await;
             node.chaos().set_blocked([]);

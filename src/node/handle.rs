@@ -17,9 +17,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
 use crate::data::DataNode;
-use crate::data::idempotency::KeyedRequest;
+use crate::data::idempotency::IdempotentRequest;
 use crate::monitoring::Monitor;
-use crate::runtime::stop::{Owner, STEP_WAIT};
+use crate::runtime::stop::{RuntimeOwner, STEP_WAIT};
 use crate::{
     AccessTokens, Advisor, Agents, Alerts, Audit, Behind, Broken, Cache, Capacities, Change, Chaos, Checkpoints,
     Cluster, Collection, Conflicts, DocumentWrite, Durability, FilterEvents, FindError, Found, History,
@@ -40,29 +40,29 @@ use crate::{
 /// [`Broken`], watches end, and a guard reports its lock as lost before the lease ends.
 #[derive(Clone)]
 pub struct Node {
-    parts: Arc<Parts>,
-    /// Set in the handle of one request that has an idempotency key or a session. See [`with_key`].
-    keyed: Option<DataNode>,
+    parts: Arc<NodeInner>,
+    /// Set in the handle of one request that has an idempotency key or a session. See [`with_idempotency_key`].
+    request_handle: Option<DataNode>,
 }
 
 /// What all clones of a [`Node`] share. When the last clone is dropped, `owner` stops the node.
-struct Parts {
+struct NodeInner {
     data: DataNode,
     /// Holds the handles of all layers, and not only the state of monitoring.
     monitor: Arc<Monitor>,
-    owner: Owner,
+    owner: RuntimeOwner,
 }
 
 impl Node {
-    pub(crate) fn new(monitor: Arc<Monitor>, owner: Owner) -> Self {
-        Self { parts: Arc::new(Parts { data: monitor.node.clone(), monitor, owner }), keyed: None }
+    pub(crate) fn new(monitor: Arc<Monitor>, owner: RuntimeOwner) -> Self {
+        Self { parts: Arc::new(NodeInner { data: monitor.node.clone(), monitor, owner }), request_handle: None }
     }
 
     /// The node as its inner layers see it. The server and the program pass it to the free functions of this crate,
     /// which are not part of the public API.
     #[doc(hidden)]
     pub fn data(&self) -> &DataNode {
-        self.keyed.as_ref().unwrap_or(&self.parts.data)
+        self.request_handle.as_ref().unwrap_or(&self.parts.data)
     }
 
     pub(crate) fn monitor(&self) -> &Arc<Monitor> {
@@ -92,7 +92,7 @@ impl Node {
 
     /// The addresses that this node listens on, as multiaddrs that end in the node's id.
     pub fn listen_addresses(&self) -> Vec<String> {
-        self.data().inner.effects.net.as_ref().map(net::Handle::listen_addresses).unwrap_or_default()
+        self.data().inner.io.net.as_ref().map(net::TransportHandle::listen_addresses).unwrap_or_default()
     }
 
     /// The time of this node's clock, in milliseconds since 1970. It includes the offset that a test has set.
@@ -136,7 +136,7 @@ impl Node {
     /// Returns when a bug has stopped this node. Reads, writes, waits and watches then fail. Call [`Node::shutdown`],
     /// and start a new node on the same data directory.
     pub async fn broken(&self) -> Broken {
-        self.data().supervisor().broken().await
+        self.data().supervisor().until_broken().await
     }
 
     /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
@@ -147,8 +147,8 @@ impl Node {
         let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
         // The flush comes first, so that no note is saved after this wait.
         let notes = tokio::time::timeout(STEP_WAIT, async { drop(state.saving.lock().await) });
-        let (is_saved, _) = tokio::join!(biased; inner.flush_last(), notes);
-        let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().shipped()).await;
+        let (is_saved, _) = tokio::join!(biased; inner.flush_before_stop(), notes);
+        let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().wait_for_last_shipment()).await;
         self.parts.owner.close().await;
         is_saved
     }
@@ -422,29 +422,34 @@ impl fmt::Debug for Node {
 
 /// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
 /// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
-pub fn with_key(node: &Node, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
-    Ok(with_request(node, KeyedRequest::new(scope, key, request)?))
+pub fn with_idempotency_key(
+    node: &Node,
+    scope: &str,
+    key: &IdempotencyKey,
+    request: &[&[u8]],
+) -> Result<Node, AddressError> {
+    Ok(with_request(node, IdempotentRequest::new(scope, key, request)?))
 }
 
-/// Like [`with_key`], for the numbered write of a client.
-pub fn with_number(
+/// Like [`with_idempotency_key`], for the numbered write of a client.
+pub fn with_sequence_number(
     node: &Node,
     scope: &str,
     ticket: Ticket,
     number: u64,
     request: &[&[u8]],
 ) -> Result<Node, AddressError> {
-    Ok(with_request(node, KeyedRequest::numbered(scope, ticket, number, request)?))
+    Ok(with_request(node, IdempotentRequest::numbered(scope, ticket, number, request)?))
 }
 
 /// Returns a handle for one request. When a lock or a task passes on through this handle, the next holder waits only
 /// for the writes of `session`, instead of all writes that the node has.
 pub fn with_session(node: &Node, session: SessionToken) -> Node {
-    Node { parts: node.parts.clone(), keyed: Some(node.data().with_session(session)) }
+    Node { parts: node.parts.clone(), request_handle: Some(node.data().with_session(session)) }
 }
 
-fn with_request(node: &Node, request: KeyedRequest) -> Node {
-    Node { parts: node.parts.clone(), keyed: Some(node.data().with_request(Some(request))) }
+fn with_request(node: &Node, request: IdempotentRequest) -> Node {
+    Node { parts: node.parts.clone(), request_handle: Some(node.data().with_request(Some(request))) }
 }
 
 #[cfg(test)]

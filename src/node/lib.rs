@@ -40,12 +40,12 @@ pub mod testing;
 
 pub use builder::Builder;
 pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
-pub use cluster::ballots::Quorum;
 pub use cluster::error::ClusterError;
 pub use cluster::keys::{
-    Join, JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
+    JoinSetting, JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
 };
 pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
+pub use cluster::quorum::Quorum;
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
 pub use data::collection::{Collection, CollectionError, TypedEvents};
@@ -72,7 +72,7 @@ pub use fleet::messages::{InboxEvent, Messages, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services};
 pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks};
 pub use fleet::vms::{VmRun, VmStop, Vms};
-pub use fleet::workers::{WorkerFilter, Workers, note_worker};
+pub use fleet::workers::{WorkerFilter, Workers, record_implicit_heartbeat};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, SessionToken};
 pub use folkmoot_fleet::agents::AgentError;
@@ -96,4 +96,4 @@ pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;
 pub use runtime::handle::StorageTrouble;
 pub use runtime::metrics::{Metric, MetricKind};
-pub use runtime::settings::{Ready, RunError};
+pub use runtime::startup::{Ready, RunError};

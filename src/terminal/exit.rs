@@ -5,7 +5,7 @@ use std::io;
 use folkmoot_client::Problem;
 use folkmoot_contract::ProblemKind;
 use folkmoot_node::CheckpointsError;
-use folkmoot_node::runtime::settings::RunError;
+use folkmoot_node::runtime::startup::RunError;
 
 use crate::local;
 use crate::output::{Block, Text, many};

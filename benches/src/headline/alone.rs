@@ -7,7 +7,7 @@ use folkmoot_fleet::cache::{EntryOptions, Key};
 use folkmoot_node::Node;
 use folkmoot_terminal::exit::Error;
 
-use super::command::Sizes;
+use super::command::HeadlineSizes;
 use crate::client::{BATCH_CLIENTS, BATCH_LEN, Ids, Protocol, Request};
 use crate::measurement::median;
 use crate::run::Run;
@@ -15,7 +15,7 @@ use crate::scratch::settle;
 use crate::systems::Servers;
 
 /// `turn` is a new name for a directory.
-pub async fn batched_writes(run: &Run, sizes: Sizes, turn: &str, ids: Ids) -> Result<f64, Error> {
+pub async fn batched_writes(run: &Run, sizes: HeadlineSizes, turn: &str, ids: Ids) -> Result<f64, Error> {
     let servers = Servers::start(Protocol::Folkmoot, 1, &run.dir().join(turn)).await?;
     settle();
     let mut client = servers.creator();
@@ -26,14 +26,14 @@ pub async fn batched_writes(run: &Run, sizes: Sizes, turn: &str, ids: Ids) -> Re
     Ok((times.len() as u64 * BATCH_LEN) as f64 / took.as_secs_f64())
 }
 
-pub async fn cached_reads(run: &Run, sizes: Sizes) -> Result<f64, Error> {
+pub async fn cached_reads(run: &Run, sizes: HeadlineSizes) -> Result<f64, Error> {
     let node = Node::builder().data_dir(run.dir().join("embedded")).start().await.map_err(failed)?;
     let rates: Result<Vec<f64>, Error> = (0..sizes.rounds).map(|_| read_hits(&node, sizes)).collect();
     node.shutdown().await;
     rates.map(median)
 }
 
-fn read_hits(node: &Node, sizes: Sizes) -> Result<f64, Error> {
+fn read_hits(node: &Node, sizes: HeadlineSizes) -> Result<f64, Error> {
     let cache = node.cache();
     let key = |n: usize| Key::new("bench", &format!("key-{}", n % sizes.samples));
     for n in 0..sizes.samples {

@@ -17,7 +17,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::command::Sizes;
+use super::command::HeadlineSizes;
 use crate::client::Ids;
 use crate::measurement::median;
 use crate::systems::{metric, scrape};
@@ -27,7 +27,7 @@ const RESOLVERS: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The medians of the processor time in percent of a core, and of the resident memory in MB.
-pub async fn idle(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
+pub async fn idle(cluster: &Driver, sizes: HeadlineSizes) -> Result<[f64; 2], Error> {
     let ids = Vec::from_iter(cluster.running().into_iter().filter_map(|node| node.pid));
     let read = |of: fn(u32) -> Option<f64>| {
         let values: Option<Vec<f64>> = ids.iter().copied().map(of).collect();
@@ -43,7 +43,7 @@ pub async fn idle(cluster: &Driver, sizes: Sizes) -> Result<[f64; 2], Error> {
     Ok([100.0 * used_s / start.elapsed().as_secs_f64(), memory])
 }
 
-pub async fn vote_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn vote_ms(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let client = cluster.node(0)?.client;
     let mut times = Vec::new();
     let request = LockRequest { holder: "bench".to_owned(), lease_ms: 60_000, wait_ms: 0, request: None };
@@ -56,7 +56,7 @@ pub async fn vote_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
     Ok(percentile_ms(&times, 50))
 }
 
-pub async fn notification_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn notification_ms(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let clients = cluster.clients();
     let mut times = Vec::new();
     let failed = |error: &dyn std::fmt::Display| Error::Failed(format!("the watch failed: {error}"));
@@ -74,7 +74,7 @@ pub async fn notification_ms(cluster: &Driver, sizes: Sizes) -> Result<f64, Erro
 }
 
 /// In percent of the bytes that all nodes send for a whole document.
-pub async fn saved_by_patches(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn saved_by_patches(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let set = || Write::Edits(vec![Edit::Set { field: "power_state".to_owned(), value: json!("stopped") }]);
     let whole = Vec::from_iter((0..sizes.samples).map(|n| machine("patched", n)));
     let patches = Vec::from_iter(whole.iter().map(|(address, _)| (address.clone(), set())));
@@ -93,7 +93,7 @@ pub async fn saved_by_patches(cluster: &Driver, sizes: Sizes) -> Result<f64, Err
 }
 
 /// In percent. Leaves the documents in the cluster.
-pub async fn saved_by_compression(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn saved_by_compression(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let client = cluster.node(0)?.client;
     let read = async |size: &str| metric(&client, &format!("folkmoot_net_compression_{size}_bytes_total")).await;
     let before = [read("raw").await?, read("wire").await?];
@@ -101,7 +101,7 @@ pub async fn saved_by_compression(cluster: &Driver, sizes: Sizes) -> Result<f64,
     Ok(100.0 * (1.0 - (read("wire").await? - before[1]) / (read("raw").await? - before[0])))
 }
 
-pub async fn checkpoints(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
+pub async fn checkpoints(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let client = cluster.node(0)?.client;
     let request = NewCheckpoint::default();
     client.checkpoints().create(&request).await?;
@@ -121,7 +121,7 @@ pub async fn checkpoints(cluster: &Driver, sizes: Sizes) -> Result<f64, Error> {
 
 /// The conflicts that are detected, and those that are resolved, in each second. Also the longest hold of a replica's
 /// lock from the heal until all conflicts are listed, in ms.
-pub async fn conflicts(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<[f64; 3], Error> {
+pub async fn conflicts(cluster: &Driver, sizes: HeadlineSizes, ids: Ids) -> Result<[f64; 3], Error> {
     let client = cluster.node(0)?.client;
     let schema = json!({ "fields": { "owner": { "type": "contested", "resolver": "manual" } } });
     client.call::<Value>(Method::PUT, "/v1/schemas/disputed", &schema).await?;
@@ -183,7 +183,7 @@ async fn open_conflicts(client: &Client) -> Result<Vec<String>, Error> {
 }
 
 /// The documents that merge in each second.
-pub async fn merges(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<f64, Error> {
+pub async fn merges(cluster: &Driver, sizes: HeadlineSizes, ids: Ids) -> Result<f64, Error> {
     let incr = |side: usize| Write::Upsert(vec![Edit::Incr { field: "n".to_owned(), by: side as i64 + 1 }]);
     let write = |side: usize, n: usize| (address(&format!("counted/{}", id_of(ids, n))), incr(side));
     let took = diverge(cluster, sizes, write).await?.0.elapsed();
@@ -198,7 +198,7 @@ pub async fn merges(cluster: &Driver, sizes: Sizes, ids: Ids) -> Result<f64, Err
 /// and the metrics of the nodes just before it.
 async fn diverge(
     cluster: &Driver,
-    sizes: Sizes,
+    sizes: HeadlineSizes,
     write: impl Fn(usize, usize) -> (Address, Write),
 ) -> Result<(Instant, Vec<Scrape>), Error> {
     cluster.wait_equal(TIMEOUT).await?;
@@ -213,7 +213,7 @@ async fn diverge(
     Ok((start, before))
 }
 
-pub async fn fill(cluster: &Driver, sizes: Sizes) -> Result<(), Error> {
+pub async fn fill(cluster: &Driver, sizes: HeadlineSizes) -> Result<(), Error> {
     let client = cluster.node(0)?.client;
     for first in (0..sizes.documents).step_by(BATCH_LEN) {
         let batch = (first..sizes.documents.min(first + BATCH_LEN)).map(|n| machine("machines", n));

@@ -9,7 +9,7 @@ use folkmoot_lab::processes::Plan;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
-use super::targets::{self, Row, row, row_by_ids};
+use super::targets::{self, TargetRow, row, row_by_ids};
 use super::{alone, cluster, metrics, recovery};
 use crate::client::Ids;
 use crate::measurement::Target::{AtLeast, AtMost};
@@ -32,7 +32,7 @@ pub struct HeadlineArgs {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sizes {
+pub(super) struct HeadlineSizes {
     /// The documents that both sides of a partition write.
     pub contested: usize,
     /// The documents of a node that writes checkpoints, or is restored.
@@ -45,7 +45,7 @@ pub(super) struct Sizes {
     pub rounds: u32,
 }
 
-impl Sizes {
+impl HeadlineSizes {
     const FULL: Self =
         Self { contested: 10_000, documents: 100_000, samples: 500, length: Duration::from_secs(10), rounds: 3 };
     const TINY: Self =
@@ -55,7 +55,7 @@ impl Sizes {
 pub async fn headline(args: &HeadlineArgs, output: Output) -> Result<(), Error> {
     let mut page = Page::new(&args.run.out, "headline", "The main figures")?;
     let run = Run::new(&args.run, output)?;
-    let sizes = if run.tiny { Sizes::TINY } else { Sizes::FULL };
+    let sizes = if run.tiny { HeadlineSizes::TINY } else { HeadlineSizes::FULL };
     let mut rows = Vec::new();
     run.measure(measure(&run, sizes, &mut rows)).await;
     run.introduce(&mut page, "headline");
@@ -64,7 +64,7 @@ pub async fn headline(args: &HeadlineArgs, output: Output) -> Result<(), Error> 
     run.finish(&page, &rows)
 }
 
-async fn measure(run: &Run, sizes: Sizes, rows: &mut Vec<Row>) {
+async fn measure(run: &Run, sizes: HeadlineSizes, rows: &mut Vec<TargetRow>) {
     run.say("three idle nodes…");
     let Some(three) = run.keep("three nodes", start(run, "three", 3, &[]).await) else { return };
     let [processor, memory] = each(run.keep("the idle nodes", cluster::idle(&three, sizes).await));
@@ -116,7 +116,7 @@ fn each<const N: usize>(figures: Option<[f64; N]>) -> [Option<f64>; N] {
 /// The medians of `N` figures, each with random and with ascending ids. The two kinds take turns. `measure` gets a new
 /// name for each turn.
 async fn by_ids<const N: usize>(
-    sizes: Sizes,
+    sizes: HeadlineSizes,
     measure: impl AsyncFn(String, Ids) -> Result<[f64; N], Error>,
 ) -> Result<[[f64; 2]; N], Error> {
     let mut rounds = [Vec::new(), Vec::new()];
@@ -134,7 +134,7 @@ fn each_by_ids<const N: usize>(figures: Option<[[f64; 2]; N]>) -> [[Option<f64>;
 }
 
 /// The figures of [`cluster::conflicts`], and then that of [`cluster::merges`], on three new nodes.
-async fn heal(run: &Run, sizes: Sizes, name: &str, ids: Ids) -> Result<[f64; 4], Error> {
+async fn heal(run: &Run, sizes: HeadlineSizes, name: &str, ids: Ids) -> Result<[f64; 4], Error> {
     let three = start(run, name, 3, &[]).await?;
     settle();
     let [detected, resolved, hold] = cluster::conflicts(&three, sizes, ids).await?;
@@ -153,7 +153,7 @@ pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String])
     Ok(cluster)
 }
 
-fn explain(page: &mut Page, Sizes { contested, documents, samples, rounds, .. }: Sizes) {
+fn explain(page: &mut Page, HeadlineSizes { contested, documents, samples, rounds, .. }: HeadlineSizes) {
     page.paragraph(&format!(
         "Unless a line says otherwise, a client sends requests over HTTP to three nodes on loopback. Each rate, and \
          the hold of the lock, is the median of {rounds} rounds. Conflicts, merges and batches use random ids. Up to \

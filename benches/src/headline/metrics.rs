@@ -7,7 +7,7 @@ use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::driver::{Driver, Fault, NodeInfo};
 use folkmoot_lab::processes::{self, Plan};
@@ -76,10 +76,10 @@ async fn cost_of_read(node: &NodeInfo, path: &str, span: Duration) -> Result<f64
 }
 
 /// The processor time in seconds for the metrics of one request, and for those of one use of the lock. The second loop
-/// takes the same steps as `Stopwatch` in `runtime/shared.rs`. Both loops run with warm caches and without contention.
+/// takes the same steps as `Stopwatch` in `runtime/replica_lock.rs`. Both loops run with warm caches and without contention.
 fn costs_of_updates(calls: u32) -> (f64, f64) {
     let metrics = Metrics::new(Vec::new);
-    let timing = Mutex::new(Timing::default());
+    let timing = Mutex::new(DurationHistogram::default());
     let longest = AtomicU64::new(0);
     let request = each(calls, || {
         let took = Instant::now().elapsed();

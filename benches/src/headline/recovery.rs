@@ -9,13 +9,13 @@ use folkmoot_terminal::exit::Error;
 use serde_json::{Value, json};
 
 use super::cluster::{fill, send};
-use super::command::{Sizes, start};
+use super::command::{HeadlineSizes, start};
 use crate::run::Run;
 
 const SHIPPING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The longest time without service, and the greatest age of a lost write, in seconds.
-pub async fn worst(run: &Run, sizes: Sizes) -> Result<[f64; 2], Error> {
+pub async fn worst(run: &Run, sizes: HeadlineSizes) -> Result<[f64; 2], Error> {
     let mut worst = [Duration::ZERO; 2];
     for round in 0..sizes.rounds {
         let [outage, lost] = lose_all_hosts(run, sizes, round).await?;
@@ -24,7 +24,7 @@ pub async fn worst(run: &Run, sizes: Sizes) -> Result<[f64; 2], Error> {
     Ok(worst.map(|time| time.as_secs_f64()))
 }
 
-async fn lose_all_hosts(run: &Run, sizes: Sizes, round: u32) -> Result<[Duration; 2], Error> {
+async fn lose_all_hosts(run: &Run, sizes: HeadlineSizes, round: u32) -> Result<[Duration; 2], Error> {
     let backups = run.dir().join(format!("backups-{round}"));
     let cluster = start(run, &format!("lost-{round}"), 3, &[format!("--checkpoint-to={}", backups.display())]).await?;
     let client = cluster.node(0)?.client;

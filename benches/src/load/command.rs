@@ -12,7 +12,7 @@ use folkmoot_terminal::output::Output;
 use super::generator::{Generator, LoadOutcome, Pace, Phase, READ, REFUSED_WRITE, WRITE};
 use super::ledger::Ledger;
 use super::nodes::{NODES, Nodes, NodesArgs};
-use super::report::{Criterion, Report};
+use super::report::{Criterion, LoadReport};
 use super::sampler::{CURVE_FILE, LAG, LOG, MEMORY, P50, Sampler};
 use crate::command::profile;
 use crate::measurement::{Measurement, round};
@@ -72,7 +72,7 @@ fn minutes(text: &str) -> Result<Duration, String> {
 }
 
 pub async fn load(args: &LoadArgs, output: Output) -> Result<(), Error> {
-    let report = Report::new(profile(output));
+    let report = LoadReport::new(profile(output));
     // If the limit stays too low, a connection fails later and reports the cause.
     let _ = folkmoot_system::files::raise_open_limit(u64::MAX);
     let report = until_signal(async {
@@ -96,13 +96,13 @@ struct Run<'a> {
     nodes: Nodes,
     sampler: Sampler,
     generator: Generator,
-    report: Report,
+    report: LoadReport,
     /// The rate and the outcome of each open loop.
     curve: Vec<(f64, LoadOutcome)>,
 }
 
 impl Run<'_> {
-    async fn all_phases(mut self) -> Result<Report, Error> {
+    async fn all_phases(mut self) -> Result<LoadReport, Error> {
         let connections = WRITERS[0].min(self.args.connections as usize);
         self.generator
             .run(Phase { pace: Pace::Closed, connections, length: CREATE_TIME_MAX, has_reads: false })

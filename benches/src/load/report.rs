@@ -26,14 +26,14 @@ impl Criterion {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Report {
+pub struct LoadReport {
     version: &'static str,
     profile: &'static str,
     pub figures: Vec<Measurement>,
     pub criteria: Vec<Criterion>,
 }
 
-impl Report {
+impl LoadReport {
     pub fn new(profile: &'static str) -> Self {
         Self { version: env!("CARGO_PKG_VERSION"), profile, figures: Vec::new(), criteria: Vec::new() }
     }

@@ -24,21 +24,22 @@ use crate::plot::{Axis, Lines};
 
 /// A measured quantity. `key` names it in the samples, and names its plot.
 #[derive(Debug, Clone, Copy)]
-pub struct Measure {
+pub struct LoadMeasure {
     key: &'static str,
     title: &'static str,
     unit: &'static str,
 }
 
-pub const MEMORY: Measure = Measure { key: "memory", title: "Memory without mapped files", unit: "MB" };
-const DISK: Measure = Measure { key: "disk", title: "Size of the data directory", unit: "MB" };
-pub const LOG: Measure = Measure { key: "log", title: "Size of the write-ahead log", unit: "MB" };
-pub const LAG: Measure = Measure { key: "lag", title: "Ops that a node has not reported as durable", unit: "ops" };
-pub const P50: Measure = Measure { key: "p50", title: "Median latency", unit: "ms" };
-const P99: Measure = Measure { key: "p99", title: "99th percentile of the latency", unit: "ms" };
-const RATE: Measure = Measure { key: "rate", title: "Finished operations", unit: "per second" };
-const CPU: Measure = Measure { key: "cpu", title: "Processor time", unit: "% of one core" };
-const MEASURES: [Measure; 8] = [MEMORY, DISK, LOG, LAG, P50, P99, RATE, CPU];
+pub const MEMORY: LoadMeasure = LoadMeasure { key: "memory", title: "Memory without mapped files", unit: "MB" };
+const DISK: LoadMeasure = LoadMeasure { key: "disk", title: "Size of the data directory", unit: "MB" };
+pub const LOG: LoadMeasure = LoadMeasure { key: "log", title: "Size of the write-ahead log", unit: "MB" };
+pub const LAG: LoadMeasure =
+    LoadMeasure { key: "lag", title: "Ops that a node has not reported as durable", unit: "ops" };
+pub const P50: LoadMeasure = LoadMeasure { key: "p50", title: "Median latency", unit: "ms" };
+const P99: LoadMeasure = LoadMeasure { key: "p99", title: "99th percentile of the latency", unit: "ms" };
+const RATE: LoadMeasure = LoadMeasure { key: "rate", title: "Finished operations", unit: "per second" };
+const CPU: LoadMeasure = LoadMeasure { key: "cpu", title: "Processor time", unit: "% of one core" };
+const MEASURES: [LoadMeasure; 8] = [MEMORY, DISK, LOG, LAG, P50, P99, RATE, CPU];
 
 pub const CURVE_FILE: &str = "latency-by-load.svg";
 
@@ -63,7 +64,7 @@ struct Sample {
 }
 
 impl Sample {
-    fn set(&mut self, measure: Measure, series: &str, value: Option<f64>) {
+    fn set(&mut self, measure: LoadMeasure, series: &str, value: Option<f64>) {
         let rounded = value.map(|value| (series.to_owned(), (value * 1e3).round() / 1e3));
         self.values.entry(measure.key).or_default().extend(rounded);
     }
@@ -187,7 +188,7 @@ impl Sampler {
 
     /// Evaluates whether a measure levels off during a phase. `noise` is the allowance for noise, in the measure's
     /// unit. The result shows the series that comes nearest to its limit.
-    pub fn check_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
+    pub fn check_level(&self, criterion: &str, phase: &str, measure: LoadMeasure, noise: f64) -> Criterion {
         let samples: Vec<&Sample> = self.samples.iter().filter(|sample| sample.phase == phase).collect();
         let Growth { series, middle, last, limit } = match worst_growth(&samples, measure, noise) {
             Ok(growth) => growth,
@@ -208,7 +209,7 @@ struct Growth {
 }
 
 /// Fails if a series of the phase has too few values. For example, a node has stopped answering.
-fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Result<Growth, String> {
+fn worst_growth(samples: &[&Sample], measure: LoadMeasure, noise: f64) -> Result<Growth, String> {
     let growth = |(series, _): (String, _)| {
         let [middle, last] = [1, 2].map(|third| -> Vec<f64> {
             let samples = &samples[samples.len() * third / 3..samples.len() * (third + 1) / 3];
@@ -227,7 +228,7 @@ fn worst_growth(samples: &[&Sample], measure: Measure, noise: f64) -> Result<Gro
 }
 
 /// The name of each series, and its points as minutes and values.
-fn series(samples: &[&Sample], measure: Measure) -> Vec<(String, Vec<(f64, f64)>)> {
+fn series(samples: &[&Sample], measure: LoadMeasure) -> Vec<(String, Vec<(f64, f64)>)> {
     let values = || samples.iter().filter_map(|sample| Some((sample.at_s / 60.0, sample.values.get(measure.key)?)));
     let names: BTreeSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
     let points = |name: &String| values().filter_map(|(at, values)| Some((at, *values.get(name)?))).collect();

@@ -6,8 +6,8 @@ use folkmoot_terminal::output::Output;
 use futures::future::join_all;
 
 use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
-use super::report::Report;
-use super::rounds::{self, Sizes};
+use super::report::PeersReport;
+use super::rounds::{self, RoundSizes};
 use crate::client::Protocol;
 use crate::page::Page;
 use crate::run::{Run, RunArgs};
@@ -38,15 +38,15 @@ const PARTS: [(&str, usize, &[Comparison]); 2] =
 pub async fn peers(args: &PeersArgs, output: Output) -> Result<(), Error> {
     let mut page = Page::new(&args.run.out, "peers", "Folkmoot, etcd, Redis and NATS")?;
     let run = Run::new(&args.run, output)?;
-    let sizes = if run.tiny { Sizes::TINY } else { Sizes::FULL };
-    let mut report = Report { sizes, ..Report::default() };
+    let sizes = if run.tiny { RoundSizes::TINY } else { RoundSizes::FULL };
+    let mut report = PeersReport { sizes, ..PeersReport::default() };
     run.measure(measure(&run, &mut report)).await;
     run.introduce(&mut page, "peers");
     run.keep("the plots", report.write(&mut page));
     run.finish(&page, &report)
 }
 
-async fn measure(run: &Run, report: &mut Report) {
+async fn measure(run: &Run, report: &mut PeersReport) {
     let mut systems = Vec::new();
     for system in Protocol::ALL {
         match version(system).await {

@@ -3,7 +3,7 @@
 use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 
-use super::rounds::{Compared, Memory, Row, Sizes};
+use super::rounds::{Compared, Memory, RoundSizes, SystemMedians};
 use crate::page::Page;
 use crate::plot::{Bar, Bars, short};
 
@@ -17,8 +17,8 @@ const CAVEATS: [&str; 3] = [
 ];
 
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
-    pub sizes: Sizes,
+pub struct PeersReport {
+    pub sizes: RoundSizes,
     /// The name and the version of each installed system.
     pub systems: Vec<String>,
     /// The reason for each system that is missing.
@@ -27,9 +27,9 @@ pub struct Report {
     pub memory: Vec<Memory>,
 }
 
-impl Report {
+impl PeersReport {
     pub fn write(&self, page: &mut Page) -> Result<(), Error> {
-        let Sizes { rounds, turn_ms, keys, .. } = self.sizes;
+        let RoundSizes { rounds, turn_ms, keys, .. } = self.sizes;
         page.paragraph(&format!(
             "The systems are {}. They make different promises, so read the promise next to each figure.",
             self.systems.join(", ")
@@ -90,14 +90,16 @@ fn comparison(page: &mut Page, Compared { comparison, id, sync_ms, rows }: &Comp
     page.paragraph(&format!("{} A sync of the disk took {} ms.", comparison.about, short(*sync_ms)));
     let many = comparison.clients.map(|clients| format!("{clients} clients"));
     let head = [Some("system"), Some("1 client: median (p99)"), many.as_deref(), Some("promise")];
-    let cells = |row: &Row| -> Vec<String> {
+    let cells = |row: &SystemMedians| -> Vec<String> {
         let one = format!("{} ({}) ms", short(row.one.p50_ms), short(row.one.p99_ms));
         let many = row.many.map(|many| format!("{} /s", short(many.per_s)));
         [Some(row.label.to_owned()), Some(one), many, Some(row.promise.to_owned())].into_iter().flatten().collect()
     };
     page.table(&head.into_iter().flatten().collect::<Vec<_>>(), &rows.iter().map(cells).collect::<Vec<_>>());
-    let bars = |value: fn(&Row) -> Option<f64>| -> Vec<Bar> {
-        let bar = |row: &Row| Some(Bar { name: row.label.to_owned(), value: value(row)?, group: row.system as usize });
+    let bars = |value: fn(&SystemMedians) -> Option<f64>| -> Vec<Bar> {
+        let bar = |row: &SystemMedians| {
+            Some(Bar { name: row.label.to_owned(), value: value(row)?, group: row.system as usize })
+        };
         rows.iter().filter_map(bar).collect()
     };
     let title = format!("{}: median time (less is better)", comparison.title);

@@ -17,7 +17,7 @@ use crate::scratch::settle;
 use crate::systems::Servers;
 
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Sizes {
+pub struct RoundSizes {
     pub rounds: usize,
     /// The time of one system in one round, for one number of clients.
     pub turn_ms: u64,
@@ -28,7 +28,7 @@ pub struct Sizes {
     pub rest_ms: u64,
 }
 
-impl Sizes {
+impl RoundSizes {
     pub const FULL: Self = Self { rounds: 5, turn_ms: 300, keys: KEYS, memory_keys: 100_000, rest_ms: 3_000 };
     pub const TINY: Self = Self { rounds: 1, turn_ms: 10, keys: 20, memory_keys: 20, rest_ms: 0 };
 }
@@ -41,12 +41,12 @@ pub struct Compared {
     pub id: &'static str,
     /// The median time to append 128 bytes to a file and sync it, measured between the turns.
     pub sync_ms: f64,
-    pub rows: Vec<Row>,
+    pub rows: Vec<SystemMedians>,
 }
 
 /// The medians over all rounds.
 #[derive(Debug, Serialize)]
-pub struct Row {
+pub struct SystemMedians {
     #[serde(skip)]
     pub system: Protocol,
     pub label: &'static str,
@@ -83,7 +83,7 @@ pub async fn start(run: &Run, systems: &[Protocol], part: &str, nodes: usize, ke
 const SYNCS_PER_ROUND: u64 = 100;
 
 /// Leaves out a system that fails in any round.
-pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Servers], sizes: Sizes) -> Compared {
+pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Servers], sizes: RoundSizes) -> Compared {
     let mut players: Vec<Player> = comparison.entries.iter().filter_map(|it| Player::new(it, running, sizes)).collect();
     let mut rounds = Rounds::default();
     let count = players.len();
@@ -107,7 +107,7 @@ pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Serv
             }
         }
     }
-    let row = |(index, player): (usize, &Player)| Row {
+    let row = |(index, player): (usize, &Player)| SystemMedians {
         system: player.entry.system,
         label: player.entry.label,
         promise: player.entry.promise,
@@ -160,7 +160,7 @@ struct Player<'a> {
 }
 
 impl<'a> Player<'a> {
-    fn new(entry: &'static Entry, running: &'a [Servers], sizes: Sizes) -> Option<Self> {
+    fn new(entry: &'static Entry, running: &'a [Servers], sizes: RoundSizes) -> Option<Self> {
         let servers = running.iter().find(|servers| servers.system == entry.system)?;
         let mut client = servers.client();
         // Each value contains the number of its write. A random start makes it differ from the stored value, because
@@ -173,7 +173,7 @@ impl<'a> Player<'a> {
 }
 
 /// Measures new nodes before and after each key is written once.
-pub async fn memory(run: &Run, systems: &[Protocol], sizes: Sizes) -> Vec<Memory> {
+pub async fn memory(run: &Run, systems: &[Protocol], sizes: RoundSizes) -> Vec<Memory> {
     let running = start(run, systems, "memory", 1, 0).await;
     let rest = Duration::from_millis(sizes.rest_ms);
     tokio::time::sleep(rest).await;

@@ -6,7 +6,7 @@ use super::command::RETENTIONS;
 use super::fault::{name, names};
 use super::journal::Verdict;
 use super::round::Trial;
-use super::samples::{DATA, DISK, MEMORY, Measure, PROCESSOR, Sample, Samples, TRAFFIC};
+use super::samples::{DATA, DISK, MEMORY, PROCESSOR, Sample, Samples, TRAFFIC, TrialMeasure};
 use crate::page::Page;
 use crate::plot::{Axis, Lines, short};
 
@@ -72,7 +72,7 @@ fn check(verdict: &Verdict) -> Vec<String> {
     vec![result.to_owned(), (*claim).to_owned(), format!("{checked} {unit}"), violations.to_string()]
 }
 
-fn plot(samples: &Samples, measure: Measure) -> Lines<'static> {
+fn plot(samples: &Samples, measure: TrialMeasure) -> Lines<'static> {
     let taken = samples.of(measure);
     let line = |name: &str, value: &dyn Fn(&Sample) -> Option<f64>| {
         (name.to_owned(), taken.iter().filter_map(|sample| Some((sample.minute, value(sample)?))).collect())
@@ -86,7 +86,7 @@ fn plot(samples: &Samples, measure: Measure) -> Lines<'static> {
     Lines { title: measure.title, x: Axis::Linear("minutes"), y: Axis::Linear(measure.unit), series }
 }
 
-fn growth(measure: Measure, nodes: &str, points: &[(f64, f64)]) -> Vec<String> {
+fn growth(measure: TrialMeasure, nodes: &str, points: &[(f64, f64)]) -> Vec<String> {
     let third = |index: usize| &points[points.len() * index / 3..points.len() * (index + 1) / 3];
     let [middle, last] = [1, 2].map(|index| median(third(index).iter().map(|(_, value)| *value)));
     let result = match middle.zip(last).filter(|_| points.len() >= 3 * SAMPLES_MIN) {

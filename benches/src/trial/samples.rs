@@ -17,17 +17,18 @@ use super::journal::{Journal, create};
 use super::network::sent_bytes;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Measure {
+pub struct TrialMeasure {
     pub id: &'static str,
     pub title: &'static str,
     pub unit: &'static str,
 }
 
-pub const MEMORY: Measure = Measure { id: "memory", title: "Allocated memory", unit: "MB" };
-pub const DISK: Measure = Measure { id: "disk", title: "Disk space", unit: "MB" };
-pub const TRAFFIC: Measure = Measure { id: "idle-traffic", title: "Idle traffic, sent", unit: "kB/s" };
-pub const PROCESSOR: Measure = Measure { id: "idle-processor", title: "Idle processor time", unit: "% of a core" };
-pub const DATA: Measure = Measure { id: "data", title: "Size of the documents", unit: "MB" };
+pub const MEMORY: TrialMeasure = TrialMeasure { id: "memory", title: "Allocated memory", unit: "MB" };
+pub const DISK: TrialMeasure = TrialMeasure { id: "disk", title: "Disk space", unit: "MB" };
+pub const TRAFFIC: TrialMeasure = TrialMeasure { id: "idle-traffic", title: "Idle traffic, sent", unit: "kB/s" };
+pub const PROCESSOR: TrialMeasure =
+    TrialMeasure { id: "idle-processor", title: "Idle processor time", unit: "% of a core" };
+pub const DATA: TrialMeasure = TrialMeasure { id: "data", title: "Size of the documents", unit: "MB" };
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Sample {
@@ -83,7 +84,7 @@ impl Samples {
     }
 
     /// Returns the sum of the values.
-    fn add(&self, measure: Measure, hosts: impl Iterator<Item = (usize, f64)>, journal: &Journal) -> f64 {
+    fn add(&self, measure: TrialMeasure, hosts: impl Iterator<Item = (usize, f64)>, journal: &Journal) -> f64 {
         let sample = Sample { measure: measure.id, minute: journal.minutes(), hosts: hosts.collect() };
         if let Err(error) = writeln!(&self.file, "{}", serde_json::to_string(&sample).unwrap_or_default()) {
             journal.note(&format!("cannot write samples.jsonl: {error}"));
@@ -93,7 +94,7 @@ impl Samples {
         sum
     }
 
-    pub fn of(&self, measure: Measure) -> Vec<Sample> {
+    pub fn of(&self, measure: TrialMeasure) -> Vec<Sample> {
         self.taken.borrow().iter().filter(|sample| sample.measure == measure.id).cloned().collect()
     }
 

@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::chaos::deciders::Deciders;
-use crate::chaos::history::{Recorder, Request};
+use crate::chaos::history::{RecordedRequest, Recorder};
 use crate::chaos::lockers::Lockers;
 use crate::chaos::stage::Stage;
 use crate::chaos::verdict::Verdict;
@@ -96,10 +96,10 @@ impl Clients {
         let nodes = self.nodes.len();
         let mut generator = WorkloadGenerator::new(workload, plan.seed);
         let mut rng = Rng::of(plan.seed, "clients");
-        let mut at_us = workload.from.us();
+        let mut at_us = workload.from.as_us();
         let mut number = 0u64;
         let mut tasks = JoinSet::new();
-        while workload.rate > 0.0 && at_us < workload.until.us() {
+        while workload.rate > 0.0 && at_us < workload.until.as_us() {
             sleep_until(self.start + lag + Duration::from_micros(at_us)).await;
             at_us += rng.gap(1e6 / workload.rate).max(1);
             let client = rng.index(workload.clients.max(1));
@@ -126,7 +126,7 @@ impl Clients {
     /// Adds the voters to the history, as the first running node knows them.
     pub async fn record_voters(&self, stage: &Stage) {
         if let Ok(node) = stage.first() {
-            let _ = self.recorder.send(&node.client, "", Request::ReadVoters).await;
+            let _ = self.recorder.send(&node.client, "", RecordedRequest::ReadVoters).await;
         }
     }
 

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::chaos::input::{Setting, Source, list_built_in};
 use crate::chaos::program::Guards;
-use crate::chaos::report::{Report, Series, is_page};
+use crate::chaos::report::{ChaosReport, Series, is_page};
 use crate::chaos::run::{Options, run};
 use crate::cluster::directory;
 use crate::driver::namespace;
@@ -112,7 +112,12 @@ fn clean(output: Output) -> Result<(), Error> {
     Ok(())
 }
 
-async fn run_all(args: &ChaosArgs, scenario: &Scenario, guards: &Guards, output: Output) -> Result<Vec<Report>, Error> {
+async fn run_all(
+    args: &ChaosArgs,
+    scenario: &Scenario,
+    guards: &Guards,
+    output: Output,
+) -> Result<Vec<ChaosReport>, Error> {
     let mut reports = Vec::new();
     for number in 1..=args.repeat {
         let dir =
@@ -133,7 +138,7 @@ async fn run_all(args: &ChaosArgs, scenario: &Scenario, guards: &Guards, output:
             }
         }
         // Only one run can be on the page.
-        if reports.iter().any(Report::has_failed) || !report.has_failed() && number < args.repeat {
+        if reports.iter().any(ChaosReport::has_failed) || !report.has_failed() && number < args.repeat {
             report.entries = Vec::new();
         }
         reports.push(report);
@@ -147,7 +152,7 @@ async fn once(
     dir: Option<PathBuf>,
     guards: &Guards,
     output: Output,
-) -> Result<Report, Error> {
+) -> Result<ChaosReport, Error> {
     let (dir, _temporary) = directory(dir)?;
     if dir.join(node_name(0)).exists() {
         return Err(Error::Usage(format!("{} has the data of an earlier run: name a new directory", dir.display())));

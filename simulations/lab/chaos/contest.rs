@@ -86,7 +86,7 @@ impl Contest {
             shared,
             workers: Vec::new(),
             listener: tokio::spawn(async move { axum::serve(listener, router).await }).abort_handle(),
-            record: ContestRecord { lease_us: settings.lease.us(), ..ContestRecord::default() },
+            record: ContestRecord { lease_us: settings.lease.as_us(), ..ContestRecord::default() },
         };
         for (worker, node) in settings.workers.iter().enumerate() {
             let child = contest.start(worker, stage.client(*node)?.api(), &fence, dir)?;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::chaos::history::{Answer, Recorder, Request};
+use crate::chaos::history::{Answer, RecordedRequest, Recorder};
 use crate::chaos::stage::Stage;
 use crate::chaos::verdict::Verdict;
 use crate::documents;
@@ -111,14 +111,14 @@ impl Deciders {
 type Decided = (Option<String>, Option<u64>);
 
 async fn read(recorder: &Recorder, node: &Client, document: usize) -> Result<Decided, Error> {
-    match recorder.send(node, &name(document), Request::Read { consistency: "quorum".to_owned() }).await? {
+    match recorder.send(node, &name(document), RecordedRequest::Read { consistency: "quorum".to_owned() }).await? {
         Answer::Value { value } => Ok((value, None)),
         answer => Err(Error::Failed(format!("a read has no value: {}", json!(answer)))),
     }
 }
 
 async fn write(recorder: &Recorder, node: &Client, document: usize, set: &Set) -> Result<Decided, Error> {
-    let request = Request::Write { value: set.value.clone(), test: set.test.clone() };
+    let request = RecordedRequest::Write { value: set.value.clone(), test: set.test.clone() };
     match recorder.send(node, &name(document), request).await? {
         Answer::Written { version: Some(version) } => Ok((Some(set.value.clone()), Some(version))),
         answer => Err(Error::Failed(format!("a decision has no version: {}", json!(answer)))),

@@ -20,14 +20,14 @@ pub struct Record {
     pub call_us: u64,
     /// A time after the answer came, or after the client gave up.
     pub return_us: u64,
-    pub request: Request,
+    pub request: RecordedRequest,
     pub answer: Answer,
 }
 
 /// What a client has asked.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Request {
+pub enum RecordedRequest {
     Acquire(LockRequest),
     Renew {
         token: u64,
@@ -104,7 +104,7 @@ impl Recorder {
     }
 
     /// Sends a request once, and records it.
-    pub async fn send(&self, node: &Client, object: &str, request: Request) -> Result<Answer, Error> {
+    pub async fn send(&self, node: &Client, object: &str, request: RecordedRequest) -> Result<Answer, Error> {
         let call_us = self.now_us();
         let result = request.send(node, object).await;
         if let Some(error) = result.as_ref().err().filter(|error| error.status() == Some(503) || error.is_unknown()) {
@@ -118,7 +118,7 @@ impl Recorder {
 
     /// The number of requests for locks and fields, and a line for each that the voters did not decide.
     pub fn undecided(&self) -> (usize, Vec<String>) {
-        let asked = self.records.lock().iter().filter(|it| !matches!(it.request, Request::ReadVoters)).count();
+        let asked = self.records.lock().iter().filter(|it| !matches!(it.request, RecordedRequest::ReadVoters)).count();
         (asked, self.undecided.lock().clone())
     }
 
@@ -128,7 +128,7 @@ impl Recorder {
     }
 }
 
-impl Request {
+impl RecordedRequest {
     async fn send(&self, node: &Client, name: &str) -> Result<Answer, Error> {
         let granted = |LockGrant { token, expires_in_ms, .. }| Answer::Granted { token, expires_in_ms };
         match self {
@@ -164,7 +164,7 @@ fn patch(value: &str, test: Option<&str>) -> Body {
 }
 
 impl Answer {
-    fn of_error(request: &Request, error: &Error) -> Self {
+    fn of_error(request: &RecordedRequest, error: &Error) -> Self {
         if let Error::Refused(problem) = error {
             let holder = problem.extensions.get("holder").and_then(Value::as_str).map(str::to_owned);
             match (problem.kind(), problem.extensions.get("token").and_then(Value::as_u64)) {
@@ -175,7 +175,7 @@ impl Answer {
             }
         }
         // A waiter cannot leave the queue if its node has lost the quorum. So the lock may still pass to it.
-        let may_wait = matches!(request, Request::Acquire(it) if it.wait_ms > 0) && error.status() == Some(503);
+        let may_wait = matches!(request, RecordedRequest::Acquire(it) if it.wait_ms > 0) && error.status() == Some(503);
         match error.may_retry() && !may_wait || matches!(error.status(), Some(400..500)) {
             true => Self::NotDone { error: error.cause() },
             false => Self::Unknown { error: error.cause() },

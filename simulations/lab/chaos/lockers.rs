@@ -12,7 +12,7 @@ use folkmoot_sim::rng::Rng;
 use parking_lot::Mutex;
 
 use crate::chaos::fence::{Fence, Message};
-use crate::chaos::history::{Answer, Recorder, Request};
+use crate::chaos::history::{Answer, RecordedRequest, Recorder};
 use crate::chaos::verdict::Verdict;
 
 /// The number of locks that the clients compete for.
@@ -84,14 +84,14 @@ impl Lockers {
                 let accepted = self.0.lock().fences[asked.lock].handle(client, Message::Write { token });
                 return (format!("writes to {name} under the token {token}"), accepted);
             }
-            PendingRequest::Release { token } => Request::Release { token },
-            PendingRequest::Renew { token } => Request::Renew { token },
-            PendingRequest::Read => Request::ReadLock,
+            PendingRequest::Release { token } => RecordedRequest::Release { token },
+            PendingRequest::Renew { token } => RecordedRequest::Renew { token },
+            PendingRequest::Read => RecordedRequest::ReadLock,
             PendingRequest::Acquire { request, lease_ms, wait_ms, .. } => {
                 // With this name, each answer that shows a holder also shows which request got the lock.
                 let holder = format!("client-{client}-{request}");
                 let request = Some(format!("{request:032x}"));
-                Request::Acquire(LockRequest { holder, lease_ms, wait_ms, request })
+                RecordedRequest::Acquire(LockRequest { holder, lease_ms, wait_ms, request })
             }
         };
         let answer = recorder.send(node, &name, request).await.map(|answer| match answer {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use folkmoot_contract::Time;
-use folkmoot_fleet::leases::LeaseNews;
+use folkmoot_fleet::leases::LeaseLogRecord;
 use folkmoot_sim::leases::Leases;
 
 use crate::driver::Driver;
@@ -13,7 +13,7 @@ const WAITS: &str = "folkmoot::waits";
 
 /// The flag that makes a node log these lines.
 pub fn flag() -> String {
-    format!("--log=info,{}=debug,{WAITS}=debug", LeaseNews::LOG_TARGET)
+    format!("--log=info,{}=debug,{WAITS}=debug", LeaseLogRecord::LOG_TARGET)
 }
 
 pub fn read(driver: &Driver, node: usize) -> String {
@@ -29,12 +29,12 @@ pub fn count_waits(driver: &Driver, node: usize) -> usize {
 pub fn leases(driver: &Driver, began: Time) -> Leases {
     let mut all = Vec::new();
     let mut leases = Leases::default();
-    let target = format!(" DEBUG {}: ", LeaseNews::LOG_TARGET);
+    let target = format!(" DEBUG {}: ", LeaseLogRecord::LOG_TARGET);
     for node in 0..driver.plan().names.len() {
         all.extend(read(driver, node).lines().filter_map(|line| {
             let (time, news) = line.split_once(&target)?;
             let time = time.parse::<Time>().ok()?;
-            let news = serde_json::from_str::<LeaseNews>(news).ok()?;
+            let news = serde_json::from_str::<LeaseLogRecord>(news).ok()?;
             Some((time, node, news))
         }));
     }

@@ -240,7 +240,7 @@ fn start_guard(node: usize, api: &str) -> io::Result<(Child, Channel, pipe::Rece
     // Python would keep its output until the end, and lose it at SIGTERM.
     command.env("FOLKMOOT_API", api).env(NODE_VARIABLE, node_name(node)).env("PYTHONUNBUFFERED", "1");
     command.process_group(0).stdout(writer.try_clone()?).stderr(writer);
-    let process = huge_pages::restored_for(|| command.spawn())?;
+    let process = huge_pages::with_original_setting(|| command.spawn())?;
     Ok((process, channel, pipe::Receiver::from_owned_fd(reader.into())?))
 }
 

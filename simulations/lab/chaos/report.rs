@@ -19,7 +19,7 @@ use crate::percentile_ms;
 use crate::sim::page;
 
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
+pub struct ChaosReport {
     pub scenario: String,
     pub seed: u64,
     pub nodes: usize,
@@ -63,7 +63,7 @@ pub struct Report {
     plan: Plan,
 }
 
-impl Report {
+impl ChaosReport {
     /// The report of a run that has not begun. The run fills in the results.
     pub fn new(plan: &Plan, timeline: &Timeline) -> Self {
         Self {
@@ -198,7 +198,7 @@ pub struct Series {
     pub scenario: String,
     pub failed: usize,
     pub spread: Vec<Spread>,
-    pub repeats: Vec<Report>,
+    pub repeats: Vec<ChaosReport>,
 }
 
 /// The minimum, median and maximum of one measurement. Runs without this measurement are ignored.
@@ -220,7 +220,7 @@ const FIGURES: [Metric; 3] = [
 ];
 
 impl Series {
-    pub fn of(scenario: &str, repeats: Vec<Report>) -> Self {
+    pub fn of(scenario: &str, repeats: Vec<ChaosReport>) -> Self {
         let failed = repeats.iter().filter(|report| report.has_failed()).count();
         let all_ms =
             |of: fn(&ContestMetrics) -> _| repeats.iter().filter_map(|report| of(report.contest.as_ref()?)).collect();
@@ -230,7 +230,7 @@ impl Series {
 
     /// Each run is a test case.
     pub fn junit(&self) -> String {
-        let case = |report: &Report| Case {
+        let case = |report: &ChaosReport| Case {
             scenario: report.scenario.clone(),
             seeds: report.seed.to_string(),
             seconds: report.took_us as f64 / 1e6,
@@ -263,8 +263,8 @@ impl Spread {
 mod tests {
     use super::*;
 
-    fn report() -> Report {
-        Report {
+    fn report() -> ChaosReport {
+        ChaosReport {
             scenario: "x".into(),
             seed: 1,
             nodes: 2,
@@ -272,7 +272,7 @@ mod tests {
             verdicts: vec![Verdict::new("nothing is lost", 3, vec!["it <b>is</b>".into()])],
             took_us: 5_000,
             entries: vec![entry(5_000, 2, What::Stop, "killed")],
-            ..Report::default()
+            ..ChaosReport::default()
         }
     }
 

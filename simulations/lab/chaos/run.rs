@@ -29,9 +29,9 @@ use crate::chaos::invariants::{self, Invariants};
 use crate::chaos::logs;
 use crate::chaos::observer::Observer;
 use crate::chaos::program::{Guards, Program};
-use crate::chaos::report::Report;
+use crate::chaos::report::ChaosReport;
 use crate::chaos::stage::Stage;
-use crate::chaos::timeline::{Act, Part, Step, Timeline, entry, progress};
+use crate::chaos::timeline::{Act, FaultStep, Part, Timeline, entry, progress};
 use crate::chaos::verdict::{self, Verdict};
 
 /// The nodes must settle within this time after the last fault and the last write, unless the scenario allows more.
@@ -80,7 +80,7 @@ struct Director<'a> {
     run: &'a Run<'a>,
     program: Program,
     contest: Option<Contest>,
-    report: Report,
+    report: ChaosReport,
     /// Each fault that has begun, with its index in the scenario.
     outages: Vec<(usize, Outage)>,
     /// The number of accepted writes at the start of the run, and when the current faults began.
@@ -101,7 +101,7 @@ struct Director<'a> {
     stopped_us: u64,
 }
 
-pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
+pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<ChaosReport, Error> {
     let scenario = &plan.scenario;
     let timeline = &Timeline::of(plan);
     let Scenario { name, cluster, .. } = scenario;
@@ -134,7 +134,7 @@ pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
 }
 
 impl Run<'_> {
-    async fn play(&self, contest: Option<Contest>) -> Result<Report, Error> {
+    async fn play(&self, contest: Option<Contest>) -> Result<ChaosReport, Error> {
         let mut director = Director::new(self, contest).await;
         director.start_commands().await?;
         self.clients.record_voters(self.stage).await;
@@ -202,7 +202,7 @@ impl<'a> Director<'a> {
             run,
             program: Program::new(run.options.command, run.start, run.options.output),
             contest,
-            report: Report::new(run.plan, run.timeline),
+            report: ChaosReport::new(run.plan, run.timeline),
             outages: Vec::new(),
             writes_before: (run.observer.count_writes().await, 0),
             writes_in_faults: 0,
@@ -361,7 +361,7 @@ impl<'a> Director<'a> {
         Ok(())
     }
 
-    async fn take(&mut self, step: &Step) -> Result<(), Error> {
+    async fn take(&mut self, step: &FaultStep) -> Result<(), Error> {
         let run = self.run;
         if let Act::Notice(nodes) = &step.act {
             run.observer.check_noticed(nodes).await;
@@ -399,7 +399,7 @@ impl<'a> Director<'a> {
     }
 
     /// True if the step ends a fault while an equal one goes on. The driver counts only the cuts.
-    fn is_prolonged(&self, step: &Step) -> bool {
+    fn is_prolonged(&self, step: &FaultStep) -> bool {
         let own = &self.plan.scenario.faults[step.fault];
         let mut others = self.outages.iter().filter(|(index, it)| *index != step.fault && it.until_us.is_none());
         step.part == Part::Ends
@@ -407,7 +407,7 @@ impl<'a> Director<'a> {
             && others.any(|(_, other)| (other.fault.kind, other.fault.node) == (own.kind, own.node))
     }
 
-    async fn record(&mut self, step: &Step, from_us: u64, at_us: u64) {
+    async fn record(&mut self, step: &FaultStep, from_us: u64, at_us: u64) {
         self.report.entries.extend(step.entries(from_us, at_us));
         self.report.done.push((at_us / 1_000, step.words()));
         let fault = self.plan.scenario.faults[step.fault].clone();
@@ -468,7 +468,7 @@ impl<'a> Director<'a> {
         Verdict::new(name, count as usize, Vec::from_iter(wrong))
     }
 
-    async fn judge(mut self, deadlines: Vec<Verdict>, settled: Verdict) -> Result<Report, Error> {
+    async fn judge(mut self, deadlines: Vec<Verdict>, settled: Verdict) -> Result<ChaosReport, Error> {
         let Run { stage, observer, clients, plan, began, .. } = self.run;
         let scenario = &plan.scenario;
         let first = stage.first()?;
@@ -513,7 +513,7 @@ impl<'a> Director<'a> {
     }
 
     /// Completes the report. The story is about the first failure with documents, or else about the first failure.
-    async fn close(self, verdicts: Vec<Verdict>, leases: &Leases) -> Result<Report, Error> {
+    async fn close(self, verdicts: Vec<Verdict>, leases: &Leases) -> Result<ChaosReport, Error> {
         let Self { run, program, mut report, outages, .. } = self;
         let first_line = verdicts.iter().find_map(|verdict| verdict.wrong.first()?.lines().next());
         let evidence = verdicts.iter().find_map(|verdict| verdict.evidence.clone());

@@ -53,7 +53,7 @@ pub enum Part {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub struct FaultStep {
     pub at_ms: u64,
     pub act: Act,
     pub part: Part,
@@ -65,7 +65,7 @@ pub struct Step {
     pub fault: usize,
 }
 
-impl Step {
+impl FaultStep {
     pub fn words(&self) -> String {
         if self.part == Part::Ends { format!("end of {}", self.text) } else { self.text.clone() }
     }
@@ -109,7 +109,7 @@ pub fn progress(at: Duration, text: &str) -> String {
 #[derive(Debug, Default)]
 pub struct Timeline {
     /// The steps, sorted by time.
-    pub steps: Vec<Step>,
+    pub steps: Vec<FaultStep>,
     /// A description of the links between the hosts.
     pub network: String,
     /// False if all faults end at once, such as a `join`, or a `kill` without `heal`.
@@ -252,7 +252,7 @@ impl Timeline {
     }
 
     fn step(&mut self, at_ms: u64, act: Act, part: Part, node: usize, text: &str) {
-        self.steps.push(Step { at_ms, act, part, node, text: text.to_owned(), fault: 0 });
+        self.steps.push(FaultStep { at_ms, act, part, node, text: text.to_owned(), fault: 0 });
     }
 }
 
@@ -307,7 +307,7 @@ mod tests {
     #[test]
     fn the_page_shades_a_fault_from_its_begin_to_its_end() {
         let kinds = |act: Act, part: Part| -> Vec<(u64, What)> {
-            let step = Step { at_ms: 1, act, part, node: 2, text: "a fault".into(), fault: 0 };
+            let step = FaultStep { at_ms: 1, act, part, node: 2, text: "a fault".into(), fault: 0 };
             step.entries(10, 20).map(|entry| (entry.at_us, entry.what)).collect()
         };
         assert_eq!(kinds(Act::Kill(2), Part::Begins), [(10, What::Fault), (10, What::Stop)]);

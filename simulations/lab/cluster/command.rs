@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::control::{self, Control};
-use super::request::Request;
+use super::request::ControlRequest;
 use super::screen::Screen;
 use super::temporary::Temporary;
 use crate::driver::{Driver, NodeState, node_name};
@@ -39,7 +39,7 @@ Examples:
   folkmoot cluster heal")]
 pub struct ClusterArgs {
     #[command(subcommand)]
-    request: Option<Request>,
+    request: Option<ControlRequest>,
     /// The number of nodes [default: 3]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
     nodes: Option<u8>,

@@ -23,7 +23,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::request::Request;
+use super::request::ControlRequest;
 use crate::driver::Driver;
 
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -37,7 +37,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
     Dir,
-    Request(Request),
+    Request(ControlRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -104,10 +104,10 @@ impl Control {
 }
 
 /// Sends a request to the cluster in `dir`, or to the only one. Returns the line for the user.
-pub(super) async fn send(dir: Option<&Path>, request: &Request) -> Result<String, Error> {
+pub(super) async fn send(dir: Option<&Path>, request: &ControlRequest) -> Result<String, Error> {
     let mut cluster = choose(dir).await?;
     let limit = match request {
-        Request::Settle { within } => ANSWER_TIMEOUT + Duration::from_millis(within.0),
+        ControlRequest::Settle { within } => ANSWER_TIMEOUT + Duration::from_millis(within.0),
         _ => ANSWER_TIMEOUT,
     };
     let advice = "Look at the terminal of `folkmoot cluster`";

@@ -12,7 +12,7 @@ use crate::driver::{Driver, Fault, NodeInfo, NodeState};
 
 #[derive(Debug, Clone, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Request {
+pub(super) enum ControlRequest {
     /// Cut a node or a group from all others, or cut groups from each other
     ///
     /// With several groups, a node that is in no group keeps all its links, and passes writes on. Cuts add up. They
@@ -65,7 +65,7 @@ Examples:
     },
 }
 
-impl Request {
+impl ControlRequest {
     pub fn name(&self) -> &'static str {
         match self {
             Self::Cut { .. } => "cut",

@@ -31,13 +31,13 @@ impl Check {
 }
 
 #[derive(Debug)]
-pub struct Report {
+pub struct DemoReport {
     output: Output,
     figures: Map<String, Value>,
     held: bool,
 }
 
-impl Report {
+impl DemoReport {
     pub fn new(output: Output) -> Self {
         Self { output, figures: Map::new(), held: true }
     }
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn a_report_fails_if_a_check_fails_or_there_are_no_checks() {
         let holds = |checks: &[bool]| {
-            let mut report = Report::new(Output { json: true });
+            let mut report = DemoReport::new(Output { json: true });
             let checks: Vec<Check> = checks.iter().map(|held| Check::new("it is so".to_owned(), *held)).collect();
             report.tell_checks("checks", "What became of it", &checks).unwrap();
             report.held

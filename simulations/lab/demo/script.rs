@@ -18,42 +18,42 @@ pub const ELM: usize = 2;
 
 /// A group of writes that the demo sends to one node.
 #[derive(Debug, Clone)]
-pub struct Step {
+pub struct DemoStep {
     pub node: usize,
     /// The description of the step in the report.
     pub words: String,
-    request: Request,
+    request: DemoRequest,
 }
 
 #[derive(Debug, Clone)]
-enum Request {
+enum DemoRequest {
     /// An atomic batch of writes, and how many times to send it.
     Writes(Vec<(Address, Write)>, u64),
     /// The schema of the VMs.
     Schema(Value),
 }
 
-impl Step {
-    fn new(node: usize, words: impl Into<String>, request: Request) -> Self {
+impl DemoStep {
+    fn new(node: usize, words: impl Into<String>, request: DemoRequest) -> Self {
         Self { node, words: words.into(), request }
     }
 
     /// The number of documents and operations that this step writes.
     pub fn writes(&self) -> u64 {
         match &self.request {
-            Request::Writes(writes, times) => writes.len() as u64 * times,
-            Request::Schema(_) => 1,
+            DemoRequest::Writes(writes, times) => writes.len() as u64 * times,
+            DemoRequest::Schema(_) => 1,
         }
     }
 
     pub async fn play(&self, client: &Client) -> Result<(), Error> {
         match &self.request {
-            Request::Writes(writes, times) => {
+            DemoRequest::Writes(writes, times) => {
                 for _ in 0..*times {
                     documents::send(client, writes, "local").await?;
                 }
             }
-            Request::Schema(schema) => drop(client.call::<Value>(Method::PUT, "/v1/schemas/vms", schema).await?),
+            DemoRequest::Schema(schema) => drop(client.call::<Value>(Method::PUT, "/v1/schemas/vms", schema).await?),
         }
         Ok(())
     }
@@ -72,23 +72,23 @@ const CONTESTED_TOO: &str = "vms/vm-12";
 const DELETED: &str = "vms/vm-21";
 
 /// A step that increments the counter. `times` is the number of increments.
-fn count(node: usize, by: i64, times: u64) -> Step {
+fn count(node: usize, by: i64, times: u64) -> DemoStep {
     let words = match times {
         1 => format!("{TOTALS} requests +{by}"),
         2 => format!("{TOTALS} requests +{by}, twice"),
         times => format!("{TOTALS} requests +{by}, {times} times"),
     };
     let edit = Edit::Incr { field: "requests".to_owned(), by };
-    Step::new(node, words, Request::Writes(vec![(address(TOTALS), Write::Upsert(vec![edit]))], times))
+    DemoStep::new(node, words, DemoRequest::Writes(vec![(address(TOTALS), Write::Upsert(vec![edit]))], times))
 }
 
-fn tasks(node: usize, prefix: &str, count: u64) -> Step {
+fn tasks(node: usize, prefix: &str, count: u64) -> DemoStep {
     let task = |n| put(&format!("tasks/{prefix}-{n:02}"), json!({ "payload": n, "priority": n % 3 }));
-    Step::new(node, format!("{count} tasks in one batch"), Request::Writes((1..=count).map(task).collect(), 1))
+    DemoStep::new(node, format!("{count} tasks in one batch"), DemoRequest::Writes((1..=count).map(task).collect(), 1))
 }
 
 /// The writes before the split.
-pub fn together() -> Vec<Step> {
+pub fn together() -> Vec<DemoStep> {
     let vm = |n| {
         let fields = json!({ "power_state": "running", "note": "new", "labels": ["eu", "old"] });
         put(&format!("vms/vm-{n:02}"), fields)
@@ -96,8 +96,8 @@ pub fn together() -> Vec<Step> {
     // Without a schema, an array merges as a single value. The labels need to merge element by element.
     let schema = json!({ "fields": { "labels": { "type": "orset" } } });
     vec![
-        Step::new(OAK, "the labels of VMs are a set", Request::Schema(schema)),
-        Step::new(OAK, format!("{VMS} VMs in one batch"), Request::Writes((1..=VMS).map(vm).collect(), 1)),
+        DemoStep::new(OAK, "the labels of VMs are a set", DemoRequest::Schema(schema)),
+        DemoStep::new(OAK, format!("{VMS} VMs in one batch"), DemoRequest::Writes((1..=VMS).map(vm).collect(), 1)),
         tasks(ASH, "t", TASKS_TOGETHER),
         count(OAK, 100, 1),
         count(ASH, 1, 3),
@@ -109,19 +109,19 @@ pub fn together() -> Vec<Step> {
 type LabelEdit = fn(String, Value) -> Edit;
 
 /// The writes during the split, in order. If two writes change the same field, the later one must win.
-pub fn apart() -> Vec<Step> {
+pub fn apart() -> Vec<DemoStep> {
     let labels = |node, words: &str, edits: &[(LabelEdit, &str)]| {
         let edits = edits.iter().map(|(edit, label)| edit("labels".to_owned(), json!(label))).collect();
         let write = (address(CONTESTED), Write::Upsert(edits));
-        Step::new(node, format!("{CONTESTED} labels: {words}"), Request::Writes(vec![write], 1))
+        DemoStep::new(node, format!("{CONTESTED} labels: {words}"), DemoRequest::Writes(vec![write], 1))
     };
     let add = |field, value| Edit::Add { field, value };
     let remove = |field, value| Edit::Remove { field, value };
     let set = |node, document: &str, field: &str, value: &str| {
         let write = (address(document), Write::Edits(vec![Edit::Set { field: field.to_owned(), value: json!(value) }]));
-        Step::new(node, format!("{document} {field} = {value}"), Request::Writes(vec![write], 1))
+        DemoStep::new(node, format!("{document} {field} = {value}"), DemoRequest::Writes(vec![write], 1))
     };
-    let delete = Request::Writes(vec![(address(DELETED), Write::Delete)], 1);
+    let delete = DemoRequest::Writes(vec![(address(DELETED), Write::Delete)], 1);
     vec![
         set(OAK, CONTESTED, "power_state", "stopped"),
         set(ELM, CONTESTED, "power_state", "paused"),
@@ -130,7 +130,7 @@ pub fn apart() -> Vec<Step> {
         labels(OAK, "add gpu, remove old, remove eu", &[(add, "gpu"), (remove, "old"), (remove, "eu")]),
         labels(ELM, "add spot, remove eu", &[(add, "spot"), (remove, "eu")]),
         labels(ELM, "add eu again", &[(add, "eu")]),
-        Step::new(OAK, format!("{DELETED} deleted"), delete),
+        DemoStep::new(OAK, format!("{DELETED} deleted"), delete),
         set(ELM, DELETED, "note", "busy"),
         count(OAK, 10, 5),
         count(ASH, 1, 20),
@@ -146,8 +146,8 @@ mod tests {
 
     #[test]
     fn the_counter_is_the_sum_of_all_increments() {
-        let added = |step: &Step| {
-            let Request::Writes(writes, times) = &step.request else { return 0 };
+        let added = |step: &DemoStep| {
+            let DemoRequest::Writes(writes, times) = &step.request else { return 0 };
             let Write::Upsert(edits) = &writes[0].1 else { return 0 };
             if let Edit::Incr { by, .. } = &edits[0] { by * *times as i64 } else { 0 }
         };

@@ -12,8 +12,8 @@ use folkmoot_terminal::signals::{Signals, stopped};
 use serde_json::{Map, Value, json};
 
 use crate::cluster::directory;
-use crate::demo::report::Report;
-use crate::demo::script::{ASH, ELM, NAMES, OAK, Step};
+use crate::demo::report::DemoReport;
+use crate::demo::script::{ASH, DemoStep, ELM, NAMES, OAK};
 use crate::demo::{acts, checks, mistake, script};
 use crate::driver::{Driver, Fault};
 use crate::processes::{Plan, until};
@@ -81,7 +81,7 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, 
     };
     output.say("Starting oak, ash and elm: three processes, each with its own data…");
     let cluster = Driver::start(plan).await?;
-    let mut report = Report::new(output);
+    let mut report = DemoReport::new(output);
     meet(&cluster, begin, &mut report).await?;
     write_together(&cluster, &mut report).await?;
     split(&cluster, &mut report).await?;
@@ -98,7 +98,7 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, 
 }
 
 /// Waits until all nodes are connected, and every node has the metrics of every host.
-async fn meet(cluster: &Driver, begin: Instant, report: &mut Report) -> Result<(), Error> {
+async fn meet(cluster: &Driver, begin: Instant, report: &mut DemoReport) -> Result<(), Error> {
     cluster.wait_joined(START_TIMEOUT).await?;
     let mut nodes = Vec::new();
     let mut lines = String::new();
@@ -141,7 +141,7 @@ fn in_words(figures: &Map<String, Value>) -> String {
     words.join(", ")
 }
 
-async fn write_together(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
+async fn write_together(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let steps = script::together();
     let (act, _) = write(cluster, &steps, "all nodes", all_equal).await?;
     let mut lines = format!(
@@ -161,7 +161,7 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// and the views of the nodes.
 async fn write(
     cluster: &Driver,
-    steps: &[Step],
+    steps: &[DemoStep],
     on: &str,
     settled: fn(&[ClusterView]) -> bool,
 ) -> Result<(Value, Vec<ClusterView>), Error> {
@@ -172,13 +172,13 @@ async fn write(
     }
     let write_ms = millis(start.elapsed());
     let (settled, views) = cluster.wait_until(&format!("equal digests on {on}"), EQUAL_TIMEOUT, settled).await?;
-    let writes: u64 = steps.iter().map(Step::writes).sum();
+    let writes: u64 = steps.iter().map(DemoStep::writes).sum();
     let steps: Vec<Value> = steps.iter().map(|step| json!({ "node": NAMES[step.node], "wrote": step.words })).collect();
     Ok((json!({ "writes": writes, "steps": steps, "write_ms": write_ms, "settled_ms": millis(settled) }), views))
 }
 
 /// Cuts elm off, and waits until all nodes have noticed.
-async fn split(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
+async fn split(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let start = Instant::now();
     cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
     let all_say_so = |views: &[ClusterView]| views.iter().all(|view| view.partitioned);
@@ -192,7 +192,7 @@ async fn split(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
 /// The width of the column for oak and ash, in characters.
 const LEFT_WIDTH: usize = 54;
 
-async fn write_apart(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
+async fn write_apart(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let steps = script::apart();
     let settled = |views: &[ClusterView]| views[OAK].equals(&views[ASH]);
     let (act, views) = write(cluster, &steps, "oak and ash", settled).await?;
@@ -202,7 +202,7 @@ async fn write_apart(cluster: &Driver, report: &mut Report) -> Result<(), Error>
         )));
     }
     let mut lines = format!("\nDuring the partition: {} more writes, on both sides", act["writes"]);
-    for Step { node, words, .. } in &steps {
+    for DemoStep { node, words, .. } in &steps {
         let wrote = format!("{}  {words}", NAMES[*node]);
         let (left, right) = if *node == ELM { (String::new(), format!(" {wrote}")) } else { (wrote, String::new()) };
         lines += &format!("\n  {left:LEFT_WIDTH$}|{right}");
@@ -213,7 +213,7 @@ async fn write_apart(cluster: &Driver, report: &mut Report) -> Result<(), Error>
     report.tell(json!({ "apart": act, "digests_apart": digests }), lines)
 }
 
-async fn heal(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
+async fn heal(cluster: &Driver, report: &mut DemoReport) -> Result<(), Error> {
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     let start = Instant::now();
     cluster.apply(&Fault::Heal).await?;

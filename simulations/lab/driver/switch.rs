@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use folkmoot_sim::network::Network;
+use folkmoot_sim::network::SimulatedNetwork;
 use folkmoot_sim::rng::Rng;
 use folkmoot_sim::scenario::Network as Settings;
 use serde::Serialize;
@@ -60,7 +60,7 @@ struct Lane {
 pub struct Switch {
     hosts: usize,
     /// The network settings and the current faults: cuts, packet loss and the delay factor.
-    pub network: Network,
+    pub network: SimulatedNetwork,
     rng: Rng,
     lanes: BTreeMap<(usize, usize), Lane>,
     /// The frames in flight, sorted by due time and then by arrival.
@@ -74,7 +74,7 @@ impl Switch {
     pub fn new(settings: Settings, seed: u64, hosts: usize) -> Self {
         Self {
             hosts,
-            network: Network::new(settings, seed),
+            network: SimulatedNetwork::new(settings, seed),
             rng: Rng::of(seed, "switch"),
             lanes: BTreeMap::new(),
             waiting: BTreeMap::new(),
@@ -109,7 +109,7 @@ impl Switch {
         if from == self.hosts || to == self.hosts {
             return self.queue(from, to, bytes, now_us);
         }
-        let Network { settings, faults, .. } = &self.network;
+        let SimulatedNetwork { settings, faults, .. } = &self.network;
         if faults.is_cut(from, to) || self.network.is_behind_nat(to) && opens_connection(bytes) {
             self.statistics.cut += 1;
             return;
@@ -238,7 +238,7 @@ mod tests {
         let wide = Settings { delay_ms: [1.0, 80.0], jitter_ms: 0.0, ..Settings::default() };
         let mut switch = switch(wide.clone());
         send(&mut switch, 0, &[(0, 1, 1), (0, 2, 2)]);
-        let simulated = Network::new(wide, 1);
+        let simulated = SimulatedNetwork::new(wide, 1);
         let mut due = [1, 2].map(|to| (simulated.delay_us(0, to), to, to as u32));
         due.sort_unstable();
         assert_eq!(drain(&mut switch, u64::MAX), due);

@@ -33,12 +33,12 @@ pub fn steps(mut workers: Vec<Worker>, tasks: &[Task]) -> Vec<Writes> {
         let task = &tasks[index];
         let held = &mut held[index];
         steps.push(match step {
-            Step::Create => vec![put_task(task)],
-            Step::Schedule => {
+            ChangeOrder::Create => vec![put_task(task)],
+            ChangeOrder::Schedule => {
                 *held = free.iter_mut().enumerate().find_map(|(worker, free)| Some((worker, free.take(task)?)));
                 scheduled(task, held.as_ref().map(|(worker, _)| &workers[*worker]), at)
             }
-            Step::EndEarlier | Step::EndAtOnce => {
+            ChangeOrder::EndEarlier | ChangeOrder::EndAtOnce => {
                 let held = held.take();
                 if let Some((worker, gpus)) = &held {
                     free[*worker].release(task, gpus);
@@ -52,21 +52,21 @@ pub fn steps(mut workers: Vec<Worker>, tasks: &[Task]) -> Vec<Writes> {
 
 /// The order of changes at one instant. If a task starts and ends at the same instant, its start comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum ChangeOrder {
     Create,
     EndEarlier,
     Schedule,
     EndAtOnce,
 }
 
-fn in_time_order(tasks: &[Task]) -> Vec<(u64, Step, usize)> {
+fn in_time_order(tasks: &[Task]) -> Vec<(u64, ChangeOrder, usize)> {
     let mut steps = Vec::with_capacity(tasks.len() * 3);
     for (index, task) in tasks.iter().enumerate() {
-        steps.push((task.created, Step::Create, index));
-        steps.extend(task.scheduled.map(|at| (at, Step::Schedule, index)));
+        steps.push((task.created, ChangeOrder::Create, index));
+        steps.extend(task.scheduled.map(|at| (at, ChangeOrder::Schedule, index)));
         steps.extend(task.deleted.map(|at| match task.scheduled == Some(at) {
-            true => (at, Step::EndAtOnce, index),
-            false => (at, Step::EndEarlier, index),
+            true => (at, ChangeOrder::EndAtOnce, index),
+            false => (at, ChangeOrder::EndEarlier, index),
         }));
     }
     steps.sort_unstable();

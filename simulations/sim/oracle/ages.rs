@@ -14,9 +14,11 @@ const LATER_MS: u64 = 60_000;
 pub fn check(replica: &Replica, now: Now) -> Verdict {
     let later = Now { wall_ms: now.wall_ms + LATER_MS, mono_us: now.mono_us + LATER_MS * 1_000 };
     let from = format!("{COLLECTION}/");
-    let documents = replica.state().names_from(Bound::Included(&from)).take_while(|(name, _)| name.starts_with(&from));
+    let documents =
+        replica.state().documents_from(Bound::Included(&from)).take_while(|(name, _)| name.starts_with(&from));
     for (name, document) in documents {
-        if let Some(age_ms) = replica.arrivals().age_ms(document, "beat", later).filter(|age_ms| *age_ms < LATER_MS / 2)
+        if let Some(age_ms) =
+            replica.arrival_times().age_ms(document, "beat", later).filter(|age_ms| *age_ms < LATER_MS / 2)
         {
             return wrong("ages", format!("{name} is over {LATER_MS} ms old, but its age counts as {age_ms} ms"));
         }

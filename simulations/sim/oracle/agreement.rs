@@ -18,9 +18,9 @@ type Content = BTreeMap<(String, Vec<u8>, ReplicaId, u64), (u64, Vec<u8>)>;
 fn content(replica: &Replica) -> Content {
     let replica_table = replica.state().replica_table();
     let mut content = Content::new();
-    for (name, document) in replica.state().names_from(std::ops::Bound::Unbounded) {
+    for (name, document) in replica.state().documents_from(std::ops::Bound::Unbounded) {
         for cell in document.cells() {
-            for entry in cell.valued() {
+            for entry in cell.live_entries() {
                 let key = (name.to_string(), cell.key.to_vec(), *replica_table.id(entry.dot.slot()), entry.dot.seq());
                 content.insert(key, (entry.at.0, entry.value.unwrap_or_default().to_vec()));
             }

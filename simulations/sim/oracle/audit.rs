@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::keys::Keys;
-use folkmoot_core::history::audit::row::own_range;
+use folkmoot_core::engine::keys::NodeKeys;
+use folkmoot_core::history::audit::row::own_key_range;
 use folkmoot_core::history::audit::{Kind, RecordRef, Report, SignedHead, verify};
 
 use super::{Verdict, wrong};
@@ -17,11 +17,11 @@ use super::{Verdict, wrong};
 /// Checks the audit rows of `node` against the signed heads that `holders` have.
 pub fn check<'a>(
     node: NodeId,
-    keys: &dyn Keys,
+    keys: &dyn NodeKeys,
     rows: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     holders: impl Iterator<Item = &'a Replica>,
 ) -> Result<Report, Verdict> {
-    let (first, end) = own_range();
+    let (first, end) = own_key_range();
     let own: Vec<_> = rows.filter(|(key, _)| *key >= first.as_slice() && *key < end.as_slice()).collect();
     let verdict = check_reported_once(own.iter().map(|(_, row)| *row));
     if verdict.is_err() {
@@ -62,7 +62,7 @@ fn check_reported_once<'a>(rows: impl Iterator<Item = &'a [u8]>) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::history::audit::{Chain, Entry};
+    use folkmoot_core::history::audit::{AuditEntry, AuditHashChain};
     use serde_json::json;
 
     use super::*;
@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn a_conflict_may_be_reported_again_only_after_it_ended() {
         let is_right = |kinds: &[Kind]| {
-            let mut chain = Chain::new(NodeId([7; 32]));
-            let entry = |kind: &Kind| Entry::new(*kind, "n", 1).conflict("c").detail(json!({ "rule": "r" }));
+            let mut chain = AuditHashChain::new(NodeId([7; 32]));
+            let entry = |kind: &Kind| AuditEntry::new(*kind, "n", 1).conflict("c").detail(json!({ "rule": "r" }));
             let rows: Vec<Vec<u8>> = kinds.iter().map(|kind| chain.append(&entry(kind)).row.bytes).collect();
             check_reported_once(rows.iter().map(Vec::as_slice)).is_ok()
         };

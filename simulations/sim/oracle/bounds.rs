@@ -7,8 +7,8 @@ use super::{Verdict, wrong};
 
 pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
     let held = [
-        ("parked batches", replica.parked().len(), limits.parked_batches),
-        ("bytes of parked batches", replica.parked().bytes(), limits.parked_bytes),
+        ("parked batches", replica.parked_batches().len(), limits.parked_batches),
+        ("bytes of parked batches", replica.parked_batches().bytes(), limits.parked_bytes),
         ("sessions served", replica.sync().server().len(), limits.serves),
         ("bytes staged", replica.sync().puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
         ("incidents", replica.incidents().count(), limits.incidents),

@@ -23,7 +23,7 @@ struct Computation {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct CacheHistory {
     invalidations: Vec<(Invalidation, GlobalDot)>,
     computations: BTreeMap<u64, Computation>,
     /// The running computation of each key, and the end of its lease.
@@ -32,7 +32,7 @@ pub struct History {
     first_ms: BTreeMap<(ProcessId, u64), u64>,
 }
 
-impl History {
+impl CacheHistory {
     pub fn invalidated(&mut self, invalidation: Invalidation, dot: GlobalDot) {
         self.invalidations.push((invalidation, dot));
     }

@@ -33,7 +33,7 @@ impl Known {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct CapacityHistory {
     /// The latest decision about each worker that any node received, with its version.
     decided: BTreeMap<usize, (u64, Escrow)>,
     placed: BTreeMap<Key, Known>,
@@ -41,7 +41,7 @@ pub struct History {
     reclaimers: BTreeMap<(usize, String), BTreeSet<DiskEpoch>>,
 }
 
-impl History {
+impl CapacityHistory {
     pub fn answered(&mut self, worker: usize, version: u64, escrow: &Escrow) -> Verdict {
         if let Some(resource) = escrow.allotted().beyond(&escrow.limits) {
             return wrong(

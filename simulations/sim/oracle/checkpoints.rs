@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
-use folkmoot_core::engine::checkpoint::{Chain, Checkpoint};
+use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointChain};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_core::engine::paxos::{QuorumReply, Registers};
@@ -21,7 +21,7 @@ use crate::keys::SimKeys;
 const ORACLE: &str = "checkpoints";
 
 pub fn check_chain(chain: &[Vec<u8>], replica: &Replica, registers: &Registers) -> Verdict {
-    Chain::of(chain).and_then(Chain::verify).map_err(violation)?;
+    CheckpointChain::of(chain).and_then(CheckpointChain::verify).map_err(violation)?;
     let checkpoint = Checkpoint::load(chain).map_err(violation)?;
     let [saved, live] = [checkpoint.state(), replica.state()].map(|of| (of.digest(), of.clock_digest(), of.counts()));
     if saved != live || !checkpoint.state().floor().covers_all(replica.state().floor()) {
@@ -33,11 +33,12 @@ pub fn check_chain(chain: &[Vec<u8>], replica: &Replica, registers: &Registers) 
 /// Restores the same chain twice, a second apart. `lost` are the nodes of the old cluster.
 pub fn check_restores(chain: &[Vec<u8>], lost: &[&Replica], mut now: Now) -> Verdict {
     let Some(config) = lost.first().map(|replica| replica.config()) else { return Ok(()) };
-    let guards = lost.iter().flat_map(|replica| replica.ballots().acceptor().guards());
+    let guards = lost.iter().flat_map(|replica| replica.consensus().acceptor().document_registers());
     let (mut highest, lock) = guards.map(|(name, guard)| (guard.lock.token, name)).max().unwrap_or((0, "l".into()));
     for n in 1..=2 {
         now.wall_ms += 1_000;
-        let config = Config { incarnation: Incarnation([n; 16]), found: Some(ClusterId([n; 16])), ..config.clone() };
+        let config =
+            Config { incarnation: Incarnation([n; 16]), cluster_to_create: Some(ClusterId([n; 16])), ..config.clone() };
         let checkpoint = Checkpoint::load(chain).map_err(violation)?;
         let keys = Arc::new(SimKeys(NodeId([n; 32])));
         let mut replica = disaster::restore(checkpoint, config, keys, now).map_err(violation)?;
@@ -72,7 +73,7 @@ fn check_idle(replica: &Replica) -> Verdict {
         for (name, _) in replica.state().collection(collection) {
             let fields = replica.view(name).map(|view| view.fields).unwrap_or_default();
             let is_busy = match collection {
-                vms::COLLECTION => vms::is_run(&fields),
+                vms::COLLECTION => vms::has_host(&fields),
                 tasks::COLLECTION => Task::of(name, &fields, Vec::new()).state.is_held(),
                 _ => Capacity::of(name, &fields, false)
                     .is_ok_and(|read| !read.escrow.allotted().is_nothing() || !read.placements().1.is_empty()),
@@ -88,7 +89,7 @@ fn check_idle(replica: &Replica) -> Verdict {
 /// Acquires a lock on a node that decides alone, and returns the token.
 fn acquire(replica: &mut Replica, lock: &str, now: Now) -> Option<u64> {
     let waiter = Waiter { holder: "survivor".to_owned(), request: RequestId(1), lease_ms: 1_000 };
-    replica.ask_lock(lock, LockChange::Acquire { waiter, waits: false, expired: None }, now);
+    replica.propose_lock_change(lock, LockChange::Acquire { waiter, waits: false, expired: None }, now);
     loop {
         for output in Some(replica.drain().collect::<Vec<Output>>()).filter(|outputs| !outputs.is_empty())? {
             match output {

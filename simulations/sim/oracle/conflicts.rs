@@ -43,11 +43,11 @@ pub fn check_alike<'a>(mut replicas: impl Iterator<Item = &'a Replica>) -> Verdi
 pub fn check_list(replica: &Replica) -> Verdict {
     let list = replica.conflicts();
     for status in Status::ALL {
-        if !list.with_status(status, None).eq(list.above(None).filter(|conflict| conflict.status == status)) {
+        if !list.with_status(status, None).eq(list.iter_after(None).filter(|conflict| conflict.status == status)) {
             return wrong("conflicts", format!("the index of the status {status} differs from the list"));
         }
     }
-    for (name, document) in replica.state().names_from(Bound::Unbounded) {
+    for (name, document) in replica.state().documents_from(Bound::Unbounded) {
         let kept = replica.conflicts().of(name);
         let anew = replica.documents().detect_conflicts(name);
         if kept != anew {
@@ -61,7 +61,7 @@ pub fn check_list(replica: &Replica) -> Verdict {
 /// Like [`check_list`], but only for documents with conflicts. If the node's conflict list is not up to date, only
 /// reads are checked.
 pub fn check_open(replica: &Replica) -> Verdict {
-    for conflict in replica.conflicts().within() {
+    for conflict in replica.conflicts().in_single_documents() {
         let anew = replica.documents().detect_conflicts(&conflict.document);
         if !replica.conflicts().is_behind() && !anew.iter().any(|other| **other == *conflict) {
             return wrong("conflicts", format!("the list has {conflict:?}, but the state gives {anew:?}"));
@@ -74,8 +74,8 @@ pub fn check_open(replica: &Replica) -> Verdict {
 }
 
 fn check_read(replica: &Replica, name: &str, document: &Document) -> Verdict {
-    let read = replica.documents().show(name, document);
-    let anew = replica.documents().show_anew(name, document);
+    let read = replica.documents().view_of(name, document);
+    let anew = replica.documents().view_uncached(name, document);
     let fields = |view: &Option<DocumentView>| view.as_ref().map(|view| view.fields.clone());
     let read = fields(&read);
     let anew = fields(&anew);
@@ -94,7 +94,7 @@ pub fn check_ledger(replica: &Replica, names: &[std::sync::Arc<str>]) -> Verdict
         // Of a `json` field, the ledger has only the versions that have lost a change.
         let has_lost = |dot: &String| conflict.overruled.iter().any(|lost| lost.dots.contains(dot));
         let mut due = conflict.siblings.iter().filter(|it| conflict.resolver != Some("json") || has_lost(&it.dot));
-        if let Some(sibling) = due.find(|sibling| !ledger.knows(&sibling.dot, field)) {
+        if let Some(sibling) = due.find(|sibling| !ledger.contains(&sibling.dot, field)) {
             let text = format!("{} {field}: the sibling {} is missing in the ledger", conflict.document, sibling.dot);
             return wrong("ledger", text);
         }

@@ -4,17 +4,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::document::decided::published;
+use folkmoot_core::document::decided::latest_decision;
 use folkmoot_core::document::exists;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::lock::RequestId;
-use folkmoot_core::engine::paxos::{Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+use folkmoot_core::engine::paxos::{DecidedFields, FieldsChange, FieldsOutcome, FieldsVerdict};
 
 use super::{Verdict, wrong};
 
 /// A question, and the newest state of the document that any client knew when the question was asked.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct DecisionRequest {
     pub document: String,
     pub change: FieldsChange,
     version: u64,
@@ -23,7 +23,7 @@ pub struct Asked {
 
 /// The decisions that clients received, by document.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct DecisionHistory {
     documents: BTreeMap<String, Decided>,
     /// The collections whose documents were all read through a quorum at the end of the run. These documents must show
     /// the last decision.
@@ -33,7 +33,7 @@ pub struct History {
 #[derive(Debug, Default)]
 struct Decided {
     /// The decided fields, by version.
-    contents: BTreeMap<u64, Fields>,
+    contents: BTreeMap<u64, DecidedFields>,
     version: u64,
     token: u64,
     /// The version when the document was last deleted. A new document with its name need not show this version.
@@ -42,10 +42,10 @@ struct Decided {
     made: BTreeMap<RequestId, u64>,
 }
 
-impl History {
-    pub fn asks(&self, document: &str, change: FieldsChange) -> Asked {
+impl DecisionHistory {
+    pub fn asks(&self, document: &str, change: FieldsChange) -> DecisionRequest {
         let (version, token) = self.documents.get(document).map_or((0, 0), |decided| (decided.version, decided.token));
-        Asked { document: document.to_owned(), change, version, token }
+        DecisionRequest { document: document.to_owned(), change, version, token }
     }
 
     pub fn on_deleted(&mut self, document: &str) {
@@ -61,15 +61,15 @@ impl History {
     }
 
     /// The decided fields of a document, by version. Includes only the versions that a client received.
-    pub fn of(&self, document: &str) -> impl Iterator<Item = (u64, &Fields)> {
+    pub fn of(&self, document: &str) -> impl Iterator<Item = (u64, &DecidedFields)> {
         let decided = self.documents.get(document).into_iter();
         decided.flat_map(|decided| &decided.contents).map(|(version, fields)| (*version, fields))
     }
 
-    pub fn answered(&mut self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
+    pub fn answered(&mut self, asked: &DecisionRequest, verdict: &FieldsVerdict) -> Verdict {
         let at = &asked.document;
-        let fields = &verdict.guard.fields;
-        let lock = &verdict.guard.lock;
+        let fields = &verdict.register.fields;
+        let lock = &verdict.register.lock;
         if fields.version < asked.version || lock.token < asked.token {
             let text = format!(
                 "an answer gave version {} and token {} for {at}, but an earlier answer gave {} and {}",
@@ -106,7 +106,7 @@ impl History {
             let names: BTreeSet<&str> =
                 contents.values().flat_map(|fields| fields.iter().map(|(field, _)| field)).collect();
             for field in names {
-                let read = published(shown, replica.state().replica_table(), field);
+                let read = latest_decision(shown, replica.state().replica_table(), field);
                 let (version, value) = read.map_or((0, None), |decided| (decided.version, decided.value));
                 if contents.get(&version).is_some_and(|content| content.get(field) != value) {
                     let text = format!(
@@ -130,10 +130,11 @@ impl History {
 }
 
 impl Decided {
-    fn check_outcome(&self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
+    fn check_outcome(&self, asked: &DecisionRequest, verdict: &FieldsVerdict) -> Verdict {
         let at = &asked.document;
         let change = &asked.change;
-        let so = |fields: &Fields| change.tests.iter().all(|(field, value)| fields.get(field) == value.as_deref());
+        let so =
+            |fields: &DecidedFields| change.tests.iter().all(|(field, value)| fields.get(field) == value.as_deref());
         match &verdict.outcome {
             FieldsOutcome::Done => {
                 if change.token.is_some_and(|token| token < asked.token) {
@@ -149,7 +150,7 @@ impl Decided {
                 }
                 wrong("ballots", format!("a write of {at} was applied although its test was false: {change:?}"))
             }
-            FieldsOutcome::Differs(_) if so(&verdict.guard.fields) => {
+            FieldsOutcome::Differs(_) if so(&verdict.register.fields) => {
                 wrong("ballots", format!("a write of {at} was refused although all its tests were true: {change:?}"))
             }
             _ => Ok(()),

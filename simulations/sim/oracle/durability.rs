@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::slice;
 
-use folkmoot_core::engine::Loaded;
+use folkmoot_core::engine::LoadedStore;
 
 use super::ledger::{GlobalDot, Ledger};
 use super::state::Shadow;
@@ -49,7 +49,7 @@ impl Promises {
 }
 
 /// Checks the result of reading a disk. Crashes and failed writes must not damage it, or lose a promise of its voter.
-pub fn check_loaded(disk: &Disk, loaded: &Result<Loaded, Damage>) -> Verdict {
+pub fn check_loaded(disk: &Disk, loaded: &Result<LoadedStore, Damage>) -> Verdict {
     match loaded {
         _ if disk.is_tampered() => Ok(()),
         Ok(loaded) if loaded.ballots == *disk.committed_ballots() => Ok(()),

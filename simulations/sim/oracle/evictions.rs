@@ -8,18 +8,18 @@ use folkmoot_core::clock::NodeId;
 
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::member::COLLECTION;
-use folkmoot_core::engine::paxos::request::GUARD;
-use folkmoot_core::engine::paxos::{Guard, Voter, Voters};
+use folkmoot_core::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
+use folkmoot_core::engine::paxos::{DocumentRegister, Voter, Voters};
 
 use super::{Verdict, wrong};
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct EvictionHistory {
     /// Members that left, or that a quorum agreed to evict.
     gone: BTreeSet<NodeId>,
 }
 
-impl History {
+impl EvictionHistory {
     pub fn leaves(&mut self, member: NodeId) {
         self.gone.insert(member);
     }
@@ -58,12 +58,12 @@ impl History {
 /// True if `replica` proves that `voter` has not accepted the eviction. For this proof, the replica must have the
 /// voter's node id and store. A voter that is down or has a new store may have accepted the eviction.
 fn lacks(replica: &Replica, voter: &Voter, address: &str, version: u64) -> bool {
-    let ballots = replica.ballots();
+    let ballots = replica.consensus();
     if replica.id().node != voter.node || ballots.store() != voter.store {
         return false;
     }
-    let held = ballots.acceptor().get(&format!("{GUARD}{address}"));
+    let held = ballots.acceptor().get(&format!("{DOCUMENT_REGISTER_PREFIX}{address}"));
     let accepted = held.and_then(|held| held.accepted.as_ref());
-    let guard = accepted.and_then(|accepted| Guard::decode(Some(&accepted.value)).ok());
+    let guard = accepted.and_then(|accepted| DocumentRegister::decode(Some(&accepted.value)).ok());
     guard.is_none_or(|guard| guard.fields.version < version)
 }

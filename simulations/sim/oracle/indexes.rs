@@ -9,7 +9,7 @@ use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::Document;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::indexes::FieldIndex;
-use folkmoot_core::query::Key;
+use folkmoot_core::query::SortKey;
 
 use super::{Verdict, wrong};
 use crate::probe::{Probe, Probes};
@@ -34,7 +34,7 @@ pub struct Scan {
     read: Vec<Option<Scanned>>,
 }
 
-type Scanned = (Arc<str>, Document, Vec<Key>);
+type Scanned = (Arc<str>, Document, Vec<SortKey>);
 
 impl Scan {
     pub fn check(&mut self, replica: &Replica, probes: &mut Probes) -> Verdict {
@@ -61,17 +61,17 @@ impl Scan {
         let is_used = !replica.indexes().of(name, replica.documents()).is_empty();
         let prefix = format!("{name}/");
         let mut documents = 0;
-        for (name, number) in replica.state().numbers(&prefix, None) {
-            if !is_used && replica.indexes().awaits(name, number, replica.documents()) {
+        for (name, number) in replica.state().numbers_with_prefix(&prefix, None) {
+            if !is_used && replica.indexes().is_pending(name, number, replica.documents()) {
                 continue;
             }
             let scanned = self.keys(replica, number, all);
             documents += usize::from(!scanned.is_empty());
             for (at, field) in all.iter().enumerate() {
                 let kept = field.index.key_of(number);
-                if kept != scanned.get(at) && !(kept.is_some_and(Key::is_unread) && at < scanned.len()) {
-                    let kept = kept.map(Key::value);
-                    let scanned = scanned.get(at).map(Key::value);
+                if kept != scanned.get(at) && !(kept.is_some_and(SortKey::is_unread) && at < scanned.len()) {
+                    let kept = kept.map(SortKey::value);
+                    let scanned = scanned.get(at).map(SortKey::value);
                     return wrong("indexes", format!("{name} {}: indexed {kept:?}, scanned {scanned:?}", field.path));
                 }
             }
@@ -89,15 +89,15 @@ impl Scan {
     }
 
     /// The keys of a document, one for each index. Empty if readers do not see the document.
-    fn keys(&mut self, replica: &Replica, number: u32, indexes: &[FieldIndex]) -> &[Key] {
-        let Some((name, document)) = replica.state().numbered(number) else { return &[] };
+    fn keys(&mut self, replica: &Replica, number: u32, indexes: &[FieldIndex]) -> &[SortKey] {
+        let Some((name, document)) = replica.state().visible_by_number(number) else { return &[] };
         self.read.resize_with(self.read.len().max(number as usize + 1), || None);
         let read = &mut self.read[number as usize];
-        read.take_if(|(known, copy, _)| !Arc::ptr_eq(known, name) || !copy.is_same(document));
+        read.take_if(|(known, copy, _)| !Arc::ptr_eq(known, name) || !copy.ptr_eq(document));
         let scan = || {
-            let fields = replica.documents().show(name, document).unwrap_or_default().fields;
+            let fields = replica.documents().view_of(name, document).unwrap_or_default().fields;
             let whole = (name.split('/').next().unwrap_or_default(), id_of(name), &fields);
-            let keys = indexes.iter().map(|field| Key::of(&field.path.read(&whole)));
+            let keys = indexes.iter().map(|field| SortKey::of(&field.path.read(&whole)));
             (name.clone(), document.clone(), keys.collect())
         };
         &read.get_or_insert_with(scan).2

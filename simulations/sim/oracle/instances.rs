@@ -11,7 +11,7 @@ use folkmoot_fleet::services::{Health, Instance, instance};
 
 use super::services::{SETTLE_MS, Stability, delivery_ms, settled_group};
 use super::wrong;
-use crate::instances::{FAILURES, HEARTBEAT_MS, INTERVAL_MS, Mock, TIMEOUT_MS, TTL_MS};
+use crate::instances::{FAILURES, HEARTBEAT_MS, INTERVAL_MS, MockInstance, TIMEOUT_MS, TTL_MS};
 use crate::names::node_name;
 use crate::probe::Probe;
 use crate::services::Mode;
@@ -24,7 +24,7 @@ pub struct Judge {
 
 impl Judge {
     /// Compares the instances that a host shows with the mocks.
-    pub(crate) fn look(&mut self, world: &mut World, host: usize, mocks: &[Mock]) {
+    pub(crate) fn look(&mut self, world: &mut World, host: usize, mocks: &[MockInstance]) {
         self.stability.look(world);
         let Some(group) = settled_group(world, host) else { return };
         for mock in mocks.iter().filter(|mock| group.contains(&mock.host)) {
@@ -45,12 +45,12 @@ impl Judge {
     }
 
     /// Checks a change of the document of an instance at its own host.
-    pub(crate) fn on_changed(&mut self, world: &mut World, mock: &Mock) {
+    pub(crate) fn on_changed(&mut self, world: &mut World, mock: &MockInstance) {
         self.stability.look(world);
         let has_failed = read(world, mock).is_some_and(|instance| instance.status.health == Health::Failing);
         // The breaker of a failing instance moves on only if there is a recovery command to run.
         let may_move = mock.mode != Mode::Up && mock.instance.spec.recover.is_some();
-        let is_checked = world.now_us < world.plan.scenario.workload.until.us();
+        let is_checked = world.now_us < world.plan.scenario.workload.until.as_us();
         let is_steady = self.is_steady_for(world, mock, FAILURES) && settled_group(world, mock.host).is_some();
         let cause = if has_failed && mock.changed_us.is_none() {
             "its node reports a failure"
@@ -63,7 +63,7 @@ impl Judge {
     }
 
     /// True if the node had the time for so many results since the last change, and for their delivery.
-    fn is_steady_for(&self, world: &World, mock: &Mock, results: u32) -> bool {
+    fn is_steady_for(&self, world: &World, mock: &MockInstance, results: u32) -> bool {
         let (every_ms, takes_ms) = match (mock.instance.spec.checks[0].ttl_ms, mock.mode) {
             (None, _) => (INTERVAL_MS, TIMEOUT_MS),
             (Some(_), Mode::Hanging) => (TTL_MS, 0),
@@ -76,11 +76,11 @@ impl Judge {
 }
 
 /// The instance at its own host.
-fn read(world: &World, mock: &Mock) -> Option<Instance> {
+fn read(world: &World, mock: &MockInstance) -> Option<Instance> {
     instance::read(world.hosts[mock.host].replica()?, mock.address.as_str())
 }
 
-fn describe(world: &World, mock: &Mock) -> String {
+fn describe(world: &World, mock: &MockInstance) -> String {
     let for_ms = (world.now_us - mock.changed_us.unwrap_or(0)) / 1_000;
     format!("{} has been {:?} for {for_ms} ms", mock.address, mock.mode)
 }

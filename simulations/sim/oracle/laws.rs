@@ -13,7 +13,7 @@ use crate::laws::COLLECTION;
 
 /// The writes of one document.
 #[derive(Debug)]
-pub struct History {
+pub struct WriteHistory {
     name: String,
     model: model::History,
     /// Each write with its first dot.
@@ -27,7 +27,7 @@ pub struct Reading {
     pub shown: Option<Document>,
 }
 
-impl History {
+impl WriteHistory {
     pub fn new(name: String) -> Self {
         Self { name, model: model::History::default(), writes: Vec::new() }
     }

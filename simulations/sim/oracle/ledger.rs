@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaId, Slot};
-use folkmoot_core::crdt::{FieldKind, Value, based, creation};
+use folkmoot_core::crdt::{FieldKind, Value, ancestry, creation};
 use folkmoot_core::document::{CellKey, CellRef, Document, exists, leftovers};
 use folkmoot_core::engine::{Replica, fingerprint};
 use smallvec::SmallVec;
@@ -125,8 +125,7 @@ impl Ledger {
         let to = replica.own_seq();
         let empty = Document::default();
         let now = |name: &str| replica.state().document(name).unwrap_or(&empty);
-        let changed: Vec<(&String, &Document)> =
-            copies.iter().filter(|(name, copy)| !copy.is_same(now(name))).collect();
+        let changed: Vec<(&String, &Document)> = copies.iter().filter(|(name, copy)| !copy.ptr_eq(now(name))).collect();
         let before = entries(changed.iter().copied());
         let after = entries(changed.iter().map(|(name, _)| (*name, now(name))));
         // A tick that writes can also drop tombstones that every member has.
@@ -145,8 +144,9 @@ impl Ledger {
             stamps.insert(dot.seq(), *at);
             let cell = fingerprint::cell_hash(fingerprint::document_hash(document), key);
             let replica = fingerprint::replica_hash(&replica.id());
-            let hash =
-                |value: &[u8]| fingerprint::entry_hash(replica, dot.seq(), cell, *at, creation::plain(key, value));
+            let hash = |value: &[u8]| {
+                fingerprint::entry_hash(replica, dot.seq(), cell, *at, creation::value_for_digest(key, value))
+            };
             let Some(op) = ops.get_mut(&dot.seq()) else {
                 return wrong("dots", format!("{document} holds the own dot {}, beyond the own clock {to}", dot.seq()));
             };
@@ -156,11 +156,11 @@ impl Ledger {
             op.cell = format!("{document} {}", cell_name(key));
             let is_contested = CellKey::decode(key).is_some_and(|key| key.tag == FieldKind::Contested.tag());
             op.version = value.filter(|_| is_contested).and_then(|bytes| {
-                let has_ancestry = based::has_ancestry(bytes);
+                let has_ancestry = ancestry::has_ancestry(bytes);
                 let creates = !copies.get(*document).is_some_and(exists);
                 let field = CellKey::decode(key)?.field;
                 let mut cells = copies.get(*document).into_iter().flat_map(|copy| copy.cells_of(field));
-                let has_lost_edit = |cell| copies.get(*document).is_some_and(|copy| leftovers::are_in(copy, cell));
+                let has_lost_edit = |cell| copies.get(*document).is_some_and(|copy| leftovers::are_in_cell(copy, cell));
                 let converts = !creates && cells.any(|cell| cell.key != *key || has_lost_edit(cell));
                 Some(Box::new(Version { value: Value::decode(bytes).ok()?, has_ancestry, creates, converts }))
             });

@@ -9,8 +9,8 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::forgetting::MARKS;
-use folkmoot_core::engine::paxos::Guard;
-use folkmoot_core::engine::paxos::request::GUARD;
+use folkmoot_core::engine::paxos::DocumentRegister;
+use folkmoot_core::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
 use folkmoot_fleet::cache::Cache;
 use folkmoot_fleet::tasks::Tasks;
 use folkmoot_fleet::upkeep::{UpkeepHost, records};
@@ -43,9 +43,12 @@ fn is_about_member(replica: &Replica, name: &str) -> bool {
 
 /// True for a lock that must warn its next holder, because an absent member may still bring writes of an earlier one.
 fn warns_of_writes(replica: &Replica, name: &str) -> bool {
-    let Some(Guard { lock, fields, .. }) = replica.ballots().acceptor().guard(name) else { return false };
+    let Some(DocumentRegister { lock, fields, .. }) = replica.consensus().acceptor().document_register(name) else {
+        return false;
+    };
     let state = replica.state();
-    let is_here = |entry| state.replica_table().dot_of(entry).is_some_and(|dot| state.clock().covers(dot));
+    let is_here =
+        |entry| state.replica_table().dot_of_session_entry(entry).is_some_and(|dot| state.clock().covers(dot));
     let may_lack =
         lock.held.is_some() || lock.handover.is_incomplete || !lock.handover.writes.entries.iter().all(is_here);
     may_lack && fields.is_empty() && !replica.membership().away().is_empty()
@@ -60,21 +63,21 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
     let host = &cache.host;
     let tables = [
         ("index of tasks", Tasks::on(host.clone()).with_index(|index| usize::from(!index.is_empty()))),
-        ("accounts of capacity", host.accounts().workers().len()),
-        ("contacts of other workers", host.tables().contacts.count().saturating_sub(1)),
+        ("accounts of capacity", host.escrow_accounts().workers().len()),
+        ("contacts of other workers", host.upkeep_state().heartbeats.count().saturating_sub(1)),
         ("entries in its cache", cache.statistics().entries),
     ];
-    host.look(|replica| {
+    host.read_replica(|replica| {
         let state = replica.state();
-        let ballots = replica.ballots();
+        let ballots = replica.consensus();
         // To the nodes, the time that the run skips can look like a partition.
         let is_new_record = |name: &str, document: &Document| {
-            let mut entries = document.live_cells().flat_map(|cell| cell.valued());
+            let mut entries = document.live_cells().flat_map(|cell| cell.live_entries());
             records::COLLECTIONS.contains(&collection_of(name))
                 && entries.any(|it| it.at.ms() + YEAR_MS > host.now().wall_ms)
         };
         let documents =
-            || state.names_from(Bound::Unbounded).filter(|(name, it)| !is_kept(name) && !is_new_record(name, it));
+            || state.documents_from(Bound::Unbounded).filter(|(name, it)| !is_kept(name) && !is_new_record(name, it));
         if let Some((name, document)) = documents().find(|(name, _)| !is_about_member(replica, name)) {
             let values = document.live_cells().count();
             let visible = state.is_visible(name);
@@ -84,8 +87,10 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool) -> Verdict 
         let most: usize = state.replica_table().iter().map(|(_, id)| allowed(&id.node)).sum();
         let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
         let stays = |name: &str| is_about_member(replica, name) || warns_of_writes(replica, name);
-        let registers =
-            ballots.acceptor().registers().filter(|(name, _)| name.strip_prefix(GUARD).is_some_and(|it| !stays(it)));
+        let registers = ballots
+            .acceptor()
+            .registers()
+            .filter(|(name, _)| name.strip_prefix(DOCUMENT_REGISTER_PREFIX).is_some_and(|it| !stays(it)));
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
             ("tombstones", state.counts().tombstones),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::paxos::acceptor::Value;
+use folkmoot_core::engine::paxos::acceptor::RegisterBytes;
 use folkmoot_core::engine::paxos::lock::{Lock, LockVerdict, RequestId};
 use folkmoot_core::engine::paxos::{Ballot, Voters};
 
@@ -14,7 +14,7 @@ use super::{Verdict, wrong};
 pub type Place = (u64, u64);
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct LockHistory {
     places: BTreeMap<usize, Place>,
     /// The request that received each token, by lock and token.
     granted: BTreeMap<(usize, u64), RequestId>,
@@ -25,7 +25,7 @@ fn place_of(lock: &Lock) -> Place {
     (lock.token, lock.held.as_ref().map_or(u64::MAX, |held| held.renewal))
 }
 
-impl History {
+impl LockHistory {
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }
@@ -83,9 +83,9 @@ impl History {
 
 /// In each ballot, all nodes accept the same value for a register.
 pub fn check_ballots<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Verdict {
-    let mut values: BTreeMap<(&str, Ballot), &Value> = BTreeMap::new();
+    let mut values: BTreeMap<(&str, Ballot), &RegisterBytes> = BTreeMap::new();
     for replica in replicas {
-        for (register, held) in replica.ballots().acceptor().registers() {
+        for (register, held) in replica.consensus().acceptor().registers() {
             let Some(accepted) = &held.accepted else { continue };
             let known = values.entry((register, accepted.ballot)).or_insert(&accepted.value);
             if **known != accepted.value {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::crdt::based::{ANCESTORS_MAX, VALUES_MAX};
+use folkmoot_core::crdt::ancestry::{ANCESTORS_MAX, VALUES_MAX};
 use folkmoot_core::crdt::{FieldKind, NoBase};
 use folkmoot_core::document::{CellKey, leftovers};
 use folkmoot_core::engine::Replica;
@@ -20,18 +20,19 @@ type Dots = BTreeSet<GlobalDot>;
 /// Checks the fields of a document that have siblings.
 pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, probes: &mut Probes) -> Verdict {
     let Some(document) = replica.state().document(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
-    let document = leftovers::without(document);
+    let document = leftovers::strip(document);
     let mut view = None;
-    for cell in document.cells().filter(|cell| cell.valued().nth(1).is_some()) {
+    for cell in document.cells().filter(|cell| cell.live_entries().nth(1).is_some()) {
         let Some(key) = CellKey::decode(cell.key).filter(|key| key.tag == FieldKind::Contested.tag()) else { continue };
-        let dots: Vec<GlobalDot> = cell.valued().map(|entry| shadow.slots().global(entry.dot)).collect();
-        let has_other_types = document.cells_of(key.field).filter(|cell| cell.valued().next().is_some()).count() > 1;
+        let dots: Vec<GlobalDot> = cell.live_entries().map(|entry| shadow.slots().global(entry.dot)).collect();
+        let has_other_types =
+            document.cells_of(key.field).filter(|cell| cell.live_entries().next().is_some()).count() > 1;
         if has_other_types || !dots.iter().any(|dot| version(ledger, *dot).is_some_and(|it| it.has_ancestry)) {
             continue;
         }
         let Some(view) = view.get_or_insert_with(|| replica.view(name)) else { return Ok(()) };
         let Some(siblings) = view.siblings.get(key.field) else { continue };
-        let history = History { ledger, ancestors: dots.iter().map(|dot| ancestors(ledger, *dot)).collect() };
+        let history = SiblingAncestry { ledger, ancestors: dots.iter().map(|dot| ancestors(ledger, *dot)).collect() };
         if history.ancestors.iter().flatten().any(|dot| version(ledger, *dot).is_some_and(|it| it.converts)) {
             continue;
         }
@@ -47,13 +48,13 @@ pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, pr
     Ok(())
 }
 
-struct History<'a> {
+struct SiblingAncestry<'a> {
     ledger: &'a Ledger,
     /// For each sibling, the sibling and all its ancestors.
     ancestors: Vec<Dots>,
 }
 
-impl History<'_> {
+impl SiblingAncestry<'_> {
     fn check_base(&self, found: Result<&Json, NoBase>, probes: &mut Probes) -> Result<(), String> {
         let right = self.base();
         let value = right.map(|dot| version(self.ledger, dot).map(Version::json).unwrap_or_default());

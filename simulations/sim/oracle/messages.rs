@@ -20,7 +20,7 @@ use super::{Verdict, wrong};
 
 const ORACLE: &str = "messages";
 
-/// A message as its sender knows it. Its body is its index in [`History::sent`].
+/// A message as its sender knows it. Its body is its index in [`MessageHistory::sent`].
 #[derive(Debug)]
 pub struct Sent {
     pub outgoing: OutgoingMessage,
@@ -33,7 +33,7 @@ pub struct Sent {
 }
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct MessageHistory {
     pub sent: Vec<Sent>,
     /// The ids that a sender got in the list of dropped messages.
     pub dropped: BTreeSet<String>,
@@ -69,7 +69,7 @@ impl Sent {
     }
 }
 
-impl History {
+impl MessageHistory {
     /// Checks a delivery that a receiver got from `replica` and acknowledges. `number` is the ledger's number of
     /// `replica`.
     pub fn acknowledges(

@@ -8,12 +8,12 @@ use super::cache::ProcessId;
 use super::{Verdict, wrong};
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct MetricHistory {
     /// The time at which a process first showed a value. No value is published twice.
     first_ms: BTreeMap<(ProcessId, u64), u64>,
 }
 
-impl History {
+impl MetricHistory {
     /// Checks an assignment that accepts only values up to the age `max_age_ms`.
     pub fn assigned(&mut self, at: ProcessId, assignment: &Assignment, max_age_ms: u64, now_ms: u64) -> Verdict {
         for candidate in &assignment.candidates {

@@ -4,13 +4,13 @@ use folkmoot_core::clock::{Dot, HybridTime, ReplicaId};
 use folkmoot_core::crdt::creation;
 use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::engine::{Replica, fingerprint};
-use folkmoot_core::history::archive::{Past, Selection};
+use folkmoot_core::history::archive::{PastState, Selection};
 
 use super::ledger::{GlobalDot, Ledger, Op};
 use super::{Verdict, Violation, wrong};
 
 /// Compares all entries of an answer with the ledger.
-pub fn check(past: &Past<'_>, at: HybridTime, replica: &Replica, ledger: &Ledger) -> Verdict {
+pub fn check(past: &PastState<'_>, at: HybridTime, replica: &Replica, ledger: &Ledger) -> Verdict {
     let committed: Vec<u64> = ledger.all().map(|(id, _)| committed(replica, id)).collect();
     let counts =
         |dot: &GlobalDot| dot.1 <= committed[dot.0 as usize] && ledger.op(*dot).is_some_and(|op| op.stamp <= at);
@@ -52,7 +52,7 @@ fn has_history(op: &Op, replica: &Replica) -> bool {
 }
 
 /// The hashes of all entries.
-fn entries(past: &Past<'_>, replica: &Replica, ledger: &Ledger) -> Result<Vec<u128>, Violation> {
+fn entries(past: &PastState<'_>, replica: &Replica, ledger: &Ledger) -> Result<Vec<u128>, Violation> {
     let replicas: Vec<u64> =
         replica.state().replica_table().iter().map(|(_, id)| fingerprint::replica_hash(id)).collect();
     let mut hashes = Vec::new();
@@ -71,7 +71,7 @@ fn entries(past: &Past<'_>, replica: &Replica, ledger: &Ledger) -> Result<Vec<u1
             }
             hashes.extend(cell.entries().map(|entry| {
                 let replica = replicas.get(entry.dot.slot().index()).copied().unwrap_or_default();
-                let value = creation::plain(cell.key, entry.value.unwrap_or_default());
+                let value = creation::value_for_digest(cell.key, entry.value.unwrap_or_default());
                 fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, value)
             }));
         }

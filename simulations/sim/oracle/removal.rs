@@ -21,7 +21,7 @@ impl RemovedEntries {
     /// its dot as the error.
     pub fn look(&mut self, name: &str, replica: &Replica, slots: &Slots) -> Result<Vec<GlobalDot>, GlobalDot> {
         let document = replica.state().document(name);
-        let entries = document.iter().flat_map(|document| document.cells()).flat_map(|cell| cell.valued());
+        let entries = document.iter().flat_map(|document| document.cells()).flat_map(|cell| cell.live_entries());
         let now: BTreeSet<GlobalDot> = entries.map(|entry| slots.global(entry.dot)).collect();
         if let Some(risen) = now.iter().find(|dot| self.dead.contains(dot)) {
             return Err(*risen);

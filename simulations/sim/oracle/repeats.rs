@@ -10,7 +10,7 @@ use super::{Verdict, wrong};
 
 /// The numbered writes of all clients, in the order in which they began. Each adds 1 to the same counter.
 #[derive(Debug, Default)]
-pub struct History(Vec<Increment>);
+pub struct RepeatHistory(Vec<Increment>);
 
 #[derive(Debug, Default)]
 struct Increment {
@@ -20,7 +20,7 @@ struct Increment {
     receipt: Option<DiskEpoch>,
 }
 
-impl History {
+impl RepeatHistory {
     /// Returns the number of a new write.
     pub fn begin(&mut self) -> usize {
         self.0.push(Increment::default());
@@ -45,7 +45,7 @@ impl History {
     }
 
     /// Checks a node after all nodes agree. `counter` is the value that it shows. A receipt holds while its disk is
-    /// `in_use`.
+    /// `effective_field`.
     pub fn check_counts(&self, counter: u64, in_use: &[DiskEpoch], shadow: &Shadow) -> Verdict {
         let mut sum = 0;
         for (write, Increment { copies, receipt }) in self.0.iter().enumerate() {
@@ -63,7 +63,7 @@ impl History {
 /// Checks a node that has just accepted a new client. Hidden documents count too, if they have values.
 pub fn check_memory(replica: &Replica, clients_max: usize) -> Verdict {
     let documents = replica.state().collection(COLLECTION);
-    let cells: usize = documents.map(|(_, it)| it.cells().filter(|cell| cell.valued().count() > 0).count()).sum();
+    let cells: usize = documents.map(|(_, it)| it.cells().filter(|cell| cell.live_entries().count() > 0).count()).sum();
     // Each record and the horizon have one field, and the cell of the document itself.
     if cells <= 2 * (clients_max + 1) {
         return Ok(());

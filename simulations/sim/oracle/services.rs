@@ -15,7 +15,7 @@ use folkmoot_fleet::services::{BreakerState, EventKind, Health, LastCheck, event
 use super::{Verdict, wrong};
 use crate::fault::{Fault, FaultKind};
 use crate::probe::{Probe, Probes};
-use crate::services::{INTERVAL_MS, Mock, Mode, Services};
+use crate::services::{INTERVAL_MS, MockService, Mode, Services};
 use crate::world::World;
 
 /// The time for a report to reach a linked node, besides the delay of the network.
@@ -42,7 +42,7 @@ type Process = (usize, u64);
 type Topology = (u64, Vec<Process>, Vec<u64>, Vec<bool>);
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct ServiceHistory {
     /// The checks of each service by each process, in order.
     checks: BTreeMap<(usize, Process), Vec<Truth>>,
     /// The events that were checked: the service, the node, the time and the kind.
@@ -77,7 +77,7 @@ impl Stability {
     }
 }
 
-impl History {
+impl ServiceHistory {
     pub fn caught_up(&mut self, host: usize, now_us: u64) {
         self.caught_up_us.insert(host, now_us);
     }
@@ -90,7 +90,7 @@ impl History {
     pub(crate) fn check_events(
         &mut self,
         service: usize,
-        mock: &Mock,
+        mock: &MockService,
         process: Process,
         replica: &Replica,
         probes: &mut Probes,
@@ -142,7 +142,7 @@ impl Services {
         world: &World,
         host: usize,
         group: &[usize],
-        mock: &Mock,
+        mock: &MockService,
     ) -> Result<Option<Probe>, String> {
         let read = |replica| read_service(replica, &mock.address, world.now(host)).ok();
         let Some(shown) = world.hosts[host].replica().and_then(read) else { return Ok(None) };
@@ -198,7 +198,8 @@ impl Services {
 pub(super) fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
     use FaultKind::*;
     let is_plain = |fault: &Fault| {
-        fault.at.us() > world.now_us || matches!(fault.kind, Partition | Isolate | Crash | Kill | Pause | Skew | Jump)
+        fault.at.as_us() > world.now_us
+            || matches!(fault.kind, Partition | Isolate | Crash | Kill | Pause | Skew | Jump)
     };
     let up = || (0..world.hosts.len()).filter(|other| world.hosts[*other].is_up());
     let group: Vec<usize> = up().filter(|other| world.network.has_route(host, *other)).collect();
@@ -206,8 +207,9 @@ pub(super) fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
         true => a >= b || world.network.has_route(a, b) && world.network.between.contains_key(&(a, b)),
         false => !world.network.has_route(a, b),
     };
-    let is_mesh =
-        |a: usize| world.hosts[a].replica().is_some_and(|it| it.membership().has_data() && !it.membership().in_tree());
+    let is_mesh = |a: usize| {
+        world.hosts[a].replica().is_some_and(|it| it.membership().has_data() && !it.membership().uses_tree())
+    };
     let is_settled = group.iter().all(|a| is_mesh(*a) && up().all(|b| fits(*a, b)));
     let is_fenced = world.probes.count(Probe::Fenced) > 0;
     (is_settled && !is_fenced && world.plan.scenario.faults.iter().all(is_plain)).then_some(group)

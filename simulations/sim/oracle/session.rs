@@ -91,7 +91,7 @@ impl Session {
 
     /// Advances the token as the API does, and passes it through its text form.
     fn answered(&mut self, replica: &Replica, shadow: &Shadow, seen: impl Fn(&Clock) -> SessionToken) -> Verdict {
-        let stable = replica.membership().stable();
+        let stable = replica.membership().stable_clock();
         let before = self.token.dropped();
         self.token.merge(&seen(&stable));
         replica.sessions().shorten_token(&mut self.token, &stable);

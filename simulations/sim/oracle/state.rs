@@ -5,7 +5,7 @@
 //! digest: its own entry is added, and the entries that it supersedes are subtracted. After each catch-up and each
 //! start, the oracle checks every entry, including tombstones.
 
-use folkmoot_core::clock::{Clock, Dot, Order};
+use folkmoot_core::clock::{CausalOrder, Clock, Dot};
 use folkmoot_core::engine::Replica;
 
 use super::ledger::{GlobalDot, Ledger, Slots};
@@ -57,7 +57,7 @@ impl Shadow {
     /// Advances the expected state to the node's clock. Then compares the expected digest with the node's digest.
     pub fn check(&mut self, replica: &Replica, ledger: &mut Ledger) -> Verdict {
         let clock = replica.state().clock();
-        let has_moved = self.clock.compare(clock) != Order::Equal;
+        let has_moved = self.clock.compare(clock) != CausalOrder::Equal;
         if has_moved {
             self.slots.follow(replica, ledger);
         }
@@ -136,7 +136,7 @@ impl Shadow {
         }
         let state = replica.state();
         let mut held: Vec<GlobalDot> = Vec::new();
-        for (name, document) in state.names_from(std::ops::Bound::Unbounded) {
+        for (name, document) in state.documents_from(std::ops::Bound::Unbounded) {
             for entry in document.cells().flat_map(|cell| cell.entries()) {
                 let dot = self.slots.global(entry.dot);
                 match ledger.op(dot) {

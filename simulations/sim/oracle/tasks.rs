@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::crdt::Value;
-use folkmoot_core::engine::paxos::Fields;
+use folkmoot_core::engine::paxos::DecidedFields;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::tasks::{AFTER, COLLECTION, Task, TaskState};
 use serde_json::{Map, Value as Json};
 
-use super::decisions::History;
+use super::decisions::DecisionHistory;
 use super::{Verdict, wrong};
 
-fn state(fields: &Fields) -> TaskState {
+fn state(fields: &DecidedFields) -> TaskState {
     let value = |bytes: &Vec<u8>| Value::decode(bytes).ok().map(Value::into_json);
     let decided: Map<_, _> =
         fields.iter().filter_map(|(name, decided)| Some((name.to_owned(), value(decided.value.as_ref()?)?))).collect();
@@ -21,7 +21,7 @@ fn state(fields: &Fields) -> TaskState {
 
 /// Checks that each change of state is allowed, and that a final state never changes. The history may have gaps,
 /// because it contains only the decisions that a client received.
-pub fn check(task: &str, history: &History) -> Verdict {
+pub fn check(task: &str, history: &DecisionHistory) -> Verdict {
     let mut last = None::<(u64, TaskState)>;
     let mut ended = None::<(u64, TaskState)>;
     for (version, fields) in history.of(task) {
@@ -74,7 +74,7 @@ pub fn check_unneeded(replica: &Replica, name: &str, now: Now) -> Verdict {
     let Some(ending) = task(name).filter(|task| !task.is_expired()) else { return Ok(()) };
     for (other, document) in replica.state().visible_in(COLLECTION) {
         let needs_it = task(other).is_some_and(|it| it.state != TaskState::Done && it.after.contains(&ending.id));
-        if needs_it && replica.arrivals().age_ms(document, AFTER, now) > Some(500) {
+        if needs_it && replica.arrival_times().age_ms(document, AFTER, now) > Some(500) {
             return wrong("tasks", format!("the retention deletes {name}, although {other} still needs it"));
         }
     }

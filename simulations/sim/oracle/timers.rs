@@ -25,7 +25,7 @@ impl Thaw {
 
     pub fn check<'a>(&self, replica: &Replica, others: impl Iterator<Item = &'a Replica> + Clone, now: Now) -> Verdict {
         let is_alone = replica.members().present().count() < 2;
-        if now.mono_ms() >= self.at_ms + ALONE_MS || is_alone || replica.membership().synced(now).is_none() {
+        if now.mono_ms() >= self.at_ms + ALONE_MS || is_alone || replica.membership().synced_until(now).is_none() {
             return Ok(());
         }
         let state = replica.state();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use folkmoot_core::document::Document;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::LeaseState;
-use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::presence::PresenceFields;
 use folkmoot_fleet::services::{INSTANCES, instance};
 use folkmoot_fleet::tasks::{self, Tasks};
 use folkmoot_fleet::vms::{self, Vms};
@@ -56,7 +56,7 @@ impl WatchedCopy {
             };
         }
         for (name, (fields, document)) in &self.documents {
-            let is_same = !thorough && state.document(name).is_some_and(|now| now.is_same(document));
+            let is_same = !thorough && state.document(name).is_some_and(|now| now.ptr_eq(document));
             if let Some(fresh) = (!is_same).then(|| read(name).map(|it| it.0)).filter(|it| it.as_ref() != Some(fields))
             {
                 return wrong("views", format!("a watch has left {name} as {fields:?}, but a read gives {fresh:?}"));
@@ -75,7 +75,7 @@ pub type Answers = BTreeMap<String, String>;
 pub fn answers<H: Host>(host: &H) -> Answers {
     let ids = |collection: &str| {
         Vec::from_iter(
-            host.names(&format!("{collection}/")).into_iter().map(|it| it[collection.len() + 1..].to_owned()),
+            host.document_names(&format!("{collection}/")).into_iter().map(|it| it[collection.len() + 1..].to_owned()),
         )
     };
     let is_known = |lease: &Option<LeaseState>| *lease != Some(LeaseState::Unknown);
@@ -91,19 +91,19 @@ pub fn answers<H: Host>(host: &H) -> Answers {
             is_known(&task.lease).then(|| (format!("the lease of the task {}", task.id), format!("{:?}", task.lease))),
         );
     }
-    host.look(|replica| {
+    host.read_replica(|replica| {
         for (name, _) in replica.state().visible_in(workers::COLLECTION) {
             let takes_work = workers::check_takes_work(replica, &name[workers::COLLECTION.len() + 1..]);
             answers.insert(
                 name.to_string(),
-                format!("alive: {}, {takes_work:?}", Presence::WORKER.is_held(replica, name)),
+                format!("alive: {}, {takes_work:?}", PresenceFields::WORKER.has_live_receiver(replica, name)),
             );
         }
         for (name, _) in replica.state().visible_in(INSTANCES) {
             answers.insert(name.to_string(), format!("{:?}", instance::read(replica, name).map(|it| it.status.health)));
         }
         // Discovery offers an instance by this.
-        for (node, member) in replica.members().current() {
+        for (node, member) in replica.members().present_entries() {
             answers.insert(
                 format!("the host {node}"),
                 format!("{}, reached: {}", member.name, replica.membership().is_reached(node)),

@@ -4,22 +4,22 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::crdt::Value;
-use folkmoot_core::engine::paxos::{Guard, Lock};
+use folkmoot_core::engine::paxos::{DocumentRegister, Lock};
 use folkmoot_fleet::vms::Vm;
 
 use super::fence::Resources;
 use super::{Verdict, Violation, wrong};
 
 #[derive(Debug, Default)]
-pub struct History {
+pub struct VmHistory {
     disks: Resources,
     /// The last host that started each VM, and its token.
     begun: BTreeMap<String, (usize, u64)>,
 }
 
-impl History {
+impl VmHistory {
     /// Checks and records a quorum's decision about a VM.
-    pub fn decided(&mut self, vm: &str, guard: &Guard) -> Verdict {
+    pub fn decided(&mut self, vm: &str, guard: &DocumentRegister) -> Verdict {
         self.lock_answered(vm, &guard.lock)?;
         check_host(vm, guard)
     }
@@ -79,7 +79,7 @@ impl History {
 }
 
 /// Checks that the decided field `host` names the holder of the lock. If the lock is free, the field must name no host.
-fn check_host(vm: &str, guard: &Guard) -> Verdict {
+fn check_host(vm: &str, guard: &DocumentRegister) -> Verdict {
     let host = guard.fields.get("host").and_then(|bytes| Value::decode(bytes).ok()).map(Value::into_json);
     let holder = guard.lock.held.as_ref().map(|held| held.holder.as_str());
     if host.as_ref().and_then(|host| host.as_str()) == holder {

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use crate::about::build;
 use crate::doctor::diagnose;
-use crate::doctor::gather::{Entry, Facts, Listing, NodeFacts, Probe, Silence, answer};
+use crate::doctor::gather::{Facts, FileInfo, Listing, NodeFacts, Probe, Silence, answer};
 use crate::settings::keys;
 
 /// The requests to the node. Never add a request whose answer has a secret or the content of a document. For example,
@@ -92,7 +92,7 @@ fn host(facts: &Facts) -> Value {
 }
 
 fn list(listing: &Listing) -> Content {
-    let line = |Entry { path, is_dir, owner, mode, bytes, modified_s }: &Entry| {
+    let line = |FileInfo { path, is_dir, owner, mode, bytes, modified_s }: &FileInfo| {
         let modified = Timestamp::from_second(*modified_s).unwrap_or_default();
         let slash = if *is_dir { "/" } else { "" };
         format!("{mode:03o} {:<10} {bytes:>12} {modified} {}{slash}\n", owner.name, path.display())

@@ -8,7 +8,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes};
 use serde_json::Value;
 
-use super::run::{self, RunArgs, WarmArgs};
+use super::run::{self, CacheRunArgs, WarmArgs};
 use crate::input;
 use crate::shared_args::RemoteArgs;
 
@@ -35,7 +35,7 @@ pub enum CacheCommand {
     /// Concurrent calls at one node run the command once. Only the stdout of a successful command is cached. The
     /// command gets no stdin. The exit code is that of the command. If the node does not answer, the command runs
     /// without the cache.
-    Run(RunArgs),
+    Run(CacheRunArgs),
     /// Run a command for each key that is not cached, and cache its output
     ///
     /// `cache run` finds these entries only if you give it the same key with --key.

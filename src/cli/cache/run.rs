@@ -33,7 +33,7 @@ const PAUSE_MS: std::ops::Range<u64> = 200..1_000;
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
-pub struct RunArgs {
+pub struct CacheRunArgs {
     /// The key of the entry. It must differ whenever the output can differ [default: a hash of the command, its
     /// arguments and the working directory]
     #[arg(long)]
@@ -72,7 +72,11 @@ struct FillArgs {
     command: Vec<OsString>,
 }
 
-pub async fn run(cache: CacheClient<'_>, RunArgs { key, fill }: RunArgs, output: Output) -> Result<(), Error> {
+pub async fn run(
+    cache: CacheClient<'_>,
+    CacheRunArgs { key, fill }: CacheRunArgs,
+    output: Output,
+) -> Result<(), Error> {
     let key = key.map_or_else(|| key_of(&fill.command), Ok)?;
     fill.check(&key)?;
     let lease = match fill.look_up(cache, &key).await {

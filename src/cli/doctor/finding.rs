@@ -19,7 +19,7 @@ pub enum Level {
 }
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Finding {
+pub struct DoctorFinding {
     /// Scripts rely on these names.
     pub check: &'static str,
     pub level: Level,
@@ -33,30 +33,30 @@ pub struct Finding {
 pub struct Check(pub &'static str);
 
 impl Check {
-    pub fn ok(self, text: impl AsRef<str>) -> Finding {
-        Finding { check: self.0, level: Level::Ok, text: scrub(text.as_ref()), fix: None }
+    pub fn ok(self, text: impl AsRef<str>) -> DoctorFinding {
+        DoctorFinding { check: self.0, level: Level::Ok, text: scrub(text.as_ref()), fix: None }
     }
 
-    pub fn unknown(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> Finding {
+    pub fn unknown(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> DoctorFinding {
         self.problem(Level::Unknown, text, fix)
     }
 
-    pub fn warning(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> Finding {
+    pub fn warning(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> DoctorFinding {
         self.problem(Level::Warning, text, fix)
     }
 
-    pub fn failure(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> Finding {
+    pub fn failure(self, text: impl AsRef<str>, fix: impl AsRef<str>) -> DoctorFinding {
         self.problem(Level::Failure, text, fix)
     }
 
-    pub fn problem(self, level: Level, text: impl AsRef<str>, fix: impl AsRef<str>) -> Finding {
-        Finding { level, fix: Some(scrub(fix.as_ref())), ..self.ok(text) }
+    pub fn problem(self, level: Level, text: impl AsRef<str>, fix: impl AsRef<str>) -> DoctorFinding {
+        DoctorFinding { level, fix: Some(scrub(fix.as_ref())), ..self.ok(text) }
     }
 }
 
 #[derive(Debug, Serialize)]
 pub struct Report {
-    pub findings: Vec<Finding>,
+    pub findings: Vec<DoctorFinding>,
 }
 
 impl Report {
@@ -67,7 +67,7 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Finding { check, level, text, fix } in &self.findings {
+        for DoctorFinding { check, level, text, fix } in &self.findings {
             let level = match level {
                 Level::Ok => "ok",
                 Level::Unknown => "unknown",
@@ -93,7 +93,7 @@ pub fn size(bytes: u64) -> String {
 }
 
 #[cfg(test)]
-impl Finding {
+impl DoctorFinding {
     /// Checks the level, and that the text and the fix together contain all `words`.
     #[track_caller]
     pub fn assert(&self, level: Level, words: &[&str]) {

@@ -52,7 +52,7 @@ Exit codes:
   122 the outcome of the run is unknown     126 the program cannot be executed
   124 the lock was lost; command stopped    127 the program does not exist
   If --once skips a period, the code is that of the period's run.")]
-pub struct RunArgs {
+pub struct LockRunArgs {
     /// The lock's name
     name: String,
     /// Name a period, such as 2026-12-26. Run the command only if no host has started it for this period. Later periods
@@ -84,7 +84,7 @@ pub struct RunArgs {
     command: Vec<OsString>,
 }
 
-pub async fn run(args: RunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
+pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let nodes = client.failover();
     let holder = args.holder.clone().unwrap_or_else(host_name);
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
@@ -111,7 +111,7 @@ pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
 }
 
 struct Runner<'a> {
-    args: &'a RunArgs,
+    args: &'a LockRunArgs,
     nodes: &'a Failover,
     /// See [`Job::node`].
     node: Vec<(&'static str, String)>,

@@ -17,7 +17,7 @@ mod standby;
 mod vm;
 
 pub use holder::{TASK, TASK_FENCING_TOKEN, VARIABLES};
-pub use lock::{RunArgs, run};
+pub use lock::{LockRunArgs, run};
 pub use once::list_runs;
 pub use queue::{WorkArgs, work};
 pub use vm::{VmRunArgs, supervise};

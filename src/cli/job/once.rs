@@ -7,7 +7,7 @@ use folkmoot_contract::Durability;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::paxos::LeaseState;
-use folkmoot_fleet::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
+use folkmoot_fleet::runs::{COLLECTION, FIELD, JobRun, RUNS_MAX, RunHistory, RunRefusal, RunState, TEXT_MAX};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 use folkmoot_terminal::signals::Relay;
@@ -26,19 +26,19 @@ const TRIES_MAX: usize = 8;
 pub struct Once<'a> {
     nodes: &'a Failover,
     address: Address,
-    run: Run,
+    run: JobRun,
     again: bool,
     /// True while the record may have this run, although the command has not started.
     is_reserved: bool,
     /// The run of another process that this run has replaced.
-    replaced: Option<Run>,
+    replaced: Option<JobRun>,
     output: Output,
 }
 
 #[derive(Debug)]
 pub enum Start {
     Allowed,
-    Refused(Refusal),
+    Refused(RunRefusal),
     /// The lease may be over.
     TooLate,
 }
@@ -52,7 +52,7 @@ impl<'a> Once<'a> {
         again: bool,
         output: Output,
     ) -> Result<Self, Error> {
-        let run = Run {
+        let run = JobRun {
             period: period.to_owned(),
             state: RunState::Running,
             code: None,
@@ -80,7 +80,7 @@ impl<'a> Once<'a> {
         let replaced = RefCell::new(&mut self.replaced);
         let abandoned = RefCell::new(Vec::new());
         let last_period = RefCell::new(None);
-        let begin = |runs: &mut Runs| {
+        let begin = |runs: &mut RunHistory| {
             // This process still holds the lock after it has read the record. So no other run in the record is alive.
             if keeper.check().is_err() {
                 return Start::TooLate;
@@ -115,9 +115,9 @@ impl<'a> Once<'a> {
     }
 
     /// Says why the command does not run. Returns the exit code.
-    pub fn explain(&self, refusal: &Refusal, is_quiet: bool) -> u8 {
+    pub fn explain(&self, refusal: &RunRefusal, is_quiet: bool) -> u8 {
         let advice = "To run it anyway, add --again";
-        let Refusal::Started(run) = refusal else {
+        let RunRefusal::Started(run) = refusal else {
             let period = &self.run.period;
             let reason = format!("the record has only the last {RUNS_MAX} periods, so {period} may have run already");
             self.output.say(format!("folkmoot: skipped: {reason}. {advice}"));
@@ -135,8 +135,8 @@ impl<'a> Once<'a> {
     pub async fn end(&mut self, state: RunState, code: u8, signals: &mut Relay) -> u8 {
         self.is_reserved = false;
         let own_code = matches!(state, RunState::Done | RunState::Failed).then_some(code);
-        let ended = Run { state, code: own_code, ended_ms: Some(now_ms()), ..self.run.clone() };
-        let end = |runs: &mut Runs| runs.end(&ended);
+        let ended = JobRun { state, code: own_code, ended_ms: Some(now_ms()), ..self.run.clone() };
+        let end = |runs: &mut RunHistory| runs.end(&ended);
         let period = &ended.period;
         let report = |client| change(client, &self.address, &end);
         let mut answer = self.nodes.each(DECISION_TIME, &report).await;
@@ -162,13 +162,13 @@ impl<'a> Once<'a> {
     /// Lets another host run the period. If this fails, the period becomes unknown.
     pub async fn withdraw_unless_started(&mut self) {
         if self.is_reserved {
-            let withdraw = |runs: &mut Runs| runs.withdraw(&self.run.id, self.replaced.clone());
+            let withdraw = |runs: &mut RunHistory| runs.withdraw(&self.run.id, self.replaced.clone());
             let answer = self.nodes.each(DECISION_TIME, |client| change(client, &self.address, &withdraw)).await;
             self.is_reserved = answer.is_err();
         }
     }
 
-    fn describe(&self, run: &Run) -> String {
+    fn describe(&self, run: &JobRun) -> String {
         let outcome = match (run.state, run.code) {
             (RunState::Done, _) => "is done".to_owned(),
             (RunState::Failed, Some(code)) => format!("has failed with exit code {code}"),
@@ -202,8 +202,8 @@ pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<()
     output.rows(Table::new(["PERIOD", "STATE", "EXIT CODE", "HOLDER", "TOKEN", "STARTED", "TOOK"]), &runs.items, cells)
 }
 
-fn cells(run: &Run) -> [String; 7] {
-    let Run { period, state, holder, token, started_ms, .. } = run;
+fn cells(run: &JobRun) -> [String; 7] {
+    let JobRun { period, state, holder, token, started_ms, .. } = run;
     let started = Timestamp::from_millisecond(started_ms.cast_signed()).unwrap_or_default();
     let code = run.code.map(|code| code.to_string()).unwrap_or_default();
     let took = run.ended_ms.map(|ms| format!("{:.1} s", ms.saturating_sub(*started_ms) as f64 / 1e3));
@@ -221,13 +221,13 @@ fn now_ms() -> u64 {
 }
 
 /// Asks a quorum for the record. Also returns the value of its field, or `None` if this node lacks the document.
-async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>), folkmoot_client::Error> {
+async fn read(client: &Client, address: &Address) -> Result<(RunHistory, Option<Value>), folkmoot_client::Error> {
     let value = match client.documents().get(address, Some("quorum".to_owned()), &RequestOptions::default()).await {
         Ok(mut document) => document.fields.remove(FIELD).unwrap_or_default(),
-        Err(error) if error.status() == Some(404) => return Ok((Runs::default(), None)),
+        Err(error) if error.status() == Some(404) => return Ok((RunHistory::default(), None)),
         Err(error) => return Err(error),
     };
-    let runs = Option::<Runs>::deserialize(&value).map_err(|error| folkmoot_client::Error::Answer {
+    let runs = Option::<RunHistory>::deserialize(&value).map_err(|error| folkmoot_client::Error::Answer {
         api: client.api().to_owned(),
         cause: format!("`{FIELD}` of {address} is not a record of runs: {error}"),
     })?;
@@ -238,7 +238,7 @@ async fn read(client: &Client, address: &Address) -> Result<(Runs, Option<Value>
 async fn change<T>(
     client: Client,
     address: &Address,
-    edit: &impl Fn(&mut Runs) -> T,
+    edit: &impl Fn(&mut RunHistory) -> T,
 ) -> Result<T, folkmoot_client::Error> {
     let path = format!("/{FIELD}");
     let mut tries = 0;

@@ -153,7 +153,7 @@ fn as_text(line: &str) -> String {
 
 /// Returns `None` if another process has started the node.
 fn start(dir: &Path) -> io::Result<Option<Child>> {
-    ownership::secure(dir).map_err(io::Error::other)?;
+    ownership::create_secure_dir(dir).map_err(io::Error::other)?;
     let Some(mut pid_file) = lock(&dir.join(PID_FILE))? else { return Ok(None) };
     pid_file.set_len(0)?;
     let log = dir.join(LOG_FILE);
@@ -166,7 +166,7 @@ fn start(dir: &Path) -> io::Result<Option<Child>> {
     command.env("FOLKMOOT_CONFIG", &file).current_dir(settings_dir.unwrap_or_else(|| "/".into()));
     // The MCP client reads this process's stdout until all copies are closed. So the node must not inherit it.
     command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?);
-    let child = huge_pages::restored_for(|| command.spawn())?;
+    let child = huge_pages::with_original_setting(|| command.spawn())?;
     pid_file.write_all(format!("{}\n", child.id().unwrap_or_default()).as_bytes())?;
     Ok(Some(child))
 }

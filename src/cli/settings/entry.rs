@@ -18,7 +18,7 @@ macro_rules! settings {
 
         /// All settings, in the order of the help, of `config show` and of the manual.
         pub static SETTINGS: &[super::Setting] = &[$({
-            let entry: super::entry::Entry<_, $type> = $entry;
+            let entry: super::entry::SettingEntry<_, $type> = $entry;
             entry.named(stringify!($key), &[$($doc),+])
         }),+];
 
@@ -82,7 +82,7 @@ pub enum Shape {
 type Parser<V> = fn(&str) -> Result<V, String>;
 
 /// A setting of the type `T`. Each of its texts is parsed as a `V`.
-pub struct Entry<V, T> {
+pub struct SettingEntry<V, T> {
     setting: Setting,
     parse: Parser<V>,
     collect: fn(Vec<V>) -> Option<T>,
@@ -90,24 +90,24 @@ pub struct Entry<V, T> {
 }
 
 /// A setting that always has a value. It needs a default.
-pub const fn one<V>(value_name: &'static str, parse: Parser<V>) -> Entry<V, V> {
-    Entry::new(Shape::Single, value_name, parse, |mut values| values.pop())
+pub const fn one<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, V> {
+    SettingEntry::new(Shape::Single, value_name, parse, |mut values| values.pop())
 }
 
-pub const fn optional<V>(value_name: &'static str, parse: Parser<V>) -> Entry<V, Option<V>> {
-    Entry::new(Shape::Single, value_name, parse, |mut values| Some(values.pop()))
+pub const fn optional<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, Option<V>> {
+    SettingEntry::new(Shape::Single, value_name, parse, |mut values| Some(values.pop()))
 }
 
-pub const fn list<V>(value_name: &'static str, parse: Parser<V>) -> Entry<V, Vec<V>> {
-    Entry::new(Shape::List, value_name, parse, Some)
+pub const fn list<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, Vec<V>> {
+    SettingEntry::new(Shape::List, value_name, parse, Some)
 }
 
 /// A setting that is off by default. Its flag turns it on.
-pub const fn switch() -> Entry<bool, bool> {
-    Entry::new(Shape::Switch, "", on_off, |mut values| values.pop()).default("off")
+pub const fn switch() -> SettingEntry<bool, bool> {
+    SettingEntry::new(Shape::Switch, "", on_off, |mut values| values.pop()).default("off")
 }
 
-impl<V, T> Entry<V, T> {
+impl<V, T> SettingEntry<V, T> {
     const fn new(shape: Shape, value_name: &'static str, parse: Parser<V>, collect: fn(Vec<V>) -> Option<T>) -> Self {
         let setting = Setting { key: "", doc: &[], shape, value_name, default: None, default_help: None, none: "none" };
         Self { setting, parse, collect, refuses_secrets: true }

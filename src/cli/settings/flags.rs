@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use folkmoot_node::net::peer_address;
+use folkmoot_node::net::parse_peer_address;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
 
@@ -34,7 +34,7 @@ impl SettingArgs {
     /// If an argument is a join string, or a URL that may have a key, starts the program again without this argument.
     pub fn hide_from_process_list(&self) -> Result<(), Error> {
         let is_secret = |key: &str, text: &String| match key {
-            "join" => peer_address(text).is_err(),
+            "join" => parse_peer_address(text).is_err(),
             _ => text.contains(['@', '?']),
         };
         let has_secret = |key: &&str| self.flags.get(key).iter().any(|text| is_secret(key, text));

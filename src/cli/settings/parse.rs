@@ -10,7 +10,7 @@ use std::str::FromStr;
 use folkmoot_contract::has_secret;
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::TTL_MAX;
-use folkmoot_node::net::listen_address;
+use folkmoot_node::net::parse_listen_address;
 use folkmoot_terminal::local::on_off;
 use serde::Serialize;
 use tracing_subscriber::filter::Targets;
@@ -92,11 +92,11 @@ pub fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
 }
 
 pub fn listen(text: &str) -> Result<String, String> {
-    listen_address(text).map_err(|error| error.to_string())
+    parse_listen_address(text).map_err(|error| error.to_string())
 }
 
 pub fn advertise(text: &str) -> Result<String, String> {
-    folkmoot_node::net::advertised_address(text).map_err(|error| error.to_string())
+    folkmoot_node::net::parse_advertised_address(text).map_err(|error| error.to_string())
 }
 
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
-use folkmoot_node::net::is_open;
+use folkmoot_node::net::is_exposed;
 use folkmoot_node::recovery::checkpoints::Schedule;
 use folkmoot_node::{AlertSettings, Builder, CheckSettings, KeyRetention, Node, RunError};
 use folkmoot_server::{CertificateFiles, Options};
@@ -66,7 +66,7 @@ impl Setup {
         // Old history is deleted only up to a base. So a short history needs frequent bases.
         let base_ms = (self.history.age_ms / 4).clamp(1_000, self.history.base_ms);
         Ok(builder
-            .mdns(self.mdns.unwrap_or_else(|| self.listen.iter().any(|address| is_open(address))))
+            .mdns(self.mdns.unwrap_or_else(|| self.listen.iter().any(|address| is_exposed(address))))
             .insecure(self.server.insecure)
             .trust_loopback(self.trust_loopback)
             .ephemeral(self.is_ephemeral)

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{Millis, NodeId};
 use folkmoot_node::store::StoreKind;
-use folkmoot_node::{Builder, CheckTarget, Join, NamedCommand};
+use folkmoot_node::{Builder, CheckTarget, JoinSetting, NamedCommand};
 use folkmoot_server::ApiName;
 use folkmoot_terminal::local::on_off;
 
@@ -127,7 +127,7 @@ settings! {
     ///
     /// You can also add addresses to a [join string](keys.md). Without `join` and `join_file`, a node with a new data
     /// directory creates a cluster at once.
-    join: Vec<Join> = list("STRING|HOST:PORT", str::parse).checks_secrets_itself()
+    join: Vec<JoinSetting> = list("STRING|HOST:PORT", str::parse).checks_secrets_itself()
         => ToBuilder(|node, joins| joins.into_iter().map(reveal).fold(node, Builder::join));
 
     /// Read the join string from this file. Other users must not be able to read the file.
@@ -361,9 +361,9 @@ fn duration(time: Millis) -> Duration {
     Duration::from_millis(time.0)
 }
 
-fn reveal(join: Join) -> String {
+fn reveal(join: JoinSetting) -> String {
     match join {
-        Join::Address(address) => address,
-        Join::String(string) => string.reveal(),
+        JoinSetting::Address(address) => address,
+        JoinSetting::String(string) => string.reveal(),
     }
 }

@@ -133,7 +133,7 @@ async fn apply(args: &TemplateArgs, text: &str, output: Output) -> Result<(), Er
 async fn reload(program: &str, arguments: &[String]) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
-    let mut child = huge_pages::restored_for(|| command.spawn()).map_err(|error| error.to_string())?;
+    let mut child = huge_pages::with_original_setting(|| command.spawn()).map_err(|error| error.to_string())?;
     match timeout(RELOAD_TIME_MAX, child.wait()).await {
         Ok(Ok(status)) if status.success() => Ok(()),
         Ok(Ok(status)) => Err(status.to_string()),

@@ -11,7 +11,7 @@ use super::state::Snapshot;
 const NAMES_MAX: usize = 3;
 
 #[derive(Debug, Clone, Serialize)]
-pub struct Finding {
+pub struct FleetFinding {
     pub tone: Tone,
     pub title: String,
     pub advice: String,
@@ -46,10 +46,11 @@ pub fn tone_of(alert: &AlertView) -> Tone {
 }
 
 /// The most urgent finding comes first. There is always at least one.
-pub fn findings(snapshot: &Snapshot) -> Vec<Finding> {
+pub fn findings(snapshot: &Snapshot) -> Vec<FleetFinding> {
     let members = &snapshot.lag.members;
     let mut found = Vec::new();
-    let mut add = |tone, title: String, advice: &str| found.push(Finding { tone, title, advice: advice.to_owned() });
+    let mut add =
+        |tone, title: String, advice: &str| found.push(FleetFinding { tone, title, advice: advice.to_owned() });
     if let Some(reason) = snapshot.lag.not_ready.first() {
         let advice = format!("Cause: {reason}. For details, run `folkmoot status` on its host.");
         add(Tone::Bad, "This node is not ready".to_owned(), &advice);
@@ -85,11 +86,11 @@ pub fn findings(snapshot: &Snapshot) -> Vec<Finding> {
     found
 }
 
-fn whole(members: &[MemberLag]) -> Finding {
+fn whole(members: &[MemberLag]) -> FleetFinding {
     let reached = members.iter().filter(|member| member.state == "alive").count();
     let title = if reached == members.len() { "The fleet is whole" } else { "All peers of this node are connected" };
     let advice = format!("This node reaches {reached} of {}.", many(members.len() as u64, "member"));
-    Finding { tone: Tone::Good, title: title.to_owned(), advice }
+    FleetFinding { tone: Tone::Good, title: title.to_owned(), advice }
 }
 
 /// The start of a sentence about the members with this tone, as in `ash and oak are`.

@@ -9,7 +9,7 @@ use folkmoot_core::conflict::Status;
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::findings::{Finding, findings};
+use super::findings::{FleetFinding, findings};
 
 /// The columns of the matrix. A wide terminal has room for about this many.
 const WRITERS_MAX: usize = 10;
@@ -29,7 +29,7 @@ pub struct Snapshot {
     /// The address of the node. With a client string, it changes when a node fails.
     pub api: String,
     /// The most urgent finding comes first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<FleetFinding>,
     pub lag: Lag,
     pub quorum: bool,
     pub alerts: AlertList,

@@ -12,7 +12,7 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
-use super::findings::{Finding, Tone, state_of, tone_of};
+use super::findings::{FleetFinding, Tone, state_of, tone_of};
 use super::state::State;
 use super::text::{compact, fit, sparkline, wrap};
 
@@ -89,7 +89,7 @@ impl View {
         Line::from(vec![bold(fit(&title, width.saturating_sub(status.len()))), self.span(status.to_owned(), tone)])
     }
 
-    fn finding(&self, finding: &Finding, has_advice: bool, width: usize) -> Lines {
+    fn finding(&self, finding: &FleetFinding, has_advice: bool, width: usize) -> Lines {
         let style = self.style(finding.tone).add_modifier(Modifier::BOLD);
         let title = wrap(&finding.title, width).into_iter().map(|line| Line::styled(line, style));
         let advice = wrap(if has_advice { &finding.advice } else { "" }, width.saturating_sub(2));
@@ -250,10 +250,10 @@ fn fit_right(text: &str, width: usize) -> String {
     " ".repeat(padded.len() - text.len()) + text
 }
 
-fn old_data(state: &State, age: Duration) -> Finding {
+fn old_data(state: &State, age: Duration) -> FleetFinding {
     let title = format!("This data is {} s old. The state of the fleet is unknown", age.as_secs());
     let cause = state.failure.as_deref().unwrap_or("the node is slow, or does not answer");
-    Finding { tone: Tone::Bad, title, advice: format!("Cause: {cause}. This command keeps trying.") }
+    FleetFinding { tone: Tone::Bad, title, advice: format!("Cause: {cause}. This command keeps trying.") }
 }
 
 fn bold(text: String) -> Span<'static> {

@@ -13,7 +13,7 @@ pub struct Millis(pub u64);
 
 impl Millis {
     /// The duration in microseconds. Saturates on overflow.
-    pub fn us(self) -> u64 {
+    pub fn as_us(self) -> u64 {
         self.0.saturating_mul(1_000)
     }
 }

@@ -20,4 +20,4 @@ pub use duration::Millis;
 pub use hybrid::{HybridClock, HybridTime};
 pub use id::{ClusterId, Incarnation, NodeId, ReplicaId};
 pub use replica_table::ReplicaTable;
-pub use vector::{Clock, Order};
+pub use vector::{CausalOrder, Clock};

@@ -9,11 +9,11 @@ use super::{Dot, ReplicaId, Slot};
 
 /// Maps global [`ReplicaId`]s to local [`Slot`]s, and back. A slot is never reused. Copies share their memory.
 #[derive(Debug, Clone, Default)]
-pub struct ReplicaTable(Arc<Columns>);
+pub struct ReplicaTable(Arc<ReplicaTableInner>);
 
 /// The data of a [`ReplicaTable`], which its copies share until one of them adds a replica.
 #[derive(Debug, Clone, Default)]
-struct Columns {
+struct ReplicaTableInner {
     ids: Vec<ReplicaId>,
     /// Each id as text, cached on first use. Every read returns the replica ids of all siblings, and formatting one id
     /// takes a microsecond.
@@ -45,7 +45,7 @@ impl ReplicaTable {
     }
 
     /// The last write that an entry of a session token names. `None` if its replica is unknown.
-    pub fn dot_of(&self, entry: &Entry) -> Option<Dot> {
+    pub fn dot_of_session_entry(&self, entry: &Entry) -> Option<Dot> {
         self.slot_of_key(entry.key).filter(|_| entry.seq <= Dot::SEQ_MAX).map(|slot| Dot::new(slot, entry.seq))
     }
 

@@ -12,37 +12,37 @@ use std::sync::Arc;
 const CHILD_BITS: [u32; 3] = [16, 11, 6];
 const LEAF_SLOTS: usize = 1 << CHILD_BITS[2];
 
-pub static EMPTY: Node = Node { seqs: Vec::new(), children: Vec::new() };
+pub static EMPTY: TrieNode = TrieNode { seqs: Vec::new(), children: Vec::new() };
 
 /// A node of the trie that stores a version vector. A leaf holds the seqs of consecutive slots, and an inner node holds
 /// subtrees. Missing seqs and children count as 0. The root also holds the seqs of the first leaf, so the clock of a
 /// young cluster is a plain vector.
 #[derive(Default)]
-pub struct Node {
+pub struct TrieNode {
     seqs: Vec<u64>,
-    children: Vec<Child>,
+    children: Vec<Subtree>,
 }
 
 /// A shared subtree, with a hash of its seqs that lets a comparison skip equal subtrees.
 #[derive(Clone, Default)]
-struct Child {
+struct Subtree {
     /// The sum of `seq * weight(slot)`. Seqs have 40 bits, so the chance of a collision is at most 2^-88.
     hash: u128,
     /// `None` if all seqs are 0.
-    node: Option<Arc<Node>>,
+    node: Option<Arc<TrieNode>>,
 }
 
 /// The position of a node in its trie. The default is the root.
 #[derive(Clone, Copy, Default)]
-pub struct Position {
+pub struct TriePosition {
     level: usize,
     first_slot: usize,
 }
 
 /// A difference between two tries: the slot of a replica, its seq in this trie, and its seq in the other one.
-pub type Row = (usize, u64, u64);
+pub type SeqDifference = (usize, u64, u64);
 
-impl Node {
+impl TrieNode {
     #[inline]
     pub fn get(&self, slot: usize) -> u64 {
         if slot < LEAF_SLOTS {
@@ -60,7 +60,7 @@ impl Node {
     #[inline]
     pub fn set(&mut self, slot: usize, seq: u64) {
         if slot < LEAF_SLOTS {
-            *grown(&mut self.seqs, slot) = seq;
+            *get_or_grow(&mut self.seqs, slot) = seq;
         } else {
             self.set_in_child(slot, seq);
         }
@@ -74,7 +74,7 @@ impl Node {
         let mut node = self;
         let mut rest = slot;
         for bits in CHILD_BITS {
-            let child = grown(&mut node.children, rest >> bits);
+            let child = get_or_grow(&mut node.children, rest >> bits);
             child.hash = child.hash.wrapping_add(change);
             if child.hash == 0 {
                 child.node = None;
@@ -83,7 +83,7 @@ impl Node {
             node = Arc::make_mut(child.node.get_or_insert_default());
             rest &= (1 << bits) - 1;
         }
-        *grown(&mut node.seqs, rest) = seq;
+        *get_or_grow(&mut node.seqs, rest) = seq;
     }
 
     /// Returns whether any seq is lower than in `other`, and whether any is higher.
@@ -111,7 +111,12 @@ impl Node {
     }
 
     /// The first slot at or after `from` whose seqs differ. With `HIGHER`, only a higher seq in `self` counts.
-    pub fn find<const HIGHER: bool>(&self, other: &Self, position: Position, from: usize) -> Option<Row> {
+    pub fn next_difference<const HIGHER: bool>(
+        &self,
+        other: &Self,
+        position: TriePosition,
+        from: usize,
+    ) -> Option<SeqDifference> {
         let skipped = from.saturating_sub(position.first_slot);
         let len = |ours: usize, theirs: usize| if HIGHER { ours } else { ours.max(theirs) };
         for at in skipped..len(self.seqs.len(), other.seqs.len()) {
@@ -125,17 +130,21 @@ impl Node {
         (first..len(self.children.len(), other.children.len())).find_map(|at| {
             let ours = self.child(at);
             let theirs = other.child(at);
-            if ours.0 == theirs.0 { None } else { ours.1.find::<HIGHER>(theirs.1, position.of_child(at), from) }
+            if ours.0 == theirs.0 {
+                None
+            } else {
+                ours.1.next_difference::<HIGHER>(theirs.1, position.of_child(at), from)
+            }
         })
     }
 
     /// Sets each seq to the maximum of both tries, or to the minimum. Returns the change of a child's hash.
-    pub fn combine<const MAX: bool>(&mut self, other: &Self, position: Position) -> u128 {
+    pub fn combine<const MAX: bool>(&mut self, other: &Self, position: TriePosition) -> u128 {
         let pick = |a: u64, b: u64| if MAX { a.max(b) } else { a.min(b) };
         let mut change = 0_u128;
         if MAX {
             self.seqs.resize(self.seqs.len().max(other.seqs.len()), 0);
-            self.children.resize_with(self.children.len().max(other.children.len()), Child::default);
+            self.children.resize_with(self.children.len().max(other.children.len()), Subtree::default);
         }
         // The root has no hash.
         if position.level > 0 {
@@ -147,7 +156,7 @@ impl Node {
             self.seqs.truncate(other.seqs.len());
         }
         self.seqs.iter_mut().zip(&other.seqs).for_each(|(ours, theirs)| *ours = pick(*ours, *theirs));
-        let none = Child::default();
+        let none = Subtree::default();
         for (at, ours) in self.children.iter_mut().enumerate() {
             let before = ours.hash;
             let theirs = other.children.get(at).unwrap_or(&none);
@@ -170,7 +179,7 @@ impl Node {
     }
 }
 
-impl Clone for Node {
+impl Clone for TrieNode {
     fn clone(&self) -> Self {
         Self { seqs: self.seqs.clone(), children: self.children.clone() }
     }
@@ -181,9 +190,9 @@ impl Clone for Node {
     }
 }
 
-impl Child {
+impl Subtree {
     /// Copies a node only if the result differs from both sides.
-    fn combine<const MAX: bool>(&mut self, other: &Self, position: Position) {
+    fn combine<const MAX: bool>(&mut self, other: &Self, position: TriePosition) {
         let theirs = other.node.as_deref().unwrap_or(&EMPTY);
         let (lower, higher) = self.node.as_deref().unwrap_or(&EMPTY).compare(theirs);
         if lower && higher {
@@ -196,7 +205,7 @@ impl Child {
     }
 }
 
-impl Position {
+impl TriePosition {
     fn of_child(self, at: usize) -> Self {
         Self { level: self.level + 1, first_slot: self.first_slot + (at << CHILD_BITS[self.level]) }
     }
@@ -208,7 +217,7 @@ fn hash_change(slot: usize, old: u64, new: u64) -> u128 {
 }
 
 #[inline]
-fn grown<T: Default>(items: &mut Vec<T>, at: usize) -> &mut T {
+fn get_or_grow<T: Default>(items: &mut Vec<T>, at: usize) -> &mut T {
     if items.len() <= at {
         items.resize_with(at + 1, T::default);
     }

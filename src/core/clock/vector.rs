@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use super::trie::{EMPTY, Node, Position};
+use super::trie::{EMPTY, TrieNode, TriePosition};
 use super::{Dot, Slot};
 
 /// How two clocks relate (Mattern, "Virtual time and global states of distributed systems", 1989, section 4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum CausalOrder {
     /// Both clocks cover the same ops.
     Equal,
     /// The other clock covers all ops of this one, and more.
@@ -24,7 +24,7 @@ pub enum Order {
 /// A copy is cheap, and the cost of an operation on two clocks depends on the rows in which they differ.
 #[derive(Default)]
 pub struct Clock {
-    root: Node,
+    root: TrieNode,
 }
 
 impl Clone for Clock {
@@ -70,29 +70,29 @@ impl Clock {
 
     /// Returns true if this clock covers every dot that `other` covers.
     pub fn covers_all(&self, other: &Clock) -> bool {
-        matches!(self.compare(other), Order::Equal | Order::After)
+        matches!(self.compare(other), CausalOrder::Equal | CausalOrder::After)
     }
 
     /// The causal order of two clocks.
     #[inline]
-    pub fn compare(&self, other: &Clock) -> Order {
+    pub fn compare(&self, other: &Clock) -> CausalOrder {
         match self.root.compare(&other.root) {
-            (false, false) => Order::Equal,
-            (true, false) => Order::Before,
-            (false, true) => Order::After,
-            (true, true) => Order::Concurrent,
+            (false, false) => CausalOrder::Equal,
+            (true, false) => CausalOrder::Before,
+            (false, true) => CausalOrder::After,
+            (true, true) => CausalOrder::Concurrent,
         }
     }
 
     /// Sets each entry to the maximum of the two clocks.
     #[inline]
     pub fn join(&mut self, other: &Clock) {
-        self.root.combine::<true>(&other.root, Position::default());
+        self.root.combine::<true>(&other.root, TriePosition::default());
     }
 
     /// Sets each entry to the minimum of the two clocks.
     pub fn meet(&mut self, other: &Clock) {
-        self.root.combine::<false>(&other.root, Position::default());
+        self.root.combine::<false>(&other.root, TriePosition::default());
     }
 
     /// Slots with at least one covered dot, in slot order. An old cluster has very many, so recurring work uses
@@ -116,10 +116,10 @@ impl Clock {
         self.iter().next().is_none()
     }
 
-    fn rows<const HIGHER: bool>(&self, other: &Node) -> impl Iterator<Item = (Slot, u64, u64)> {
+    fn rows<const HIGHER: bool>(&self, other: &TrieNode) -> impl Iterator<Item = (Slot, u64, u64)> {
         let mut from = 0;
         std::iter::from_fn(move || {
-            let (slot, ours, theirs) = self.root.find::<HIGHER>(other, Position::default(), from)?;
+            let (slot, ours, theirs) = self.root.next_difference::<HIGHER>(other, TriePosition::default(), from)?;
             from = slot + 1;
             Some((Slot(slot as u32), ours, theirs))
         })
@@ -134,7 +134,7 @@ impl fmt::Debug for Clock {
 
 impl PartialEq for Clock {
     fn eq(&self, other: &Self) -> bool {
-        self.compare(other) == Order::Equal
+        self.compare(other) == CausalOrder::Equal
     }
 }
 
@@ -162,9 +162,9 @@ mod tests {
 
     #[test]
     fn trailing_zeros_do_not_tell_clocks_apart() {
-        assert_eq!(clock(&[1, 0, 0]).compare(&clock(&[1])), Order::Equal);
-        assert_eq!(clock(&[]).compare(&clock(&[0, 1])), Order::Before);
-        assert_eq!(clock(&[1, 0]).compare(&clock(&[0, 1])), Order::Concurrent);
+        assert_eq!(clock(&[1, 0, 0]).compare(&clock(&[1])), CausalOrder::Equal);
+        assert_eq!(clock(&[]).compare(&clock(&[0, 1])), CausalOrder::Before);
+        assert_eq!(clock(&[1, 0]).compare(&clock(&[0, 1])), CausalOrder::Concurrent);
     }
 
     /// Slots at the borders of the nodes on each level.

@@ -22,7 +22,7 @@ const LEAVES_MAX: usize = 512;
 /// A conflict as the advisor is asked about it: a field, or one key of a map, with its concurrent values (*siblings*)
 /// before any resolver has been applied.
 #[derive(Clone, Copy, Debug)]
-pub struct Contested<'a> {
+pub struct ContestedRegister<'a> {
     /// `collection/id`.
     pub document: &'a str,
     /// The field that had concurrent values.
@@ -36,25 +36,25 @@ pub struct Contested<'a> {
 }
 
 /// Asks the active model for advice.
-pub fn advise(trained_model: &TrainedModel, conflict: Contested<'_>) -> Advice {
-    trained_model.model.advise(&with_habit(trained_model, conflict))
+pub fn advise(trained_model: &TrainedModel, conflict: ContestedRegister<'_>) -> Advice {
+    trained_model.model.advise(&advisor_case_with_habit(trained_model, conflict))
 }
 
 /// Builds the case for the model. Its [`habit`](AdvisorCase::habit), the earlier choices on this field, comes from
 /// `trained_model`.
-pub fn with_habit(trained_model: &TrainedModel, conflict: Contested<'_>) -> AdvisorCase {
-    let described = tell(conflict);
+pub fn advisor_case_with_habit(trained_model: &TrainedModel, conflict: ContestedRegister<'_>) -> AdvisorCase {
+    let described = to_advisor_case(conflict);
     AdvisorCase { habit: trained_model.habit(&described), ..described }
 }
 
 /// Adds advice to each conflict that waits for a decision or that the advisor resolved. All conflicts in `found` must
 /// belong to the same document.
-pub fn suggest(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
+pub fn attach_advice(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
     let Some(trained_model) = trained_model else { return };
     let contested = found.iter().filter(|conflict| !conflict.siblings.is_empty()).count();
     for conflict in found {
         let asked = conflict.status.waits() || conflict.resolver == Some(Resolver::Advisor.name());
-        if let Some(register) = of_conflict(conflict, contested).filter(|_| asked) {
+        if let Some(register) = contested_register(conflict, contested).filter(|_| asked) {
             conflict.advice = match advise(trained_model, register) {
                 Advice::Use { strategy, confidence } => {
                     Some(Advised { strategy, confidence: (confidence * 1000.0) as u32 })
@@ -66,21 +66,21 @@ pub fn suggest(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
 }
 
 /// Returns `None` if a rule reported the conflict, because such a conflict has no siblings.
-pub fn of_conflict(conflict: &Conflict, contested: usize) -> Option<Contested<'_>> {
+pub fn contested_register(conflict: &Conflict, contested: usize) -> Option<ContestedRegister<'_>> {
     let Conflict { document, siblings, score, .. } = conflict;
     let field = conflict.field.as_deref().filter(|_| siblings.len() > 1)?;
-    Some(Contested { document, field, siblings, contested, score: *score })
+    Some(ContestedRegister { document, field, siblings, contested, score: *score })
 }
 
 /// Builds the case for the model, with an empty [`habit`](AdvisorCase::habit).
-pub fn tell(conflict: Contested<'_>) -> AdvisorCase {
+pub fn to_advisor_case(conflict: ContestedRegister<'_>) -> AdvisorCase {
     let siblings = &conflict.siblings[..conflict.siblings.len().min(SIBLINGS_MAX)];
     let values = || siblings.iter().map(|sibling| &sibling.value);
     let times = || siblings.iter().map(|sibling| sibling.at);
     let confidence: Option<Vec<f64>> = values().map(|value| value.get("confidence")?.as_f64()).collect();
     AdvisorCase {
         collection: collection_of(conflict.document).to_owned(),
-        field: beginning(conflict.field).to_owned(),
+        field: truncate_field_name(conflict.field).to_owned(),
         kind: Kind::of(values()),
         siblings: siblings.len() as u32,
         conflicting_fields: conflict.contested.try_into().unwrap_or(u32::MAX),
@@ -101,7 +101,7 @@ fn node_of(replica: &str) -> &str {
 }
 
 /// Truncates a field name. The name may contain a map key, so it can exceed the limit.
-fn beginning(field: &str) -> &str {
+fn truncate_field_name(field: &str) -> &str {
     &field[..field.floor_char_boundary(FIELD_BYTES_MAX)]
 }
 
@@ -117,11 +117,11 @@ fn severity(score: u32) -> Severity {
 /// The mean similarity of the newest value to each of the others.
 fn similarity(siblings: &[Sibling]) -> f64 {
     let Some((newest, others)) = siblings.split_first().filter(|(_, others)| !others.is_empty()) else { return 1.0 };
-    let sum: f64 = others.iter().map(|other| likeness(&newest.value, &other.value)).sum();
+    let sum: f64 = others.iter().map(|other| value_similarity(&newest.value, &other.value)).sum();
     (sum / others.len() as f64).clamp(0.0, 1.0)
 }
 
-fn likeness(a: &Json, b: &Json) -> f64 {
+fn value_similarity(a: &Json, b: &Json) -> f64 {
     match (a, b) {
         (a, b) if a == b => 1.0,
         (Json::Number(a), Json::Number(b)) => {
@@ -208,7 +208,13 @@ mod tests {
     }
 
     fn described(values: &[Json]) -> AdvisorCase {
-        tell(Contested { document: "vms/1", field: "f", siblings: &siblings(values), contested: 2, score: 5 })
+        to_advisor_case(ContestedRegister {
+            document: "vms/1",
+            field: "f",
+            siblings: &siblings(values),
+            contested: 2,
+            score: 5,
+        })
     }
 
     #[test]
@@ -247,9 +253,10 @@ mod tests {
         let long = "ä".repeat(400);
         let values = vec![json!({"confidence": 7}); 300];
         let siblings = siblings(&values[..9]);
-        let contested = Contested { document: "c/1", field: &long, siblings: &siblings, contested: 1, score: 99 };
-        assert_eq!(tell(contested).check(), Ok(()));
-        assert!(tell(contested).confidence.is_empty());
-        assert_eq!(tell(contested).severity, Severity::Critical);
+        let contested =
+            ContestedRegister { document: "c/1", field: &long, siblings: &siblings, contested: 1, score: 99 };
+        assert_eq!(to_advisor_case(contested).check(), Ok(()));
+        assert!(to_advisor_case(contested).confidence.is_empty());
+        assert_eq!(to_advisor_case(contested).severity, Severity::Critical);
     }
 }

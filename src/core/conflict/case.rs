@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-pub use folkmoot_base::conflict::Lost;
+pub use folkmoot_base::conflict::Overruled;
 use serde_json::{Map, Value as Json};
 
-use super::advice::Contested;
+use super::advice::ContestedRegister;
 use super::advisor::TrainedModel;
 use super::expression::Expression;
-use super::variables::Spent;
+use super::variables::StepBudget;
 use crate::crdt::NoBase;
 use crate::document::Sibling;
 
@@ -45,7 +45,7 @@ pub struct ResolverInputs<'a> {
     /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
     /// The evaluation budget. All expressions for this document share it. `None` gives each expression a full budget.
-    pub spent: Option<&'a Spent>,
+    pub budget: Option<&'a StepBudget>,
 }
 
 impl fmt::Debug for Case<'_> {
@@ -74,9 +74,9 @@ impl<'a> Case<'a> {
     }
 
     /// The case as the advisor sees it.
-    pub fn contested(&self) -> Contested<'a> {
+    pub fn contested(&self) -> ContestedRegister<'a> {
         let Self { document, field, siblings, inputs: ResolverInputs { contested, score, .. }, .. } = *self;
-        Contested { document, field, siblings, contested, score }
+        ContestedRegister { document, field, siblings, contested, score }
     }
 
     /// The value with the latest stamp.
@@ -92,7 +92,7 @@ pub enum Verdict {
     Settled(Json),
     /// The value was merged from several siblings. Each change of a sibling is either in the value or in the list of
     /// lost changes.
-    Merged(Json, Vec<Lost>),
+    Merged(Json, Vec<Overruled>),
     /// The conflict waits for a decision.
     Waits(WaitsFor),
     /// The resolver cannot resolve this conflict, for the given reason.
@@ -120,21 +120,21 @@ pub enum WaitsFor {
 
 /// A resolver function that the embedding program provides. For the same case it must return the same result on every
 /// node.
-pub type Custom = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
+pub type CustomResolverFn = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
 
 /// The resolver functions that the embedding program has registered, by name. A schema or a policy selects one with the
 /// resolver `custom`.
 #[derive(Clone, Default)]
-pub struct CustomResolvers(BTreeMap<String, Custom>);
+pub struct CustomResolvers(BTreeMap<String, CustomResolverFn>);
 
 impl CustomResolvers {
     /// Adds a resolver, or replaces the one with this name.
-    pub fn register(&mut self, name: impl Into<String>, custom: Custom) {
+    pub fn register(&mut self, name: impl Into<String>, custom: CustomResolverFn) {
         self.0.insert(name.into(), custom);
     }
 
     /// The resolver that is registered under this name.
-    pub fn get(&self, name: &str) -> Option<&Custom> {
+    pub fn get(&self, name: &str) -> Option<&CustomResolverFn> {
         self.0.get(name)
     }
 }

@@ -12,7 +12,7 @@ use crate::document::settings::{Criterion, Settings};
 /// Chooses the value that comes first in `settings.order`. Unlisted values come last. In a tie, the newest wins.
 pub fn priority(case: &Case<'_>, settings: &Settings) -> Verdict {
     let place = |value: &Json| settings.order.iter().position(|named| named == value).unwrap_or(usize::MAX);
-    settled(case.values().min_by_key(|value| place(value)))
+    settle_on(case.values().min_by_key(|value| place(value)))
 }
 
 /// Compares the siblings by each criterion in turn, and returns the best. In a tie, the newest wins.
@@ -38,7 +38,7 @@ pub fn prioritize(case: &Case<'_>, settings: &Settings) -> Verdict {
             best = Some(sibling);
         }
     }
-    settled(best.map(|sibling| &sibling.value))
+    settle_on(best.map(|sibling| &sibling.value))
 }
 
 fn number(sibling: &Sibling, key: &str) -> f64 {
@@ -61,7 +61,7 @@ fn sources(sibling: &Sibling, case: &Case<'_>) -> usize {
 
 /// Restores the value from before the concurrent writes.
 pub fn discard(case: &Case<'_>) -> Verdict {
-    case.base().map_or_else(without_base, |base| Verdict::Settled(base.clone()))
+    case.base().map_or_else(missing_base_verdict, |base| Verdict::Settled(base.clone()))
 }
 
 /// Chooses the newest sibling that satisfies every invariant. If no sibling does, the value from before the concurrent
@@ -78,10 +78,10 @@ pub fn rollback(case: &Case<'_>) -> Verdict {
     Verdict::Unable(format!("no known value satisfies the invariants: {broken}{no_base}"))
 }
 
-pub(super) fn settled(value: Option<&Json>) -> Verdict {
+pub(super) fn settle_on(value: Option<&Json>) -> Verdict {
     value.map_or_else(|| Verdict::Unable("there is no value".into()), |value| Verdict::Settled(value.clone()))
 }
 
-pub(super) fn without_base(reason: NoBase) -> Verdict {
+pub(super) fn missing_base_verdict(reason: NoBase) -> Verdict {
     Verdict::Unable(reason.to_string())
 }

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value as Json};
 
-use super::advice::{Contested, tell};
+use super::advice::{ContestedRegister, to_advisor_case};
 use super::advisor::{Case as AdvisorCase, Decision, Habits, STRATEGIES};
 use super::case::{Case, CustomResolvers, ResolverInputs};
 use super::detect::score;
-use super::resolver::{Prepared, resolve_with};
+use super::resolver::{CompiledSettings, run_resolver};
 use crate::crdt::Resolver;
 use crate::document::Sibling;
 
@@ -40,21 +40,21 @@ const TRIED: [Resolver; 11] = [
 const SIBLINGS_MAX: usize = 64;
 
 /// A person's decision on a conflict, read from its document `conflicts/<id>` as a training example for the advisor. It
-/// lists all strategies (resolvers) that produce the chosen value, and [`described`] later picks one of them.
+/// lists all strategies (resolvers) that produce the chosen value, and [`to_training_data`] later picks one of them.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Recorded {
+pub struct RecordedDecision {
     case: AdvisorCase,
     /// The matching strategies, in the order of [`TRIED`]. There is always at least one.
-    fitting: Vec<Resolver>,
+    matching_strategies: Vec<Resolver>,
     decider: String,
     /// The time of the decision, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
-impl Recorded {
+impl RecordedDecision {
     /// Reads a decision. Returns `None` if the document is not a decision on siblings, or if the decision was reopened.
     /// `prepared` contains the field's settings in the current schema.
-    pub fn read(fields: &Map<String, Json>, prepared: &Prepared) -> Option<Self> {
+    pub fn read(fields: &Map<String, Json>, prepared: &CompiledSettings) -> Option<Self> {
         let text = |key: &str| fields.get(key).and_then(Json::as_str);
         let number = |key: &str| fields.get(key).and_then(Json::as_u64);
         let document = text("document")?;
@@ -77,18 +77,18 @@ impl Recorded {
         let contested = number("contested").map_or(1, |n| n.clamp(1, 1_000) as usize);
         case.inputs.contested = contested;
         let score = number("score").and_then(|n| n.try_into().ok()).unwrap_or_else(|| score(&case, contested, false));
-        let described = tell(Contested { document, field, siblings: &siblings, contested, score });
+        let described = to_advisor_case(ContestedRegister { document, field, siblings: &siblings, contested, score });
         described.check().ok()?;
         let decider = text("by").filter(|by| (1..=128).contains(&by.len())).unwrap_or("unknown").to_owned();
-        let fitting = match named(fields.get("how")) {
+        let fitting = match named_resolver(fields.get("how")) {
             Some(strategy) => vec![strategy],
-            None => fitting(&case, prepared, fields.get("value")?),
+            None => matching_strategies(&case, prepared, fields.get("value")?),
         };
-        Some(Self { case: described, fitting, decider, at_ms: number("at_ms")? })
+        Some(Self { case: described, matching_strategies: fitting, decider, at_ms: number("at_ms")? })
     }
 
     /// The collection and the field of the decision.
-    pub fn place(&self) -> (&str, &str) {
+    pub fn collection_and_field(&self) -> (&str, &str) {
         (&self.case.collection, &self.case.field)
     }
 }
@@ -96,23 +96,26 @@ impl Recorded {
 /// Returns the decisions for [`super::advisor::train`], sorted by time, and the habits that follow from them. If
 /// several strategies match a decision, only the first `learned` decisions are used to break the tie. So later
 /// decisions can be used for a fair evaluation.
-pub fn described(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, Habits) {
+pub fn to_training_data(recorded: &mut [RecordedDecision], learned: usize) -> (Vec<Decision>, Habits) {
     // Decisions with the same time need an order that is the same on all nodes.
-    recorded.sort_by(|a, b| (a.at_ms, &a.decider, a.place()).cmp(&(b.at_ms, &b.decider, b.place())));
+    recorded.sort_by(|a, b| {
+        (a.at_ms, &a.decider, a.collection_and_field()).cmp(&(b.at_ms, &b.decider, b.collection_and_field()))
+    });
     let mut counts = BTreeMap::<_, BTreeMap<Resolver, usize>>::new();
     for recorded in recorded.iter().take(learned) {
-        let of_place = counts.entry(recorded.place()).or_default();
-        recorded.fitting.iter().for_each(|strategy| *of_place.entry(*strategy).or_default() += 1);
+        let of_place = counts.entry(recorded.collection_and_field()).or_default();
+        recorded.matching_strategies.iter().for_each(|strategy| *of_place.entry(*strategy).or_default() += 1);
     }
     let mut habits = Habits::default();
     let mut decisions = Vec::with_capacity(recorded.len());
     for recorded in recorded.iter() {
-        let (collection, field) = recorded.place();
+        let (collection, field) = recorded.collection_and_field();
         let count = |strategy: &Resolver| counts.get(&(collection, field)).and_then(|of| of.get(strategy)).copied();
         // `max_by_key` returns the last of equal elements, but the first strategy has priority.
-        let strategy = recorded.fitting.iter().rev().max_by_key(|strategy| count(strategy).unwrap_or_default());
+        let strategy =
+            recorded.matching_strategies.iter().rev().max_by_key(|strategy| count(strategy).unwrap_or_default());
         let strategy = strategy.copied().unwrap_or(Resolver::Manual);
-        let case = AdvisorCase { habit: habits.before(collection, field), ..recorded.case.clone() };
+        let case = AdvisorCase { habit: habits.recent_shares(collection, field), ..recorded.case.clone() };
         habits.record(collection, field, &recorded.decider, strategy);
         decisions.push(Decision { case, strategy, decider: recorded.decider.clone(), at_ms: recorded.at_ms });
     }
@@ -120,14 +123,14 @@ pub fn described(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, H
 }
 
 /// The resolver that the person named, if the advisor can learn it.
-fn named(how: Option<&Json>) -> Option<Resolver> {
+fn named_resolver(how: Option<&Json>) -> Option<Resolver> {
     how?.get("resolver")?.as_str()?.parse().ok().filter(|named| STRATEGIES.contains(named))
 }
 
-fn fitting(case: &Case<'_>, prepared: &Prepared, value: &Json) -> Vec<Resolver> {
+fn matching_strategies(case: &Case<'_>, prepared: &CompiledSettings, value: &Json) -> Vec<Resolver> {
     let gives = |strategy: &Resolver| {
         let chooses_by_default = *strategy == Resolver::Prioritize && prepared.settings.by.is_empty();
-        !chooses_by_default && resolve_with(case, *strategy, prepared).value() == Some(value)
+        !chooses_by_default && run_resolver(case, *strategy, prepared).value() == Some(value)
     };
     let fitting: Vec<Resolver> = TRIED.into_iter().filter(gives).collect();
     if fitting.is_empty() { vec![Resolver::Manual] } else { fitting }
@@ -169,13 +172,13 @@ mod tests {
         json.as_object().cloned().unwrap()
     }
 
-    fn read(values: &[Json], value: Json, at_ms: u64) -> Recorded {
-        Recorded::read(&document(values, value, json!("value"), at_ms), &Prepared::default()).unwrap()
+    fn read(values: &[Json], value: Json, at_ms: u64) -> RecordedDecision {
+        RecordedDecision::read(&document(values, value, json!("value"), at_ms), &CompiledSettings::default()).unwrap()
     }
 
     #[test]
     fn the_strategy_is_inferred_from_the_chosen_value() {
-        let of = |values: &[Json], value: Json| read(values, value, 1).fitting;
+        let of = |values: &[Json], value: Json| read(values, value, 1).matching_strategies;
         assert_eq!(of(&[json!(3), json!(9)], json!(9)), [Resolver::FirstWriter, Resolver::Max]);
         assert_eq!(of(&[json!(["a"]), json!(["b"])], json!(["a", "b"])), [Resolver::Union]);
         assert_eq!(of(&[json!("x"), json!("y")], json!(["x", "y"])), [Resolver::Union, Resolver::KeepAll]);
@@ -187,10 +190,13 @@ mod tests {
     #[test]
     fn a_resolver_that_was_named_needs_no_guess() {
         let named = document(&[json!(3), json!(9)], json!(9), json!({"resolver": "max"}), 1);
-        assert_eq!(Recorded::read(&named, &Prepared::default()).unwrap().fitting, [Resolver::Max]);
+        assert_eq!(
+            RecordedDecision::read(&named, &CompiledSettings::default()).unwrap().matching_strategies,
+            [Resolver::Max]
+        );
         let other = document(&[json!(3), json!(9)], json!(9), json!({"resolver": "expr"}), 1);
         assert_eq!(
-            Recorded::read(&other, &Prepared::default()).unwrap().fitting,
+            RecordedDecision::read(&other, &CompiledSettings::default()).unwrap().matching_strategies,
             [Resolver::FirstWriter, Resolver::Max]
         );
     }
@@ -198,9 +204,9 @@ mod tests {
     #[test]
     fn the_fields_own_order_explains_a_choice() {
         let settings = Settings { order: vec![json!("up"), json!("down")], ..Settings::default() };
-        let prepared = Prepared::of(&settings);
+        let prepared = CompiledSettings::new(&settings);
         let chosen = document(&[json!("down"), json!("up"), json!("odd")], json!("up"), json!("value"), 1);
-        let fitting = Recorded::read(&chosen, &prepared).unwrap().fitting;
+        let fitting = RecordedDecision::read(&chosen, &prepared).unwrap().matching_strategies;
         assert!(fitting.contains(&Resolver::Priority), "{fitting:?}");
     }
 
@@ -208,13 +214,13 @@ mod tests {
     fn the_strategy_that_explains_most_decisions_wins() {
         // Ann always takes the larger number. In half of the cases, this number is also the newest.
         let pair = |n: u64| if n.is_multiple_of(2) { [json!(9), json!(3)] } else { [json!(3), json!(9)] };
-        let mut recorded: Vec<Recorded> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
-        let (decisions, habits) = described(&mut recorded, 10);
+        let mut recorded: Vec<RecordedDecision> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
+        let (decisions, habits) = to_training_data(&mut recorded, 10);
         assert!(decisions.iter().all(|decision| decision.strategy == Resolver::Max), "{decisions:?}");
-        assert_eq!(habits.before("vms", "size"), BTreeMap::from([(Resolver::Max, 1.0)]));
+        assert_eq!(habits.recent_shares("vms", "size"), BTreeMap::from([(Resolver::Max, 1.0)]));
         assert!(decisions[0].case.habit.is_empty(), "the first decision has nothing before it");
         // Several strategies explain a single decision equally well, so the first of them is used.
-        assert_eq!(described(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);
+        assert_eq!(to_training_data(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);
     }
 
     #[test]
@@ -223,7 +229,7 @@ mod tests {
         let spoil = |key: &str, value: Json| {
             let mut fields = whole.clone();
             fields.insert(key.to_owned(), value);
-            Recorded::read(&fields, &Prepared::default())
+            RecordedDecision::read(&fields, &CompiledSettings::default())
         };
         assert!(spoil("by", json!("")).is_some_and(|recorded| recorded.decider == "unknown"));
         for (key, value) in [

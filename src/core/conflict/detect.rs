@@ -12,19 +12,19 @@
 //! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alert on that
 //! node.
 
-pub(crate) mod across;
+pub(crate) mod cross_document;
 
 use std::mem::discriminant;
 
-pub use self::across::{BrokenRules, RuleCheck};
+pub use self::cross_document::{BrokenRules, CrossDocumentCheck};
 pub use folkmoot_base::conflict::{Class, Conflict, Status};
 use serde_json::Value as Json;
 use smallvec::SmallVec;
 
 use super::case::{Case, Verdict, WaitsFor};
-use super::detector::{ConflictDetector, Settlement, of_document};
+use super::detector::{ConflictDetector, RegisterResolution, document_variables};
 use super::knowledge;
-use super::variables::Spent;
+use super::variables::StepBudget;
 use crate::crdt::FieldKind;
 use crate::document::address::collection_of;
 use crate::document::leftovers::LostEdits;
@@ -49,19 +49,19 @@ pub fn score(case: &Case<'_>, contested: usize, invariants: bool) -> u32 {
 }
 
 /// Lists the conflicts within one document. Call it after the resolvers have run.
-pub fn within(
+pub fn conflicts_within(
     document: &str,
     view: &DocumentView,
-    settlements: &[Settlement],
+    settlements: &[RegisterResolution],
     detector: &ConflictDetector,
-    spent: &Spent,
+    spent: &StepBudget,
 ) -> Vec<Conflict> {
     let mut found = Vec::new();
     for settlement in settlements {
         if let Some(siblings) = view.siblings.get(&settlement.field)
             && is_conflict(settlement, siblings)
         {
-            let conflict = of_register(document, view, settlement, siblings);
+            let conflict = register_conflict(document, view, settlement, siblings);
             found.push(match view.overruled.get(&settlement.field) {
                 Some(lost) => Conflict {
                     status: Status::Settled,
@@ -70,27 +70,32 @@ pub fn within(
                     overruled: lost.clone(),
                     ..conflict
                 },
-                None => knowledge::describe(conflict, view),
+                None => knowledge::add_conflict_details(conflict, view),
             });
         }
     }
-    let variables = of_document(document, &view.fields, spent);
+    let variables = document_variables(document, &view.fields, spent);
     for ready in detector.rules().iter().filter(|ready| ready.rule.over.is_none() && ready.rule.check.is_some()) {
-        if let Some(cause) = ready.broken(&variables) {
-            found.push(of_rule(&ready.rule, document, cause));
+        if let Some(cause) = ready.violation(&variables) {
+            found.push(rule_conflict(&ready.rule, document, cause));
         }
     }
     found
 }
 
 /// Writers that wrote the same value are not in conflict, unless their changes add up, or might.
-fn is_conflict(settlement: &Settlement, siblings: &[Sibling]) -> bool {
+fn is_conflict(settlement: &RegisterResolution, siblings: &[Sibling]) -> bool {
     let differs = |value: &Json| siblings.iter().any(|sibling| sibling.value != *value);
     siblings.first().is_some_and(|first| differs(&first.value))
         || (settlement.adds_up && (settlement.lacks_base || settlement.verdict.value().is_some_and(differs)))
 }
 
-fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, siblings: &[Sibling]) -> Conflict {
+fn register_conflict(
+    document: &str,
+    view: &DocumentView,
+    settlement: &RegisterResolution,
+    siblings: &[Sibling],
+) -> Conflict {
     let status = match &settlement.verdict {
         Verdict::Settled(_) | Verdict::Merged(..) if settlement.score > AUTOMATIC_SCORE_MAX => Status::Open,
         Verdict::Settled(_) | Verdict::Merged(..) => Status::Settled,
@@ -100,8 +105,8 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
     };
     let cause = match &settlement.verdict {
         Verdict::Unable(cause) => Some(cause.clone()),
-        _ if settlement.lacks_base => Some(settlement.failed.join("; ")),
-        _ => settlement.failed.first().cloned(),
+        _ if settlement.lacks_base => Some(settlement.errors.join("; ")),
+        _ => settlement.errors.first().cloned(),
     };
     Conflict {
         field: Some(settlement.field.clone()),
@@ -120,7 +125,7 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
 }
 
 /// The conflict between the deletion of a document and the edits that lost against it. `None` if there are no edits.
-pub fn of_deletion(document: &str, lost: LostEdits) -> Option<Conflict> {
+pub fn deletion_conflict(document: &str, lost: LostEdits) -> Option<Conflict> {
     let LostEdits { edits, partial, has_successor } = Some(lost).filter(|lost| !lost.edits.is_empty())?;
     let mut cause = "a deletion won over a concurrent edit".to_owned();
     if has_successor {
@@ -135,7 +140,7 @@ pub fn of_deletion(document: &str, lost: LostEdits) -> Option<Conflict> {
     Some(Conflict { score, siblings: edits, cause: Some(cause), ..Conflict::new(id, document, Class::Deletion) })
 }
 
-fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
+fn rule_conflict(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
     let class = match rule.class() {
         rule::Class::Semantic => Class::Semantic,
         rule::Class::Invariant => Class::Invariant,
@@ -152,12 +157,12 @@ fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
 }
 
 /// The conflict that stands for the further documents that break a rule. `first` is the first listed document.
-pub(crate) fn of_unlisted(rule: &rule::Rule, first: &str, further: usize) -> Conflict {
+pub(crate) fn unlisted_violations_conflict(rule: &rule::Rule, first: &str, further: usize) -> Conflict {
     let cause =
         format!("{further} more documents break this rule, and are not listed. Check whether the rule is right");
     Conflict {
         id: conflict_id(&[collection_of(first), "rule", &rule.name, "more"], &[]),
-        ..of_rule(rule, first, cause)
+        ..rule_conflict(rule, first, cause)
     }
 }
 

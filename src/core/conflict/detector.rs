@@ -10,11 +10,11 @@ use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
 use super::detect::{conflict_id, score};
 use super::expression::Expression;
 use super::knowledge;
-use super::merge::{Rules, Strategy};
-use super::policies::{Choice, Policies};
+use super::merge::{MergeRules, Strategy};
+use super::policies::{Policies, PolicyMatch};
 use super::policy::{Escalate, To};
-use super::resolver::{Prepared, Resolved, VALUE_SEES, fall_back, resolve, resolve_with};
-use super::variables::{Spent, Variables};
+use super::resolver::{CompiledSettings, EXPR_VARIABLES, ResolverOutcome, fall_back, resolve, run_resolver};
+use super::variables::{StepBudget, Variables};
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
 use crate::document::{DocumentView, Schema, Sibling, path};
@@ -26,14 +26,14 @@ const FAILURES_MAX: usize = 4;
 #[derive(Debug, Default)]
 pub struct ConflictDetector {
     schema: Arc<Schema>,
-    prepared: BTreeMap<String, Prepared>,
-    rules: Vec<Ready>,
+    compiled_settings: BTreeMap<String, CompiledSettings>,
+    rules: Vec<CompiledRule>,
 }
 
 /// A rule of a schema that is ready to be evaluated, because its CEL expressions are parsed. If an expression does not
 /// parse in this version, each evaluation returns the parse error.
 #[derive(Debug)]
-pub struct Ready {
+pub struct CompiledRule {
     /// The rule as the schema declares it.
     pub rule: Rule,
     /// The expression that must hold.
@@ -57,7 +57,7 @@ pub struct BadExpression {
 /// What came of resolving one register with concurrent values: which resolver was used and which policy chose it, the
 /// resolver's verdict, and the errors on the way. The conflict that clients see is built from it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Settlement {
+pub struct RegisterResolution {
     /// The [`path`] of the register.
     pub field: String,
     /// The resolver that was chosen.
@@ -67,7 +67,7 @@ pub struct Settlement {
     /// The policy rule that chose the resolver, as `policy@version/rule`. `None` if the schema chose it.
     pub policy: Option<String>,
     /// The first errors from evaluating policy conditions and from trying other resolvers.
-    pub failed: Vec<String>,
+    pub errors: Vec<String>,
     /// True if a policy condition or a resolver failed, and gave the unknown base as its reason.
     pub lacks_base: bool,
     /// True if the chosen resolver may add up changes. Two equal siblings are then two changes.
@@ -91,7 +91,7 @@ pub trait Escalations: std::fmt::Debug {
 /// Everything besides the schema that a [`ConflictDetector`] needs to resolve conflicts: the policies, custom
 /// resolvers, advisor's model and escalations that are currently in force, and the budget for expressions.
 #[derive(Clone, Copy, Debug)]
-pub struct InForce<'a> {
+pub struct ResolutionContext<'a> {
     /// The policies in use.
     pub policies: &'a Policies,
     /// The resolvers that the program has registered.
@@ -99,38 +99,41 @@ pub struct InForce<'a> {
     /// The advisor's model.
     pub advisor: Option<&'a TrainedModel>,
     /// The evaluation budget. All expressions for the document share it. `None` gives each expression a full budget.
-    pub spent: Option<&'a Spent>,
+    pub budget: Option<&'a StepBudget>,
     /// With `None`, no wait times out.
     pub escalations: Option<&'a dyn Escalations>,
 }
 
 impl ConflictDetector {
     /// Parses the expressions of a schema once, for use on many documents.
-    pub fn of(schema: &Arc<Schema>) -> Self {
+    pub fn new(schema: &Arc<Schema>) -> Self {
         let parse = |text: &String| Expression::parse(text).map_err(|error| error.to_string());
-        let ready = |rule: &Rule| Ready {
+        let ready = |rule: &Rule| CompiledRule {
             check: rule.check.as_ref().map(parse),
             condition: rule.over.as_ref().map(|over| parse(&over.condition)),
             rule: rule.clone(),
         };
-        let prepared = |(name, settings): (&String, _)| (name.clone(), Prepared::of(settings));
+        let prepared = |(name, settings): (&String, _)| (name.clone(), CompiledSettings::new(settings));
         Self {
-            prepared: schema.settings.iter().map(prepared).collect(),
+            compiled_settings: schema.settings.iter().map(prepared).collect(),
             rules: schema.rules.iter().map(ready).collect(),
             schema: schema.clone(),
         }
     }
 
     /// Checks that every expression of a schema parses.
-    pub fn check(schema: &Schema) -> Result<(), BadExpression> {
-        let try_parse = |place: String, text: &str, sees: &[&str]| match Expression::parse_over(text, sees) {
+    pub fn check_expressions(schema: &Schema) -> Result<(), BadExpression> {
+        let try_parse = |place: String, text: &str, sees: &[&str]| match Expression::parse_with_variables(text, sees) {
             Ok(_) => Ok(()),
             Err(error) => Err(BadExpression { place, text: text.to_owned(), cause: error.to_string() }),
         };
         for (name, settings) in &schema.settings {
-            settings.expr.as_deref().map_or(Ok(()), |text| try_parse(format!("field `{name}`"), text, VALUE_SEES))?;
+            settings
+                .expr
+                .as_deref()
+                .map_or(Ok(()), |text| try_parse(format!("field `{name}`"), text, EXPR_VARIABLES))?;
             if let Some(merge) = &settings.merge {
-                Rules::parse(&merge.to_string()).map_err(|error| BadExpression {
+                MergeRules::parse(&merge.to_string()).map_err(|error| BadExpression {
                     place: format!("field `{name}`"),
                     text: "merge".to_owned(),
                     cause: error.cause,
@@ -154,19 +157,20 @@ impl ConflictDetector {
             schema.fields.keys().flat_map(|field| schema.names(field).filter(move |name| *name != field.as_str()));
         former.find_map(|name| {
             // No field has an empty name. So a check that looks at this name uses the document as a whole.
-            let uses =
-                |it: &&Ready| it.rule.exclusive.as_deref() == Some(name) || it.looks_at(name) && !it.looks_at("");
+            let uses = |it: &&CompiledRule| {
+                it.rule.exclusive.as_deref() == Some(name) || it.reads_field(name) && !it.reads_field("")
+            };
             Some((self.rules.iter().find(uses)?.rule.name.as_str(), name))
         })
     }
 
     /// The rules of the schema, with their parsed expressions.
-    pub fn rules(&self) -> &[Ready] {
+    pub fn rules(&self) -> &[CompiledRule] {
         &self.rules
     }
 
     /// The resolver that the schema declares for a register. The keys of a map use the declaration of the map.
-    fn declared(&self, register: &str) -> Resolver {
+    fn declared_resolver(&self, register: &str) -> Resolver {
         self.schema.field(&path::field(register)).map(|field| field.resolver).unwrap_or_default()
     }
 
@@ -181,20 +185,31 @@ impl ConflictDetector {
     }
 
     /// The settings that the schema gives to the resolvers of a register.
-    pub fn prepared(&self, register: &str) -> Option<&Prepared> {
-        self.prepared.get(&*path::field(register))
+    pub fn resolver_settings(&self, register: &str) -> Option<&CompiledSettings> {
+        self.compiled_settings.get(&*path::field(register))
     }
 
     /// Replaces the value of each contested register with the result of its resolver, and returns the outcomes.
     /// Resolvers see the last writer's value in all other fields, so no resolver depends on another's result.
-    pub fn settle(&self, document: &str, view: &mut DocumentView, in_force: InForce<'_>) -> Vec<Settlement> {
-        let settle = |field: &String| self.settlement(document, field, view, in_force);
-        let settlements: Vec<Settlement> = view.siblings.keys().map(settle).collect();
-        put_settled(view, &settlements);
+    pub fn resolve_registers(
+        &self,
+        document: &str,
+        view: &mut DocumentView,
+        in_force: ResolutionContext<'_>,
+    ) -> Vec<RegisterResolution> {
+        let settle = |field: &String| self.resolve_register(document, field, view, in_force);
+        let settlements: Vec<RegisterResolution> = view.siblings.keys().map(settle).collect();
+        apply_resolutions(view, &settlements);
         settlements
     }
 
-    fn settlement(&self, document: &str, field: &str, view: &DocumentView, in_force: InForce<'_>) -> Settlement {
+    fn resolve_register(
+        &self,
+        document: &str,
+        field: &str,
+        view: &DocumentView,
+        in_force: ResolutionContext<'_>,
+    ) -> RegisterResolution {
         let is_merged = view.assigned.iter().any(|it| it == field) || view.overruled.contains_key(field);
         let kind = self.declared_type(field);
         if (kind.is_some() || is_merged)
@@ -202,29 +217,29 @@ impl ConflictDetector {
         {
             let cause =
                 |kind| format!("the schema declares the type {kind}, which chooses among values of other types");
-            return Settlement {
+            return RegisterResolution {
                 field: field.to_owned(),
                 resolver: Resolver::default(),
                 verdict: Verdict::Settled(shown),
                 policy: None,
                 lacks_base: false,
                 adds_up: false,
-                failed: kind.filter(|_| !is_merged).map(cause).into_iter().collect(),
+                errors: kind.filter(|_| !is_merged).map(cause).into_iter().collect(),
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
                 is_timed_out: false,
             };
         }
-        self.ask(document, field, view, in_force, |case, choice, mut failed, described| {
+        self.with_case(document, field, view, in_force, |case, choice, mut failed, described| {
             let is_reopened = knowledge::is_reopened(document, view);
             let choice = choice.filter(|_| !is_reopened);
             let (resolver, described) = match choice {
-                Some(choice) => (choice.resolver, choice.prepared),
+                Some(choice) => (choice.resolver, choice.settings),
                 None if is_reopened => (Resolver::Manual, described),
-                None => (self.declared(field), described),
+                None => (self.declared_resolver(field), described),
             };
             let adds_up = match resolver {
-                Resolver::ThreeWay => described.merge.mentions(Strategy::SumOfChanges),
+                Resolver::ThreeWay => described.merge.uses_strategy(Strategy::SumOfChanges),
                 resolver => matches!(resolver, Resolver::Expr | Resolver::Custom) && case.base().is_ok(),
             };
             let resolver = if !adds_up && are_equal(case.siblings) { Resolver::LastWriter } else { resolver };
@@ -234,7 +249,7 @@ impl ConflictDetector {
             let is_timed_out = escalate.is_some_and(Escalate::is_timeout)
                 && resolved.verdict.value().is_none()
                 && noted() == Some(To::Fallback);
-            let Resolved { resolver, verdict, unable } =
+            let ResolverOutcome { resolver, verdict, errors: unable } =
                 if is_timed_out { fall_back(case, described, resolved) } else { resolved };
             failed.extend(unable);
             let mut causes =
@@ -244,12 +259,12 @@ impl ConflictDetector {
             // Hundreds of conditions can fail for each conflict. Only those errors stay that the conflict shows.
             failed.truncate(if lacks_base { FAILURES_MAX } else { 1 });
             failed.shrink_to_fit();
-            Settlement {
+            RegisterResolution {
                 field: field.to_owned(),
                 resolver,
                 verdict,
                 policy: choice.map(|choice| format!("{}@{}/{}", choice.policy, choice.version, choice.rule)),
-                failed,
+                errors: failed,
                 lacks_base,
                 adds_up,
                 score: case.inputs.score,
@@ -261,75 +276,81 @@ impl ConflictDetector {
 
     /// Builds the case for a contested register and passes it to `answer`. `answer` also receives the matching policy
     /// rule, the errors from policy conditions, and the resolver settings from the schema.
-    fn ask<R>(
+    fn with_case<R>(
         &self,
         document: &str,
         field: &str,
         view: &DocumentView,
-        in_force: InForce<'_>,
-        answer: impl FnOnce(&Case<'_>, Option<Choice<'_>>, Vec<String>, &Prepared) -> R,
+        in_force: ResolutionContext<'_>,
+        answer: impl FnOnce(&Case<'_>, Option<PolicyMatch<'_>>, Vec<String>, &CompiledSettings) -> R,
     ) -> R {
         let mut case = Case {
             document,
             field,
             siblings: view.siblings.get(field).map_or(&[][..], Vec::as_slice),
             fields: &view.fields,
-            holds: &|value| self.keeps_invariants(document, view, field, value, in_force.spent),
+            holds: &|value| self.keeps_invariants(document, view, field, value, in_force.budget),
             custom_resolvers: in_force.custom_resolvers,
             inputs: ResolverInputs::default(),
         };
         let contested = view.siblings.len();
         let score = score(&case, contested, self.has_invariants());
-        case.inputs = ResolverInputs { trained_model: in_force.advisor, contested, score, spent: in_force.spent };
+        case.inputs = ResolverInputs { trained_model: in_force.advisor, contested, score, budget: in_force.budget };
         let other_names = if self.schema.has_renames() { self.schema.register_names(field) } else { Vec::new() };
-        let (choice, failed) = in_force.policies.choose(&case, &other_names, score);
-        let unprepared = Prepared::default();
-        answer(&case, choice, failed, self.prepared(field).unwrap_or(&unprepared))
+        let (choice, failed) = in_force.policies.first_match(&case, &other_names, score);
+        let unprepared = CompiledSettings::default();
+        answer(&case, choice, failed, self.resolver_settings(field).unwrap_or(&unprepared))
     }
 
     /// Tries one resolver on a contested register. It uses the settings of the matching policy rule or of the schema.
     /// There are no fallbacks, because the caller asked for this resolver by name.
-    pub fn try_on(
+    pub fn try_resolver(
         &self,
         document: &str,
         register: &str,
         view: &DocumentView,
         resolver: Resolver,
-        in_force: InForce<'_>,
+        in_force: ResolutionContext<'_>,
     ) -> Verdict {
         if !view.siblings.contains_key(register) {
             return Verdict::Unable("it has no siblings".to_owned());
         }
-        self.ask(document, register, view, in_force, |case, choice, _, declared| {
-            let described = choice.iter().map(|choice| choice.prepared).chain([declared]);
+        self.with_case(document, register, view, in_force, |case, choice, _, declared| {
+            let described = choice.iter().map(|choice| choice.settings).chain([declared]);
             let fit = described.map(|prepared| (prepared, prepared.settings.suffice(resolver)));
             match fit.min_by_key(|(_, fit)| fit.is_err()) {
                 Some((_, Err(cause))) => {
                     Verdict::Unable(format!("{cause}, and neither the schema nor a policy gives it"))
                 }
-                fit => resolve_with(case, resolver, fit.map_or(declared, |(prepared, _)| prepared)),
+                fit => run_resolver(case, resolver, fit.map_or(declared, |(prepared, _)| prepared)),
             }
         })
     }
 
     /// The value that a voter proposes for a contested register. The fallback resolvers are tried in order. The default
     /// fallback is `last_writer`. `None` if no fallback gives a value.
-    pub fn nominate(&self, document: &str, register: &str, view: &DocumentView, in_force: InForce<'_>) -> Option<Json> {
+    pub fn vote_proposal(
+        &self,
+        document: &str,
+        register: &str,
+        view: &DocumentView,
+        in_force: ResolutionContext<'_>,
+    ) -> Option<Json> {
         if !view.siblings.contains_key(register) {
             return None;
         }
-        self.ask(document, register, view, in_force, |case, choice, _, declared| {
-            let prepared = choice.map_or(declared, |choice| choice.prepared);
+        self.with_case(document, register, view, in_force, |case, choice, _, declared| {
+            let prepared = choice.map_or(declared, |choice| choice.settings);
             let fallbacks: &[Resolver] = match &prepared.settings.fallback[..] {
                 [] => &[Resolver::LastWriter],
                 fallbacks => fallbacks,
             };
-            fallbacks.iter().find_map(|resolver| resolve_with(case, *resolver, prepared).value().cloned())
+            fallbacks.iter().find_map(|resolver| run_resolver(case, *resolver, prepared).value().cloned())
         })
     }
 
     /// Returns true if any rule concerns a single document.
-    pub fn has_rules_within(&self) -> bool {
+    pub fn has_single_document_rules(&self) -> bool {
         self.rules.iter().any(|ready| ready.rule.over.is_none() && ready.rule.check.is_some())
     }
 
@@ -345,23 +366,23 @@ impl ConflictDetector {
         view: &DocumentView,
         register: &str,
         value: &Json,
-        spent: Option<&Spent>,
+        spent: Option<&StepBudget>,
     ) -> Result<(), String> {
         let own = self.rules.iter().filter(|ready| ready.rule.class() == Class::Invariant && ready.rule.over.is_none());
-        let mut at_stake = own.filter(|ready| ready.looks_at(&path::field(register))).peekable();
+        let mut at_stake = own.filter(|ready| ready.reads_field(&path::field(register))).peekable();
         if at_stake.peek().is_none() {
             return Ok(());
         }
-        let fields = with(&view.fields, register, value);
-        let own = Spent::default();
-        let variables = of_document(document, &fields, spent.unwrap_or(&own));
-        at_stake.find_map(|ready| ready.broken(&variables)).map_or(Ok(()), Err)
+        let fields = with_register_value(&view.fields, register, value);
+        let own = StepBudget::default();
+        let variables = document_variables(document, &fields, spent.unwrap_or(&own));
+        at_stake.find_map(|ready| ready.violation(&variables)).map_or(Ok(()), Err)
     }
 }
 
 /// Writes the results of the resolvers into the view. They replace the values of the last writers. Drops equal
 /// siblings, unless their changes add up.
-pub fn put_settled(view: &mut DocumentView, settlements: &[Settlement]) {
+pub fn apply_resolutions(view: &mut DocumentView, settlements: &[RegisterResolution]) {
     for settlement in settlements {
         if let Some(value) = settlement.verdict.value() {
             path::set(&mut view.fields, &settlement.field, value.clone());
@@ -376,14 +397,14 @@ fn are_equal(siblings: &[Sibling]) -> bool {
     siblings.windows(2).all(|pair| pair[0].value == pair[1].value)
 }
 
-impl Ready {
-    fn looks_at(&self, field: &str) -> bool {
-        self.check.as_ref().is_some_and(|check| check.as_ref().map_or(true, |check| check.looks_at("doc", field)))
+impl CompiledRule {
+    fn reads_field(&self, field: &str) -> bool {
+        self.check.as_ref().is_some_and(|check| check.as_ref().map_or(true, |check| check.reads_member("doc", field)))
     }
 
     /// Explains how a document breaks this rule. A rule whose evaluation fails counts as broken, with the error as the
     /// cause.
-    pub fn broken(&self, variables: &Variables<'_>) -> Option<String> {
+    pub fn violation(&self, variables: &Variables<'_>) -> Option<String> {
         let expression = match self.check.as_ref()? {
             Ok(expression) => expression,
             Err(cause) => return Some(cause.clone()),
@@ -397,7 +418,11 @@ impl Ready {
 }
 
 /// The variables that a single-document rule can use.
-pub fn of_document<'a>(document: &'a str, fields: &'a Map<String, Json>, spent: &'a Spent) -> Variables<'a> {
+pub fn document_variables<'a>(
+    document: &'a str,
+    fields: &'a Map<String, Json>,
+    spent: &'a StepBudget,
+) -> Variables<'a> {
     Variables::new(spent).with("doc", fields).with("id", id_of(document))
 }
 
@@ -406,7 +431,7 @@ pub fn id_of(document: &str) -> &str {
     document.split_once('/').map_or(document, |(_, id)| id)
 }
 
-fn with(fields: &Map<String, Json>, register: &str, value: &Json) -> Map<String, Json> {
+fn with_register_value(fields: &Map<String, Json>, register: &str, value: &Json) -> Map<String, Json> {
     let mut fields = fields.clone();
     path::set(&mut fields, register, value.clone());
     fields

@@ -16,8 +16,8 @@ use cel::{Context, Env, ExecutionError, IdedExpr, Program, Value};
 use serde_json::Value as Json;
 use smallvec::{SmallVec, smallvec};
 
+use super::cel_error;
 use super::cost::{self, Cost};
-use super::failure;
 use super::variables::{ExpressionScope, STEP_NS, Variables, to_json};
 
 /// The functions of the language. Building this table takes far longer than evaluating an expression.
@@ -29,9 +29,9 @@ pub struct Expression {
     text: String,
     tree: IdedExpr,
     /// The variables that the expression uses.
-    sees: BTreeSet<String>,
+    used_variables: BTreeSet<String>,
     /// The variables that the expression uses as a whole, and not only through their members.
-    whole: BTreeSet<String>,
+    used_whole: BTreeSet<String>,
     /// The stack that an evaluation may need.
     stack_bytes: usize,
 }
@@ -102,7 +102,7 @@ fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInf
     }
     // The parser is third-party code. If it panics, report an error in the text instead.
     match stacker::grow(PARSER_STACK_BYTES, || catch_unwind(|| parser().parse_with_source_info(text))) {
-        Ok(Ok((tree, _))) if loops(&tree) > LOOPS_MAX => {
+        Ok(Ok((tree, _))) if loop_depth(&tree) > LOOPS_MAX => {
             Err(error(1, 1, format!("its loops (`all`, `exists`, `map`, `filter`) nest deeper than {LOOPS_MAX}")))
         }
         Ok(Ok(parsed)) => match unknown_function(&parsed.0) {
@@ -121,23 +121,23 @@ fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInf
 impl Expression {
     /// Parses an expression in CEL. The error gives the position of the mistake.
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
-        parse_tree(text, Parser::default).map(|(tree, _)| Self::of_tree(text, tree))
+        parse_tree(text, Parser::default).map(|(tree, _)| Self::from_tree(text, tree))
     }
 
     /// Makes an expression from a parsed tree, or from a part of one. Errors quote `text`.
-    pub(crate) fn of_tree(text: &str, tree: IdedExpr) -> Self {
+    pub(crate) fn from_tree(text: &str, tree: IdedExpr) -> Self {
         let sees = tree.references().variables().into_iter().map(str::to_owned).collect();
         let mut whole = BTreeSet::new();
-        note_whole(&tree, &mut whole);
-        let stack_bytes = (levels(&tree) + 1) * STACK_BYTES_PER_LEVEL;
-        Self { text: text.to_owned(), tree, sees, whole, stack_bytes }
+        collect_used_whole(&tree, &mut whole);
+        let stack_bytes = (tree_depth(&tree) + 1) * STACK_BYTES_PER_LEVEL;
+        Self { text: text.to_owned(), tree, used_variables: sees, used_whole: whole, stack_bytes }
     }
 
     /// Parses an expression that can only use the variables in `known`. So a misspelt name is reported once, before any
     /// evaluation.
-    pub fn parse_over(text: &str, known: &[&str]) -> Result<Self, ExpressionError> {
+    pub fn parse_with_variables(text: &str, known: &[&str]) -> Result<Self, ExpressionError> {
         let expression = Self::parse(text)?;
-        match unknown(&expression.tree, &mut known.to_vec()) {
+        match unknown_variable(&expression.tree, &mut known.to_vec()) {
             None => Ok(expression),
             Some(name) => {
                 let cause = format!("`{name}` is not available here: the expression can use {}", known.join(", "));
@@ -152,19 +152,19 @@ impl Expression {
     }
 
     pub(super) fn uses(&self, variable: &str) -> bool {
-        self.sees.contains(variable)
+        self.used_variables.contains(variable)
     }
 
     /// Returns true if the result may depend on `member` of the variable `object`. An expression that uses the
     /// object as a whole may depend on every member.
-    pub fn looks_at(&self, object: &str, member: &str) -> bool {
-        self.sees.contains(object) && looks_at(&self.tree, object, member)
+    pub fn reads_member(&self, object: &str, member: &str) -> bool {
+        self.used_variables.contains(object) && reads_member(&self.tree, object, member)
     }
 
     /// Evaluates the expression with these variables.
     pub fn evaluate(&self, variables: &Variables<'_>) -> Result<Json, String> {
-        self.afford(variables)?;
-        let seen = ExpressionScope { variables, whole: &self.whole };
+        self.charge_budget(variables)?;
+        let seen = ExpressionScope { variables, whole: &self.used_whole };
         let mut context = Context::with_env(ENVIRONMENT.clone());
         context.set_variable_resolver(&seen);
         let resolve = AssertUnwindSafe(|| Value::resolve(&self.tree, &context));
@@ -172,22 +172,22 @@ impl Expression {
             Ok(Ok(value)) => {
                 to_json(&value).ok_or_else(|| format!("the result of `{}` is not JSON", shortened(&self.text)))
             }
-            Ok(Err(error)) => Err(format!("`{}`: {}", shortened(&self.text), failure::describe(&error))),
+            Ok(Err(error)) => Err(format!("`{}`: {}", shortened(&self.text), cel_error::describe(&error))),
             Err(_) => Err(format!("`{}` cannot be evaluated", shortened(&self.text))),
         }
     }
 
     /// Subtracts the worst-case steps of this evaluation from the budget. An evaluation cannot be stopped once
     /// it has started, and anybody can write documents. So an evaluation that may cost too much does not start.
-    fn afford(&self, variables: &Variables<'_>) -> Result<(), String> {
-        variables.spent.add_overhead(OVERHEAD_STEPS + self.text.len() as u64 / TEXT_BYTES_PER_STEP);
-        let Cost { ns, bytes } = cost::of(&self.tree, variables);
+    fn charge_budget(&self, variables: &Variables<'_>) -> Result<(), String> {
+        variables.budget.add_overhead(OVERHEAD_STEPS + self.text.len() as u64 / TEXT_BYTES_PER_STEP);
+        let Cost { ns, bytes } = cost::estimate_cost(&self.tree, variables);
         if bytes > BYTES_MAX {
             let message = "could create values of more than 64 MiB: shorten the lists and texts that it reads";
             return Err(format!("`{}` {message}", shortened(&self.text)));
         }
         let steps = 1 + ns / STEP_NS;
-        variables.spent.take(steps).map_err(|left| {
+        variables.budget.try_charge(steps).map_err(|left| {
             format!(
                 "`{}` could take {steps} steps, but only {left} are left: shorten the lists, texts and keys that it \
                  reads",
@@ -238,34 +238,34 @@ fn too_deep(text: &str) -> Option<String> {
 /// the running time by the length of a list.
 const LOOPS_MAX: usize = 2;
 
-fn loops(expression: &IdedExpr) -> usize {
-    let deepest = parts(expression).into_iter().map(loops).max().unwrap_or(0);
+fn loop_depth(expression: &IdedExpr) -> usize {
+    let deepest = subexpressions(expression).into_iter().map(loop_depth).max().unwrap_or(0);
     deepest + usize::from(matches!(expression.expr, Expr::Comprehension(_)))
 }
 
-fn levels(expression: &IdedExpr) -> usize {
-    1 + parts(expression).into_iter().map(levels).max().unwrap_or(0)
+fn tree_depth(expression: &IdedExpr) -> usize {
+    1 + subexpressions(expression).into_iter().map(tree_depth).max().unwrap_or(0)
 }
 
 /// Collects the names that the expression uses as a whole.
-fn note_whole(expression: &IdedExpr, whole: &mut BTreeSet<String>) {
+fn collect_used_whole(expression: &IdedExpr, whole: &mut BTreeSet<String>) {
     match &expression.expr {
         Expr::Ident(name) => drop(whole.insert(name.clone())),
         // The evaluator cannot look up a single member if its name contains a dot.
         Expr::Select(select) if matches!(select.operand.expr, Expr::Ident(_)) && !select.field.contains('.') => {}
-        _ => parts(expression).into_iter().for_each(|part| note_whole(part, whole)),
+        _ => subexpressions(expression).into_iter().for_each(|part| collect_used_whole(part, whole)),
     }
 }
 
 /// The direct children of an expression.
-pub(crate) fn parts(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
+pub(crate) fn subexpressions(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
     let mut parts: SmallVec<[&IdedExpr; 8]> = SmallVec::new();
     match &expression.expr {
         Expr::Select(select) => parts.push(&select.operand),
         Expr::Call(call) => parts.extend(call.target.iter().map(AsRef::as_ref).chain(&call.args)),
         Expr::List(list) => parts.extend(&list.elements),
-        Expr::Map(made) => made.entries.iter().for_each(|entry| parts.extend(parts_of(&entry.expr))),
-        Expr::Struct(made) => made.entries.iter().for_each(|entry| parts.extend(parts_of(&entry.expr))),
+        Expr::Map(made) => made.entries.iter().for_each(|entry| parts.extend(entry_subexpressions(&entry.expr))),
+        Expr::Struct(made) => made.entries.iter().for_each(|entry| parts.extend(entry_subexpressions(&entry.expr))),
         Expr::Comprehension(made) => {
             parts.extend([&made.iter_range, &made.accu_init, &made.loop_cond, &made.loop_step, &made.result]);
         }
@@ -274,16 +274,16 @@ pub(crate) fn parts(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
     parts
 }
 
-fn looks_at(expression: &IdedExpr, object: &str, member: &str) -> bool {
+fn reads_member(expression: &IdedExpr, object: &str, member: &str) -> bool {
     let of_object = |expression: &IdedExpr| matches!(&expression.expr, Expr::Ident(name) if name == object);
     match &expression.expr {
         Expr::Ident(name) => name == object,
         Expr::Select(select) if of_object(&select.operand) => select.field == member,
-        _ => parts(expression).into_iter().any(|part| looks_at(part, object, member)),
+        _ => subexpressions(expression).into_iter().any(|part| reads_member(part, object, member)),
     }
 }
 
-fn parts_of(entry: &EntryExpr) -> SmallVec<[&IdedExpr; 2]> {
+fn entry_subexpressions(entry: &EntryExpr) -> SmallVec<[&IdedExpr; 2]> {
     match entry {
         EntryExpr::StructField(field) => smallvec![&field.value],
         EntryExpr::MapEntry(entry) => smallvec![&entry.key, &entry.value],
@@ -291,23 +291,32 @@ fn parts_of(entry: &EntryExpr) -> SmallVec<[&IdedExpr; 2]> {
 }
 
 /// Returns the first variable name that is not in `known`. Macros such as `exists` declare names of their own.
-fn unknown<'e>(expression: &'e IdedExpr, known: &mut Vec<&'e str>) -> Option<&'e str> {
+fn unknown_variable<'e>(expression: &'e IdedExpr, known: &mut Vec<&'e str>) -> Option<&'e str> {
     match &expression.expr {
         Expr::Ident(name) => (!known.contains(&name.as_str())).then_some(name),
         Expr::Call(call) => {
-            call.target.iter().map(AsRef::as_ref).chain(&call.args).find_map(|part| unknown(part, known))
+            call.target.iter().map(AsRef::as_ref).chain(&call.args).find_map(|part| unknown_variable(part, known))
         }
-        Expr::Select(select) => unknown(&select.operand, known),
-        Expr::List(list) => list.elements.iter().find_map(|element| unknown(element, known)),
-        Expr::Map(made) => made.entries.iter().flat_map(|e| parts_of(&e.expr)).find_map(|part| unknown(part, known)),
-        Expr::Struct(made) => made.entries.iter().flat_map(|e| parts_of(&e.expr)).find_map(|part| unknown(part, known)),
+        Expr::Select(select) => unknown_variable(&select.operand, known),
+        Expr::List(list) => list.elements.iter().find_map(|element| unknown_variable(element, known)),
+        Expr::Map(made) => made
+            .entries
+            .iter()
+            .flat_map(|e| entry_subexpressions(&e.expr))
+            .find_map(|part| unknown_variable(part, known)),
+        Expr::Struct(made) => made
+            .entries
+            .iter()
+            .flat_map(|e| entry_subexpressions(&e.expr))
+            .find_map(|part| unknown_variable(part, known)),
         Expr::Comprehension(made) => {
-            let outside = [&made.iter_range, &made.accu_init].into_iter().find_map(|part| unknown(part, known));
+            let outside =
+                [&made.iter_range, &made.accu_init].into_iter().find_map(|part| unknown_variable(part, known));
             let before = known.len();
             known.extend([made.iter_var.as_str(), made.accu_var.as_str()]);
             known.extend(made.iter_var2.as_deref());
             let inside = [&made.loop_cond, &made.loop_step, &made.result];
-            let inside = inside.into_iter().find_map(|part| unknown(part, known));
+            let inside = inside.into_iter().find_map(|part| unknown_variable(part, known));
             known.truncate(before);
             outside.or(inside)
         }
@@ -329,11 +338,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::conflict::variables::{STEPS_MAX, Spent};
+    use crate::conflict::variables::{STEPS_MAX, StepBudget};
     use crate::document::settings::EXPRESSION_BYTES_MAX;
 
     fn evaluate(text: &str, doc: &Json) -> Result<Json, String> {
-        Expression::parse(text).unwrap().evaluate(&Variables::new(&Spent::default()).with("doc", doc))
+        Expression::parse(text).unwrap().evaluate(&Variables::new(&StepBudget::default()).with("doc", doc))
     }
 
     #[test]
@@ -344,7 +353,7 @@ mod tests {
             "siblings.map(s, {'v': s.value})[0]",
             "has(doc.x) && size(siblings) > 1",
         ] {
-            assert!(Expression::parse_over(text, sees).is_ok(), "{text}");
+            assert!(Expression::parse_with_variables(text, sees).is_ok(), "{text}");
         }
         for text in [
             "dco.x == 1",
@@ -353,7 +362,7 @@ mod tests {
             "{'a': [dox]}",
             "size(sibling) > 1",
         ] {
-            let error = Expression::parse_over(text, sees).unwrap_err();
+            let error = Expression::parse_with_variables(text, sees).unwrap_err();
             assert!(error.cause.contains("can use doc, siblings"), "{text}: {error}");
         }
     }
@@ -371,7 +380,7 @@ mod tests {
 
     #[test]
     fn the_fields_that_an_expression_reads_are_known_before_evaluation() {
-        let sees = |text: &str, member: &str| Expression::parse(text).unwrap().looks_at("doc", member);
+        let sees = |text: &str, member: &str| Expression::parse(text).unwrap().reads_member("doc", member);
         assert!(sees("doc.cpu + 1 < doc.memory", "memory"));
         assert!(!sees("doc.cpu + 1 < doc.memory", "disk"));
         assert!(sees("doc.tags.team == 'a'", "tags") && !sees("doc.tags.team == 'a'", "tags.team"));
@@ -394,11 +403,11 @@ mod tests {
         }
         assert!(evaluate("size(doc.l) > 3 && size(doc.s) > 3", &list(1_500)).is_ok());
         // All evaluations for one document share one budget.
-        let spent = Spent::default();
+        let spent = StepBudget::default();
         let expression = Expression::parse(pairs).unwrap();
         let variables = Variables::new(&spent).with("doc", &doc);
         let asked = (0..100).take_while(|_| expression.evaluate(&variables).is_ok()).count();
-        assert!((2..99).contains(&asked) && spent.steps() <= STEPS_MAX, "{asked}");
+        assert!((2..99).contains(&asked) && spent.used_steps() <= STEPS_MAX, "{asked}");
     }
 
     /// Each of these expressions would run for seconds or minutes.
@@ -430,10 +439,10 @@ mod tests {
             assert!(error.contains("could take") || error.contains("64 MiB"), "{text}: {error}");
         }
         // A rule about a small field is not affected by the size of the document.
-        let spent = Spent::default();
+        let spent = StepBudget::default();
         let rule = Expression::parse("has(doc.small) && doc.small.all(n, n < 5)").unwrap();
         assert_eq!(rule.evaluate(&Variables::new(&spent).with("doc", &doc)), Ok(json!(true)));
-        assert!(spent.steps() < 50, "{}", spent.steps());
+        assert!(spent.used_steps() < 50, "{}", spent.used_steps());
     }
 
     #[test]
@@ -451,7 +460,7 @@ mod tests {
             (0..levels).fold("true".to_owned(), |inner, level| format!("[1, 2].all(v{level}, {inner})"))
         };
         assert_eq!(
-            Expression::parse(&nested(2)).unwrap().evaluate(&Variables::new(&Spent::default())),
+            Expression::parse(&nested(2)).unwrap().evaluate(&Variables::new(&StepBudget::default())),
             Ok(json!(true))
         );
         assert!(Expression::parse(&nested(3)).unwrap_err().cause.contains("nest deeper"));
@@ -469,7 +478,7 @@ mod tests {
         assert!(
             Expression::parse("doc.cpu")
                 .unwrap()
-                .holds(&Variables::new(&Spent::default()).with("doc", &json!({"cpu": 4})))
+                .holds(&Variables::new(&StepBudget::default()).with("doc", &json!({"cpu": 4})))
                 .unwrap_err()
                 .contains("4")
         );
@@ -482,23 +491,23 @@ mod tests {
         for (start, link) in [("1", " + 1"), ("!true", " || true"), ("doc.a", ".a"), ("-1", " - 1")] {
             let text = format!("{start}{}", link.repeat((EXPRESSION_BYTES_MAX - start.len()) / link.len()));
             if let Ok(expression) = Expression::parse(&text) {
-                let _ = expression.evaluate(&Variables::new(&Spent::default()).with("doc", &doc));
+                let _ = expression.evaluate(&Variables::new(&StepBudget::default()).with("doc", &doc));
             }
         }
         let deep = format!("{}1{}", "(".repeat(NESTED_MAX), ")".repeat(NESTED_MAX));
-        assert_eq!(Expression::parse(&deep).unwrap().evaluate(&Variables::new(&Spent::default())), Ok(json!(1)));
+        assert_eq!(Expression::parse(&deep).unwrap().evaluate(&Variables::new(&StepBudget::default())), Ok(json!(1)));
         assert!(Expression::parse(&format!("({deep})")).unwrap_err().cause.contains("nests deeper"));
         // The brackets in the strings hide the real depth from a simple count.
         assert!(Expression::parse(&format!("{}1{}", "[']',".repeat(150), "]".repeat(150))).is_err());
         let nots = format!("{}true", "!".repeat(EXPRESSION_BYTES_MAX - 4));
-        let _ = Expression::parse(&nots).map(|expression| expression.evaluate(&Variables::new(&Spent::default())));
+        let _ = Expression::parse(&nots).map(|expression| expression.evaluate(&Variables::new(&StepBudget::default())));
     }
 
     proptest! {
         #[test]
         fn parsing_and_evaluation_never_panic(text in "[a-z0-9 .()\\[\\]{}+*/<>=!&|?:,'\"-]{0,40}", n in any::<i64>()) {
             if let Ok(expression) = Expression::parse(&text) {
-                let _ = expression.evaluate(&Variables::new(&Spent::default()).with("a", &json!(n)).with("b", &json!({"c": [n, "x"]})));
+                let _ = expression.evaluate(&Variables::new(&StepBudget::default()).with("a", &json!(n)).with("b", &json!({"c": [n, "x"]})));
             }
         }
     }

@@ -3,10 +3,10 @@
 //!
 //! A node that finds such a pair writes it into the field `pair` of the document `disputes/<hash>`. The decision goes
 //! into a second field, which has the name of the class. So a node that finds the pair later never replaces a decision.
-//! While that field has no decision, [`expand`] shows the two statements as its siblings. From there on, the pair uses
+//! While that field has no decision, [`expand_into_siblings`] shows the two statements as its siblings. From there on, the pair uses
 //! the same resolvers, policies, votes and audit as any other conflict.
 //!
-//! No [`Decision`] hides both statements without a replacement. If concurrent decisions differ, the conflict counts as
+//! No [`KnowledgeDecision`] hides both statements without a replacement. If concurrent decisions differ, the conflict counts as
 //! undecided.
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::document::{DocumentView, Sibling};
 
 /// The collection of the knowledge conflicts.
 pub const DISPUTES: &str = "disputes";
-/// The field that has the [`Pair`].
+/// The field that has the [`StatementPair`].
 pub const PAIR: &str = "pair";
 /// The maximum size of a statement's text. Store longer texts as files.
 pub const CONTENT_BYTES_MAX: usize = 64 << 10;
@@ -78,7 +78,7 @@ impl Statement {
 /// Two statements of knowledge that a node has found to contradict, duplicate or overlap each other. The node stores
 /// the pair in a document `disputes/<hash>`, from which the conflict is shown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Pair {
+pub struct StatementPair {
     /// `contradiction`, `duplicate` or `overlap`.
     pub class: String,
     /// The terms that exclude each other.
@@ -87,9 +87,9 @@ pub struct Pair {
     pub siblings: [Sibling; 2],
 }
 
-impl Pair {
+impl StatementPair {
     /// Reads the fields of a knowledge conflict. `None` if they are malformed.
-    pub fn of(fields: &Map<String, Json>) -> Option<Self> {
+    pub fn from_fields(fields: &Map<String, Json>) -> Option<Self> {
         let mut pair = Self::deserialize(fields.get(PAIR)?).ok()?;
         // One node can change the class while another one decides. The decision stays valid.
         let names = CLASSES.map(Class::name);
@@ -103,7 +103,7 @@ impl Pair {
 /// How a conflict between two statements of knowledge is resolved: keep both, keep one, or replace both with a new
 /// text. It is decoded from the JSON value that was chosen for the conflict.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum KnowledgeDecision {
     /// The value is the array of both statements.
     KeepBoth,
     /// The value is the statement at this index of the siblings. It supersedes the other one.
@@ -112,9 +112,9 @@ pub enum Decision {
     Replace(String),
 }
 
-impl Decision {
+impl KnowledgeDecision {
     /// The error says which values are possible.
-    pub fn of(value: &Json, siblings: &[Sibling]) -> Result<Self, String> {
+    pub fn from_value(value: &Json, siblings: &[Sibling]) -> Result<Self, String> {
         let index = |value: &Json| {
             siblings.iter().position(|it| ["id", "content"].iter().all(|key| it.value[key] == value[key]))
         };
@@ -143,7 +143,7 @@ pub fn statements(siblings: &[Sibling]) -> Option<[Statement; 2]> {
 }
 
 /// The value that takes a decision back. It names the old conflict, so that the new conflict gets another id.
-pub fn reopening(conflict: &str) -> Json {
+pub fn reopen_marker(conflict: &str) -> Json {
     json!({ REOPENED: conflict })
 }
 
@@ -153,13 +153,14 @@ pub fn is_reopened(name: &str, view: &DocumentView) -> bool {
 }
 
 /// Shows the statements of an undecided knowledge conflict as siblings. Returns any other document unchanged.
-pub fn expand(name: &str, mut view: DocumentView) -> DocumentView {
-    let Some(Pair { class, siblings, .. }) = is_knowledge_conflict(name).then(|| Pair::of(&view.fields)).flatten()
+pub fn expand_into_siblings(name: &str, mut view: DocumentView) -> DocumentView {
+    let Some(StatementPair { class, siblings, .. }) =
+        is_knowledge_conflict(name).then(|| StatementPair::from_fields(&view.fields)).flatten()
     else {
         return view;
     };
     let concurrent = view.siblings.remove(&class).unwrap_or_default();
-    let decision = |value: &Json| Decision::of(value, &siblings).ok();
+    let decision = |value: &Json| KnowledgeDecision::from_value(value, &siblings).ok();
     if let Some(newest) = concurrent.first().map(|it| &it.value).or(view.fields.get(&class)).cloned() {
         if decision(&newest).is_some() && concurrent.iter().all(|it| decision(&it.value) == decision(&newest)) {
             view.fields.insert(class, newest);
@@ -173,8 +174,8 @@ pub fn expand(name: &str, mut view: DocumentView) -> DocumentView {
 }
 
 /// Adds the class, the documents and the cause to a knowledge conflict.
-pub(super) fn describe(mut conflict: Conflict, view: &DocumentView) -> Conflict {
-    let pair = is_knowledge_conflict(&conflict.document).then(|| Pair::of(&view.fields)).flatten();
+pub(super) fn add_conflict_details(mut conflict: Conflict, view: &DocumentView) -> Conflict {
+    let pair = is_knowledge_conflict(&conflict.document).then(|| StatementPair::from_fields(&view.fields)).flatten();
     let Some(pair) = pair.filter(|pair| Some(&pair.class) == conflict.field.as_ref()) else { return conflict };
     conflict.class = CLASSES.into_iter().find(|class| class.name() == pair.class).unwrap_or(conflict.class);
     conflict.others = statements(&pair.siblings).into_iter().flatten().map(|it| it.document).collect();
@@ -200,7 +201,7 @@ pub(super) fn resolve(
     let verdict = match resolver {
         Resolver::Merge => Verdict::Settled(merge(case.field, &older, &newer).into()),
         // As for a field, the state from before the conflict returns.
-        Resolver::Discard => choosing::settled(case.values().last()),
+        Resolver::Discard => choosing::settle_on(case.values().last()),
         Resolver::Prioritize if settings.by.is_empty() => {
             let by = vec![Criterion::Confidence, Criterion::Urgency];
             choosing::prioritize(case, &Settings { by, ..Settings::default() })
@@ -210,7 +211,10 @@ pub(super) fn resolve(
         }
         _ => as_values(),
     };
-    verdict.value().and_then(|value| Decision::of(value, case.siblings).err()).map_or(verdict, Verdict::Unable)
+    verdict
+        .value()
+        .and_then(|value| KnowledgeDecision::from_value(value, case.siblings).err())
+        .map_or(verdict, Verdict::Unable)
 }
 
 /// One text for two statements. Of duplicates, the longer one stays, because it may have another detail.

@@ -3,9 +3,9 @@
 
 use serde_json::Value as Json;
 
-use super::case::{Case, Lost, Verdict};
-use super::choosing::without_base;
-use super::merge::{Change, Rules, Side, merge};
+use super::case::{Case, Overruled, Verdict};
+use super::choosing::missing_base_verdict;
+use super::merge::{MergeRules, Side, SideChange, merge};
 use super::text;
 use crate::crdt::Value;
 
@@ -37,31 +37,31 @@ pub fn union(case: &Case<'_>) -> Verdict {
 }
 
 /// Merges objects key by key, without a base. If siblings differ in a value that is not an object, the rules decide.
-pub fn deep_merge(case: &Case<'_>, rules: &Rules) -> Verdict {
+pub fn deep_merge(case: &Case<'_>, rules: &MergeRules) -> Verdict {
     merge_over(case, None, rules)
 }
 
 /// Compares each sibling with the base, and merges the changes. The base is the value that the siblings replaced.
-pub fn three_way(case: &Case<'_>, rules: &Rules) -> Verdict {
+pub fn three_way(case: &Case<'_>, rules: &MergeRules) -> Verdict {
     match case.base() {
         Ok(base) => merge_over(case, Some(base), rules),
-        Err(reason) => without_base(reason),
+        Err(reason) => missing_base_verdict(reason),
     }
 }
 
-fn merge_over(case: &Case<'_>, base: Option<&Json>, rules: &Rules) -> Verdict {
+fn merge_over(case: &Case<'_>, base: Option<&Json>, rules: &MergeRules) -> Verdict {
     let sides: Vec<Side<'_>> =
         case.values().zip((0..case.siblings.len() as u64).rev()).map(|(value, rank)| Side { value, rank }).collect();
-    let change = |change: Change| match change {
-        Change::Set(value) => Some(value),
-        Change::Removed => None,
+    let change = |change: SideChange| match change {
+        SideChange::Set(value) => Some(value),
+        SideChange::Removed => None,
     };
     match merge(base, &sides, rules, case.holds) {
         Ok(merged) => {
             let dots = |sides: Vec<usize>| {
                 sides.iter().filter_map(|side| case.siblings.get(*side)).map(|sibling| sibling.dot.clone()).collect()
             };
-            let lost = merged.overruled.into_iter().map(|lost| Lost {
+            let lost = merged.overruled.into_iter().map(|lost| Overruled {
                 path: lost.path.to_string(),
                 kept: change(lost.kept),
                 lost: change(lost.lost),
@@ -78,13 +78,13 @@ fn merge_over(case: &Case<'_>, base: Option<&Json>, rules: &Rules) -> Verdict {
 pub fn texts(case: &Case<'_>) -> Verdict {
     let base = match case.base() {
         Ok(base) => base,
-        Err(reason) => return without_base(reason),
+        Err(reason) => return missing_base_verdict(reason),
     };
     let texts: Option<Vec<&str>> = case.values().map(Json::as_str).collect();
     let (Some(base), Some(texts)) = (base.as_str(), texts) else {
         return Verdict::Unable("`text` merges only strings, and one of these values is not a string".into());
     };
-    match text::merged(base, &texts) {
+    match text::merge_texts(base, &texts) {
         Ok(text) => Verdict::Settled(text.into()),
         Err(error) => Verdict::Unable(error.to_string()),
     }

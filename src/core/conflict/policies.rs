@@ -10,8 +10,8 @@ use super::case::Case;
 use super::detector::id_of;
 use super::expression::Expression;
 use super::policy::{Escalate, Policy, Rule};
-use super::resolver::Prepared;
-use super::variables::{Spent, Variables};
+use super::resolver::CompiledSettings;
+use super::variables::{StepBudget, Variables};
 use crate::crdt::Resolver;
 use crate::document::address::collection_of;
 use crate::document::path;
@@ -24,27 +24,27 @@ pub const ENFORCED_MAX: usize = 256;
 /// The name for a policy that is only previewed. Such a policy has no document and therefore no name of its own.
 pub const PREVIEWED: &str = "previewed";
 
-/// All active conflict policies of the cluster, parsed and sorted by name. [`Policies::choose`] finds the rule that
+/// All active conflict policies of the cluster, parsed and sorted by name. [`Policies::first_match`] finds the rule that
 /// selects the resolver for a conflict.
 #[derive(Debug, Default)]
 pub struct Policies {
-    by_name: BTreeMap<String, Ready>,
+    by_name: BTreeMap<String, CompiledPolicy>,
     /// The number of members in the cluster. Conditions can use it as `members`.
     pub members: usize,
 }
 
 /// A policy with its version, and with the parsed condition and resolver settings of each rule.
 #[derive(Debug)]
-struct Ready {
+struct CompiledPolicy {
     policy: Policy,
     version: String,
-    rules: Vec<(Option<Expression>, Prepared)>,
+    rules: Vec<(Option<Expression>, CompiledSettings)>,
 }
 
 /// The first policy rule that matches a conflict, with the resolver, the settings and the escalation that it
 /// prescribes.
 #[derive(Clone, Copy, Debug)]
-pub struct Choice<'a> {
+pub struct PolicyMatch<'a> {
     /// The name of the policy.
     pub policy: &'a str,
     /// A hash of the policy. It changes with every change of the policy.
@@ -54,7 +54,7 @@ pub struct Choice<'a> {
     /// Chooses or merges concurrent values.
     pub resolver: Resolver,
     /// The options of the resolver.
-    pub prepared: &'a Prepared,
+    pub settings: &'a CompiledSettings,
     /// What happens if the conflict stays open.
     pub escalate: Option<Escalate>,
 }
@@ -66,10 +66,10 @@ impl Policies {
         let version = blake3::hash(bytes.as_bytes()).to_hex()[..12].to_owned();
         let ready = |rule: &Rule| {
             let when = rule.when.as_deref().and_then(|text| Expression::parse(text).ok());
-            (when, Prepared::of(&rule.settings))
+            (when, CompiledSettings::new(&rule.settings))
         };
         let rules = policy.rules.iter().map(ready).collect();
-        self.by_name.insert(name.to_owned(), Ready { policy, version, rules });
+        self.by_name.insert(name.to_owned(), CompiledPolicy { policy, version, rules });
     }
 
     /// Forgets the policy with this name, if there is one.
@@ -88,20 +88,25 @@ impl Policies {
     }
 
     /// Counts the rules of all policies except `name`.
-    pub fn rules_beside(&self, name: &str) -> usize {
+    pub fn rule_count_except(&self, name: &str) -> usize {
         self.by_name.iter().filter(|(other, _)| *other != name).map(|(_, ready)| ready.rules.len()).sum()
     }
 
     /// Returns the first rule that matches a contested register. Also returns the errors from the conditions of earlier
     /// rules. A rule may use one of the `other_names` of a renamed register.
-    pub fn choose(&self, case: &Case<'_>, other_names: &[String], score: u32) -> (Option<Choice<'_>>, Vec<String>) {
+    pub fn first_match(
+        &self,
+        case: &Case<'_>,
+        other_names: &[String],
+        score: u32,
+    ) -> (Option<PolicyMatch<'_>>, Vec<String>) {
         let mut failed = Vec::new();
         if self.is_empty() {
             return (None, failed);
         }
         let collection = collection_of(case.document);
-        let own = Spent::default();
-        let variables = Variables::new(case.inputs.spent.unwrap_or(&own))
+        let own = StepBudget::default();
+        let variables = Variables::new(case.inputs.budget.unwrap_or(&own))
             .with("collection", collection)
             .with("id", id_of(case.document))
             .with("field", case.field)
@@ -127,7 +132,10 @@ impl Policies {
                         let escalate = rule.escalate;
                         let resolver = rule.resolver;
                         let rule = &rule.name;
-                        return (Some(Choice { policy, version, rule, resolver, prepared, escalate }), failed);
+                        return (
+                            Some(PolicyMatch { policy, version, rule, resolver, settings: prepared, escalate }),
+                            failed,
+                        );
                     }
                     Ok(false) => {}
                     Err(cause) => {
@@ -140,7 +148,7 @@ impl Policies {
         (None, failed)
     }
 
-    fn enforced(&self) -> impl Iterator<Item = (&String, &Ready)> {
+    fn enforced(&self) -> impl Iterator<Item = (&String, &CompiledPolicy)> {
         let mut rules = 0;
         self.by_name.iter().take_while(move |(_, ready)| {
             rules += ready.rules.len();
@@ -166,7 +174,7 @@ mod tests {
     use super::*;
     use crate::conflict::case::{CustomResolvers, ResolverInputs};
     use crate::conflict::parse_policy;
-    use crate::conflict::sample::siblings;
+    use crate::conflict::sample::sample_siblings;
 
     const TEXT: &str = "\
 [[rules]]
@@ -184,7 +192,7 @@ resolver = \"first_writer\"
 
     /// Returns the matching rule and the errors of conditions. The field belongs to `vms/1` and has two siblings.
     fn chosen(policies: &Policies, field: &str, doc: &Json) -> (Option<String>, Vec<String>) {
-        let siblings = siblings(&[json!(1), json!(2)], None);
+        let siblings = sample_siblings(&[json!(1), json!(2)], None);
         let fields = doc.as_object().unwrap();
         let custom_resolvers = CustomResolvers::default();
         let document = "vms/1";
@@ -192,7 +200,7 @@ resolver = \"first_writer\"
         let inputs = ResolverInputs::default();
         let case =
             Case { document, field, siblings: &siblings, fields, holds, custom_resolvers: &custom_resolvers, inputs };
-        let (choice, failed) = policies.choose(&case, &[], 4);
+        let (choice, failed) = policies.first_match(&case, &[], 4);
         (choice.map(|choice| choice.rule.to_owned()), failed)
     }
 
@@ -228,7 +236,7 @@ resolver = \"first_writer\"
         ["a", "b", "c", "d"].iter().for_each(|name| policies.put(name, full.clone()));
         policies.put("e", parse_policy(TEXT).unwrap());
         assert_eq!(chosen(&policies, "host", &json!({})).0, None);
-        assert_eq!((policies.rules_beside("e"), policies.rules_beside("a")), (ENFORCED_MAX, 194));
+        assert_eq!((policies.rule_count_except("e"), policies.rule_count_except("a")), (ENFORCED_MAX, 194));
         policies.remove("b");
         assert_eq!(chosen(&policies, "host", &json!({})).0.as_deref(), Some("rest"));
     }

@@ -24,8 +24,8 @@ pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
 use serde_json::Value as Json;
 
 use super::expression::Expression;
-use super::merge::Rules;
-use super::resolver::{VALUE_SEES, may_wait};
+use super::merge::MergeRules;
+use super::resolver::{EXPR_VARIABLES, may_wait};
 use crate::crdt::Resolver;
 use crate::document::address::check_collection;
 use crate::document::json::is_object;
@@ -36,7 +36,7 @@ use crate::document::toml::from_toml;
 pub const RULES_MAX: usize = 64;
 
 /// The variables that a `when` can use.
-pub(super) const CONDITION_SEES: &[&str] =
+pub(super) const CONDITION_VARIABLES: &[&str] =
     &["collection", "id", "field", "doc", "siblings", "base", "score", "members"];
 
 /// Parses JSON if the text starts with `{`, otherwise TOML. An error names the line.
@@ -70,15 +70,15 @@ fn check_policy(policy: &Policy, text: &str) -> Result<(), SchemaError> {
             return Err(refuse("name", cause.to_owned()));
         }
         check_rule(rule).map_err(|(what, cause)| refuse(&what, cause))?;
-        let when = rule.when.iter().map(|text| (text, CONDITION_SEES));
-        let expr = rule.settings.expr.iter().map(|text| (text, VALUE_SEES));
+        let when = rule.when.iter().map(|text| (text, CONDITION_VARIABLES));
+        let expr = rule.settings.expr.iter().map(|text| (text, EXPR_VARIABLES));
         for (expression, sees) in when.chain(expr) {
-            let parsed = Expression::parse_over(expression, sees);
+            let parsed = Expression::parse_with_variables(expression, sees);
             let first = expression.lines().next().unwrap_or_default();
             parsed.map_err(|error| refuse(first, error.to_string()))?;
         }
         if let Some(merge) = &rule.settings.merge {
-            let parsed = Rules::parse(&merge.to_string());
+            let parsed = MergeRules::parse(&merge.to_string());
             parsed.map_err(|error| refuse("merge", format!("`merge`: {}", error.cause)))?;
         }
     }

@@ -11,76 +11,76 @@ use super::advice::advise;
 use super::advisor::Advice;
 use super::case::{Case, Verdict, WaitsFor};
 use super::expression::Expression;
-use super::merge::Rules;
-use super::variables::{Spent, Variables};
-use super::{choosing, extreme, knowledge, merging};
+use super::merge::MergeRules;
+use super::variables::{StepBudget, Variables};
+use super::{choosing, knowledge, merging, min_max};
 use crate::crdt::Resolver;
-use crate::crdt::extreme::End;
+use crate::crdt::extreme::Extremum;
 use crate::document::patch::text_bytes;
 use crate::document::settings::{EXPRESSION_BYTES_MAX, Settings};
 
 /// The variables that an `expr` can use.
-pub const VALUE_SEES: &[&str] = &["siblings", "base", "doc", "id", "field"];
+pub const EXPR_VARIABLES: &[&str] = &["siblings", "base", "doc", "id", "field"];
 
 /// The settings of a field's resolver, with their CEL expression and their merge rules parsed once for use on many
 /// conflicts.
 #[derive(Debug, Default)]
-pub struct Prepared {
+pub struct CompiledSettings {
     /// The options of the resolver.
     pub settings: Settings,
     /// `None` if `expr` is missing or does not parse in this version.
     pub expression: Option<Expression>,
     /// The merge rules. The default rules apply if `merge` is missing or does not parse in this version.
-    pub merge: Rules,
+    pub merge: MergeRules,
 }
 
-impl Prepared {
+impl CompiledSettings {
     /// Parses the options once, for use on many conflicts.
-    pub fn of(settings: &Settings) -> Self {
+    pub fn new(settings: &Settings) -> Self {
         let expression = settings.expr.as_deref().and_then(|text| Expression::parse(text).ok());
-        let merge = settings.merge.as_ref().and_then(|json| Rules::parse(&json.to_string()).ok());
+        let merge = settings.merge.as_ref().and_then(|json| MergeRules::parse(&json.to_string()).ok());
         Self { settings: settings.clone(), expression, merge: merge.unwrap_or_default() }
     }
 }
 
 /// The result of a resolver and its fallbacks.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Resolved {
+pub struct ResolverOutcome {
     /// The first resolver that settles the conflict or waits for a decision. If all resolvers fail, this is the first
     /// resolver that was tried.
     pub resolver: Resolver,
     /// What the resolver decided.
     pub verdict: Verdict,
     /// The errors of the other resolvers that were tried, as `resolver: cause`.
-    pub unable: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 /// Tries a resolver, then its fallbacks in turn.
-pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Resolved {
+pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &CompiledSettings) -> ResolverOutcome {
     let mut first = None;
     let mut unable = Vec::new();
     for resolver in std::iter::once(resolver).chain(prepared.settings.fallback.iter().copied()) {
-        match resolve_with(case, resolver, prepared) {
+        match run_resolver(case, resolver, prepared) {
             Verdict::Unable(cause) => {
                 unable.push(format!("{}: {cause}", resolver.name()));
                 first.get_or_insert((resolver, Verdict::Unable(cause)));
             }
-            verdict => return Resolved { resolver, verdict, unable },
+            verdict => return ResolverOutcome { resolver, verdict, errors: unable },
         }
     }
     // The verdict already contains the first error.
     unable.drain(..1.min(unable.len()));
     let (resolver, verdict) = first.unwrap_or((resolver, Verdict::Waits(WaitsFor::Person)));
-    Resolved { resolver, verdict, unable }
+    ResolverOutcome { resolver, verdict, errors: unable }
 }
 
 /// Ends a wait: tries the fallbacks, and skips those that wait too. If none gives a value, the wait goes on.
-pub fn fall_back(case: &Case<'_>, prepared: &Prepared, mut waiting: Resolved) -> Resolved {
+pub fn fall_back(case: &Case<'_>, prepared: &CompiledSettings, mut waiting: ResolverOutcome) -> ResolverOutcome {
     for &resolver in &prepared.settings.fallback {
-        match resolve_with(case, resolver, prepared) {
-            Verdict::Unable(cause) => waiting.unable.push(format!("{}: {cause}", resolver.name())),
+        match run_resolver(case, resolver, prepared) {
+            Verdict::Unable(cause) => waiting.errors.push(format!("{}: {cause}", resolver.name())),
             Verdict::Waits(_) => {}
-            verdict => return Resolved { resolver, verdict, ..waiting },
+            verdict => return ResolverOutcome { resolver, verdict, ..waiting },
         }
     }
     waiting
@@ -112,7 +112,7 @@ pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
 }
 
 /// Tries one resolver, without its fallbacks.
-pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Verdict {
+pub fn run_resolver(case: &Case<'_>, resolver: Resolver, prepared: &CompiledSettings) -> Verdict {
     let as_values = || resolve_values(case, resolver, prepared);
     match knowledge::is_knowledge_conflict(case.document) {
         true => knowledge::resolve(case, resolver, &prepared.settings, as_values),
@@ -120,14 +120,14 @@ pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) ->
     }
 }
 
-fn resolve_values(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Verdict {
+fn resolve_values(case: &Case<'_>, resolver: Resolver, prepared: &CompiledSettings) -> Verdict {
     let settings = &prepared.settings;
     match resolver {
-        Resolver::LastWriter => choosing::settled(case.newest()),
-        Resolver::FirstWriter => choosing::settled(case.values().last()),
+        Resolver::LastWriter => choosing::settle_on(case.newest()),
+        Resolver::FirstWriter => choosing::settle_on(case.values().last()),
         Resolver::KeepAll => merging::keep_all(case),
-        Resolver::Max => extreme::resolve(case, End::Largest),
-        Resolver::Min => extreme::resolve(case, End::Smallest),
+        Resolver::Max => min_max::resolve(case, Extremum::Largest),
+        Resolver::Min => min_max::resolve(case, Extremum::Smallest),
         Resolver::Union => merging::union(case),
         Resolver::DeepMerge => merging::deep_merge(case, &prepared.merge),
         Resolver::Priority => choosing::priority(case, settings),
@@ -151,7 +151,7 @@ fn resolve_values(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> V
 }
 
 /// Applies the strategy that people would likely choose. If the advisor abstains, the fallback is tried.
-fn by_advice(case: &Case<'_>, prepared: &Prepared) -> Verdict {
+fn by_advice(case: &Case<'_>, prepared: &CompiledSettings) -> Verdict {
     let Some(trained_model) = case.inputs.trained_model else {
         return Verdict::Unable("the advisor is off: no model is trained".into());
     };
@@ -160,13 +160,13 @@ fn by_advice(case: &Case<'_>, prepared: &Prepared) -> Verdict {
         Advice::Use { strategy: Resolver::Priority, .. } if prepared.settings.order.is_empty() => {
             Verdict::Unable("the advisor chose `priority`, but the field has no `order`".into())
         }
-        Advice::Use { strategy, .. } => resolve_with(case, strategy, prepared),
+        Advice::Use { strategy, .. } => run_resolver(case, strategy, prepared),
     }
 }
 
 fn by_expression(case: &Case<'_>, expression: &Expression) -> Verdict {
-    let own = Spent::default();
-    let variables = Variables::new(case.inputs.spent.unwrap_or(&own))
+    let own = StepBudget::default();
+    let variables = Variables::new(case.inputs.budget.unwrap_or(&own))
         .with("siblings", case.siblings)
         .with("base", case.base().unwrap_or(&Json::Null))
         .with("doc", case.fields)
@@ -234,9 +234,9 @@ mod tests {
             fields: &none,
             holds: &|_| Ok(()),
             custom_resolvers: &custom_resolvers,
-            inputs: ResolverInputs { trained_model, contested: 1, score: 2, spent: None },
+            inputs: ResolverInputs { trained_model, contested: 1, score: 2, budget: None },
         };
-        let resolved = resolve(&case, Resolver::Advisor, &Prepared::of(&settings));
+        let resolved = resolve(&case, Resolver::Advisor, &CompiledSettings::new(&settings));
         (resolved.resolver, resolved.verdict)
     }
 

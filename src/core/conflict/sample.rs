@@ -19,7 +19,7 @@ const SIBLINGS_MAX: usize = 64;
 /// An example conflict and its expected result. It is used to test a policy.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Sample {
+pub struct SampleConflict {
     /// `collection/id`.
     pub document: String,
     /// The field that had concurrent values.
@@ -48,9 +48,9 @@ fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Resolver>,
 }
 
 /// The result of trying a policy on one example conflict: the rule that matched, the resolver and its value, and
-/// whether they meet the expectations of the [`Sample`].
+/// whether they meet the expectations of the [`SampleConflict`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Tried {
+pub struct PolicyTestResult {
     /// The document, as `collection/id`.
     pub document: String,
     /// The field that had concurrent values.
@@ -67,13 +67,13 @@ pub struct Tried {
     pub passed: bool,
     /// The expectations that were not met.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub missed: Vec<Missed>,
+    pub missed: Vec<FailedExpectation>,
 }
 
 /// A failed expectation in the test of a policy: the value, rule or resolver that an example conflict expected, and the
 /// one that the policy gave.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Missed {
+pub struct FailedExpectation {
     /// `value`, `rule` or `resolver`.
     pub what: &'static str,
     /// What the sample asked for.
@@ -83,7 +83,7 @@ pub struct Missed {
 }
 
 /// Creates siblings with these values and this base. The first value becomes the newest sibling.
-pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
+pub(super) fn sample_siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
     let sibling = |(n, value): (usize, &Json)| Sibling {
         value: value.clone(),
         dot: format!("sample:{n}"),
@@ -95,18 +95,23 @@ pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
     values.iter().enumerate().map(sibling).collect()
 }
 
-impl Sample {
+impl SampleConflict {
     /// The expectations that were not met.
-    fn missed(&self, value: Option<&Json>, rule: Option<&str>, resolver: Option<&str>) -> Vec<Missed> {
+    fn failed_expectations(
+        &self,
+        value: Option<&Json>,
+        rule: Option<&str>,
+        resolver: Option<&str>,
+    ) -> Vec<FailedExpectation> {
         let mut missed = Vec::new();
         let mut compare = |what: &'static str, expected: Option<Json>, came: Json| {
-            missed.extend(expected.filter(|expected| *expected != came).map(|expected| Missed {
+            missed.extend(expected.filter(|expected| *expected != came).map(|expected| FailedExpectation {
                 what,
                 expected,
                 came,
             }));
         };
-        // A missing value counts as `null` here. `Tried::cause` then says why there is no value.
+        // A missing value counts as `null` here. `PolicyTestResult::cause` then says why there is no value.
         compare("value", self.expect.clone(), value.cloned().unwrap_or(Json::Null));
         compare("rule", self.rule.clone().map(Json::from), rule.unwrap_or_default().into());
         compare("resolver", self.resolver.map(|wanted| wanted.name().into()), json!(resolver));
@@ -115,17 +120,17 @@ impl Sample {
 }
 
 /// Tries the policy on an example conflict. No invariants apply.
-pub fn try_policy(policy: &Policy, sample: &Sample) -> Tried {
-    let siblings = siblings(&sample.siblings[..sample.siblings.len().min(SIBLINGS_MAX)], sample.base.as_ref());
+pub fn try_policy(policy: &Policy, sample: &SampleConflict) -> PolicyTestResult {
+    let siblings = sample_siblings(&sample.siblings[..sample.siblings.len().min(SIBLINGS_MAX)], sample.base.as_ref());
     let mut fields = sample.fields.clone();
     fields.insert(sample.field.clone(), sample.siblings.first().cloned().unwrap_or(Json::Null));
     let custom_resolvers = CustomResolvers::default();
     if siblings.len() < 2 {
-        return Tried {
+        return PolicyTestResult {
             document: sample.document.clone(),
             field: sample.field.clone(),
             cause: Some("a conflict needs at least two siblings".to_owned()),
-            ..Tried::default()
+            ..PolicyTestResult::default()
         };
     }
     let case = Case {
@@ -139,19 +144,19 @@ pub fn try_policy(policy: &Policy, sample: &Sample) -> Tried {
     };
     let mut policies = Policies::default();
     policies.put("tried", policy.clone());
-    let (choice, mut failed) = policies.choose(&case, &[], score(&case, 1, false));
-    let done = choice.map(|choice| (choice.rule.to_owned(), resolve(&case, choice.resolver, choice.prepared)));
+    let (choice, mut failed) = policies.first_match(&case, &[], score(&case, 1, false));
+    let done = choice.map(|choice| (choice.rule.to_owned(), resolve(&case, choice.resolver, choice.settings)));
     let (value, cause) = match done.as_ref().map(|(_, resolved)| &resolved.verdict) {
         Some(Verdict::Settled(value) | Verdict::Merged(value, _)) => (Some(value.clone()), None),
         Some(Verdict::Unable(cause)) => (None, Some(cause.clone())),
         Some(Verdict::Waits(_)) => (None, Some("it waits for a decision".to_owned())),
         None => (None, Some("no rule applies".to_owned())),
     };
-    failed.extend(done.iter().flat_map(|(_, resolved)| resolved.unable.iter().cloned()));
+    failed.extend(done.iter().flat_map(|(_, resolved)| resolved.errors.iter().cloned()));
     let rule = done.as_ref().map(|(rule, _)| rule.clone());
     let resolver = done.as_ref().map(|(_, resolved)| resolved.resolver.name());
-    let missed = sample.missed(value.as_ref(), rule.as_deref(), resolver);
-    Tried {
+    let missed = sample.failed_expectations(value.as_ref(), rule.as_deref(), resolver);
+    PolicyTestResult {
         document: sample.document.clone(),
         field: sample.field.clone(),
         resolver,

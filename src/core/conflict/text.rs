@@ -19,7 +19,7 @@ const WORK_MAX: u64 = 1 << 27;
 
 /// The reason why texts do not merge.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unmerged {
+pub enum TextMergeError {
     #[error("the texts are longer than {} KiB together", TEXT_BYTES_MAX >> 10)]
     TooLong,
     #[error("the texts differ in too many lines or words")]
@@ -33,17 +33,17 @@ pub enum Unmerged {
 /// One hunk in the diff between the base and a sibling: it replaces the tokens `start..end` of the base with `after`. A
 /// token is a line or a word.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Edit<'t> {
+struct TextHunk<'t> {
     start: usize,
     end: usize,
     after: &'t [&'t str],
 }
 
 /// Applies the edits of all texts to the base.
-pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
+pub fn merge_texts(base: &str, texts: &[&str]) -> Result<String, TextMergeError> {
     let bytes = texts.iter().map(|text| text.len()).fold(base.len(), usize::saturating_add);
     if bytes > TEXT_BYTES_MAX {
-        return Err(Unmerged::TooLong);
+        return Err(TextMergeError::TooLong);
     }
     let has_lines = texts.iter().chain([&base]).any(|text| text.lines().nth(1).is_some());
     let base = tokens(base, has_lines);
@@ -57,8 +57,8 @@ pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
     all.dedup();
     if let Some(pair) = all.windows(2).find(|pair| pair[1].start <= pair[0].end) {
         return Err(match has_lines {
-            true => Unmerged::SameLines((pair[1].start + 1).min(base.len()).max(1)),
-            false => Unmerged::SameWords(excerpt(&base, pair[1].start..pair[0].end)),
+            true => TextMergeError::SameLines((pair[1].start + 1).min(base.len()).max(1)),
+            false => TextMergeError::SameWords(excerpt(&base, pair[1].start..pair[0].end)),
         });
     }
     let mut text = String::new();
@@ -82,19 +82,19 @@ fn excerpt(words: &[&str], Range { start, end }: Range<usize>) -> String {
 }
 
 /// Subtracts the cost of the comparison from `work`, and then returns the edits that turn `base` into `text`.
-fn edits<'t>(base: &[&'t str], text: &'t [&'t str], work: &mut u64) -> Result<Vec<Edit<'t>>, Unmerged> {
+fn edits<'t>(base: &[&'t str], text: &'t [&'t str], work: &mut u64) -> Result<Vec<TextHunk<'t>>, TextMergeError> {
     // The diff skips the common beginning and end.
     let start = base.iter().zip(text).take_while(|(a, b)| a == b).count();
     let end = base.iter().rev().zip(text.iter().rev()).take_while(|(a, b)| a == b).count();
     let differ = (base.len() + text.len() - 2 * (start + end).min(base.len().min(text.len()))) as u64;
-    *work = work.checked_sub(differ * differ).ok_or(Unmerged::TooDifferent)?;
+    *work = work.checked_sub(differ * differ).ok_or(TextMergeError::TooDifferent)?;
     let mut input = InternedInput::default();
     input.update_before(base.iter().copied());
     input.update_after(text.iter().copied());
     let mut diff = Diff::compute(Algorithm::Myers, &input);
     // Among equal lines, an edit has several possible places. The same edit must get the same place in each text.
     diff.postprocess_no_heuristic(&input);
-    let edits = diff.hunks().map(|hunk| Edit {
+    let edits = diff.hunks().map(|hunk| TextHunk {
         start: hunk.before.start as usize,
         end: hunk.before.end as usize,
         after: &text[hunk.after.start as usize..hunk.after.end as usize],
@@ -110,7 +110,7 @@ mod tests {
 
     #[track_caller]
     fn merges(base: &str, texts: &[&str], expected: &str) {
-        assert_eq!(merged(base, texts).as_deref(), Ok(expected));
+        assert_eq!(merge_texts(base, texts).as_deref(), Ok(expected));
     }
 
     #[test]
@@ -140,9 +140,12 @@ mod tests {
             ("allow", "allow ann", "allow bob"),
             ("allow ann and bob", "allow ann", "allow ann and not bob"),
         ] {
-            assert!(matches!(merged(base, &[one, two]), Err(Unmerged::SameWords(_))), "{base}");
+            assert!(matches!(merge_texts(base, &[one, two]), Err(TextMergeError::SameWords(_))), "{base}");
         }
-        assert_eq!(merged("a big red fox", &["a fox", "a big blue fox"]), Err(Unmerged::SameWords("red".into())));
+        assert_eq!(
+            merge_texts("a big red fox", &["a fox", "a big blue fox"]),
+            Err(TextMergeError::SameWords("red".into()))
+        );
     }
 
     /// `git merge-file` and `diff3` report a conflict for each of these.
@@ -156,9 +159,9 @@ mod tests {
             ("allow ann\nallow bob\ndeny cy\nallow di\n", "allow ann\nallow bob\ndeny cy\ndeny di\n", 3),
             ("deny cy\n", "allow ann\nallow di\nallow bob\ndeny cy\n", 2),
         ] {
-            assert_eq!(merged(base, &[one, two]), Err(Unmerged::SameLines(line)), "{one:?} {two:?}");
+            assert_eq!(merge_texts(base, &[one, two]), Err(TextMergeError::SameLines(line)), "{one:?} {two:?}");
         }
-        assert_eq!(merged("a b", &["A b", "a B\nc"]), Err(Unmerged::SameLines(1)), "one side has lines");
+        assert_eq!(merge_texts("a b", &["A b", "a B\nc"]), Err(TextMergeError::SameLines(1)), "one side has lines");
     }
 
     #[test]
@@ -169,25 +172,25 @@ mod tests {
     #[test]
     fn texts_too_long_or_too_different_are_not_merged() {
         let long = "a\n".repeat(TEXT_BYTES_MAX / 4);
-        assert_eq!(merged(&long, &[&long]).as_deref(), Ok(long.as_str()));
-        assert_eq!(merged(&long, &[&long, "a"]), Err(Unmerged::TooLong));
+        assert_eq!(merge_texts(&long, &[&long]).as_deref(), Ok(long.as_str()));
+        assert_eq!(merge_texts(&long, &[&long, "a"]), Err(TextMergeError::TooLong));
         let words = |seed: u32| {
             let word = |n: u32| ["a ", "b ", "c ", "d "][(n.wrapping_mul(seed) >> 7) as usize % 4];
             (0..20_000).map(word).collect::<String>()
         };
-        assert_eq!(merged(&words(2_654_435_761), &[&words(40_503)]), Err(Unmerged::TooDifferent));
+        assert_eq!(merge_texts(&words(2_654_435_761), &[&words(40_503)]), Err(TextMergeError::TooDifferent));
         // Long texts merge if only a few words differ.
         let prose = words(2_654_435_761);
-        assert!(merged(&prose, &[&format!("{prose}and more")]).is_ok());
+        assert!(merge_texts(&prose, &[&format!("{prose}and more")]).is_ok());
     }
 
     proptest! {
         /// Unchanged siblings have no effect. If only one sibling changed, its text is the result.
         #[test]
         fn a_single_changed_text_is_the_result(base in "[ab é\\n👩‍👧]{0,24}", text in "[ab é\\n👩‍👧]{0,24}") {
-            prop_assert_eq!(merged(&base, &[&text]), Ok(text.clone()));
-            prop_assert_eq!(merged(&base, &[&base, &text, &base]), Ok(text.clone()));
-            prop_assert_eq!(merged(&base, &[&text, &text]), Ok(text));
+            prop_assert_eq!(merge_texts(&base, &[&text]), Ok(text.clone()));
+            prop_assert_eq!(merge_texts(&base, &[&base, &text, &base]), Ok(text.clone()));
+            prop_assert_eq!(merge_texts(&base, &[&text, &text]), Ok(text));
         }
 
         #[test]
@@ -206,8 +209,8 @@ mod tests {
             let base = text(0);
             let one = text(1);
             let two = text(2);
-            let result = merged(&base, &[&one, &two]);
-            prop_assert_eq!(&result, &merged(&base, &[&two, &one]));
+            let result = merge_texts(&base, &[&one, &two]);
+            prop_assert_eq!(&result, &merge_texts(&base, &[&two, &one]));
             for line in result.iter().flat_map(|text| text.lines()) {
                 prop_assert!(one.lines().chain(two.lines()).any(|written| written == line), "{result:?}");
             }
@@ -219,7 +222,7 @@ mod tests {
             head in "[ab ]{0,12}", tail in "[ab ]{0,12}", one in "[ab ]{0,12}", two in "[ab ]{0,12}",
         ) {
             let text = |head: &str, tail: &str| format!("{head}\n#\n{tail}");
-            let merged = merged(&text(&head, &tail), &[&text(&one, &tail), &text(&head, &two)]);
+            let merged = merge_texts(&text(&head, &tail), &[&text(&one, &tail), &text(&head, &two)]);
             prop_assert_eq!(merged, Ok(text(&one, &two)));
         }
     }

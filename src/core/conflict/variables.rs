@@ -25,7 +25,7 @@ pub struct Variables<'a> {
     /// Sorted by name. A filter can have hundreds of variables.
     given: SmallVec<[Variable<'a>; 8]>,
     /// The budget for all expressions that use these variables.
-    pub(super) spent: &'a Spent,
+    pub(super) budget: &'a StepBudget,
 }
 
 #[derive(Debug)]
@@ -40,35 +40,35 @@ struct Variable<'a> {
 /// into CEL's own form, only when an expression first needs it.
 #[derive(Debug)]
 struct LazyValue<'a> {
-    source: Source<'a>,
-    size: OnceLock<Size>,
-    made: OnceLock<Box<dyn Val + 'a>>,
+    source: VariableSource<'a>,
+    size: OnceLock<ValueSize>,
+    converted: OnceLock<Box<dyn Val + 'a>>,
 }
 
 /// The measurements of a value from which the cost of a CEL expression that reads it is estimated: how many elements it
 /// has, and what copying it or its largest element costs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Size {
+pub(super) struct ValueSize {
     /// The number of elements in a list, or of members in an object.
     pub len: u64,
     /// The largest `len` of any value inside this value, at any depth.
     inner_len: u64,
-    pub all: Extent,
+    pub all: CopyCost,
     /// The size of the largest element.
-    largest: Extent,
+    largest: CopyCost,
 }
 
 /// The estimated memory and time that it takes to copy a value, or to compare it with another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Extent {
+pub(super) struct CopyCost {
     pub bytes: u64,
     pub ns: u64,
 }
 
 /// `VALUE` is the cost of one value. `ENTRY` is the additional cost to allocate, hash and move one entry of an object.
 /// Comparing an entry costs a fraction of copying it.
-const VALUE: Extent = Extent { bytes: 48, ns: 40 };
-const ENTRY: Extent = Extent { bytes: 64, ns: 200 };
+const VALUE: CopyCost = CopyCost { bytes: 48, ns: 40 };
+const ENTRY: CopyCost = CopyCost { bytes: 64, ns: 200 };
 /// The bytes of text that can be copied or compared in 1 ns. Keys cost 1 ns per byte, because they are also hashed.
 const TEXT_BYTES_PER_NS: u64 = 4;
 
@@ -81,33 +81,33 @@ pub(crate) const STEP_NS: u64 = 200;
 /// estimated worst case before it runs, and is refused if too few steps are left. All expressions about one document
 /// share one budget.
 #[derive(Debug)]
-pub struct Spent {
-    steps: AtomicU64,
-    most: u64,
+pub struct StepBudget {
+    used: AtomicU64,
+    limit: u64,
     /// The steps that prepare and end evaluations, also refused ones. They do not count against the budget.
     overhead: AtomicU64,
 }
 
-impl Default for Spent {
+impl Default for StepBudget {
     fn default() -> Self {
-        Self::of(STEPS_MAX)
+        Self::with_limit(STEPS_MAX)
     }
 }
 
-impl Spent {
+impl StepBudget {
     /// A budget of `most` steps.
-    pub fn of(most: u64) -> Self {
-        Self { steps: AtomicU64::new(0), most, overhead: AtomicU64::new(0) }
+    pub fn with_limit(most: u64) -> Self {
+        Self { used: AtomicU64::new(0), limit: most, overhead: AtomicU64::new(0) }
     }
 
     /// The evaluation steps that were used so far.
-    pub fn steps(&self) -> u64 {
-        self.steps.load(Ordering::Relaxed)
+    pub fn used_steps(&self) -> u64 {
+        self.used.load(Ordering::Relaxed)
     }
 
     /// The whole cost so far, in steps.
-    pub fn work(&self) -> u64 {
-        self.steps() + self.overhead.load(Ordering::Relaxed)
+    pub fn total_steps(&self) -> u64 {
+        self.used_steps() + self.overhead.load(Ordering::Relaxed)
     }
 
     pub(super) fn add_overhead(&self, steps: u64) {
@@ -115,19 +115,19 @@ impl Spent {
     }
 
     /// Takes steps from the budget. If the budget is too small, the error contains the number of remaining steps.
-    pub(super) fn take(&self, steps: u64) -> Result<(), u64> {
-        let left = self.most.saturating_sub(self.steps());
+    pub(super) fn try_charge(&self, steps: u64) -> Result<(), u64> {
+        let left = self.limit.saturating_sub(self.used_steps());
         if steps > left {
             return Err(left);
         }
-        self.steps.fetch_add(steps, Ordering::Relaxed);
+        self.used.fetch_add(steps, Ordering::Relaxed);
         Ok(())
     }
 }
 
 /// The borrowed data behind a variable of a CEL expression, before it is converted into CEL's own form.
 #[derive(Clone, Copy, Debug)]
-pub enum Source<'a> {
+pub enum VariableSource<'a> {
     /// Any JSON value.
     Json(&'a Json),
     /// A JSON object.
@@ -148,18 +148,18 @@ impl<'a> Variables<'a> {
     pub(super) const NAMES: &'static str = "";
 
     /// An empty set of variables. Evaluations add their cost to `spent`.
-    pub fn new(spent: &'a Spent) -> Self {
-        Self { given: SmallVec::new(), spent }
+    pub fn new(spent: &'a StepBudget) -> Self {
+        Self { given: SmallVec::new(), budget: spent }
     }
 
     /// Adds a variable.
-    pub fn with(mut self, name: &'static str, source: impl Into<Source<'a>>) -> Self {
+    pub fn with(mut self, name: &'static str, source: impl Into<VariableSource<'a>>) -> Self {
         self.add(name, source);
         self
     }
 
     /// Each name must be added only once.
-    pub fn add(&mut self, name: &'a str, source: impl Into<Source<'a>>) {
+    pub fn add(&mut self, name: &'a str, source: impl Into<VariableSource<'a>>) {
         let at = self.given.partition_point(|variable| variable.name <= name);
         self.given.insert(at, Variable { name, whole: LazyValue::of(source.into()), members: OnceLock::new() });
     }
@@ -175,35 +175,35 @@ impl<'a> Variables<'a> {
     }
 
     /// The size of a variable, or of one of its members. The flag is true if the value was already copied.
-    pub(super) fn size(&self, name: &str, member: Option<&str>) -> Option<(Size, bool)> {
+    pub(super) fn size(&self, name: &str, member: Option<&str>) -> Option<(ValueSize, bool)> {
         let found = self.find(name, member).or_else(|| self.find(name, Some(Self::NAMES)))?;
         let size = match found.source {
             // Measuring a simple value is faster than caching its size.
-            Source::Json(Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_)) => found.source.size(),
+            VariableSource::Json(Json::Null | Json::Bool(_) | Json::Number(_) | Json::String(_)) => found.source.size(),
             source => *found.size.get_or_init(|| source.size()),
         };
-        Some((size, found.made.get().is_some()))
+        Some((size, found.converted.get().is_some()))
     }
 }
 
 /// Returns the members of an object, and adds the special member [`Variables::NAMES`].
 fn parts(members: &Map<String, Json>) -> BTreeMap<&str, LazyValue<'_>> {
-    let named = members.iter().map(|(name, value)| (name.as_str(), LazyValue::of(Source::Json(value))));
-    named.chain([(Variables::NAMES, LazyValue::of(Source::Names(members)))]).collect()
+    let named = members.iter().map(|(name, value)| (name.as_str(), LazyValue::of(VariableSource::Json(value))));
+    named.chain([(Variables::NAMES, LazyValue::of(VariableSource::Names(members)))]).collect()
 }
 
 impl<'a> LazyValue<'a> {
-    fn of(source: Source<'a>) -> Self {
-        Self { source, size: OnceLock::new(), made: OnceLock::new() }
+    fn of(source: VariableSource<'a>) -> Self {
+        Self { source, size: OnceLock::new(), converted: OnceLock::new() }
     }
 
     fn value(&self) -> &(dyn Val + 'a) {
-        &**self.made.get_or_init(|| self.source.make())
+        &**self.converted.get_or_init(|| self.source.to_cel())
     }
 }
 
-impl Extent {
-    pub fn and(self, other: Self) -> Self {
+impl CopyCost {
+    pub fn plus(self, other: Self) -> Self {
         Self { bytes: self.bytes.saturating_add(other.bytes), ns: self.ns.saturating_add(other.ns) }
     }
 
@@ -212,40 +212,40 @@ impl Extent {
     }
 }
 
-impl Size {
+impl ValueSize {
     pub fn scalar() -> Self {
         Self { all: VALUE, ..Self::default() }
     }
 
     pub fn text(text: &str) -> Self {
         let len = text.len() as u64;
-        let all = VALUE.and(Extent { bytes: len, ns: len / TEXT_BYTES_PER_NS });
+        let all = VALUE.plus(CopyCost { bytes: len, ns: len / TEXT_BYTES_PER_NS });
         Self { all, ..Self::scalar() }
     }
 
-    pub fn list(items: impl Iterator<Item = Size>) -> Self {
+    pub fn list(items: impl Iterator<Item = ValueSize>) -> Self {
         let mut list = Self::scalar();
         for item in items {
             list.len += 1;
             list.inner_len = list.inner_len.max(item.len).max(item.inner_len);
-            list.all = list.all.and(item.all);
+            list.all = list.all.plus(item.all);
             list.largest = list.largest.max(item.all);
         }
         list
     }
 
     /// The size of an entry of an object. Every comparison and every copy hashes the key.
-    fn entry(key: &str, value: Size) -> Self {
+    fn entry(key: &str, value: ValueSize) -> Self {
         let len = key.len() as u64;
-        Self { all: value.all.and(ENTRY).and(Extent { bytes: len, ns: len }), ..value }
+        Self { all: value.all.plus(ENTRY).plus(CopyCost { bytes: len, ns: len }), ..value }
     }
 
     /// Adds two sizes. The result is an upper bound for each value, and for the concatenation of two lists.
-    pub fn and(self, other: Self) -> Self {
+    pub fn plus(self, other: Self) -> Self {
         Self {
             len: self.len.saturating_add(other.len),
             inner_len: self.inner_len.max(other.inner_len),
-            all: self.all.and(other.all),
+            all: self.all.plus(other.all),
             largest: self.largest.max(other.largest),
         }
     }
@@ -257,16 +257,16 @@ impl Size {
 
     /// The size of the loop variable in one iteration. The whole loop reads each element once, so an iteration costs
     /// the average time of an element.
-    pub fn item(self) -> Self {
+    pub fn loop_item(self) -> Self {
         let ns = self.all.ns.div_ceil(self.len.max(1));
-        let one = Extent { ns, ..self.largest };
+        let one = CopyCost { ns, ..self.largest };
         Self { all: one, largest: one, ..self.element() }
     }
 
     /// The size of a list that gets one value of this size in each iteration of a loop.
     pub fn times(self, rounds: u64) -> Self {
-        let Extent { bytes, ns } = self.all;
-        let all = Extent { bytes: bytes.saturating_mul(rounds), ns: ns.saturating_mul(rounds) };
+        let CopyCost { bytes, ns } = self.all;
+        let all = CopyCost { bytes: bytes.saturating_mul(rounds), ns: ns.saturating_mul(rounds) };
         Self { len: rounds, inner_len: self.inner_len.max(self.len), all, largest: self.all }
     }
 
@@ -302,45 +302,45 @@ impl VariableResolver for ExpressionScope<'_, '_> {
     }
 }
 
-impl<'a> Source<'a> {
+impl<'a> VariableSource<'a> {
     /// The members, if the value is an object.
     fn members(self) -> Option<&'a Map<String, Json>> {
         match self {
-            Source::Json(json) => json.as_object(),
-            Source::Object(members) => Some(members),
+            VariableSource::Json(json) => json.as_object(),
+            VariableSource::Object(members) => Some(members),
             _ => None,
         }
     }
 
-    fn size(self) -> Size {
-        let entries = |members: &Map<String, Json>, of: fn(&Json) -> Size| {
-            Size::list(members.iter().map(|(key, value)| Size::entry(key, of(value))))
+    fn size(self) -> ValueSize {
+        let entries = |members: &Map<String, Json>, of: fn(&Json) -> ValueSize| {
+            ValueSize::list(members.iter().map(|(key, value)| ValueSize::entry(key, of(value))))
         };
         match self {
-            Source::Json(json) => Size::of(json),
-            Source::Object(members) => entries(members, Size::of),
-            Source::Names(members) => entries(members, |_| Size::scalar()),
-            Source::Siblings(siblings) => Size::list(siblings.iter().map(|sibling| {
+            VariableSource::Json(json) => ValueSize::of(json),
+            VariableSource::Object(members) => entries(members, ValueSize::of),
+            VariableSource::Names(members) => entries(members, |_| ValueSize::scalar()),
+            VariableSource::Siblings(siblings) => ValueSize::list(siblings.iter().map(|sibling| {
                 let parts = [
-                    ("value", Size::of(&sibling.value)),
-                    ("at", Size::scalar()),
-                    ("replica", Size::text(&sibling.replica)),
+                    ("value", ValueSize::of(&sibling.value)),
+                    ("at", ValueSize::scalar()),
+                    ("replica", ValueSize::text(&sibling.replica)),
                 ];
-                Size::list(parts.into_iter().map(|(key, value)| Size::entry(key, value)))
+                ValueSize::list(parts.into_iter().map(|(key, value)| ValueSize::entry(key, value)))
             })),
-            Source::Text(text) => Size::text(text),
-            Source::Number(_) => Size::scalar(),
+            VariableSource::Text(text) => ValueSize::text(text),
+            VariableSource::Number(_) => ValueSize::scalar(),
         }
     }
 
-    fn make(self) -> Box<dyn Val + 'a> {
+    fn to_cel(self) -> Box<dyn Val + 'a> {
         match self {
-            Source::Json(json) => of_json(json),
-            Source::Object(members) => of_members(members),
-            Source::Names(members) => map(members.keys().map(|name| (name.as_str(), of_json(&Json::Null)))),
-            Source::Siblings(siblings) => list(siblings.iter().map(of_sibling)),
-            Source::Text(text) => Box::new(CelString::from(text)),
-            Source::Number(number) => of_number(&number.into()),
+            VariableSource::Json(json) => json_to_cel(json),
+            VariableSource::Object(members) => of_members(members),
+            VariableSource::Names(members) => map(members.keys().map(|name| (name.as_str(), json_to_cel(&Json::Null)))),
+            VariableSource::Siblings(siblings) => list(siblings.iter().map(of_sibling)),
+            VariableSource::Text(text) => Box::new(CelString::from(text)),
+            VariableSource::Number(number) => of_number(&number.into()),
         }
     }
 }
@@ -374,24 +374,24 @@ pub fn to_json(value: &Value) -> Option<Json> {
 }
 
 /// Converts JSON to a value of CEL. Integers become CEL's signed integers, so that `x == 5` works as expected.
-pub fn of_json(json: &Json) -> Box<dyn Val + '_> {
+pub fn json_to_cel(json: &Json) -> Box<dyn Val + '_> {
     match json {
         Json::Null => Box::new(CelNull),
         Json::Bool(on) => Box::new(CelBool::from(*on)),
         Json::String(text) => Box::new(CelString::from(text.as_str())),
         Json::Number(number) => of_number(number),
-        Json::Array(items) => list(items.iter().map(of_json)),
+        Json::Array(items) => list(items.iter().map(json_to_cel)),
         Json::Object(members) => of_members(members),
     }
 }
 
 fn of_members(members: &Map<String, Json>) -> Box<dyn Val + '_> {
-    map(members.iter().map(|(key, value)| (key.as_str(), of_json(value))))
+    map(members.iter().map(|(key, value)| (key.as_str(), json_to_cel(value))))
 }
 
 fn of_sibling(sibling: &Sibling) -> Box<dyn Val + '_> {
     map([
-        ("value", of_json(&sibling.value)),
+        ("value", json_to_cel(&sibling.value)),
         ("at", of_number(&sibling.at.into())),
         ("replica", Box::new(CelString::from(sibling.replica.as_str()))),
     ])
@@ -414,32 +414,32 @@ fn map<'a>(members: impl IntoIterator<Item = (&'a str, Box<dyn Val + 'a>)>) -> B
     Box::new(CelMap::from(members.collect::<HashMap<_, _>>()))
 }
 
-impl<'a> From<&'a Json> for Source<'a> {
+impl<'a> From<&'a Json> for VariableSource<'a> {
     fn from(json: &'a Json) -> Self {
-        Source::Json(json)
+        VariableSource::Json(json)
     }
 }
 
-impl<'a> From<&'a Map<String, Json>> for Source<'a> {
+impl<'a> From<&'a Map<String, Json>> for VariableSource<'a> {
     fn from(members: &'a Map<String, Json>) -> Self {
-        Source::Object(members)
+        VariableSource::Object(members)
     }
 }
 
-impl<'a> From<&'a [Sibling]> for Source<'a> {
+impl<'a> From<&'a [Sibling]> for VariableSource<'a> {
     fn from(siblings: &'a [Sibling]) -> Self {
-        Source::Siblings(siblings)
+        VariableSource::Siblings(siblings)
     }
 }
 
-impl<'a> From<&'a str> for Source<'a> {
+impl<'a> From<&'a str> for VariableSource<'a> {
     fn from(text: &'a str) -> Self {
-        Source::Text(text)
+        VariableSource::Text(text)
     }
 }
 
-impl From<u64> for Source<'_> {
+impl From<u64> for VariableSource<'_> {
     fn from(number: u64) -> Self {
-        Source::Number(number)
+        VariableSource::Number(number)
     }
 }

@@ -16,12 +16,12 @@ const CANDIDATES_MAX: usize = 256;
 
 /// What identifies an object in a list across edits: the name of its first member from [`IDENTIFYING`], and the value
 /// of that member, as in `("name", "http")`.
-pub type Identity<'a> = (&'static str, &'a Json);
+pub type ElementIdentity<'a> = (&'static str, &'a Json);
 
 /// Where an element of the new list comes from, as [`align`] finds it by comparing the list with its old version. The
 /// numbers are indexes into the old list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Source {
+pub enum ElementSource {
     /// The element is this old element, perhaps with changes inside.
     Kept(usize),
     /// Like `Kept`, but the element has changed places with others.
@@ -31,21 +31,21 @@ pub enum Source {
     New,
 }
 
-pub fn identity(element: &Json) -> Option<Identity<'_>> {
+pub fn identity(element: &Json) -> Option<ElementIdentity<'_>> {
     identity_by(|name| element.get(name))
 }
 
 /// Like [`identity`], for an element whose members `get` returns.
-pub fn identity_by<'a>(get: impl Fn(&str) -> Option<&'a Json>) -> Option<Identity<'a>> {
+pub fn identity_by<'a>(get: impl Fn(&str) -> Option<&'a Json>) -> Option<ElementIdentity<'a>> {
     let first = IDENTIFYING.into_iter().find_map(|name| Some((name, get(name)?)));
     first.filter(|(_, value)| value.is_string() || value.is_number())
 }
 
-/// Finds the elements of a list by their [`Identity`]. The value is the index of the element, or `None` if several
+/// Finds the elements of a list by their [`ElementIdentity`]. The value is the index of the element, or `None` if several
 /// elements have that identity.
-pub type Indexes<'a> = FxHashMap<Identity<'a>, Option<usize>>;
+pub type IndexByIdentity<'a> = FxHashMap<ElementIdentity<'a>, Option<usize>>;
 
-pub fn indexes(list: &[Json]) -> Indexes<'_> {
+pub fn index_by_identity(list: &[Json]) -> IndexByIdentity<'_> {
     let mut indexes = FxHashMap::default();
     for (index, identity) in list.iter().enumerate().filter_map(|(index, it)| Some((index, identity(it)?))) {
         indexes.entry(identity).and_modify(|only| *only = None).or_insert(Some(index));
@@ -54,9 +54,9 @@ pub fn indexes(list: &[Json]) -> Indexes<'_> {
 }
 
 /// The source of each element of `new`. `is_same` says whether an old element has become a new one by a change inside.
-pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> bool) -> Vec<Source> {
-    let before = indexes(old);
-    let after = indexes(new);
+pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> bool) -> Vec<ElementSource> {
+    let before = index_by_identity(old);
+    let after = index_by_identity(new);
     let old_index = |it: &'a Json| identity(it).and_then(|it| after.get(&it)?.and(*before.get(&it)?));
     let mut input = InternedInput { before: Vec::new(), after: Vec::new(), interner: Interner::new(old.len()) };
     input.update_before(old.iter().map(|it| old_index(it).ok_or(it)));
@@ -73,33 +73,33 @@ pub fn align<'a>(old: &'a [Json], new: &'a [Json], is_same: fn(&Json, &Json) -> 
     let moves =
         FxHashMap::from_iter(added.filter_map(|to| Some((to, removed.get_mut(&input.after[to])?.pop_front()?))));
     let moved = FxHashSet::from_iter(moves.values().copied());
-    let replace = |gone: Range<usize>, come: Range<usize>, sources: &mut [Source]| {
+    let replace = |gone: Range<usize>, come: Range<usize>, sources: &mut [ElementSource]| {
         let gone = gone.filter(|n| identity(&old[*n]).is_none() && !moved.contains(n));
         let come = come.filter(|n| identity(&new[*n]).is_none() && !moves.contains_key(n));
-        gone.zip(come).for_each(|(from, to)| sources[to] = Source::Replaces(from));
+        gone.zip(come).for_each(|(from, to)| sources[to] = ElementSource::Replaces(from));
     };
     let mut sources = Vec::with_capacity(new.len());
     let mut next = 0;
     for hunk in diff.hunks() {
-        sources.extend((next..hunk.before.start as usize).map(Source::Kept));
+        sources.extend((next..hunk.before.start as usize).map(ElementSource::Kept));
         next = hunk.before.end as usize;
         let mut from = hunk.before.start as usize;
         let mut to = sources.len();
         for element in &new[hunk.after.start as usize..hunk.after.end as usize] {
             let is_source = |n: &usize| !moved.contains(n) && is_same(&old[*n], element);
             if let Some(source) = moves.get(&sources.len()) {
-                sources.push(Source::Moved(*source));
+                sources.push(ElementSource::Moved(*source));
             } else if let Some(kept) = (from..next).take(CANDIDATES_MAX).find(is_source) {
                 replace(from..kept, to..sources.len(), &mut sources);
-                sources.push(Source::Kept(kept));
+                sources.push(ElementSource::Kept(kept));
                 from = kept + 1;
                 to = sources.len();
             } else {
-                sources.push(Source::New);
+                sources.push(ElementSource::New);
             }
         }
         replace(from..next, to..sources.len(), &mut sources);
     }
-    sources.extend((next..old.len()).map(Source::Kept));
+    sources.extend((next..old.len()).map(ElementSource::Kept));
     sources
 }

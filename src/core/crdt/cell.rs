@@ -109,8 +109,8 @@ pub struct CellRef<'a> {
 
 impl<'a> CellRef<'a> {
     #[inline]
-    pub fn entries(&self) -> Entries<'a> {
-        Entries { rest: self.packed }
+    pub fn entries(&self) -> CellEntries<'a> {
+        CellEntries { rest: self.packed }
     }
 
     /// False if the cell has only tombstones.
@@ -120,7 +120,7 @@ impl<'a> CellRef<'a> {
     }
 
     /// Each entry, with a cell that has only this entry.
-    pub fn singles(self) -> impl Iterator<Item = (EntryRef<'a>, Self)> {
+    pub fn single_entry_cells(self) -> impl Iterator<Item = (EntryRef<'a>, Self)> {
         let mut rest = self.packed;
         std::iter::from_fn(move || {
             let (entry, tail) = EntryRef::split_from(rest)?;
@@ -129,19 +129,19 @@ impl<'a> CellRef<'a> {
     }
 
     /// Entries with a value. Reads ignore all other entries.
-    pub fn valued(&self) -> impl Iterator<Item = EntryRef<'a>> + use<'a> {
+    pub fn live_entries(&self) -> impl Iterator<Item = EntryRef<'a>> + use<'a> {
         self.entries().filter(|entry| entry.value.is_some())
     }
 }
 
-/// Iterates over the entries in the order of their dots. It stops at invalid bytes. Use [`entries_are_whole`] to detect
+/// Iterates over the entries in the order of their dots. It stops at invalid bytes. Use [`entries_are_well_formed`] to detect
 /// such bytes.
 #[derive(Clone, Debug)]
-pub struct Entries<'a> {
+pub struct CellEntries<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Iterator for Entries<'a> {
+impl<'a> Iterator for CellEntries<'a> {
     type Item = EntryRef<'a>;
 
     #[inline]
@@ -154,7 +154,7 @@ impl<'a> Iterator for Entries<'a> {
 
 /// Read access to the cells of one document, by key. This is all that the field types need from a document, so they do
 /// not depend on how documents are stored.
-pub trait Lookup: std::fmt::Debug {
+pub trait CellLookup: std::fmt::Debug {
     /// Finds a cell by its encoded key.
     fn cell(&self, key: &[u8]) -> Option<CellRef<'_>>;
 }
@@ -179,7 +179,7 @@ impl PlannedOp {
 }
 
 /// Returns true if `packed` contains only complete entries, sorted by dot. Use it to check bytes from a disk.
-pub fn entries_are_whole(packed: &[u8]) -> bool {
+pub fn entries_are_well_formed(packed: &[u8]) -> bool {
     let mut rest = packed;
     let mut last = None;
     while !rest.is_empty() {
@@ -200,7 +200,7 @@ pub fn apply_op(cell: &[u8], superseded: &[Dot], new: EntryRef<'_>, packed: &mut
     // The reset of a counter can replace tens of thousands of shares.
     let many = (superseded.len() > 64).then(|| BTreeSet::from_iter(superseded));
     let mut pending = Some(new);
-    for entry in (Entries { rest: cell }) {
+    for entry in (CellEntries { rest: cell }) {
         if pending.is_some_and(|new| new.dot < entry.dot)
             && let Some(new) = pending.take()
         {
@@ -236,7 +236,7 @@ mod tests {
         let mut packed = Vec::new();
         apply_op(&cell, &[Dot::new(Slot(1), 1), Dot::new(Slot(1), 3)], entry(5, Some(b"b")), &mut packed);
         assert_eq!(packed, pack(&[entry(5, Some(b"b")), entry(9, Some(b""))]));
-        assert!(entries_are_whole(&packed));
+        assert!(entries_are_well_formed(&packed));
     }
 
     #[test]
@@ -249,9 +249,9 @@ mod tests {
     #[test]
     fn truncated_or_unsorted_entries_are_detected() {
         let packed = pack(&[entry(1, Some(b"abc")), entry(2, None)]);
-        assert!((1..packed.len()).filter(|cut| *cut != 23).all(|cut| !entries_are_whole(&packed[..cut])));
-        assert!(!entries_are_whole(&pack(&[entry(2, None), entry(1, None)])));
-        assert!(!entries_are_whole(&pack(&[entry(2, None), entry(2, None)])));
+        assert!((1..packed.len()).filter(|cut| *cut != 23).all(|cut| !entries_are_well_formed(&packed[..cut])));
+        assert!(!entries_are_well_formed(&pack(&[entry(2, None), entry(1, None)])));
+        assert!(!entries_are_well_formed(&pack(&[entry(2, None), entry(2, None)])));
     }
 
     #[test]

@@ -25,14 +25,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use automerge::transaction::{CommitOptions, Transactable};
 use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
-use folkmoot_base::conflict::Lost;
+use folkmoot_base::conflict::Overruled;
 use serde_json::Value as Json;
 
 use super::creation::mark_as_newer;
 use super::field::{TypedCell, is_missing, state_of};
 use super::kind::FieldKind;
-use super::live::{Change, Live, State};
-use super::plan::{Plan, Refusal, check_change};
+use super::live::{CellOp, CellState, LiveEntry};
+use super::plan::{CrdtRefusal, OpCollector, check_change};
 use super::value::VALUE_BYTES_MAX;
 use crate::clock::ReplicaId;
 
@@ -81,7 +81,7 @@ impl From<AutomergeError> for EditError {
 
 /// What differs between the field types `text` and `json`: how the value that their Automerge document holds at [`KEY`]
 /// is created, read, overwritten and merged.
-pub(super) trait Content {
+pub(super) trait AutomergeContent {
     const EMPTY: ObjType;
     /// If true, every edit writes a snapshot. A conflict can then show each writer's version of the value.
     const IS_ALWAYS_WHOLE: bool;
@@ -91,19 +91,19 @@ pub(super) trait Content {
     /// Changes the content to `new`. The search for the smallest edit has a limited cost.
     fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
 
-    /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
-    fn set_version(_document: &AutoCommit) -> &'static str {
+    /// Differs between versions of [`AutomergeContent::set`] that make different changes, so that their actors differ.
+    fn diff_algorithm_version(_document: &AutoCommit) -> &'static str {
         ""
     }
 
     /// True if a snapshot of the document needs the [mark](mark_as_newer).
-    fn is_newer(_document: &AutoCommit) -> bool {
+    fn needs_newer_mark(_document: &AutoCommit) -> bool {
         false
     }
 
     /// Corrects the merge of several snapshots, by a change that is the same on all nodes. If the merged value lacks a
     /// change of any snapshot, returns the version of each snapshot.
-    fn finish_merge(_document: &mut AutoCommit, _snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
+    fn finish_merge(_document: &mut AutoCommit, _snapshots: &[&[u8]]) -> Result<Vec<JsonVersion>, AutomergeError> {
         Ok(Vec::new())
     }
 }
@@ -111,19 +111,19 @@ pub(super) trait Content {
 /// The value of a `json` field as one of several concurrent writers left it, with the changes of that writer that the
 /// automatic merge has lost. A conflict shows these versions as its siblings.
 #[derive(Clone, Debug)]
-pub struct Version {
-    pub(super) mark: Mark,
+pub struct JsonVersion {
+    pub(super) snapshot_hash: EntryHash,
     pub value: Json,
     /// The changes of this version that the merged value lacks. Their `dots` are not filled in yet.
-    pub lost: Vec<Lost>,
+    pub lost: Vec<Overruled>,
 }
 
 /// The stored state of one `text` or `json` field, which is the input of a read or an edit: the cell with the Automerge
 /// snapshots, the cell with the changes since then, and two options for an edit.
 #[derive(Clone, Debug, Default)]
-pub struct Cells<'a> {
-    pub snapshots: State<'a>,
-    pub changes: State<'a>,
+pub struct AutomergeCells<'a> {
+    pub snapshots: CellState<'a>,
+    pub changes: CellState<'a>,
     /// The value that readers see while the cells are empty. All writers make the same first change from it, so it
     /// appears only once after a merge.
     pub start: Option<Json>,
@@ -133,37 +133,37 @@ pub struct Cells<'a> {
 
 /// A planned op on one of the cells of a `text` or `json` field: the key suffix that selects the cell (such as
 /// [`CHANGES`]), and the change of that cell.
-pub type CellChange = (&'static [u8], Change);
+pub type SuffixedCellOp = (&'static [u8], CellOp);
 
 /// An edit of a `text` or `json` field that is computed but not written yet. Computing an edit can take long, so the
-/// node may do it without the replica's lock. The cells may change in the meantime, and [`Draft::place`] checks whether
+/// node may do it without the replica's lock. The cells may change in the meantime, and [`EditDraft::to_ops`] checks whether
 /// the edit still fits them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Draft {
-    made_on: Marks,
-    edit: Edit,
+pub struct EditDraft {
+    made_on: EntryHashes,
+    edit: EditPayload,
 }
 
-/// What a [`Draft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
+/// What a [`EditDraft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Edit {
+enum EditPayload {
     Nothing,
     Change(Vec<u8>),
     Snapshot(Vec<u8>),
 }
 
 /// A hash of the bytes of one stored snapshot or change. The cache and the drafts use it to recognize the entry.
-type Mark = [u8; 16];
+type EntryHash = [u8; 16];
 
 /// The hashes of all stored snapshots and changes of a field. They identify the state from which a cached Automerge
-/// document was loaded, or on which a [`Draft`] was computed.
+/// document was loaded, or on which a [`EditDraft`] was computed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Marks {
-    snapshots: BTreeSet<Mark>,
-    changes: BTreeSet<Mark>,
+struct EntryHashes {
+    snapshots: BTreeSet<EntryHash>,
+    changes: BTreeSet<EntryHash>,
 }
 
-impl<'a> Cells<'a> {
+impl<'a> AutomergeCells<'a> {
     pub fn of(seen: &[TypedCell<'a>], kind: FieldKind) -> Self {
         Self { snapshots: state_of(seen, kind, b""), changes: state_of(seen, kind, CHANGES), ..Self::default() }
     }
@@ -178,41 +178,44 @@ impl<'a> Cells<'a> {
     }
 
     /// Returns true if reading is fast: the value is small, or it is already loaded.
-    pub fn is_ready(&self) -> bool {
+    pub fn is_fast_to_read(&self) -> bool {
         let is_loaded = || {
-            let marks = self.marks();
-            LOADED.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|loaded| loaded.marks == marks)
+            let marks = self.entry_hashes();
+            LOADED.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|loaded| loaded.hashes == marks)
         };
         self.bytes() <= WHOLE_BYTES_MAX || is_loaded()
     }
 
-    fn marks(&self) -> Marks {
-        let marks = |state: &State<'_>| state.live.iter().map(|entry| mark(entry.value)).collect();
-        Marks { snapshots: marks(&self.snapshots), changes: marks(&self.changes) }
+    fn entry_hashes(&self) -> EntryHashes {
+        let marks = |state: &CellState<'_>| state.live.iter().map(|entry| hash_entry(entry.value)).collect();
+        EntryHashes { snapshots: marks(&self.snapshots), changes: marks(&self.changes) }
     }
 
     /// Builds the document from all entries. Ignores entries that fail to load, such as entries from a newer version.
-    fn load<C: Content>(&self) -> Result<Arc<Loaded>, AutomergeError> {
-        let marks = self.marks();
-        let near = nearest(&marks, C::EMPTY);
-        if let Some(loaded) = near.as_ref().filter(|loaded| loaded.marks == marks) {
+    fn load<C: AutomergeContent>(&self) -> Result<Arc<CachedAutomergeDoc>, AutomergeError> {
+        let marks = self.entry_hashes();
+        let near = closest_cached(&marks, C::EMPTY);
+        if let Some(loaded) = near.as_ref().filter(|loaded| loaded.hashes == marks) {
             return Ok(loaded.clone());
         }
         let onto_near = near.and_then(|near| {
             let mut document = near.document.clone();
-            let is_new = |entry: &Live<'_>| !near.marks.changes.contains(&mark(entry.value));
+            let is_new = |entry: &LiveEntry<'_>| !near.hashes.changes.contains(&hash_entry(entry.value));
             apply(&mut document, &self.changes, is_new).then(|| (document, near.versions.clone()))
         });
         let (document, versions, is_clean) = match onto_near {
             Some((document, versions)) => (document, versions, true),
-            None => self.load_anew::<C>()?,
+            None => self.load_uncached::<C>()?,
         };
-        Ok(keep(Loaded { versions, ..Loaded::new::<C>(document, marks, self.bytes(), is_clean) }))
+        Ok(insert_into_cache(CachedAutomergeDoc {
+            versions,
+            ..CachedAutomergeDoc::new::<C>(document, marks, self.bytes(), is_clean)
+        }))
     }
 
-    /// Loads the document without the cache, and also returns the results of [`Content::finish_merge`] and [`apply`].
+    /// Loads the document without the cache, and also returns the results of [`AutomergeContent::finish_merge`] and [`apply`].
     /// The same entries always give the same order of changes.
-    fn load_anew<C: Content>(&self) -> Result<(AutoCommit, Vec<Version>, bool), AutomergeError> {
+    fn load_uncached<C: AutomergeContent>(&self) -> Result<(AutoCommit, Vec<JsonVersion>, bool), AutomergeError> {
         let snapshots = Vec::from_iter(sorted(&self.snapshots).into_iter().map(|entry| entry.value));
         let mut rest = snapshots.iter();
         let mut document = rest.find_map(|it| AutoCommit::load(it).ok()).map_or_else(|| base(C::EMPTY), Ok)?;
@@ -227,38 +230,38 @@ impl<'a> Cells<'a> {
 }
 
 /// A write of a `text` or `json` field while it is being planned. The caller computes the changes of `cells`, which can
-/// take long, and passes them to [`Editing::write`], which turns them into ops.
+/// take long, and passes them to [`CollaborativeWrite::write`], which turns them into ops.
 #[derive(Debug)]
-pub struct Editing<'a> {
-    pub cells: Cells<'a>,
+pub struct CollaborativeWrite<'a> {
+    pub cells: AutomergeCells<'a>,
     kind: FieldKind,
     /// The edit starts from a value of another type.
     has_older: bool,
 }
 
-impl<'a> Editing<'a> {
+impl<'a> CollaborativeWrite<'a> {
     /// The first edit starts from the value `shown`, or from the default. With `is_put`, the edit writes the whole
     /// value, so that it survives a concurrent removal.
     pub fn new(
-        plan: &Plan<'_>,
+        plan: &OpCollector<'_>,
         seen: &[TypedCell<'a>],
         kind: FieldKind,
         shown: impl FnOnce() -> Option<Json>,
         is_put: bool,
     ) -> Self {
-        let cells = Cells::of(seen, kind);
+        let cells = AutomergeCells::of(seen, kind);
         let older = cells.is_empty().then(shown).flatten().filter(|older| kind.fits(older));
         let has_older = older.is_some();
         let start = older.or_else(|| plan.shown_default(is_missing(seen)).cloned());
-        Self { cells: Cells { start, is_rewritten: is_put, ..cells }, kind, has_older }
+        Self { cells: AutomergeCells { start, is_rewritten: is_put, ..cells }, kind, has_older }
     }
 
     pub fn write(
         self,
-        plan: &mut Plan<'_>,
+        plan: &mut OpCollector<'_>,
         seen: &[TypedCell<'_>],
-        mut changes: Vec<CellChange>,
-    ) -> Result<(), Refusal> {
+        mut changes: Vec<SuffixedCellOp>,
+    ) -> Result<(), CrdtRefusal> {
         let kind = self.kind;
         let is_put = self.cells.is_rewritten;
         let others = || seen.iter().filter(|cell| cell.kind != kind);
@@ -270,16 +273,16 @@ impl<'a> Editing<'a> {
         if removes_older {
             plan.remove_cells(others());
         }
-        let mut ids = generations::known(seen, kind);
-        ids.extend(self.has_older.then(|| generations::of_older_value(seen, kind)).flatten());
+        let mut ids = generations::known_ids(seen, kind);
+        ids.extend(self.has_older.then(|| generations::id_of_older_value(seen, kind)).flatten());
         let writes_generation = is_put || ids.is_empty() || removes_older;
-        generations::tie(plan, seen, kind, ids, writes_generation, &mut changes);
+        generations::tie_to_generations(plan, seen, kind, ids, writes_generation, &mut changes);
         for cell in seen.iter().filter(|cell| cell.kind == kind && !cell.hidden.is_empty()) {
             match changes.iter_mut().find(|(sub, _)| *sub == cell.sub) {
                 Some((_, change)) => change.supersedes.extend(cell.hidden.iter().map(|entry| entry.dot)),
                 None => {
                     let supersedes = cell.hidden.iter().map(|entry| entry.dot).collect();
-                    plan.push_at(cell.key.to_vec(), Some(Change { value: None, supersedes }));
+                    plan.push_at(cell.key.to_vec(), Some(CellOp { value: None, supersedes }));
                 }
             }
         }
@@ -291,17 +294,17 @@ impl<'a> Editing<'a> {
     }
 }
 
-fn bytes(state: &State<'_>) -> usize {
+fn bytes(state: &CellState<'_>) -> usize {
     state.live.iter().map(|entry| entry.value.len()).sum()
 }
 
-pub(super) fn mark(value: &[u8]) -> Mark {
-    let mut mark = Mark::default();
+pub(super) fn hash_entry(value: &[u8]) -> EntryHash {
+    let mut mark = EntryHash::default();
     mark.copy_from_slice(&blake3::hash(value).as_bytes()[..16]);
     mark
 }
 
-fn sorted<'s, 'a>(state: &'s State<'a>) -> Vec<&'s Live<'a>> {
+fn sorted<'s, 'a>(state: &'s CellState<'a>) -> Vec<&'s LiveEntry<'a>> {
     let mut entries: Vec<_> = state.live.iter().collect();
     entries.sort_by_key(|entry| entry.rank());
     entries
@@ -309,7 +312,7 @@ fn sorted<'s, 'a>(state: &'s State<'a>) -> Vec<&'s Live<'a>> {
 
 /// Applies the changes in `state` that are `wanted`. Returns `false` if some changes contradict each other. Only a
 /// member that breaks the rules creates such changes. With such changes, the result depends on their order.
-fn apply(document: &mut AutoCommit, state: &State<'_>, wanted: impl Fn(&Live<'_>) -> bool) -> bool {
+fn apply(document: &mut AutoCommit, state: &CellState<'_>, wanted: impl Fn(&LiveEntry<'_>) -> bool) -> bool {
     let entries = sorted(state).into_iter().filter(|entry| wanted(entry));
     let changes: Vec<_> = entries.filter_map(|entry| automerge::Change::try_from(entry.value).ok()).collect();
     if document.apply_changes(changes.iter().cloned()).is_ok() {
@@ -320,7 +323,7 @@ fn apply(document: &mut AutoCommit, state: &State<'_>, wanted: impl Fn(&Live<'_>
 }
 
 /// Returns `None` if the cells hold no value.
-pub(super) fn read<C: Content>(cells: &Cells<'_>) -> Option<Json> {
+pub(super) fn read<C: AutomergeContent>(cells: &AutomergeCells<'_>) -> Option<Json> {
     if cells.is_empty() {
         return None;
     }
@@ -332,54 +335,67 @@ pub(super) fn read<C: Content>(cells: &Cells<'_>) -> Option<Json> {
 }
 
 /// The concurrent snapshots, if their merge has lost a change.
-pub(super) fn siblings<'a, C: Content>(cells: &Cells<'a>) -> Vec<(Live<'a>, Version)> {
+pub(super) fn siblings<'a, C: AutomergeContent>(cells: &AutomergeCells<'a>) -> Vec<(LiveEntry<'a>, JsonVersion)> {
     let Some(Ok(loaded)) = (cells.snapshots.live.len() > 1).then(|| cells.load::<C>()) else { return Vec::new() };
-    let version = |mark: Mark| loaded.versions.iter().find(|version| version.mark == mark).cloned();
-    sorted(&cells.snapshots).into_iter().rev().filter_map(|entry| Some((*entry, version(mark(entry.value))?))).collect()
+    let version = |mark: EntryHash| loaded.versions.iter().find(|version| version.snapshot_hash == mark).cloned();
+    sorted(&cells.snapshots)
+        .into_iter()
+        .rev()
+        .filter_map(|entry| Some((*entry, version(hash_entry(entry.value))?)))
+        .collect()
 }
 
 /// Writes a whole value, by a change that is the same for all writers. `heads` stands for the content before.
-fn set_whole<C: Content>(document: &mut AutoCommit, heads: &[ChangeHash], new: &Json) -> Result<Vec<u8>, EditError> {
-    let actor = actor(None, heads, format!("{new}{}", C::set_version(document)).as_bytes());
+fn set_whole<C: AutomergeContent>(
+    document: &mut AutoCommit,
+    heads: &[ChangeHash],
+    new: &Json,
+) -> Result<Vec<u8>, EditError> {
+    let actor = derive_actor_id(None, heads, format!("{new}{}", C::diff_algorithm_version(document)).as_bytes());
     C::set(document.set_actor(actor), new)?;
     Ok(commit(document).unwrap_or_default())
 }
 
 /// Computes an edit of the value in the cells. If `set` is given, it first replaces the whole value. Then `steps` edit
 /// the result. `what` distinguishes these steps from other edits of the same document.
-pub(super) fn draft<C: Content>(
-    cells: &Cells<'_>,
+pub(super) fn draft_edit<C: AutomergeContent>(
+    cells: &AutomergeCells<'_>,
     me: ReplicaId,
     set: Option<&Json>,
     what: &[u8],
     steps: impl FnOnce(&mut AutoCommit) -> Result<(), EditError>,
-) -> Result<Draft, EditError> {
+) -> Result<EditDraft, EditError> {
     let loaded = cells.load::<C>()?;
-    let made_on = loaded.marks.clone();
+    let made_on = loaded.hashes.clone();
     let mut document = loaded.document.clone();
     let mut changes = Vec::new();
     for new in cells.start.iter().chain(set) {
         let heads = document.get_heads();
         changes.extend(set_whole::<C>(&mut document, &heads, new)?);
     }
-    let actor = actor(Some(me), &document.get_heads(), what);
+    let actor = derive_actor_id(Some(me), &document.get_heads(), what);
     steps(document.set_actor(actor))?;
     changes.extend(commit(&mut document).unwrap_or_default());
     let is_whole = set.is_some() || cells.is_rewritten || C::IS_ALWAYS_WHOLE;
     // A write of the shown value ends a conflict.
     if changes.is_empty() && !cells.snapshots.live.is_empty() && !cells.is_rewritten && loaded.versions.is_empty() {
-        return Ok(Draft { made_on, edit: Edit::Nothing });
+        return Ok(EditDraft { made_on, edit: EditPayload::Nothing });
     }
     if !is_whole && !is_snapshot_due(cells, changes.len()) {
         let mut marks = made_on.clone();
-        marks.changes.insert(mark(&changes));
-        keep(Loaded::new::<C>(document, marks, cells.bytes() + changes.len(), loaded.is_clean));
-        return Ok(Draft { made_on, edit: Edit::Change(changes) });
+        marks.changes.insert(hash_entry(&changes));
+        insert_into_cache(CachedAutomergeDoc::new::<C>(
+            document,
+            marks,
+            cells.bytes() + changes.len(),
+            loaded.is_clean,
+        ));
+        return Ok(EditDraft { made_on, edit: EditPayload::Change(changes) });
     }
     if !cells.changes.live.is_empty() {
         // A document that was loaded in several steps has its changes in a different order. Load the document again,
         // because the same edit must always give the same bytes.
-        document = cells.load_anew::<C>()?.0;
+        document = cells.load_uncached::<C>()?.0;
         document.load_incremental(&changes)?;
     }
     let mut snapshot = document.save();
@@ -392,14 +408,16 @@ pub(super) fn draft<C: Content>(
         set_whole::<C>(&mut document, &[], &content)?;
         snapshot = document.save();
     }
-    let marks = Marks { snapshots: BTreeSet::from([mark(&snapshot)]), changes: BTreeSet::new() };
-    if C::is_newer(&keep(Loaded::new::<C>(document, marks, snapshot.len(), true)).document) {
+    let marks = EntryHashes { snapshots: BTreeSet::from([hash_entry(&snapshot)]), changes: BTreeSet::new() };
+    if C::needs_newer_mark(
+        &insert_into_cache(CachedAutomergeDoc::new::<C>(document, marks, snapshot.len(), true)).document,
+    ) {
         snapshot = mark_as_newer(&snapshot);
     }
-    Ok(Draft { made_on, edit: Edit::Snapshot(snapshot) })
+    Ok(EditDraft { made_on, edit: EditPayload::Snapshot(snapshot) })
 }
 
-fn is_snapshot_due(cells: &Cells<'_>, change_len: usize) -> bool {
+fn is_snapshot_due(cells: &AutomergeCells<'_>, change_len: usize) -> bool {
     let kept = bytes(&cells.snapshots);
     let since = bytes(&cells.changes) + change_len;
     cells.snapshots.live.is_empty()
@@ -419,15 +437,15 @@ pub(super) fn commit(document: &mut AutoCommit) -> Option<Vec<u8>> {
     Some(change.bytes().into_owned())
 }
 
-impl Draft {
+impl EditDraft {
     /// Returns the ops that write the edit into `cells`. The list is empty if the edit changes nothing. Entries that
     /// other replicas wrote in the meantime are concurrent, and stay. Returns `None` if the edit must be computed
     /// again. This happens if `me` edited the field in the meantime, or if the edit depends on entries that no longer
     /// exist.
-    pub fn place(&self, cells: &Cells<'_>, me: ReplicaId) -> Option<Vec<CellChange>> {
-        let seen = |state: &State<'_>, marks: &BTreeSet<Mark>| {
-            let (known, new): (Vec<&Live<'_>>, Vec<_>) =
-                state.live.iter().partition(|entry| marks.contains(&mark(entry.value)));
+    pub fn to_ops(&self, cells: &AutomergeCells<'_>, me: ReplicaId) -> Option<Vec<SuffixedCellOp>> {
+        let seen = |state: &CellState<'_>, marks: &BTreeSet<EntryHash>| {
+            let (known, new): (Vec<&LiveEntry<'_>>, Vec<_>) =
+                state.live.iter().partition(|entry| marks.contains(&hash_entry(entry.value)));
             let fits = known.len() >= marks.len() && new.iter().all(|entry| entry.replica != me);
             fits.then(|| {
                 known.iter().map(|entry| entry.dot).chain(state.tombstones.iter().copied()).collect::<Vec<_>>()
@@ -436,15 +454,15 @@ impl Draft {
         let snapshots = seen(&cells.snapshots, &self.made_on.snapshots)?;
         let changes = seen(&cells.changes, &self.made_on.changes)?;
         Some(match &self.edit {
-            Edit::Nothing => Vec::new(),
-            Edit::Change(change) => {
+            EditPayload::Nothing => Vec::new(),
+            EditPayload::Change(change) => {
                 let supersedes = cells.changes.tombstones.to_vec();
-                vec![(CHANGES, Change { value: Some(change.clone()), supersedes })]
+                vec![(CHANGES, CellOp { value: Some(change.clone()), supersedes })]
             }
-            Edit::Snapshot(snapshot) => {
-                let mut ops = vec![(&b""[..], Change { value: Some(snapshot.clone()), supersedes: snapshots })];
+            EditPayload::Snapshot(snapshot) => {
+                let mut ops = vec![(&b""[..], CellOp { value: Some(snapshot.clone()), supersedes: snapshots })];
                 if !self.made_on.changes.is_empty() {
-                    ops.push((CHANGES, Change { value: None, supersedes: changes }));
+                    ops.push((CHANGES, CellOp { value: None, supersedes: changes }));
                 }
                 ops
             }
@@ -460,7 +478,7 @@ fn base(empty: ObjType) -> Result<AutoCommit, AutomergeError> {
 }
 
 /// `who` is `None` if all writers must produce the same change.
-pub(super) fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -> ActorId {
+pub(super) fn derive_actor_id(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -> ActorId {
     let mut heads = heads.to_vec();
     heads.sort();
     let mut hasher = blake3::Hasher::new();
@@ -476,15 +494,15 @@ pub(super) fn actor(who: Option<ReplicaId>, heads: &[ChangeHash], what: &[u8]) -
 
 /// A cache of the documents that were recently read or edited. The most recent document comes last. The cache changes
 /// only the speed, because the entries alone determine the loaded document.
-static LOADED: Mutex<VecDeque<Arc<Loaded>>> = Mutex::new(VecDeque::new());
+static LOADED: Mutex<VecDeque<Arc<CachedAutomergeDoc>>> = Mutex::new(VecDeque::new());
 
 /// An entry of the cache: an Automerge document that was built from the stored entries of a field, and its value.
 #[derive(Debug)]
-struct Loaded {
+struct CachedAutomergeDoc {
     document: AutoCommit,
     empty: ObjType,
     /// The entries that the document was loaded from.
-    marks: Marks,
+    hashes: EntryHashes,
     bytes: usize,
     /// True if no changes contradict each other. In that case, their order does not matter, so more changes can be
     /// applied to this document.
@@ -492,36 +510,36 @@ struct Loaded {
     /// True if the document contains more than the base.
     has_edits: bool,
     content: Option<Json>,
-    /// See [`Content::finish_merge`].
-    versions: Vec<Version>,
+    /// See [`AutomergeContent::finish_merge`].
+    versions: Vec<JsonVersion>,
 }
 
-impl Loaded {
-    fn new<C: Content>(mut document: AutoCommit, marks: Marks, bytes: usize, is_clean: bool) -> Self {
+impl CachedAutomergeDoc {
+    fn new<C: AutomergeContent>(mut document: AutoCommit, marks: EntryHashes, bytes: usize, is_clean: bool) -> Self {
         let has_edits = document.get_heads() != base(C::EMPTY).map(|mut base| base.get_heads()).unwrap_or_default();
         let content = C::read(&document);
-        Self { document, empty: C::EMPTY, marks, bytes, is_clean, has_edits, content, versions: Vec::new() }
+        Self { document, empty: C::EMPTY, hashes: marks, bytes, is_clean, has_edits, content, versions: Vec::new() }
     }
 }
 
 /// Finds the cached document with exactly these entries. If there is none, returns the cached document that lacks the
 /// fewest changes.
-fn nearest(marks: &Marks, empty: ObjType) -> Option<Arc<Loaded>> {
+fn closest_cached(marks: &EntryHashes, empty: ObjType) -> Option<Arc<CachedAutomergeDoc>> {
     let mut all = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
-    let fits = |loaded: &Loaded| {
+    let fits = |loaded: &CachedAutomergeDoc| {
         loaded.empty == empty
-            && loaded.marks.snapshots == marks.snapshots
-            && (loaded.marks.changes == marks.changes
-                || loaded.is_clean && loaded.marks.changes.is_subset(&marks.changes))
+            && loaded.hashes.snapshots == marks.snapshots
+            && (loaded.hashes.changes == marks.changes
+                || loaded.is_clean && loaded.hashes.changes.is_subset(&marks.changes))
     };
     let fitting = all.iter().enumerate().filter(|(_, loaded)| fits(loaded));
-    let (at, _) = fitting.max_by_key(|(_, loaded)| loaded.marks.changes.len())?;
+    let (at, _) = fitting.max_by_key(|(_, loaded)| loaded.hashes.changes.len())?;
     let found = all.remove(at)?;
     all.push_back(found.clone());
     Some(found)
 }
 
-fn keep(loaded: Loaded) -> Arc<Loaded> {
+fn insert_into_cache(loaded: CachedAutomergeDoc) -> Arc<CachedAutomergeDoc> {
     let loaded = Arc::new(loaded);
     let mut all = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
     all.push_back(loaded.clone());

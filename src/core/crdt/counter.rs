@@ -23,13 +23,13 @@
 //! removal leaves copies of the shares, in a cell of their own, and only the growth since then counts. This follows
 //! Weidner and Almeida, "An oblivious observed-reset embeddable replicated counter", 2022. Their messages arrive in
 //! causal order. Ours do not, so the copies stay until no concurrent increment can arrive. The node decides when that
-//! is, and asks [`is_needless`] and [`is_awaited`].
+//! is, and asks [`copies_are_unused`] and [`copies_await_absent_member`].
 //!
 //! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any time,
-//! and must not subtract it from the new one. So each share says where it began: see [`Origin`].
+//! and must not subtract it from the new one. So each share says where it began: see [`ShareOrigin`].
 //!
 //! **Restarts.** Each incarnation of a node is a new replica, so each restart would add a share that stays forever.
-//! Therefore a replica can [`take_over`] the shares of its node's earlier incarnations. `engine/write/inheritance.rs`
+//! Therefore a replica can [`merge_inherited_shares`] the shares of its node's earlier incarnations. `engine/write/inheritance.rs`
 //! decides whose shares are safe to take. The shares of members that the cluster has forgotten become one entry: see
 //! [`fold`].
 //!
@@ -50,14 +50,14 @@ use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::fold::Fold;
-use super::cell::{CellKey, CellRef, Lookup, PlannedOp, REMOVED_SHARES};
-use super::field::{TypedCell, cell_of, continues_from, is_missing, live_kinds, state_of};
+use super::cell::{CellKey, CellLookup, CellRef, PlannedOp, REMOVED_SHARES};
+use super::field::{TypedCell, continues_from, is_missing, live_kinds, live_state_of, state_of};
 use super::kind::FieldKind;
-use super::live::{Change, Live, State};
+use super::live::{CellOp, CellState, LiveEntry};
 use super::named::named;
-use super::plan::{Plan, Refusal, Writer};
+use super::plan::{CrdtRefusal, OpCollector, WriteAuthor};
 use super::value::{Value, integer_to_json};
-use super::{based, map};
+use super::{ancestry, map};
 use crate::clock::{Dot, NodeId, ReplicaId, ReplicaTable};
 
 named! {
@@ -101,31 +101,35 @@ impl Counter {
         // A gcounter can continue from a negative number, and both kinds from a large one. Readers still see it.
         let sum = count(seen, self.kind);
         let kind = if sum < 0 { FieldKind::PnCounter } else { self.kind };
-        let is_bounded = cell_of(seen, self.kind).is_some() || sum < i64::MIN.into() || sum > u64::MAX.into();
+        let is_bounded = live_state_of(seen, self.kind).is_some() || sum < i64::MIN.into() || sum > u64::MAX.into();
         integer_to_json(if is_bounded { Self { kind, ..self }.bounded(sum) } else { sum })
     }
 
     /// Plans an increment. The field must be missing, or have a value that this counter continues from.
-    pub fn increment(self, plan: &mut Plan<'_>, seen: &[TypedCell<'_>], by: i64) -> Result<(), Refusal> {
+    pub fn increment(self, plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], by: i64) -> Result<(), CrdtRefusal> {
         let kind = self.kind;
-        plan.keep_only(seen, kind);
+        plan.remove_incompatible_values(seen, kind);
         let default = i128::from(plan.shown_default(is_missing(seen)).and_then(Json::as_i64).unwrap_or(0));
         let state = state_of(seen, kind, b"");
         let count = default + count(seen, kind);
         // A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
         let overflow = if kind == FieldKind::GCounter && count < 0 { Overflow::Saturate } else { self.overflow };
-        let step =
-            Self { kind, overflow }.step(&state, Origin::of_next(plan.writer), count - sum(&state.live), by.into());
-        if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
+        let step = Self { kind, overflow }.apply_overflow_policy(
+            &state,
+            ShareOrigin::of_next(plan.writer),
+            count - sum(&state.live),
+            by.into(),
+        );
+        if default != 0 && !matches!(step, Ok(IncrementPlan::Restart(_))) {
             // No client can write a count to a register. So readers can tell this default from a real value.
-            plan.continue_from(share(default).encode());
+            plan.store_default(share(default).encode());
         }
-        match step.map_err(Refusal::Count)? {
-            Step::Share(change) => push_share(plan, seen, kind, change),
+        match step.map_err(CrdtRefusal::Count)? {
+            IncrementPlan::Share(change) => push_share(plan, seen, kind, change),
             // Create the counter, even if its value is 0.
-            Step::Nothing if state.live.is_empty() => renew(plan, seen, kind),
-            Step::Nothing => {}
-            Step::Restart(change) => {
+            IncrementPlan::Nothing if state.live.is_empty() => renew(plan, seen, kind),
+            IncrementPlan::Nothing => {}
+            IncrementPlan::Restart(change) => {
                 let mut copies = copy_shares(plan.document, plan.writer, seen.iter().map(|cell| cell.key));
                 copies.entry(removal_key(plan.name, plan.key)).or_default().push(Share::empty(kind, plan.writer));
                 plan.out.extend(store_copies(plan.document, copies));
@@ -139,32 +143,35 @@ impl Counter {
     /// Plans the assignment of `value` to a field that shows the value `shown`.
     pub fn assign(
         self,
-        plan: &mut Plan<'_>,
+        plan: &mut OpCollector<'_>,
         seen: &[TypedCell<'_>],
         shown: Option<Json>,
         value: &Json,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), CrdtRefusal> {
         let integer = |json: &Json| json.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0);
         let wanted = integer(value);
         let old = shown.filter(|old| self.kind == FieldKind::GCounter && self.kind.fits(old));
         if let Some(by) = old.map(|old| wanted - integer(&old)).filter(|by| *by < 0) {
-            return Err(Refusal::Count(CountError::Shrinks(by)));
+            return Err(CrdtRefusal::Count(CountError::Shrinks(by)));
         }
         let mut copied = Vec::from_iter(shares(seen));
         let oldest = split_off_oldest(&mut copied);
         let copies = Vec::from_iter(copied.iter().map(|(kind, entry)| Share::copy(*kind, entry, plan.writer)));
-        let assignment = (!copies.is_empty()).then(|| Assignment { value: wanted, seen: copies }.encode()).flatten();
+        let assignment =
+            (!copies.is_empty()).then(|| CounterAssignment { value: wanted, seen: copies }.encode()).flatten();
         let stays = |kind: FieldKind| kind == FieldKind::Contested || kind.is_counter() && assignment.is_some();
         plan.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
         for kind in KINDS.into_iter().filter(|kind| stays(*kind)) {
             let supersedes = Vec::from_iter(oldest.iter().filter(|(of, _)| *of == kind).map(|(_, entry)| entry.dot));
-            plan.push(kind, (!supersedes.is_empty()).then_some(Change { value: None, supersedes }));
+            plan.push(kind, (!supersedes.is_empty()).then_some(CellOp { value: None, supersedes }));
         }
         let mut change =
             state_of(seen, FieldKind::Contested, b"").replace(assignment.unwrap_or_else(|| Value::encode_json(value)));
         // These dots are in other cells, so they stay. But no node applies the assignment before them (rule R1).
         change.supersedes.extend(copied.iter().map(|(_, entry)| entry.dot));
-        change.supersedes.extend(cell_at(plan.document, &removal_key(plan.name, plan.key)).valued().map(|it| it.dot));
+        change
+            .supersedes
+            .extend(cell_at(plan.document, &removal_key(plan.name, plan.key)).live_entries().map(|it| it.dot));
         plan.push_checked(FieldKind::Contested, change)
     }
 
@@ -179,7 +186,13 @@ impl Counter {
 
     /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell, and
     /// `next` the origin of a share that begins now.
-    pub(super) fn step(self, state: &State<'_>, next: Origin, base: i128, by: i128) -> Result<Step, CountError> {
+    pub(super) fn apply_overflow_policy(
+        self,
+        state: &CellState<'_>,
+        next: ShareOrigin,
+        base: i128,
+        by: i128,
+    ) -> Result<IncrementPlan, CountError> {
         if self.kind == FieldKind::GCounter && by < 0 {
             return Err(CountError::Shrinks(by));
         }
@@ -189,7 +202,7 @@ impl Counter {
         let wanted = sum + by;
         if self.overflow == Overflow::Reset && (beyond(sum) > 0 || beyond(wanted) > 0) {
             let start = if beyond(sum) > 0 { by } else { 0 };
-            return Ok(Step::Restart(state.replace(next.share(start).encode())));
+            return Ok(IncrementPlan::Restart(state.replace(next.share(start).encode())));
         }
         let step = match self.overflow {
             _ if beyond(wanted) == 0 || beyond(wanted) < beyond(sum) => by,
@@ -199,7 +212,7 @@ impl Counter {
             _ if by > 0 => (high - sum).max(0),
             _ => (low - sum).min(0),
         };
-        Ok(if step == 0 { Step::Nothing } else { Step::Share(own_share(state, next, step)) })
+        Ok(if step == 0 { IncrementPlan::Nothing } else { IncrementPlan::Share(own_share(state, next, step)) })
     }
 
     fn bounds(self) -> (i128, i128) {
@@ -209,45 +222,47 @@ impl Counter {
 
 /// What an increment must write to the counter's cell, once the overflow policy has been applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum IncrementPlan {
     Nothing,
     /// Only this replica's share changes.
-    Share(Change),
+    Share(CellOp),
     /// The policy `reset` starts the whole count again. The part of the count that is stored in other cells (the `base`
-    /// of [`Counter::step`]) no longer counts.
-    Restart(Change),
+    /// of [`Counter::apply_overflow_policy`]) no longer counts.
+    Restart(CellOp),
 }
 
 // Reading
 
 /// True if this entry of the contested register is an integer that a counter of this kind can use as its starting
 /// value.
-pub(super) fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
-    Assignment::decode(entry.value).is_some_and(|it| kind == FieldKind::GCounter || i64::try_from(it.value).is_ok())
+pub(super) fn can_continue_from_entry(kind: FieldKind, entry: &LiveEntry<'_>) -> bool {
+    CounterAssignment::decode(entry.value)
+        .is_some_and(|it| kind == FieldKind::GCounter || i64::try_from(it.value).is_ok())
 }
 
 /// True if the field is a counter whose only siblings are its assignments.
 pub(crate) fn is_assigned(seen: &[TypedCell<'_>], kind: FieldKind) -> bool {
-    let register = cell_of(seen, FieldKind::Contested);
+    let register = live_state_of(seen, FieldKind::Contested);
     kind.is_counter() && live_kinds(seen).into_iter().all(|other| continues_from(kind, other, register))
 }
 
 /// The count that a counter has if this entry of its register wins. `None` if the entry is no assignment.
-pub(crate) fn count_if_won(seen: &[TypedCell<'_>], entry: &Live<'_>) -> Option<i128> {
-    Some(count_from(seen, &Assignment::decode(entry.value)?))
+pub(crate) fn count_if_won(seen: &[TypedCell<'_>], entry: &LiveEntry<'_>) -> Option<i128> {
+    Some(count_from(seen, &CounterAssignment::decode(entry.value)?))
 }
 
 /// The count without its bounds. The latest assignment wins, or in a gcounter the one with the highest count.
 fn count(seen: &[TypedCell<'_>], kind: FieldKind) -> i128 {
-    let rank = |entry: &Live<'_>| {
+    let rank = |entry: &LiveEntry<'_>| {
         let count = count_if_won(seen, entry)?;
         Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
     };
-    let winner = cell_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
-    winner.map_or_else(|| count_from(seen, &Assignment::default()), |(.., count)| count)
+    let winner =
+        live_state_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
+    winner.map_or_else(|| count_from(seen, &CounterAssignment::default()), |(.., count)| count)
 }
 
-fn count_from(seen: &[TypedCell<'_>], assignment: &Assignment) -> i128 {
+fn count_from(seen: &[TypedCell<'_>], assignment: &CounterAssignment) -> i128 {
     let removed = seen.iter().find(|cell| is_counter(cell)).map(|cell| read_copies(cell.removed)).unwrap_or_default();
     let folds = seen.iter().filter(|cell| is_counter(cell)).filter_map(Fold::of_cell);
     let folded: i128 = folds.map(|fold| fold.amount(assignment)).sum();
@@ -267,16 +282,16 @@ const KINDS: [FieldKind; 2] = [FieldKind::GCounter, FieldKind::PnCounter];
 
 /// True if this entry of the cell `key` is a [`fold`], which no user has written.
 pub(crate) fn is_fold(key: &[u8], value: &[u8]) -> bool {
-    removal_beside(key).is_some() && Fold::decode(value).is_some()
+    removal_key_for_shares(key).is_some() && Fold::decode(value).is_some()
 }
 
 /// The shares of both kinds. A fold is among them as a share that counts nothing.
-fn shares<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = (FieldKind, &'s Live<'a>)> {
+fn shares<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = (FieldKind, &'s LiveEntry<'a>)> {
     seen.iter().filter(|cell| is_counter(cell)).flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)))
 }
 
 /// The sum of the shares. It may exceed the bounds of the counter.
-pub(super) fn sum(live: &[Live<'_>]) -> i128 {
+pub(super) fn sum(live: &[LiveEntry<'_>]) -> i128 {
     live.iter().map(|entry| net(entry.value)).sum()
 }
 
@@ -295,35 +310,35 @@ fn share(net: i128) -> Value {
 }
 
 /// Writes this replica's share again, with the same count. This renews the time of the field's last write.
-pub(crate) fn renew(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind) {
-    push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), Origin::of_next(plan.writer), 0));
+pub(crate) fn renew(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], kind: FieldKind) {
+    push_share(plan, seen, kind, own_share(&state_of(seen, kind, b""), ShareOrigin::of_next(plan.writer), 0));
 }
 
 /// Adds `step` to the share of this replica, whatever the bounds. Without a share, it begins one at `next`.
-fn own_share(state: &State<'_>, next: Origin, step: i128) -> Change {
+fn own_share(state: &CellState<'_>, next: ShareOrigin, step: i128) -> CellOp {
     let own = state.live.iter().find(|entry| entry.replica == next.replica && Value::is_count(entry.value));
     let before = own.map_or(0, |own| net(own.value));
-    let value = match own.map_or(Some(next), |own| Origin::of(own.replica, own.value)) {
-        Some(origin) => Origin { has_fallen: origin.has_fallen || step < 0, ..origin }.share(before + step),
+    let value = match own.map_or(Some(next), |own| ShareOrigin::of(own.replica, own.value)) {
+        Some(origin) => ShareOrigin { has_fallen: origin.has_fallen || step < 0, ..origin }.share(before + step),
         None => share(before + step),
     };
     let supersedes = state.tombstones.iter().copied().chain(own.map(|own| own.dot)).collect();
-    Change { value: Some(value.encode()), supersedes }
+    CellOp { value: Some(value.encode()), supersedes }
 }
 
 /// Plans the write of this replica's share. If the share begins again after a removal, this also stores an empty copy
 /// of it, because version 0.3 does not read origins and needs that copy to see the new beginning.
-fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: Change) {
-    let has_own = |state: &State<'_>| {
+fn push_share(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: CellOp) {
+    let has_own = |state: &CellState<'_>| {
         state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me && Value::is_count(entry.value))
     };
-    if !cell_of(seen, kind).is_some_and(has_own) {
+    if !live_state_of(seen, kind).is_some_and(has_own) {
         let key = removal_key(plan.name, plan.key);
         let start = Share::empty(kind, plan.writer);
-        let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
-        let assigned = register.filter_map(|entry| Assignment::decode(entry.value)).flat_map(|it| it.seen);
+        let register = live_state_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+        let assigned = register.filter_map(|entry| CounterAssignment::decode(entry.value)).flat_map(|it| it.seen);
         if assigned.chain(read_copies(cell_at(plan.document, &key).packed)).any(|copy| copy.writer == start.writer) {
-            plan.out.extend(store_copies(plan.document, Copies::from([(key, vec![start])])));
+            plan.out.extend(store_copies(plan.document, ShareCopies::from([(key, vec![start])])));
         }
     }
     plan.push(kind, Some(change));
@@ -331,25 +346,26 @@ fn push_share(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, chan
 
 /// Adds the shares for which `is_inherited` is true to the share that `op` writes, which then replaces them. `replaced`
 /// has the inherited shares that the write replaces already. Returns the number of shares that it took.
-pub(crate) fn take_over(
+pub(crate) fn merge_inherited_shares(
     op: &mut PlannedOp,
-    (document, replica_table, me): (&dyn Lookup, &ReplicaTable, ReplicaId),
+    (document, replica_table, me): (&dyn CellLookup, &ReplicaTable, ReplicaId),
     is_inherited: impl Fn(&Dot) -> bool,
     replaced: &mut BTreeSet<Dot>,
 ) -> u64 {
     let (Some(share), Some(cell)) = (op.value.as_mut(), document.cell(&op.key)) else { return 0 };
     let inherited =
-        || cell.valued().filter(|entry| is_inherited(&entry.dot) && entry.value.is_some_and(Value::is_count));
+        || cell.live_entries().filter(|entry| is_inherited(&entry.dot) && entry.value.is_some_and(Value::is_count));
     // The copies of removed shares name their replicas. They would not count against the heir's share.
-    let has_copies = || removal_beside(cell.key).is_some_and(|(_, key)| cell_at(document, &key).has_value());
+    let has_copies = || removal_key_for_shares(cell.key).is_some_and(|(_, key)| cell_at(document, &key).has_value());
     if inherited().next().is_none() || has_copies() {
         return 0;
     }
     let mut taken = 0;
     for entry in inherited().filter(|entry| replaced.insert(entry.dot)) {
-        let (value, Some(origin)) = (entry.value.unwrap_or_default(), Origin::of(me, share)) else { break };
-        let may_have_fallen = Origin::of(*replica_table.id(entry.dot.slot()), value).is_none_or(|it| it.has_fallen);
-        let origin = Origin { has_inherited: true, has_fallen: origin.has_fallen || may_have_fallen, ..origin };
+        let (value, Some(origin)) = (entry.value.unwrap_or_default(), ShareOrigin::of(me, share)) else { break };
+        let may_have_fallen =
+            ShareOrigin::of(*replica_table.id(entry.dot.slot()), value).is_none_or(|it| it.has_fallen);
+        let origin = ShareOrigin { has_inherited: true, has_fallen: origin.has_fallen || may_have_fallen, ..origin };
         let sum = net(share) + net(value);
         if sum.abs() < NET_MAX {
             *share = origin.share(sum).encode();
@@ -361,10 +377,15 @@ pub(crate) fn take_over(
 }
 
 /// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
-pub(crate) fn by_difference(op: &PlannedOp, seen: &[TypedCell<'_>], me: ReplicaId, seq: u64) -> Option<PlannedOp> {
-    let wanted = Assignment::decode_envelope(op.value.as_ref()?)?.value;
+pub(crate) fn assignment_as_increment(
+    op: &PlannedOp,
+    seen: &[TypedCell<'_>],
+    me: ReplicaId,
+    seq: u64,
+) -> Option<PlannedOp> {
+    let wanted = CounterAssignment::decode_envelope(op.value.as_ref()?)?.value;
     let cell = seen.iter().find(|cell| is_counter(cell))?;
-    Some(own_share(&cell.state, Origin::new(me, seq), wanted - count(seen, cell.kind)).at(cell.key.to_vec()))
+    Some(own_share(&cell.state, ShareOrigin::new(me, seq), wanted - count(seen, cell.kind)).with_key(cell.key.to_vec()))
 }
 
 /// For the planted bug `ExpiredMemberIgnored`: writes a share as version 0.3 did.
@@ -382,7 +403,7 @@ pub(crate) fn drop_origin(op: &mut PlannedOp) {
 /// Only the difference of `up` and `down` counts. So a share carries its origin by adding it to both, and every version
 /// reads the same count from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Origin {
+pub(super) struct ShareOrigin {
     replica: ReplicaId,
     /// The replica's earlier shares in this cell have lower seqs.
     seq: u64,
@@ -392,13 +413,13 @@ pub(super) struct Origin {
     has_fallen: bool,
 }
 
-impl Origin {
+impl ShareOrigin {
     pub(super) fn new(replica: ReplicaId, seq: u64) -> Self {
         Self { replica, seq, has_inherited: false, has_fallen: false }
     }
 
     /// The origin of a share that this writer begins now.
-    fn of_next(writer: &Writer<'_>) -> Self {
+    fn of_next(writer: &WriteAuthor<'_>) -> Self {
         Self::new(writer.id(), writer.versioning.next_seq)
     }
 
@@ -433,12 +454,12 @@ const NET_MAX: i128 = 1 << 62;
 /// A write that sets a counter to a number, as opposed to an increment. It stores copies of the shares (the counts of
 /// the single replicas) that its writer saw, so that only their growth since then is added to `value`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Assignment {
+pub(super) struct CounterAssignment {
     pub value: i128,
     seen: Vec<Share>,
 }
 
-impl Assignment {
+impl CounterAssignment {
     /// Reads an entry of a register. `None` if it is no integer.
     fn decode(bytes: &[u8]) -> Option<Self> {
         if let Some(assignment) = Self::decode_envelope(bytes) {
@@ -454,7 +475,7 @@ impl Assignment {
     }
 
     pub(super) fn decode_envelope(bytes: &[u8]) -> Option<Self> {
-        let (offset, copies) = based::open_envelope(bytes)?;
+        let (offset, copies) = ancestry::decode_envelope(bytes)?;
         let Ok(Value::Int(offset)) = Value::decode(offset) else { return None };
         let seen = decode_shares(copies)?;
         Some(Self { value: i128::from(offset) + sum_of_copies(&seen), seen })
@@ -464,7 +485,7 @@ impl Assignment {
     fn encode(&self) -> Option<Vec<u8>> {
         let is_small = self.seen.iter().map(|share| share.net).chain([self.value]).all(|net| net.abs() < NET_MAX);
         let offset = i64::try_from(self.value - sum_of_copies(&self.seen)).ok().filter(|_| is_small)?;
-        Some(based::envelope(&Value::Int(offset).encode(), &encode_shares(&self.seen)))
+        Some(ancestry::encode_envelope(&Value::Int(offset).encode(), &encode_shares(&self.seen)))
     }
 
     /// The count if this assignment wins. `removed` has the copies that removals have left.
@@ -478,7 +499,7 @@ impl Assignment {
         self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
     }
 
-    /// The sum of the seen shares that are now a part of another share of their node: see [`take_over`].
+    /// The sum of the seen shares that are now a part of another share of their node: see [`merge_inherited_shares`].
     fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
         let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
         let nodes: BTreeSet<u64> = live.iter().map(|share| share.node).collect();
@@ -493,22 +514,26 @@ impl Assignment {
 
 /// Copies of the counter shares that a write removes, by the key of the cell that will store the copies. If a
 /// concurrent increment brings a removed share back, readers subtract the copy, so that only the new increment counts.
-type Copies = BTreeMap<Vec<u8>, Vec<Share>>;
+type ShareCopies = BTreeMap<Vec<u8>, Vec<Share>>;
 
 /// The ops that a write needs if it removes the cells with these keys. Cells without shares need none.
 pub(crate) fn copies_of_removed<'c>(
-    document: &dyn Lookup,
-    writer: &Writer<'_>,
+    document: &dyn CellLookup,
+    writer: &WriteAuthor<'_>,
     removed: impl Iterator<Item = &'c [u8]>,
 ) -> Vec<PlannedOp> {
     store_copies(document, copy_shares(document, writer, removed)).collect()
 }
 
-fn copy_shares<'c>(document: &dyn Lookup, writer: &Writer<'_>, removed: impl Iterator<Item = &'c [u8]>) -> Copies {
-    let mut copies = Copies::new();
-    for key in removed.filter(|_| !writer.saves_room) {
-        let Some((kind, beside)) = removal_beside(key) else { continue };
-        let live = State::at(document, key, writer.replica_table).live;
+fn copy_shares<'c>(
+    document: &dyn CellLookup,
+    writer: &WriteAuthor<'_>,
+    removed: impl Iterator<Item = &'c [u8]>,
+) -> ShareCopies {
+    let mut copies = ShareCopies::new();
+    for key in removed.filter(|_| !writer.is_size_limited) {
+        let Some((kind, beside)) = removal_key_for_shares(key) else { continue };
+        let live = CellState::at(document, key, writer.replica_table).live;
         let mut shares = Vec::from_iter(live.iter().map(|entry| (kind, entry)));
         split_off_oldest(&mut shares);
         copies.entry(beside).or_default().extend(shares.iter().map(|(_, share)| Share::copy(kind, share, writer)));
@@ -516,7 +541,7 @@ fn copy_shares<'c>(document: &dyn Lookup, writer: &Writer<'_>, removed: impl Ite
     copies
 }
 
-fn store_copies(document: &dyn Lookup, copies: Copies) -> impl Iterator<Item = PlannedOp> {
+fn store_copies(document: &dyn CellLookup, copies: ShareCopies) -> impl Iterator<Item = PlannedOp> {
     copies.into_iter().filter(|(_, new)| !new.is_empty()).map(move |(key, new)| {
         let cell = cell_at(document, &key);
         let mut all = newest(read_copies(cell.packed).iter().chain(&new));
@@ -534,16 +559,16 @@ fn store_copies(document: &dyn Lookup, copies: Copies) -> impl Iterator<Item = P
 /// Gives each counter of a field the copies of its removed shares. `cells` must be sorted by key.
 pub(crate) fn attach_copies<'a>(seen: &mut [TypedCell<'a>], cells: &[CellRef<'a>]) {
     for cell in seen {
-        if let Some((kind, key)) = removal_beside(cell.key)
+        if let Some((kind, key)) = removal_key_for_shares(cell.key)
             && let Ok(at) = cells.binary_search_by(|it| it.key.cmp(&key))
         {
-            attach(cell, kind, cells[at]);
+            attach_copies_to_cell(cell, kind, cells[at]);
         }
     }
 }
 
 /// Gives a counter of this kind the copies of its removed shares, and hides the folds that they cancel.
-pub(super) fn attach<'a>(cell: &mut TypedCell<'a>, kind: FieldKind, copies: CellRef<'a>) {
+pub(super) fn attach_copies_to_cell<'a>(cell: &mut TypedCell<'a>, kind: FieldKind, copies: CellRef<'a>) {
     cell.removed = copies.packed;
     cell.state.live.retain(|entry| {
         let is_cancelled = Fold::of(entry).is_some_and(|fold| fold.is_cancelled(kind, &read_copies(copies.packed)));
@@ -553,8 +578,8 @@ pub(super) fn attach<'a>(cell: &mut TypedCell<'a>, kind: FieldKind, copies: Cell
 }
 
 /// True if no count depends on this cell with copies. It can be removed once no concurrent increment can arrive.
-pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
-    let (entries, assignments) = beside(document, cell, replica_table);
+pub fn copies_are_unused(document: &dyn CellLookup, cell: CellRef<'_>, replica_table: &ReplicaTable) -> bool {
+    let (entries, assignments) = shares_and_assignments(document, cell, replica_table);
     let removed = read_copies(cell.packed);
     let shares = Vec::from_iter(entries.iter().map(|(kind, entry)| Share::of(*kind, entry)));
     are_needless(&removed, &shares, &assignments)
@@ -562,7 +587,7 @@ pub fn is_needless(document: &dyn Lookup, cell: CellRef<'_>, replica_table: &Rep
 }
 
 /// The members whose latest writes have not arrived, as hashes of their node ids. These writes may be concurrent with
-/// any removal of a counter, so the copies of removed shares that they could need must be kept: see [`is_awaited`].
+/// any removal of a counter, so the copies of removed shares that they could need must be kept: see [`copies_await_absent_member`].
 #[derive(Clone, Debug, Default)]
 pub struct AbsentMembers(BTreeSet<u64>);
 
@@ -574,8 +599,13 @@ impl<'a> FromIterator<&'a NodeId> for AbsentMembers {
 
 /// True if a count could depend on this cell with copies once an absent member returns. The member may have added to a
 /// share that was removed, or have assigned a value when it knew an earlier count of a share that is still there.
-pub fn is_awaited(document: &dyn Lookup, cell: CellRef<'_>, table: &ReplicaTable, absent: &AbsentMembers) -> bool {
-    let (entries, _) = beside(document, cell, table);
+pub fn copies_await_absent_member(
+    document: &dyn CellLookup,
+    cell: CellRef<'_>,
+    table: &ReplicaTable,
+    absent: &AbsentMembers,
+) -> bool {
+    let (entries, _) = shares_and_assignments(document, cell, table);
     let writers = BTreeSet::from_iter(entries.iter().map(|(kind, entry)| Share::of(*kind, entry).writer));
     let is_live = |copy: &Share| writers.contains(&copy.writer);
     !absent.0.is_empty() && read_copies(cell.packed).iter().any(|copy| absent.0.contains(&copy.node) || is_live(copy))
@@ -588,20 +618,20 @@ pub fn may_cancel_fold(cell: CellRef<'_>, marks: &BTreeMap<u64, u64>) -> bool {
 }
 
 /// The shares and the assignments of the counter to which this cell with copies belongs.
-fn beside<'a>(
-    document: &'a dyn Lookup,
+fn shares_and_assignments<'a>(
+    document: &'a dyn CellLookup,
     cell: CellRef<'_>,
     replica_table: &ReplicaTable,
-) -> (Vec<(FieldKind, Live<'a>)>, Vec<Assignment>) {
+) -> (Vec<(FieldKind, LiveEntry<'a>)>, Vec<CounterAssignment>) {
     let Some(CellKey { field, sub, .. }) = CellKey::decode(cell.key) else { return Default::default() };
     let key = sub.get(1..).map(String::from_utf8_lossy);
-    let live = |kind| State::at(document, &map::register_cell(field, kind, key.as_deref()), replica_table).live;
+    let live = |kind| CellState::at(document, &map::register_cell_key(field, kind, key.as_deref()), replica_table).live;
     let shares = KINDS.map(|kind| Vec::from_iter(live(kind).into_iter().map(|entry| (kind, entry))));
-    (shares.concat(), live(FieldKind::Contested).iter().filter_map(|it| Assignment::decode(it.value)).collect())
+    (shares.concat(), live(FieldKind::Contested).iter().filter_map(|it| CounterAssignment::decode(it.value)).collect())
 }
 
 /// True if no count depends on the copies in `removed`, now or after further increments.
-fn are_needless(removed: &[Share], live: &[Share], assignments: &[Assignment]) -> bool {
+fn are_needless(removed: &[Share], live: &[Share], assignments: &[CounterAssignment]) -> bool {
     let seen: Vec<_> = assignments.iter().map(|assignment| newest(&assignment.seen)).collect();
     let writers = BTreeSet::from_iter(live.iter().map(|share| share.writer));
     newest(removed).values().all(|copy| {
@@ -621,7 +651,7 @@ pub(super) fn removal_key(field: &str, key: Option<&str>) -> Vec<u8> {
 }
 
 /// If `key` names a cell with shares, returns their type and the key of the cell for their copies.
-fn removal_beside(key: &[u8]) -> Option<(FieldKind, Vec<u8>)> {
+fn removal_key_for_shares(key: &[u8]) -> Option<(FieldKind, Vec<u8>)> {
     let (kind, of_map) = match *key.get(1 + usize::from(*key.first()?)..)? {
         [tag, ref sub @ ..] if tag == FieldKind::Map.tag() => {
             map::decode_key(sub).map(|(kind, key)| (kind, Some(key)))?
@@ -633,7 +663,7 @@ fn removal_beside(key: &[u8]) -> Option<(FieldKind, Vec<u8>)> {
 }
 
 /// A missing cell has no entries.
-fn cell_at<'a>(document: &'a dyn Lookup, key: &'a [u8]) -> CellRef<'a> {
+fn cell_at<'a>(document: &'a dyn CellLookup, key: &'a [u8]) -> CellRef<'a> {
     document.cell(key).unwrap_or(CellRef { key, packed: &[] })
 }
 
@@ -654,7 +684,7 @@ const COPIES_MAX: usize = 26_000;
 
 /// Takes out the shares whose copies do not fit. The writers of the oldest are the least likely to still be counting,
 /// so these are removed without a copy.
-fn split_off_oldest<'s, 'a>(shares: &mut Vec<(FieldKind, &'s Live<'a>)>) -> Vec<(FieldKind, &'s Live<'a>)> {
+fn split_off_oldest<'s, 'a>(shares: &mut Vec<(FieldKind, &'s LiveEntry<'a>)>) -> Vec<(FieldKind, &'s LiveEntry<'a>)> {
     if shares.len() <= COPIES_MAX {
         return Vec::new();
     }
@@ -674,7 +704,7 @@ struct Share {
     version: u64,
     net: i128,
     /// `None` in a stored copy.
-    origin: Option<Origin>,
+    origin: Option<ShareOrigin>,
 }
 
 impl Share {
@@ -683,12 +713,12 @@ impl Share {
         Self { node: replica.node.key(), writer, version, net, origin: None }
     }
 
-    fn of(kind: FieldKind, entry: &Live<'_>) -> Self {
+    fn of(kind: FieldKind, entry: &LiveEntry<'_>) -> Self {
         if let Some(fold) = Fold::of(entry) {
             return fold.as_share(kind);
         }
         let share = Self::new(kind, entry.replica, 2 * entry.dot.seq() + 1, net(entry.value));
-        Self { origin: Origin::of(entry.replica, entry.value), ..share }
+        Self { origin: ShareOrigin::of(entry.replica, entry.value), ..share }
     }
 
     /// False if the copy, which has the same writer, is of a share that was removed before this one began.
@@ -698,17 +728,17 @@ impl Share {
 
     /// False if this share cannot have taken over the share of the copy.
     fn may_contain(&self, copy: &Self) -> bool {
-        let may_be_heir = |origin: Origin| origin.has_inherited && (origin.has_fallen || self.net >= copy.net);
+        let may_be_heir = |origin: ShareOrigin| origin.has_inherited && (origin.has_fallen || self.net >= copy.net);
         self.node == copy.node && self.origin.is_none_or(may_be_heir)
     }
 
     /// The share with which a writer starts.
-    fn empty(kind: FieldKind, writer: &Writer<'_>) -> Self {
+    fn empty(kind: FieldKind, writer: &WriteAuthor<'_>) -> Self {
         Self::new(kind, writer.id(), 2 * writer.versioning.next_seq, 0)
     }
 
     /// A copy that `writer` stores. The entries of its own transaction have no final seq yet.
-    fn copy(kind: FieldKind, entry: &Live<'_>, writer: &Writer<'_>) -> Self {
+    fn copy(kind: FieldKind, entry: &LiveEntry<'_>, writer: &WriteAuthor<'_>) -> Self {
         let share = Self::of(kind, entry);
         let version_max = 2 * writer.versioning.next_seq;
         if entry.replica == writer.id() && Value::is_count(entry.value) {

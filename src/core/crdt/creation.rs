@@ -8,7 +8,7 @@
 //! of counters have none, because an increment counts in any document with the name.
 //!
 //! Versions up to 0.3 wrote no ids. Their edits count in any document, and any edit counts in a document that they have
-//! put. Digests cover only the [`plain`] form of a value, as they do in version 0.4.
+//! put. Digests cover only the [`value_for_digest`] form of a value, as they do in version 0.4.
 //!
 //! ```text
 //! entry   id… | mark, if any | value
@@ -24,10 +24,10 @@ use super::value::Value;
 
 /// Identifies one creation of a document, to tell it from earlier and later documents with the same name. The id is a
 /// hash of 22 bits, so two creations have the same id once in four million times. Their edits then merge.
-pub type Id = [u8; 3];
+pub type CreationId = [u8; 3];
 
 const ID_BITS: u8 = 0b1100_0000;
-const NEWER: Id = [0xff; 3];
+const NEWER: CreationId = [0xff; 3];
 /// An edit names at most this many concurrent creations. The edit loses against a deletion that has seen the creations
 /// that it names.
 const EDIT_IDS_MAX: usize = 4;
@@ -41,7 +41,7 @@ fn may_have_ids(value: &[u8]) -> bool {
 
 /// An encoded [`Value`] without its ids.
 #[inline]
-pub fn bare(mut value: &[u8]) -> &[u8] {
+pub fn strip_creation_ids(mut value: &[u8]) -> &[u8] {
     while let [ID_BITS..=u8::MAX, _, _, rest @ ..] = value {
         value = rest;
     }
@@ -50,7 +50,7 @@ pub fn bare(mut value: &[u8]) -> &[u8] {
 
 /// Splits an entry of the cell with this key into its ids and its value.
 #[inline]
-pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
+pub fn split_creation_ids<'a>(key: &[u8], value: &'a [u8]) -> (&'a [CreationId], &'a [u8]) {
     if !may_have_ids(value) {
         return (&[], value);
     }
@@ -59,7 +59,7 @@ pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
     let len = match CellKey::tag_of(key).and_then(FieldKind::from_tag) {
         Some(FieldKind::Quorum) => 0,
         Some(kind) if kind.is_set() => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
-        _ => value.len() - bare(value).len(),
+        _ => value.len() - strip_creation_ids(value).len(),
     };
     let ids = value[..len].as_chunks().0;
     (ids.strip_suffix(&[NEWER]).unwrap_or(ids), &value[len..])
@@ -67,9 +67,9 @@ pub fn split<'a>(key: &[u8], value: &'a [u8]) -> (&'a [Id], &'a [u8]) {
 
 /// The value without its ids and its mark. An existence entry keeps them.
 #[inline]
-pub fn plain<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
+pub fn value_for_digest<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
     if may_have_ids(value) && CellKey::tag_of(key) != Some(FieldKind::Existence.tag()) {
-        split(key, value).1
+        split_creation_ids(key, value).1
     } else {
         value
     }
@@ -81,7 +81,7 @@ pub fn mark_as_newer(value: &[u8]) -> Vec<u8> {
 }
 
 /// The existence entry of a new document.
-pub fn begin(hash: u64) -> Vec<u8> {
+pub fn new_existence_entry(hash: u64) -> Vec<u8> {
     let [first, second, third, ..] = hash.to_le_bytes();
     let mut value = vec![first | ID_BITS, second, third.min(NEWER[2] - 1)];
     Value::Null.encode_into(&mut value);
@@ -94,7 +94,7 @@ pub fn begin(hash: u64) -> Vec<u8> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Creations {
     /// Sorted.
-    ids: SmallVec<[Id; EDIT_IDS_MAX]>,
+    ids: SmallVec<[CreationId; EDIT_IDS_MAX]>,
     /// True if an existence entry has no ids.
     has_unknown: bool,
 }
@@ -103,7 +103,7 @@ impl Creations {
     /// Reads the existence cell of a document.
     pub fn of(existence: CellRef<'_>) -> Self {
         let mut all = Self::default();
-        for (ids, _) in existence.entries().filter_map(|entry| Some(split(existence.key, entry.value?))) {
+        for (ids, _) in existence.entries().filter_map(|entry| Some(split_creation_ids(existence.key, entry.value?))) {
             all.has_unknown |= ids.is_empty();
             all.ids.extend_from_slice(ids);
         }
@@ -115,7 +115,7 @@ impl Creations {
     }
 
     /// The existence entry of a plain put.
-    pub fn passed_on(&self) -> Vec<u8> {
+    pub fn existence_entry_for_put(&self) -> Vec<u8> {
         let ids = if self.has_unknown || self.ids.len() > PUT_IDS_MAX { &[] } else { self.ids.as_flattened() };
         let mut value = ids.to_vec();
         Value::Null.encode_into(&mut value);
@@ -123,20 +123,20 @@ impl Creations {
     }
 
     /// The ids with which the values of an edit begin.
-    pub fn of_edit(&self) -> &[Id] {
+    pub fn ids_for_edit(&self) -> &[CreationId] {
         if self.ids.is_empty() { &[[ID_BITS, 0, 0]] } else { &self.ids[..self.ids.len().min(EDIT_IDS_MAX)] }
     }
 
     /// True if an edit with these ids was made for another document of this name.
-    pub fn exclude(&self, ids: &[Id]) -> bool {
+    pub fn excludes(&self, ids: &[CreationId]) -> bool {
         let are_known = !ids.is_empty() && !self.ids.is_empty() && !self.has_unknown;
         are_known && !ids.iter().any(|id| self.ids.contains(id))
     }
 
-    /// Like [`Creations::exclude`], for an entry of the cell with this key.
+    /// Like [`Creations::excludes`], for an entry of the cell with this key.
     #[inline]
     pub fn is_lost(&self, key: &[u8], entry: &EntryRef<'_>) -> bool {
-        entry.value.is_some_and(|value| may_have_ids(value) && self.exclude(split(key, value).0))
+        entry.value.is_some_and(|value| may_have_ids(value) && self.excludes(split_creation_ids(key, value).0))
     }
 }
 
@@ -158,10 +158,13 @@ mod tests {
             for (kind, value) in
                 [(FieldKind::OrSet, vec![]), (FieldKind::OrSet, vec![0xff; 16]), (FieldKind::Lww, vec![2, 0xff])]
             {
-                assert_eq!(split(&key(kind), &[ids.as_flattened(), &value].concat()), (&ids[..], &value[..]));
+                assert_eq!(
+                    split_creation_ids(&key(kind), &[ids.as_flattened(), &value].concat()),
+                    (&ids[..], &value[..])
+                );
             }
         }
-        assert_eq!(split(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
-        assert_eq!(split(&key(FieldKind::OrSet), &[0xff; 8]).1, [0xff; 8]);
+        assert_eq!(split_creation_ids(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
+        assert_eq!(split_creation_ids(&key(FieldKind::OrSet), &[0xff; 8]).1, [0xff; 8]);
     }
 }

@@ -8,29 +8,29 @@ use serde_json::Value as Json;
 
 use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
-use super::live::Live;
-use super::plan::{Plan, Refusal};
+use super::live::LiveEntry;
+use super::plan::{CrdtRefusal, OpCollector};
 use super::register;
 use super::value::Value;
 
 /// Says whether the largest or the smallest of several values wins: the difference between `max` and `min`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum End {
+pub enum Extremum {
     Largest,
     Smallest,
 }
 
-impl End {
+impl Extremum {
     pub fn of(kind: FieldKind) -> Self {
         if kind == FieldKind::Max { Self::Largest } else { Self::Smallest }
     }
 
     pub(crate) fn beats(self, a: &Value, b: &Value) -> bool {
-        Value::compare(a, b) == if self == End::Largest { Ordering::Greater } else { Ordering::Less }
+        Value::compare(a, b) == if self == Extremum::Largest { Ordering::Greater } else { Ordering::Less }
     }
 }
 
-pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
+pub fn read(live: &[LiveEntry<'_>], end: Extremum) -> Option<Value> {
     let values = live.iter().filter_map(|entry| Value::decode(entry.value).ok());
     values.reduce(|best, value| if end.beats(&value, &best) { value } else { best })
 }
@@ -38,14 +38,14 @@ pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
 /// Writes `new`, unless the value `shown` beats it. A put then stores its value beside the better one, so that it is
 /// shown after a concurrent removal.
 pub fn write(
-    plan: &mut Plan<'_>,
+    plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],
     kind: FieldKind,
     shown: Option<Json>,
     new: &Json,
     is_put: bool,
-) -> Result<(), Refusal> {
-    let wins = |old: &Json| kind.fits(old) && End::of(kind).beats(&Value::from_json(old), &Value::from_json(new));
+) -> Result<(), CrdtRefusal> {
+    let wins = |old: &Json| kind.fits(old) && Extremum::of(kind).beats(&Value::from_json(old), &Value::from_json(new));
     match shown.filter(wins) {
         Some(old) if is_put => {
             let state = state_of(seen, kind, b"");

@@ -10,7 +10,7 @@
 use smallvec::SmallVec;
 
 use super::kind::FieldKind;
-use super::live::{Live, State};
+use super::live::{CellState, LiveEntry};
 use super::value::Value;
 use super::{counter, set};
 
@@ -22,25 +22,25 @@ pub struct TypedCell<'a> {
     pub sub: &'a [u8],
     /// The whole encoded key.
     pub key: &'a [u8],
-    pub state: State<'a>,
+    pub state: CellState<'a>,
     /// Entries with a value that readers ignore: see [`generations`](super::collaborative::generations).
-    pub hidden: Vec<Live<'a>>,
+    pub hidden: Vec<LiveEntry<'a>>,
     /// For a counter, the packed entries with the copies of its removed shares.
     pub(super) removed: &'a [u8],
 }
 
 impl<'a> TypedCell<'a> {
-    pub fn new(kind: FieldKind, sub: &'a [u8], key: &'a [u8], state: State<'a>) -> Self {
+    pub fn new(kind: FieldKind, sub: &'a [u8], key: &'a [u8], state: CellState<'a>) -> Self {
         Self { kind, sub, key, state, hidden: Vec::new(), removed: &[] }
     }
 }
 
 /// The field types under which one field has live entries, in the order of their tags. Usually there is one, but
 /// concurrent writes or a change of the schema can leave several.
-pub type Kinds = SmallVec<[FieldKind; 2]>;
+pub type FieldKinds = SmallVec<[FieldKind; 2]>;
 
-pub fn live_kinds(seen: &[TypedCell<'_>]) -> Kinds {
-    let mut kinds = Kinds::new();
+pub fn live_kinds(seen: &[TypedCell<'_>]) -> FieldKinds {
+    let mut kinds = FieldKinds::new();
     for cell in seen.iter().filter(|cell| !cell.state.live.is_empty()) {
         if kinds.last() != Some(&cell.kind) {
             kinds.push(cell.kind);
@@ -56,20 +56,20 @@ pub fn is_missing(seen: &[TypedCell<'_>]) -> bool {
 
 /// Returns the state of the cell that holds a whole value of type `kind`. Cells of set elements and map keys are
 /// ignored. Returns `None` if the cell has no live entries.
-pub fn cell_of<'s, 'a>(seen: &'s [TypedCell<'a>], kind: FieldKind) -> Option<&'s State<'a>> {
+pub fn live_state_of<'s, 'a>(seen: &'s [TypedCell<'a>], kind: FieldKind) -> Option<&'s CellState<'a>> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
     found.map(|cell| &cell.state).filter(|state| !state.live.is_empty())
 }
 
 /// The state of one cell, with its tombstones. Empty if there is no such cell.
-pub fn state_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, sub: &[u8]) -> State<'a> {
+pub fn state_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, sub: &[u8]) -> CellState<'a> {
     let found = seen.iter().find(|cell| cell.kind == kind && cell.sub == sub);
     found.map(|cell| cell.state.clone()).unwrap_or_default()
 }
 
 /// Returns the counter or set that continues from all other kinds, or `None` if the kinds conflict. `kinds` must be
 /// sorted by tag. `register` is the contested cell, if it is live.
-pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<FieldKind> {
+pub fn continuing_kind(kinds: &[FieldKind], register: Option<&CellState<'_>>) -> Option<FieldKind> {
     let (kind, rest) = match kinds {
         [rest @ .., kind, FieldKind::Contested] => (*kind, rest),
         [rest @ .., kind] => (*kind, rest),
@@ -81,21 +81,22 @@ pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<Fi
 
 /// Returns true if a field of type `kind` includes the live entries of type `other` in its value. `register` is the
 /// contested cell, if it is live.
-pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&State<'_>>) -> bool {
+pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&CellState<'_>>) -> bool {
     match other {
         _ if other == kind => true,
-        FieldKind::Contested => register.and_then(last_written).is_some_and(|last| builds_on(kind, last)),
+        FieldKind::Contested => register.and_then(last_written).is_some_and(|last| can_continue_from_entry(kind, last)),
         _ => kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set(),
     }
 }
 
 /// True if a field of this kind can continue from this entry of the contested register.
-pub fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
-    kind.is_counter() && counter::builds_on(kind, entry) || kind.is_set() && set::builds_on(entry)
+pub fn can_continue_from_entry(kind: FieldKind, entry: &LiveEntry<'_>) -> bool {
+    kind.is_counter() && counter::can_continue_from_entry(kind, entry)
+        || kind.is_set() && set::can_continue_from_entry(entry)
 }
 
 /// The winning entry of the contested register, which is normally the latest. The stored default of a counter has the
 /// form of a share, and loses even against an earlier value.
-pub fn last_written<'s, 'a>(register: &'s State<'a>) -> Option<&'s Live<'a>> {
+pub fn last_written<'s, 'a>(register: &'s CellState<'a>) -> Option<&'s LiveEntry<'a>> {
     register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()))
 }

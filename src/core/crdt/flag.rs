@@ -2,11 +2,11 @@
 //! missing one. If a flag is enabled and disabled concurrently, the schema determines which value wins. A flag is
 //! written like any [register](super::register).
 
-use super::live::Live;
+use super::live::LiveEntry;
 use super::value::Value;
 
 /// `None` when nothing was written yet.
-pub fn read(live: &[Live<'_>], disable_wins: bool) -> Option<bool> {
+pub fn read(live: &[LiveEntry<'_>], disable_wins: bool) -> Option<bool> {
     let winner = Value::Bool(!disable_wins).encode();
     let known = live.iter().filter(|entry| matches!(Value::decode(entry.value), Ok(Value::Bool(_))));
     known.map(|entry| (entry.value == winner) != disable_wins).reduce(|a, b| if disable_wins { a && b } else { a || b })

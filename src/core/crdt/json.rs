@@ -12,10 +12,10 @@ use automerge::transaction::Transactable;
 use automerge::{AutoCommit, AutomergeError, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
 use serde_json::Value as Json;
 
-use self::part::Part;
-use super::alignment::{IDENTIFYING, Source, align};
-use super::collaborative::{self, Cells, Content, Draft, EditError, KEY, Version};
-use super::live::Live;
+use self::part::JsonNode;
+use super::alignment::{ElementSource, IDENTIFYING, align};
+use super::collaborative::{self, AutomergeCells, AutomergeContent, EditDraft, EditError, JsonVersion, KEY};
+use super::live::LiveEntry;
 use crate::clock::ReplicaId;
 
 /// One operation of a JSON Patch. A `move` is a removal and an insertion.
@@ -31,80 +31,80 @@ pub struct JsonEdit {
     pub begins_move: bool,
 }
 
-/// The [`Content`] of a `json` field: a tree of Automerge maps and lists.
-struct Tree;
+/// The [`AutomergeContent`] of a `json` field: a tree of Automerge maps and lists.
+struct JsonContent;
 
-impl Content for Tree {
+impl AutomergeContent for JsonContent {
     const EMPTY: ObjType = ObjType::Map;
     const IS_ALWAYS_WHOLE: bool = true;
 
     fn read(document: &AutoCommit) -> Option<Json> {
-        Part::at(document, &ROOT, KEY.into()).as_ref().map(Part::to_json)
+        JsonNode::at(document, &ROOT, KEY.into()).as_ref().map(JsonNode::to_json)
     }
 
     fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError> {
         let old = Self::read(document);
-        Editor { document }.write(&ROOT, KEY.into(), old.as_ref(), new)
+        JsonEditor { document }.write(&ROOT, KEY.into(), old.as_ref(), new)
     }
 
-    fn set_version(document: &AutoCommit) -> &'static str {
+    fn diff_algorithm_version(document: &AutoCommit) -> &'static str {
         // The versions differ only in how they change a list. So a default has the same first change in both.
         let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
         if has_parts { "3" } else { "2" }
     }
 
-    fn is_newer(document: &AutoCommit) -> bool {
+    fn needs_newer_mark(document: &AutoCommit) -> bool {
         list::has_any_moves(document)
     }
 
-    fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<Version>, AutomergeError> {
-        merge::finish(document, snapshots)
+    fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<JsonVersion>, AutomergeError> {
+        merge::finish_merge(document, snapshots)
     }
 }
 
 /// The concurrent versions of the value, if their merge has lost a change.
-pub fn siblings<'a>(cells: &Cells<'a>) -> Vec<(Live<'a>, Version)> {
-    collaborative::siblings::<Tree>(cells)
+pub fn siblings<'a>(cells: &AutomergeCells<'a>) -> Vec<(LiveEntry<'a>, JsonVersion)> {
+    collaborative::siblings::<JsonContent>(cells)
 }
 
 /// Returns `None` if the cells hold no JSON value.
-pub fn read(cells: &Cells<'_>) -> Option<Json> {
-    collaborative::read::<Tree>(cells)
+pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
+    collaborative::read::<JsonContent>(cells)
 }
 
 /// Sets the value to `new`. Writes only the parts that differ.
-pub fn set(cells: &Cells<'_>, me: ReplicaId, new: &Json) -> Result<Draft, EditError> {
-    collaborative::draft::<Tree>(cells, me, Some(new), b"", |_| Ok(()))
+pub fn set(cells: &AutomergeCells<'_>, me: ReplicaId, new: &Json) -> Result<EditDraft, EditError> {
+    collaborative::draft_edit::<JsonContent>(cells, me, Some(new), b"", |_| Ok(()))
 }
 
 /// Sets the value to `whole`, if that is given. Then applies the operations in order, each to exactly the element that
 /// it names. With `rewrites`, they also write the values that are there already.
 pub fn edit(
-    cells: &Cells<'_>,
+    cells: &AutomergeCells<'_>,
     me: ReplicaId,
     whole: Option<&Json>,
     edits: &[JsonEdit],
     rewrites: bool,
-) -> Result<Draft, EditError> {
+) -> Result<EditDraft, EditError> {
     let describe =
         |edit: &JsonEdit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts, edit.begins_move]);
     let what: Json = edits.iter().map(describe).chain([rewrites.into()]).collect();
-    collaborative::draft::<Tree>(cells, me, whole, what.to_string().as_bytes(), |document| {
-        let mut editor = Editor { document };
+    collaborative::draft_edit::<JsonContent>(cells, me, whole, what.to_string().as_bytes(), |document| {
+        let mut editor = JsonEditor { document };
         edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))
     })
 }
 
-type Done = Result<(), EditError>;
+type EditResult = Result<(), EditError>;
 
 /// Translates JSON values and the operations of a JSON Patch into changes of an Automerge document.
-struct Editor<'d> {
+struct JsonEditor<'d> {
     document: &'d mut AutoCommit,
 }
 
-impl Editor<'_> {
+impl JsonEditor<'_> {
     /// Applies one edit, or the two edits of a move.
-    fn apply(&mut self, operation: &[JsonEdit], rewrites: bool) -> Done {
+    fn apply(&mut self, operation: &[JsonEdit], rewrites: bool) -> EditResult {
         for edit in operation {
             let (parent, name) = self.parent_of(&edit.path)?;
             match (self.document.object_type(&parent)?, &edit.value, operation) {
@@ -112,13 +112,13 @@ impl Editor<'_> {
                     return self.move_element(&parent, index(name)?, to.path.last().and_then(|to| to.parse().ok()));
                 }
                 (ObjType::List, Some(new), _) if edit.inserts => {
-                    let gap = list::gap(self.document, &parent, name.parse().ok())?;
+                    let gap = list::insertion_index(self.document, &parent, name.parse().ok())?;
                     self.insert(&parent, gap, new)?;
                 }
                 (ObjType::List, Some(new), _) => {
                     let element = list::element(self.document, &parent, index(name)?)?;
                     self.assign(&parent, element.stored.into(), new, rewrites)?;
-                    element.follow(self.document, &parent)?;
+                    element.update_pointer(self.document, &parent)?;
                 }
                 (ObjType::List, None, _) => {
                     let element = list::element(self.document, &parent, index(name)?)?;
@@ -143,17 +143,19 @@ impl Editor<'_> {
     }
 
     /// `to` is the index after the move, or `None` for the end.
-    fn move_element(&mut self, list: &ObjId, from: usize, to: Option<usize>) -> Done {
+    fn move_element(&mut self, list: &ObjId, from: usize, to: Option<usize>) -> EditResult {
         let element = list::element(self.document, list, from)?;
-        let gap = list::gap(self.document, list, to.map(|to| to + usize::from(to > from)))?;
-        let pointer = element.pointer(self.document, list)?;
+        let gap = list::insertion_index(self.document, list, to.map(|to| to + usize::from(to > from)))?;
+        let pointer = element.new_pointer(self.document, list)?;
         self.document.insert(list, gap, pointer)?;
         Ok(list::delete(self.document, list, element.pointers.iter().map(|old| old + usize::from(*old >= gap)))?)
     }
 
     /// Writes the value that an operation names.
-    fn assign(&mut self, parent: &ObjId, prop: Prop, new: &Json, rewrites: bool) -> Done {
-        let Some(part) = Part::at(self.document, parent, prop.clone()) else { return self.replace(parent, prop, new) };
+    fn assign(&mut self, parent: &ObjId, prop: Prop, new: &Json, rewrites: bool) -> EditResult {
+        let Some(part) = JsonNode::at(self.document, parent, prop.clone()) else {
+            return self.replace(parent, prop, new);
+        };
         let old = part.to_json();
         if matches!(prop, Prop::Seq(_)) && old != *new && !is_same_element(&old, new) {
             return self.replace(parent, prop, new);
@@ -165,7 +167,7 @@ impl Editor<'_> {
     }
 
     /// Writes the values that `old` and `new` share once more, apart from the values in lists.
-    fn rewrite(&mut self, parent: &ObjId, old: &Part, new: &Json) -> Done {
+    fn rewrite(&mut self, parent: &ObjId, old: &JsonNode, new: &Json) -> EditResult {
         if container(new).is_none() && old.value == *new {
             // Automerge skips a write of the present value, so another one comes first.
             self.document.put(parent, old.prop.clone(), *new != Json::Bool(true))?;
@@ -175,21 +177,21 @@ impl Editor<'_> {
         shared.try_for_each(|(member, new)| self.rewrite(&old.id, member, new))
     }
 
-    fn insert(&mut self, list: &ObjId, index: usize, new: &Json) -> Done {
+    fn insert(&mut self, list: &ObjId, index: usize, new: &Json) -> EditResult {
         let Some(kind) = container(new) else { return Ok(self.document.insert(list, index, scalar(new))?) };
         let object = self.document.insert_object(list, index, kind)?;
         self.fill(&object, None, new)
     }
 
     /// Writes a value that keeps nothing of the old one. `prop` is the index of an existing element, or any key.
-    fn replace(&mut self, parent: &ObjId, prop: Prop, new: &Json) -> Done {
+    fn replace(&mut self, parent: &ObjId, prop: Prop, new: &Json) -> EditResult {
         let Some(kind) = container(new) else { return Ok(self.document.put(parent, prop, scalar(new))?) };
         let object = self.document.put_object(parent, prop, kind)?;
         self.fill(&object, None, new)
     }
 
     /// Changes the value at `prop` of `parent` from `old` to `new`.
-    fn write(&mut self, parent: &ObjId, prop: Prop, old: Option<&Json>, new: &Json) -> Done {
+    fn write(&mut self, parent: &ObjId, prop: Prop, old: Option<&Json>, new: &Json) -> EditResult {
         if old == Some(new) {
             return Ok(());
         }
@@ -199,7 +201,7 @@ impl Editor<'_> {
         }
     }
 
-    fn fill(&mut self, object: &ObjId, old: Option<&Json>, new: &Json) -> Done {
+    fn fill(&mut self, object: &ObjId, old: Option<&Json>, new: &Json) -> EditResult {
         match (new, old.and_then(Json::as_array)) {
             (Json::Object(map), _) => {
                 let old = old.and_then(Json::as_object);
@@ -221,29 +223,30 @@ impl Editor<'_> {
 
     /// Writes only the differences of two lists, so that concurrent edits stay with their elements. Automerge has
     /// `update_object`, but it compares by position.
-    fn change_list(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> Done {
+    fn change_list(&mut self, list: &ObjId, old: &[Json], new: &[Json]) -> EditResult {
         let mut unused = Vec::from_iter(list::elements(self.document, list).into_iter().map(Some));
         // Insertions and deletions come last, because they shift the indexes.
         let mut gap = 0;
         let mut insertions = Vec::new();
         let mut deletions = Vec::new();
         for (source, new) in align(old, new, is_same_element).into_iter().zip(new) {
-            let (Source::Kept(from) | Source::Moved(from) | Source::Replaces(from)) = source else {
+            let (ElementSource::Kept(from) | ElementSource::Moved(from) | ElementSource::Replaces(from)) = source
+            else {
                 insertions.push((gap, new, None));
                 continue;
             };
             let element = unused.get_mut(from).and_then(Option::take).ok_or(AutomergeError::InvalidIndex(from))?;
-            if source == Source::Replaces(from) {
+            if source == ElementSource::Replaces(from) {
                 self.replace(list, element.stored.into(), new)?;
-                element.follow(self.document, list)?;
+                element.update_pointer(self.document, list)?;
             } else {
                 self.write(list, element.stored.into(), Some(&old[from]), new)?;
             }
-            if source == Source::Moved(from) {
-                insertions.push((gap, new, Some(element.pointer(self.document, list)?)));
+            if source == ElementSource::Moved(from) {
+                insertions.push((gap, new, Some(element.new_pointer(self.document, list)?)));
                 deletions.extend(element.pointers);
             } else {
-                gap = element.place() + 1;
+                gap = element.display_index() + 1;
             }
         }
         for (earlier, (gap, new, pointer)) in insertions.iter().enumerate() {

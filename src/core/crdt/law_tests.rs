@@ -10,7 +10,7 @@
 //!   state;
 //! - every order of delivery, with duplicates, ends with the same entries and the same value.
 //!
-//! The join follows the same rule as `State::join_document` in the engine: an entry is kept if both nodes have it, or
+//! The join follows the same rule as `CellState::join_document` in the engine: an entry is kept if both nodes have it, or
 //! if one node has it and the other node's clock does not cover it. All other entries were superseded.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,11 +20,11 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseResult;
 use serde_json::{Value as Json, json};
 
-use super::collaborative::{CHANGES, Cells, Draft, EditError};
-use super::counter::{self, Counter, Step};
-use super::extreme::End;
+use super::collaborative::{AutomergeCells, CHANGES, EditDraft, EditError};
+use super::counter::{self, Counter, IncrementPlan};
+use super::extreme::Extremum;
 use super::kind::FieldKind;
-use super::live::{Change, Live, State};
+use super::live::{CellOp, CellState, LiveEntry};
 use super::register::Resolver;
 use super::text::TextEdit;
 use super::{Overflow, Value, extreme, flag, map, quorum, register, set, text};
@@ -37,7 +37,7 @@ type Sub = Vec<u8>;
 /// The functions of a kind that the laws need. `plan` turns a wish into changes of cells. `read` turns cells into a
 /// value.
 struct Kind {
-    plan: fn(&Node, me: u32, wish: Wish) -> Vec<(Sub, Change)>,
+    plan: fn(&Node, me: u32, wish: Wish) -> Vec<(Sub, CellOp)>,
     read: fn(&Node) -> Json,
 }
 
@@ -60,7 +60,7 @@ struct Op {
     dot: Dot,
     at: HybridTime,
     sub: Sub,
-    change: Change,
+    change: CellOp,
 }
 
 type Entries = BTreeMap<Dot, (HybridTime, Option<Vec<u8>>)>;
@@ -79,11 +79,11 @@ fn replica(slot: u32) -> ReplicaId {
 }
 
 impl Node {
-    fn state(&self, sub: &[u8]) -> State<'_> {
-        let mut state = State::default();
+    fn state(&self, sub: &[u8]) -> CellState<'_> {
+        let mut state = CellState::default();
         for (dot, (at, value)) in self.cells.get(sub).into_iter().flatten() {
             match value {
-                Some(value) => state.live.push(Live { dot: *dot, replica: replica(dot.slot().0), at: *at, value }),
+                Some(value) => state.live.push(LiveEntry { dot: *dot, replica: replica(dot.slot().0), at: *at, value }),
                 None => state.tombstones.push(*dot),
             }
         }
@@ -233,7 +233,7 @@ fn check(kind: &Kind, steps: &[Act], seed: u64) -> TestCaseResult {
     Ok(())
 }
 
-fn one(change: Option<Change>) -> Vec<(Sub, Change)> {
+fn one(change: Option<CellOp>) -> Vec<(Sub, CellOp)> {
     change.into_iter().map(|change| (Sub::new(), change)).collect()
 }
 
@@ -241,23 +241,23 @@ fn register_value(n: u8) -> Vec<u8> {
     Value::Int(i64::from(n)).encode()
 }
 
-fn plan_register(node: &Node, _: u32, wish: Wish) -> Vec<(Sub, Change)> {
+fn plan_register(node: &Node, _: u32, wish: Wish) -> Vec<(Sub, CellOp)> {
     let state = node.state(b"");
     one(if wish.remove { state.remove() } else { Some(state.replace(register_value(wish.n))) })
 }
 
 fn read_register(node: &Node, resolver: Resolver) -> Json {
-    register::settle(&node.state(b"").live, resolver).map_or(Json::Null, |reading| reading.into_json())
+    register::resolve_siblings(&node.state(b"").live, resolver).map_or(Json::Null, |reading| reading.into_json())
 }
 
-fn plan_count(node: &Node, me: u32, wish: Wish, counter: Counter, by: i128) -> Vec<(Sub, Change)> {
+fn plan_count(node: &Node, me: u32, wish: Wish, counter: Counter, by: i128) -> Vec<(Sub, CellOp)> {
     let state = node.state(b"");
     if wish.remove {
         return one(state.remove());
     }
-    match counter.step(&state, super::counter::Origin::new(replica(me), 1), 0, by) {
-        Ok(Step::Share(change) | Step::Restart(change)) => one(Some(change)),
-        Ok(Step::Nothing) | Err(_) => Vec::new(),
+    match counter.apply_overflow_policy(&state, super::counter::ShareOrigin::new(replica(me), 1), 0, by) {
+        Ok(IncrementPlan::Share(change) | IncrementPlan::Restart(change)) => one(Some(change)),
+        Ok(IncrementPlan::Nothing) | Err(_) => Vec::new(),
     }
 }
 
@@ -265,7 +265,7 @@ const GROWING: Counter = Counter { kind: FieldKind::GCounter, overflow: Overflow
 const BOTH_WAYS: Counter = Counter { kind: FieldKind::PnCounter, overflow: Overflow::Saturate };
 
 /// Increments near the bound, so that the overflow policy takes effect.
-fn plan_bounded(node: &Node, me: u32, wish: Wish, overflow: Overflow) -> Vec<(Sub, Change)> {
+fn plan_bounded(node: &Node, me: u32, wish: Wish, overflow: Overflow) -> Vec<(Sub, CellOp)> {
     let by = [1, -1, i128::from(i64::MAX), i128::from(i64::MIN), 7, -7][wish.n as usize];
     plan_count(node, me, wish, Counter { kind: FieldKind::PnCounter, overflow }, by)
 }
@@ -274,11 +274,11 @@ fn read_count(node: &Node, counter: Counter) -> Json {
     super::value::integer_to_json(counter.bounded(counter::sum(&node.state(b"").live)))
 }
 
-fn plan_set(node: &Node, wish: Wish, grows_only: bool) -> Vec<(Sub, Change)> {
+fn plan_set(node: &Node, wish: Wish, grows_only: bool) -> Vec<(Sub, CellOp)> {
     let sub = register_value(wish.n);
     let state = node.state(&sub);
     let change = match (grows_only, wish.remove) {
-        (true, _) => set::ensure(&state),
+        (true, _) => set::add_if_missing(&state),
         (false, true) => set::remove(&state, &[], false),
         (false, false) => Some(set::add(&state)),
     };
@@ -289,15 +289,20 @@ fn read_set(node: &Node) -> Json {
     node.subs().iter().map(|sub| Value::decode(sub).unwrap().to_json()).collect()
 }
 
-fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, Change)> {
+fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, CellOp)> {
     let kind = if wish.n.is_multiple_of(2) { FieldKind::PnCounter } else { FieldKind::Contested };
     let sub = map::encode_key(kind, &format!("k{}", wish.n / 2));
     let state = node.state(&sub);
     let change = match (wish.remove, kind) {
         (true, _) => state.remove(),
         (_, FieldKind::PnCounter) => {
-            match BOTH_WAYS.step(&state, super::counter::Origin::new(replica(me), 1), 0, i128::from(wish.n) + 1) {
-                Ok(Step::Share(change)) => Some(change),
+            match BOTH_WAYS.apply_overflow_policy(
+                &state,
+                super::counter::ShareOrigin::new(replica(me), 1),
+                0,
+                i128::from(wish.n) + 1,
+            ) {
+                Ok(IncrementPlan::Share(change)) => Some(change),
                 _ => None,
             }
         }
@@ -313,7 +318,7 @@ fn read_map(node: &Node) -> Json {
         let live = node.state(&sub).live;
         let value = match kind {
             FieldKind::PnCounter => json!(counter::sum(&live) as i64),
-            _ => register::settle(&live, Resolver::LastWriter).unwrap().into_json(),
+            _ => register::resolve_siblings(&live, Resolver::LastWriter).unwrap().into_json(),
         };
         object.insert(format!("{kind}.{key}"), value);
     }
@@ -326,23 +331,23 @@ static LARGE: LazyLock<String> = LazyLock::new(|| {
     (0..1_000).map(block).collect()
 });
 
-fn collaborative_cells(node: &Node) -> Cells<'_> {
-    Cells { snapshots: node.state(b""), changes: node.state(CHANGES), ..Cells::default() }
+fn collaborative_cells(node: &Node) -> AutomergeCells<'_> {
+    AutomergeCells { snapshots: node.state(b""), changes: node.state(CHANGES), ..AutomergeCells::default() }
 }
 
 fn plan_collaborative(
     node: &Node,
     me: u32,
     wish: Wish,
-    edit: impl FnOnce(&Cells<'_>, ReplicaId) -> Result<Draft, EditError>,
-) -> Vec<(Sub, Change)> {
+    edit: impl FnOnce(&AutomergeCells<'_>, ReplicaId) -> Result<EditDraft, EditError>,
+) -> Vec<(Sub, CellOp)> {
     let cells = collaborative_cells(node);
     let changes = match wish.remove {
         true => {
             let removals = [(&b""[..], cells.snapshots.remove()), (CHANGES, cells.changes.remove())];
             removals.into_iter().filter_map(|(sub, change)| Some((sub, change?))).collect()
         }
-        false => edit(&cells, replica(me)).unwrap().place(&cells, replica(me)).unwrap(),
+        false => edit(&cells, replica(me)).unwrap().to_ops(&cells, replica(me)).unwrap(),
     };
     changes.into_iter().map(|(sub, change)| (sub.to_vec(), change)).collect()
 }
@@ -379,7 +384,10 @@ fn kind_under_test(name: FieldKind) -> Kind {
             },
             read: |node| {
                 let live = node.state(b"").live;
-                [End::Largest, End::Smallest].map(|end| extreme::read(&live, end).map(|v| v.to_json())).to_vec().into()
+                [Extremum::Largest, Extremum::Smallest]
+                    .map(|end| extreme::read(&live, end).map(|v| v.to_json()))
+                    .to_vec()
+                    .into()
             },
         },
         Fww => Kind {
@@ -396,7 +404,8 @@ fn kind_under_test(name: FieldKind) -> Kind {
         Quorum => Kind {
             plan: |node, _, wish| {
                 let value = [wish.n];
-                let decided = quorum::Decided { version: wish.n.into(), value: (wish.n % 3 > 0).then_some(&value) };
+                let decided =
+                    quorum::DecidedEntry { version: wish.n.into(), value: (wish.n % 3 > 0).then_some(&value) };
                 one(quorum::publish(&node.state(b""), &decided))
             },
             read: |node| json!(quorum::latest(&node.state(b"").live).map(|decided| decided.version)),
@@ -502,7 +511,7 @@ fn a_node_that_drops_losers_at_apply_breaks_the_laws() {
         dot: Dot::new(Slot(slot), 1),
         at: HybridTime(at),
         sub: Sub::new(),
-        change: Change { value: Some(register_value(n)), supersedes },
+        change: CellOp { value: Some(register_value(n)), supersedes },
     };
     let deliver_eagerly = |node: &mut Node, op: &Op| {
         node.deliver(op);
@@ -514,7 +523,7 @@ fn a_node_that_drops_losers_at_apply_breaks_the_laws() {
     let old = write(0, 1, vec![], 1);
     let newest = write(1, 9, vec![], 2);
     let third =
-        Op { change: Change { value: None, ..write(2, 0, vec![newest.dot], 0).change }, ..write(2, 0, vec![], 0) };
+        Op { change: CellOp { value: None, ..write(2, 0, vec![newest.dot], 0).change }, ..write(2, 0, vec![], 0) };
     let orders = [[&old, &newest, &third], [&newest, &third, &old]];
     let ends = orders.map(|order| {
         let mut right = Node::default();

@@ -3,14 +3,14 @@
 
 use smallvec::SmallVec;
 
-use super::cell::{CellRef, Lookup, PlannedOp};
+use super::cell::{CellLookup, CellRef, PlannedOp};
 use super::creation;
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable};
 
 /// A value that is currently stored in a cell, with the id, the author and the time of the op that wrote it. *Live*
 /// means that no op has superseded it. A cell has several live entries after concurrent writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Live<'a> {
+pub struct LiveEntry<'a> {
     /// The id of the op.
     pub dot: Dot,
     /// The replica that made the op.
@@ -21,7 +21,7 @@ pub struct Live<'a> {
     pub value: &'a [u8],
 }
 
-impl Live<'_> {
+impl LiveEntry<'_> {
     /// Orders concurrent entries, the same way on every node: by time, then by replica, then by sequence number. The
     /// sequence number orders the ops of one batch.
     pub fn rank(&self) -> (HybridTime, ReplicaId, u64) {
@@ -32,22 +32,22 @@ impl Live<'_> {
 /// The unpacked entries of one cell at this replica: its current values and its tombstones. Reads compute a value from
 /// them, and a write chooses which of them to supersede.
 #[derive(Clone, Debug, Default)]
-pub struct State<'a> {
+pub struct CellState<'a> {
     /// The entries that no op has superseded.
-    pub live: SmallVec<[Live<'a>; 2]>,
+    pub live: SmallVec<[LiveEntry<'a>; 2]>,
     /// Tombstones. Readers ignore them. The next write supersedes them, so that they do not pile up.
     pub tombstones: SmallVec<[Dot; 2]>,
 }
 
-impl<'a> State<'a> {
+impl<'a> CellState<'a> {
     /// Unpacks a cell.
     pub fn of(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Self {
         let mut state = Self::default();
         for entry in cell.entries() {
-            match entry.value.map(|value| creation::split(cell.key, value).1) {
+            match entry.value.map(|value| creation::split_creation_ids(cell.key, value).1) {
                 Some(value) => {
                     let replica = *replica_table.id(entry.dot.slot());
-                    state.live.push(Live { dot: entry.dot, replica, at: entry.at, value });
+                    state.live.push(LiveEntry { dot: entry.dot, replica, at: entry.at, value });
                 }
                 None => state.tombstones.push(entry.dot),
             }
@@ -56,7 +56,7 @@ impl<'a> State<'a> {
     }
 
     /// The state of the cell with this key. Empty if there is no such cell.
-    pub fn at(document: &'a dyn Lookup, key: &[u8], replica_table: &ReplicaTable) -> Self {
+    pub fn at(document: &'a dyn CellLookup, key: &[u8], replica_table: &ReplicaTable) -> Self {
         document.cell(key).map(|cell| Self::of(cell, replica_table)).unwrap_or_default()
     }
 
@@ -66,29 +66,29 @@ impl<'a> State<'a> {
     }
 
     /// Plans a write that replaces all entries of the cell.
-    pub fn replace(&self, value: Vec<u8>) -> Change {
-        Change { value: Some(value), supersedes: self.dots() }
+    pub fn replace(&self, value: Vec<u8>) -> CellOp {
+        CellOp { value: Some(value), supersedes: self.dots() }
     }
 
     /// Plans a removal. Returns `None` if there is nothing to remove.
-    pub fn remove(&self) -> Option<Change> {
-        (!self.live.is_empty()).then(|| Change { value: None, supersedes: self.dots() })
+    pub fn remove(&self) -> Option<CellOp> {
+        (!self.live.is_empty()).then(|| CellOp { value: None, supersedes: self.dots() })
     }
 }
 
-/// A planned op on one cell: the value to store, and the entries that it replaces. [`Change::at`] adds the key of the
+/// A planned op on one cell: the value to store, and the entries that it replaces. [`CellOp::with_key`] adds the key of the
 /// cell.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Change {
+pub struct CellOp {
     /// `None` removes the value.
     pub value: Option<Vec<u8>>,
     /// The entries that the change replaces.
     pub supersedes: Vec<Dot>,
 }
 
-impl Change {
+impl CellOp {
     /// The op that makes this change in the cell with this key.
-    pub fn at(self, key: Vec<u8>) -> PlannedOp {
+    pub fn with_key(self, key: Vec<u8>) -> PlannedOp {
         PlannedOp { key, value: self.value, supersedes: self.supersedes }
     }
 }
@@ -96,8 +96,8 @@ impl Change {
 /// A live entry for tests. The slots and the ids sort in different orders. So a test fails if a read rule compares
 /// slots, which differ between nodes.
 #[cfg(test)]
-pub(super) fn entry(node: u8, seq: u64, at: u64, value: &[u8]) -> Live<'_> {
+pub(super) fn entry(node: u8, seq: u64, at: u64, value: &[u8]) -> LiveEntry<'_> {
     use crate::clock::{Incarnation, NodeId, Slot};
     let replica = ReplicaId { node: NodeId([node; 32]), incarnation: Incarnation([node; 16]) };
-    Live { dot: Dot::new(Slot(9 - u32::from(node)), seq), replica, at: HybridTime(at), value }
+    LiveEntry { dot: Dot::new(Slot(9 - u32::from(node)), seq), replica, at: HybridTime(at), value }
 }

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 
 use serde_json::Value as Json;
 
-use super::cell::{CellKey, CellRef, Lookup, SUB_BYTES_MAX};
+use super::cell::{CellKey, CellLookup, CellRef, SUB_BYTES_MAX};
 use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
-use super::live::State;
-use super::plan::{Plan, Refusal, check_len};
+use super::live::CellState;
+use super::plan::{CrdtRefusal, OpCollector, check_len};
 use super::{counter, set};
 use crate::clock::ReplicaTable;
 
@@ -22,19 +22,19 @@ pub(crate) fn read(seen: &[TypedCell<'_>], read_key: impl Fn(&[TypedCell<'_>]) -
     Json::Object(entries.collect())
 }
 
-/// Writes the whole map: calls `write_key` for each key of `value`, and removes all other keys. With `names_all`, the
+/// Writes the whole map: calls `write_key` for each key of `value`, and removes all other keys. With `writes_all_parts`, the
 /// map survives a concurrent removal. `is_shown` says whether readers see the map, and not one of its siblings.
 pub(crate) fn write<E>(
-    plan: &mut Plan<'_>,
+    plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],
     value: &Json,
     names_all: bool,
     is_shown: impl FnOnce() -> bool,
-    mut write_key: impl FnMut(&mut Plan<'_>, &str, &[TypedCell<'_>], &Json) -> Result<(), E>,
+    mut write_key: impl FnMut(&mut OpCollector<'_>, &str, &[TypedCell<'_>], &Json) -> Result<(), E>,
 ) -> Result<(), E> {
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != FieldKind::Map));
     let marker = state_of(seen, FieldKind::Map, b"");
-    plan.push(FieldKind::Map, if names_all { Some(set::add(&marker)) } else { set::ensure(&marker) });
+    plan.push(FieldKind::Map, if names_all { Some(set::add(&marker)) } else { set::add_if_missing(&marker) });
     let mut present = keys(seen);
     // If readers see a sibling of the map, the writer has not seen its counts, and cannot mean to assign them.
     if !present.is_empty() && !is_shown() {
@@ -49,10 +49,10 @@ pub(crate) fn write<E>(
 }
 
 /// The plan for one key of the map that `plan` writes.
-pub(crate) fn plan_of_key<'k>(plan: &'k mut Plan<'_>, key: &'k str) -> Result<Plan<'k>, Refusal> {
+pub(crate) fn plan_of_key<'k>(plan: &'k mut OpCollector<'_>, key: &'k str) -> Result<OpCollector<'k>, CrdtRefusal> {
     check_len("a map's key", 1 + key.len(), SUB_BYTES_MAX)?;
-    let Plan { name, document, writer, .. } = *plan;
-    Ok(Plan { name, key: Some(key), default: None, document, writer, out: plan.out })
+    let OpCollector { name, document, writer, .. } = *plan;
+    Ok(OpCollector { name, key: Some(key), default: None, document, writer, out: plan.out })
 }
 
 /// The keys of a map, sorted. Each key has its cells in the same form as a field.
@@ -67,33 +67,33 @@ pub(crate) fn keys<'a>(seen: &[TypedCell<'a>]) -> BTreeMap<&'a str, Vec<TypedCel
 }
 
 /// Looks up the cells of one key, without reading the other keys.
-pub(crate) fn key_cells<'a>(
-    document: &'a dyn Lookup,
+pub(crate) fn cells_of_key<'a>(
+    document: &'a dyn CellLookup,
     field: &str,
     key: &str,
     table: &ReplicaTable,
 ) -> Vec<TypedCell<'a>> {
     let kinds = FieldKind::DECLARABLE.into_iter().filter(|kind| kind.fits_map());
     let found = kinds.filter_map(|kind| {
-        let cell = document.cell(&key_cell(field, kind, key)).filter(CellRef::has_value)?;
+        let cell = document.cell(&map_cell_key(field, kind, key)).filter(CellRef::has_value)?;
         let copies = kind.is_counter().then(|| document.cell(&counter::removal_key(field, Some(key)))).flatten();
-        let mut cell = TypedCell::new(kind, &[], cell.key, State::of(cell, table));
-        copies.into_iter().for_each(|copies| counter::attach(&mut cell, kind, copies));
+        let mut cell = TypedCell::new(kind, &[], cell.key, CellState::of(cell, table));
+        copies.into_iter().for_each(|copies| counter::attach_copies_to_cell(&mut cell, kind, copies));
         Some(cell)
     });
     found.collect()
 }
 
 /// Returns the cell key under which a map stores `key`.
-pub fn key_cell(field: &str, kind: FieldKind, key: &str) -> Vec<u8> {
+pub fn map_cell_key(field: &str, kind: FieldKind, key: &str) -> Vec<u8> {
     CellKey { field, tag: FieldKind::Map.tag(), sub: &encode_key(kind, key) }.encode()
 }
 
 /// The key of the cell that holds the whole value of a field, or of one of its keys.
-pub(crate) fn register_cell(field: &str, kind: FieldKind, key: Option<&str>) -> Vec<u8> {
+pub(crate) fn register_cell_key(field: &str, kind: FieldKind, key: Option<&str>) -> Vec<u8> {
     match key {
         None => CellKey { field, tag: kind.tag(), sub: b"" }.encode(),
-        Some(key) => key_cell(field, kind, key),
+        Some(key) => map_cell_key(field, kind, key),
     }
 }
 

@@ -10,7 +10,7 @@
 //!
 //! | types | file |
 //! |---|---|
-//! | `lww`, `fww`, `mv`, `contested` | [`register`]. [`based`] finds the base of a merge |
+//! | `lww`, `fww`, `mv`, `contested` | [`register`]. [`ancestry`] finds the base of a merge |
 //! | `flag`; `max`, `min` | [`flag`]; [`extreme`] |
 //! | `gcounter`, `pncounter` | [`counter`] |
 //! | `gset`, `orset` | [`set`] |
@@ -23,13 +23,12 @@
 //! tests every kind against the same laws.
 
 pub(crate) mod alignment;
-pub mod based;
+pub mod ancestry;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod cell;
 pub(crate) mod collaborative;
 pub mod counter;
 pub mod creation;
-pub(crate) mod difference;
 pub(crate) mod extreme;
 pub(crate) mod field;
 pub(crate) mod flag;
@@ -44,13 +43,14 @@ pub(crate) mod quorum;
 pub(crate) mod register;
 pub(crate) mod set;
 pub(crate) mod text;
+pub(crate) mod text_diff;
 pub mod value;
 
-pub use based::NoBase;
+pub use ancestry::NoBase;
 pub use counter::{CountError, Overflow};
 pub use folkmoot_base::named;
 pub use kind::FieldKind;
-pub use live::{Change, Live, State};
+pub use live::{CellOp, CellState, LiveEntry};
 pub use named::UnknownName;
 pub use register::Resolver;
 pub use value::{Value, ValueError};

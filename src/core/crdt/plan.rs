@@ -1,14 +1,14 @@
 //! The context in which a field type *plans* a write, that is, turns a request such as "increment by 3" into ops
-//! without applying them. Through a [`Plan`], the type looks up the cells of the document, and appends its ops.
+//! without applying them. Through a [`OpCollector`], the type looks up the cells of the document, and appends its ops.
 
 use serde_json::Value as Json;
 
-use super::based::Versioning;
-use super::cell::{CellKey, Lookup, PlannedOp};
+use super::ancestry::Versioning;
+use super::cell::{CellKey, CellLookup, PlannedOp};
 use super::counter::{self, CountError};
-use super::field::{TypedCell, builds_on, cell_of, continues_from};
+use super::field::{TypedCell, can_continue_from_entry, continues_from, live_state_of};
 use super::kind::FieldKind;
-use super::live::{Change, State};
+use super::live::{CellOp, CellState};
 use super::map;
 use super::value::{VALUE_BYTES_MAX, within_depth};
 use crate::clock::{ReplicaId, ReplicaTable, Slot};
@@ -18,16 +18,16 @@ pub const DEPTH_MAX: usize = 64;
 
 /// The author of a write that is being planned: the local replica, and the facts about its current transaction.
 #[derive(Clone, Copy, Debug)]
-pub struct Writer<'a> {
+pub struct WriteAuthor<'a> {
     pub replica_table: &'a ReplicaTable,
     pub me: Slot,
     pub versioning: Versioning<'a>,
     /// If true, the removal of a counter stores no copies of its shares. This is for writes that are too large
     /// otherwise.
-    pub saves_room: bool,
+    pub is_size_limited: bool,
 }
 
-impl Writer<'_> {
+impl WriteAuthor<'_> {
     pub fn id(&self) -> ReplicaId {
         *self.replica_table.id(self.me)
     }
@@ -35,7 +35,7 @@ impl Writer<'_> {
 
 /// The reason why a type refuses a write. The caller adds the name of the field, and drops the ops of the write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum CrdtRefusal {
     Count(CountError),
     GrowOnly,
     AlreadyWritten,
@@ -46,18 +46,18 @@ pub enum Refusal {
 /// Collects the ops for the write of one field, or of one key of a map. It gives the field's type the document to read
 /// and the identity of the writer, and the type appends its ops to `out`.
 #[derive(Debug)]
-pub struct Plan<'p> {
+pub struct OpCollector<'p> {
     pub name: &'p str,
     /// The map key, if this plan writes one key of a map.
     pub key: Option<&'p str>,
     /// The value that readers see while the field is missing.
     pub default: Option<&'p Json>,
-    pub document: &'p dyn Lookup,
-    pub writer: &'p Writer<'p>,
+    pub document: &'p dyn CellLookup,
+    pub writer: &'p WriteAuthor<'p>,
     pub out: &'p mut Vec<PlannedOp>,
 }
 
-impl<'p> Plan<'p> {
+impl<'p> OpCollector<'p> {
     /// The default, if readers see it.
     pub(super) fn shown_default(&self, is_missing: bool) -> Option<&'p Json> {
         self.default.filter(|_| is_missing)
@@ -65,7 +65,7 @@ impl<'p> Plan<'p> {
 
     /// The key of the cell that holds a whole value of this kind.
     pub(super) fn cell_key(&self, kind: FieldKind) -> Vec<u8> {
-        map::register_cell(self.name, kind, self.key)
+        map::register_cell_key(self.name, kind, self.key)
     }
 
     /// The key of the cell for a part of the value, such as an element of a set.
@@ -73,41 +73,41 @@ impl<'p> Plan<'p> {
         CellKey { field: self.name, tag: kind.tag(), sub }.encode()
     }
 
-    pub(super) fn state_at(&self, cell_key: &[u8]) -> State<'p> {
-        State::at(self.document, cell_key, self.writer.replica_table)
+    pub(super) fn state_at(&self, cell_key: &[u8]) -> CellState<'p> {
+        CellState::at(self.document, cell_key, self.writer.replica_table)
     }
 
-    pub(super) fn push(&mut self, kind: FieldKind, change: Option<Change>) {
+    pub(super) fn push(&mut self, kind: FieldKind, change: Option<CellOp>) {
         self.push_at(self.cell_key(kind), change);
     }
 
-    pub(super) fn push_checked(&mut self, kind: FieldKind, change: Change) -> Result<(), Refusal> {
+    pub(super) fn push_checked(&mut self, kind: FieldKind, change: CellOp) -> Result<(), CrdtRefusal> {
         check_change(&change)?;
         self.push(kind, Some(change));
         Ok(())
     }
 
-    pub(super) fn push_at(&mut self, key: Vec<u8>, change: Option<Change>) {
+    pub(super) fn push_at(&mut self, key: Vec<u8>, change: Option<CellOp>) {
         if let Some(change) = change {
-            self.out.push(change.at(key));
+            self.out.push(change.with_key(key));
         }
     }
 
     /// Stores a default as the value that a counter or a set [continues from](super::field). So it counts once, even if
     /// several nodes store it.
-    pub(super) fn continue_from(&mut self, default: Vec<u8>) {
-        self.push(FieldKind::Contested, Some(State::default().replace(default)));
+    pub(super) fn store_default(&mut self, default: Vec<u8>) {
+        self.push(FieldKind::Contested, Some(CellState::default().replace(default)));
     }
 
     /// Removes the values that do not count for a field of type `kind`.
-    pub fn keep_only(&mut self, seen: &[TypedCell<'_>], kind: FieldKind) {
+    pub fn remove_incompatible_values(&mut self, seen: &[TypedCell<'_>], kind: FieldKind) {
         let is_other =
             |cell: &&TypedCell<'_>| cell.kind != FieldKind::Contested && !continues_from(kind, cell.kind, None);
         self.remove_cells(seen.iter().filter(is_other));
-        let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
-        let supersedes: Vec<_> = register.filter(|it| !builds_on(kind, it)).map(|it| it.dot).collect();
+        let register = live_state_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+        let supersedes: Vec<_> = register.filter(|it| !can_continue_from_entry(kind, it)).map(|it| it.dot).collect();
         if !supersedes.is_empty() {
-            self.push(FieldKind::Contested, Some(Change { value: None, supersedes }));
+            self.push(FieldKind::Contested, Some(CellOp { value: None, supersedes }));
         }
     }
 
@@ -126,18 +126,18 @@ impl<'p> Plan<'p> {
         let mut supersedes = cell.state.dots();
         supersedes.extend(cell.hidden.iter().map(|entry| entry.dot));
         let has_value = !cell.state.live.is_empty() || !cell.hidden.is_empty();
-        self.push_at(cell.key.to_vec(), has_value.then_some(Change { value: None, supersedes }));
+        self.push_at(cell.key.to_vec(), has_value.then_some(CellOp { value: None, supersedes }));
     }
 }
 
-pub fn check_depth(value: &Json) -> Result<(), Refusal> {
-    if within_depth(value, DEPTH_MAX) { Ok(()) } else { Err(Refusal::TooDeep) }
+pub fn check_depth(value: &Json) -> Result<(), CrdtRefusal> {
+    if within_depth(value, DEPTH_MAX) { Ok(()) } else { Err(CrdtRefusal::TooDeep) }
 }
 
-pub(super) fn check_change(change: &Change) -> Result<(), Refusal> {
+pub(super) fn check_change(change: &CellOp) -> Result<(), CrdtRefusal> {
     check_len("a value", change.value.as_ref().map_or(0, Vec::len), VALUE_BYTES_MAX)
 }
 
-pub(super) fn check_len(what: &'static str, len: usize, max: usize) -> Result<(), Refusal> {
-    if len <= max { Ok(()) } else { Err(Refusal::TooLong { what, len, max }) }
+pub(super) fn check_len(what: &'static str, len: usize, max: usize) -> Result<(), CrdtRefusal> {
+    if len <= max { Ok(()) } else { Err(CrdtRefusal::TooLong { what, len, max }) }
 }

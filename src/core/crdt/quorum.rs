@@ -7,9 +7,9 @@
 
 use serde_json::Value as Json;
 
-use super::field::{TypedCell, cell_of};
+use super::field::{TypedCell, live_state_of};
 use super::kind::FieldKind;
-use super::live::{Change, Live, State};
+use super::live::{CellOp, CellState, LiveEntry};
 use super::value::Value;
 
 const VERSION: usize = 8;
@@ -17,13 +17,13 @@ const VERSION: usize = 8;
 /// The value of a `quorum` field as the voters decided it by consensus. `version` counts the decisions about the
 /// document, so the entry with the highest version is the current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Decided<'a> {
+pub struct DecidedEntry<'a> {
     pub version: u64,
     /// `None` if the field was removed.
     pub value: Option<&'a [u8]>,
 }
 
-impl<'a> Decided<'a> {
+impl<'a> DecidedEntry<'a> {
     pub fn encode(&self) -> Vec<u8> {
         [&self.version.to_le_bytes(), self.value.unwrap_or_default()].concat()
     }
@@ -36,16 +36,16 @@ impl<'a> Decided<'a> {
 
 /// The decided value of a field.
 pub fn read(seen: &[TypedCell<'_>]) -> Option<Json> {
-    Value::decode(latest(&cell_of(seen, FieldKind::Quorum)?.live)?.value?).ok().map(Value::into_json)
+    Value::decode(latest(&live_state_of(seen, FieldKind::Quorum)?.live)?.value?).ok().map(Value::into_json)
 }
 
 /// The latest decision that this node has received.
-pub fn latest<'a>(live: &[Live<'a>]) -> Option<Decided<'a>> {
-    live.iter().filter_map(|entry| Decided::decode(entry.value)).max()
+pub fn latest<'a>(live: &[LiveEntry<'a>]) -> Option<DecidedEntry<'a>> {
+    live.iter().filter_map(|entry| DecidedEntry::decode(entry.value)).max()
 }
 
 /// Writes a decision. Returns `None` if this node already has this decision or a later one.
-pub fn publish(state: &State<'_>, decided: &Decided<'_>) -> Option<Change> {
+pub fn publish(state: &CellState<'_>, decided: &DecidedEntry<'_>) -> Option<CellOp> {
     let is_news = latest(&state.live).is_none_or(|known| known.version < decided.version);
     is_news.then(|| state.replace(decided.encode()))
 }
@@ -58,23 +58,23 @@ mod tests {
     #[test]
     fn the_highest_version_wins_regardless_of_write_order() {
         let entries = [(7, Some(&b"new"[..])), (5, Some(b"old")), (6, None)]
-            .map(|(version, value)| Decided { version, value }.encode());
-        let all: Vec<Live<'_>> = (1..).zip(&entries).map(|(seq, value)| entry(1, seq, seq, value)).collect();
-        assert_eq!(latest(&all), Some(Decided { version: 7, value: Some(b"new") }));
-        assert_eq!(latest(&all[1..]), Some(Decided { version: 6, value: None }), "the quorum removed the value");
+            .map(|(version, value)| DecidedEntry { version, value }.encode());
+        let all: Vec<LiveEntry<'_>> = (1..).zip(&entries).map(|(seq, value)| entry(1, seq, seq, value)).collect();
+        assert_eq!(latest(&all), Some(DecidedEntry { version: 7, value: Some(b"new") }));
+        assert_eq!(latest(&all[1..]), Some(DecidedEntry { version: 6, value: None }), "the quorum removed the value");
         assert_eq!(latest(&[]), None);
         assert_eq!(latest(&[entry(1, 1, 1, b"short")]), None);
     }
 
     #[test]
     fn a_known_or_older_decision_is_not_written() {
-        let known = Decided { version: 3, value: Some(b"x") }.encode();
-        let mut state = State::default();
-        assert!(publish(&state, &Decided { version: 1, value: None }).is_some());
+        let known = DecidedEntry { version: 3, value: Some(b"x") }.encode();
+        let mut state = CellState::default();
+        assert!(publish(&state, &DecidedEntry { version: 1, value: None }).is_some());
         state.live.push(entry(1, 1, 1, &known));
-        assert_eq!(publish(&state, &Decided { version: 3, value: Some(b"x") }), None);
-        assert_eq!(publish(&state, &Decided { version: 2, value: Some(b"y") }), None);
-        let later = publish(&state, &Decided { version: 4, value: None }).unwrap();
+        assert_eq!(publish(&state, &DecidedEntry { version: 3, value: Some(b"x") }), None);
+        assert_eq!(publish(&state, &DecidedEntry { version: 2, value: Some(b"y") }), None);
+        let later = publish(&state, &DecidedEntry { version: 4, value: None }).unwrap();
         assert_eq!(later.supersedes, [state.live[0].dot]);
     }
 }

@@ -12,11 +12,11 @@ pub use folkmoot_base::resolver::Resolver;
 use serde_json::Value as Json;
 use smallvec::SmallVec;
 
-use super::based;
+use super::ancestry;
 use super::field::{TypedCell, continues_from, is_missing, live_kinds, state_of};
 use super::kind::FieldKind;
-use super::live::{Change, Live};
-use super::plan::{Plan, Refusal, check_depth};
+use super::live::{CellOp, LiveEntry};
+use super::plan::{CrdtRefusal, OpCollector, check_depth};
 use super::value::Value;
 
 /// The value of a register. Only a contested one follows `resolver`.
@@ -27,11 +27,11 @@ pub fn read(seen: &[TypedCell<'_>], kind: FieldKind, resolver: Resolver) -> Opti
         FieldKind::Mv => Resolver::KeepAll,
         _ => resolver,
     };
-    settle(&values(seen, kind), resolver).map(Reading::into_json)
+    resolve_siblings(&values(seen, kind), resolver).map(RegisterValue::into_json)
 }
 
 /// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
-pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]> {
+pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[LiveEntry<'a>; 2]> {
     // If a counter or a set continues from the contested register, then that register has only an old value.
     let is_old = |register: &TypedCell<'_>| {
         let continues =
@@ -42,34 +42,44 @@ pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[Live<'a>
     for cell in seen.iter().filter(|cell| cell.kind.is_register() && !is_old(cell)) {
         let takes_all = cell.kind == kind || !matches!(kind, FieldKind::Flag | FieldKind::Max | FieldKind::Min);
         let fits =
-            |entry: &&Live<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| kind.fits(&it.into_json()));
+            |entry: &&LiveEntry<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| kind.fits(&it.into_json()));
         values.extend(cell.state.live.iter().filter(fits).copied());
     }
     values
 }
 
 /// Replaces all values of the field.
-pub fn write(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, value: &Json) -> Result<(), Refusal> {
+pub fn write(
+    plan: &mut OpCollector<'_>,
+    seen: &[TypedCell<'_>],
+    kind: FieldKind,
+    value: &Json,
+) -> Result<(), CrdtRefusal> {
     replace(plan, seen, kind, Value::encode_json(value))
 }
 
-fn replace(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], kind: FieldKind, value: Vec<u8>) -> Result<(), Refusal> {
+fn replace(
+    plan: &mut OpCollector<'_>,
+    seen: &[TypedCell<'_>],
+    kind: FieldKind,
+    value: Vec<u8>,
+) -> Result<(), CrdtRefusal> {
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
     let own = seen.iter().find(|cell| cell.kind == kind && cell.sub.is_empty());
     let supersedes = own.map(|cell| cell.state.dots()).unwrap_or_default();
-    plan.push_checked(kind, Change { value: Some(value), supersedes })
+    plan.push_checked(kind, CellOp { value: Some(value), supersedes })
 }
 
 /// Writes a contested register that keeps the base of its values. The base can also be the default, or a value of
 /// another type, such as a map from before the schema. Nobody has seen the default if the write `creates` the
 /// document.
 pub fn write_with_base(
-    plan: &mut Plan<'_>,
+    plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],
     shown: impl FnOnce() -> Option<Json>,
     value: &Json,
     creates: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), CrdtRefusal> {
     let kind = FieldKind::Contested;
     let value = Value::encode_json(value);
     let siblings = values(seen, kind);
@@ -81,8 +91,14 @@ pub fn write_with_base(
     };
     let value = match converted {
         Some(old) => {
-            let replaced: Vec<Live<'_>> = seen.iter().flat_map(|cell| &cell.state.live).copied().collect();
-            plan.writer.versioning.converted(plan.writer.id(), &plan.cell_key(kind), &replaced, &old, &value)
+            let replaced: Vec<LiveEntry<'_>> = seen.iter().flat_map(|cell| &cell.state.live).copied().collect();
+            plan.writer.versioning.encode_converted_entry(
+                plan.writer.id(),
+                &plan.cell_key(kind),
+                &replaced,
+                &old,
+                &value,
+            )
         }
         None => version(plan, &siblings, &value),
     };
@@ -90,20 +106,20 @@ pub fn write_with_base(
 }
 
 /// Adds the ancestry to a value that replaces entries of the contested register.
-fn version(plan: &Plan<'_>, replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
-    plan.writer.versioning.entry(plan.writer.id(), &plan.cell_key(FieldKind::Contested), replaced, value)
+fn version(plan: &OpCollector<'_>, replaced: &[LiveEntry<'_>], value: &[u8]) -> Vec<u8> {
+    plan.writer.versioning.encode_entry(plan.writer.id(), &plan.cell_key(FieldKind::Contested), replaced, value)
 }
 
 /// Writes an `fww` register. The earliest entry stays, because its time decides against concurrent values.
-pub fn write_first(
-    plan: &mut Plan<'_>,
+pub fn write_fww(
+    plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],
     shown: Option<Json>,
     value: &Json,
-) -> Result<(), Refusal> {
+) -> Result<(), CrdtRefusal> {
     let kind = FieldKind::Fww;
     if shown.is_some_and(|old| old != *value) {
-        return Err(Refusal::AlreadyWritten);
+        return Err(CrdtRefusal::AlreadyWritten);
     }
     let Some(first) = earliest(&values(seen, kind)).map(|first| first.dot) else {
         return write(plan, seen, kind, value);
@@ -117,42 +133,46 @@ pub fn write_first(
 
 /// Restores several concurrent values of a contested register, the newest first. Only the first op supersedes any
 /// entries, so all values stay.
-pub fn reopen(plan: &mut Plan<'_>, seen: &[TypedCell<'_>], values: &[Json]) -> Result<(), Refusal> {
+pub fn restore_siblings(
+    plan: &mut OpCollector<'_>,
+    seen: &[TypedCell<'_>],
+    values: &[Json],
+) -> Result<(), CrdtRefusal> {
     let kind = FieldKind::Contested;
     plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
     let mut superseded = state_of(seen, kind, b"").dots();
     for value in values.iter().rev() {
         check_depth(value)?;
-        let change = Change { value: Some(Value::encode_json(value)), supersedes: std::mem::take(&mut superseded) };
+        let change = CellOp { value: Some(Value::encode_json(value)), supersedes: std::mem::take(&mut superseded) };
         plan.push_checked(kind, change)?;
     }
     Ok(())
 }
 
 /// Writes the latest entry of a cell again, and leaves its siblings. This also serves the marker of a set or a map.
-pub fn renew(plan: &mut Plan<'_>, cell: &TypedCell<'_>, keeps_base: bool) {
+pub fn renew(plan: &mut OpCollector<'_>, cell: &TypedCell<'_>, keeps_base: bool) {
     let Some(latest) = latest(&cell.state.live) else { return };
     let supersedes = std::iter::once(latest.dot).chain(cell.state.tombstones.iter().copied()).collect();
     let value = match cell.kind {
-        FieldKind::Contested if keeps_base => version(plan, &[*latest], based::value(latest.value)),
-        FieldKind::Contested => based::value(latest.value).to_vec(),
+        FieldKind::Contested if keeps_base => version(plan, &[*latest], ancestry::strip_ancestry(latest.value)),
+        FieldKind::Contested => ancestry::strip_ancestry(latest.value).to_vec(),
         _ => latest.value.to_vec(),
     };
-    plan.push_at(cell.key.to_vec(), Some(Change { value: Some(value), supersedes }));
+    plan.push_at(cell.key.to_vec(), Some(CellOp { value: Some(value), supersedes }));
 }
 
 /// The entry that a last-writer register shows.
-pub fn latest<'a, 'b>(live: &'b [Live<'a>]) -> Option<&'b Live<'a>> {
+pub fn latest<'a, 'b>(live: &'b [LiveEntry<'a>]) -> Option<&'b LiveEntry<'a>> {
     live.iter().max_by_key(|entry| entry.rank())
 }
 
 /// The entry that a first-writer register shows.
-pub fn earliest<'a, 'b>(live: &'b [Live<'a>]) -> Option<&'b Live<'a>> {
+pub fn earliest<'a, 'b>(live: &'b [LiveEntry<'a>]) -> Option<&'b LiveEntry<'a>> {
     live.iter().min_by_key(|entry| entry.rank())
 }
 
 /// All live entries, the newest first.
-pub fn siblings<'a>(live: &[Live<'a>]) -> Vec<Live<'a>> {
+pub fn siblings<'a>(live: &[LiveEntry<'a>]) -> Vec<LiveEntry<'a>> {
     let mut sorted = live.to_vec();
     sorted.sort_by_key(|entry| std::cmp::Reverse(entry.rank()));
     sorted
@@ -161,26 +181,26 @@ pub fn siblings<'a>(live: &[Live<'a>]) -> Vec<Live<'a>> {
 /// What readers see of a register once its resolver has dealt with concurrent writes: one value, or all different
 /// values if the resolver keeps them all.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Reading {
+pub enum RegisterValue {
     One(Value),
     /// At least two values, newest first.
     Many(Vec<Value>),
 }
 
-impl Reading {
+impl RegisterValue {
     pub fn into_json(self) -> Json {
         match self {
-            Reading::One(value) => value.into_json(),
-            Reading::Many(values) => values.into_iter().map(Value::into_json).collect(),
+            RegisterValue::One(value) => value.into_json(),
+            RegisterValue::Many(values) => values.into_iter().map(Value::into_json).collect(),
         }
     }
 }
 
 /// Resolves the siblings. Ignores entries that do not decode, such as entries from a newer version. Returns `None` if
 /// no entry is left.
-pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
-    let decoded = |entry: &Live<'_>| Value::decode(entry.value).ok();
-    let one = |entry: Option<&Live<'_>>| entry.and_then(decoded).map(Reading::One);
+pub fn resolve_siblings(live: &[LiveEntry<'_>], resolver: Resolver) -> Option<RegisterValue> {
+    let decoded = |entry: &LiveEntry<'_>| Value::decode(entry.value).ok();
+    let one = |entry: Option<&LiveEntry<'_>>| entry.and_then(decoded).map(RegisterValue::One);
     if let [only] = live {
         return one(Some(only));
     }
@@ -189,11 +209,11 @@ pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
         Resolver::FirstWriter => one(readable().min_by_key(|entry| entry.rank())),
         Resolver::KeepAll => {
             let mut known = BTreeSet::new();
-            let values = siblings(live).into_iter().filter(|entry| known.insert(based::value(entry.value)));
+            let values = siblings(live).into_iter().filter(|entry| known.insert(ancestry::strip_ancestry(entry.value)));
             let mut values: Vec<_> = values.filter_map(|entry| decoded(&entry)).collect();
             match values.len() {
-                0 | 1 => values.pop().map(Reading::One),
-                _ => Some(Reading::Many(values)),
+                0 | 1 => values.pop().map(RegisterValue::One),
+                _ => Some(RegisterValue::Many(values)),
             }
         }
         _ => one(readable().max_by_key(|entry| entry.rank())),
@@ -223,12 +243,15 @@ mod tests {
     fn each_resolver_reads_the_same_siblings_its_own_way() {
         let [low, high] = [1, 7].map(|n| Value::Int(n).encode());
         let live = [entry(1, 1, 5, &high), entry(2, 1, 6, &low)];
-        let one = |n| Some(Reading::One(Value::Int(n)));
-        assert_eq!(settle(&live, Resolver::LastWriter), one(1));
-        assert_eq!(settle(&live, Resolver::Manual), one(1));
-        assert_eq!(settle(&live, Resolver::FirstWriter), one(7));
-        assert_eq!(settle(&live, Resolver::KeepAll), Some(Reading::Many(vec![Value::Int(1), Value::Int(7)])));
-        assert_eq!(settle(&live[..1], Resolver::KeepAll), one(7));
-        assert_eq!(settle(&[], Resolver::Max), None);
+        let one = |n| Some(RegisterValue::One(Value::Int(n)));
+        assert_eq!(resolve_siblings(&live, Resolver::LastWriter), one(1));
+        assert_eq!(resolve_siblings(&live, Resolver::Manual), one(1));
+        assert_eq!(resolve_siblings(&live, Resolver::FirstWriter), one(7));
+        assert_eq!(
+            resolve_siblings(&live, Resolver::KeepAll),
+            Some(RegisterValue::Many(vec![Value::Int(1), Value::Int(7)]))
+        );
+        assert_eq!(resolve_siblings(&live[..1], Resolver::KeepAll), one(7));
+        assert_eq!(resolve_siblings(&[], Resolver::Max), None);
     }
 }

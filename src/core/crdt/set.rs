@@ -15,10 +15,10 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::cell::SUB_BYTES_MAX;
-use super::field::{Kinds, TypedCell, cell_of, is_missing, state_of};
+use super::field::{FieldKinds, TypedCell, is_missing, live_state_of, state_of};
 use super::kind::FieldKind;
-use super::live::{Change, Live, State};
-use super::plan::{Plan, Refusal, check_depth, check_len};
+use super::live::{CellOp, CellState, LiveEntry};
+use super::plan::{CrdtRefusal, OpCollector, check_depth, check_len};
 use super::value::Value;
 
 /// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
@@ -27,14 +27,14 @@ pub fn read(seen: &[TypedCell<'_>]) -> Json {
     let cells = || seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty());
     let mut values: Vec<_> =
         cells().filter(|cell| has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
-    let lists = cell_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
+    let lists = live_state_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
     if !lists.is_empty() {
-        let mut own: BTreeMap<&[u8], SmallVec<[&State<'_>; 2]>> = BTreeMap::new();
+        let mut own: BTreeMap<&[u8], SmallVec<[&CellState<'_>; 2]>> = BTreeMap::new();
         cells().for_each(|cell| own.entry(cell.sub).or_default().push(&cell.state));
         let mut more = BTreeSet::new();
         for (list, items) in &lists {
             let ids = [ListId::of_entry(list), ListId::of_value(list.value)];
-            let hides = |state: &&State<'_>| ids.iter().any(|id| is_hidden(state, *id));
+            let hides = |state: &&CellState<'_>| ids.iter().any(|id| is_hidden(state, *id));
             let is_shown = |item: &Vec<u8>| !own.get(&item[..]).is_some_and(|states| states.iter().any(hides));
             more.extend(items.iter().map(Value::encode_json).filter(is_shown));
         }
@@ -46,12 +46,12 @@ pub fn read(seen: &[TypedCell<'_>]) -> Json {
 }
 
 /// True if a set can continue from this entry of a register.
-pub fn builds_on(entry: &Live<'_>) -> bool {
+pub fn can_continue_from_entry(entry: &LiveEntry<'_>) -> bool {
     Value::is_list(entry.value)
 }
 
 /// True if a field has only one list. It keeps its order until somebody edits it, even if it is declared as a set.
-pub fn is_plain_list(kinds: &[FieldKind], register: Option<&State<'_>>) -> bool {
+pub fn is_plain_list(kinds: &[FieldKind], register: Option<&CellState<'_>>) -> bool {
     kinds == [FieldKind::Contested] && register.is_some_and(|register| register.live.len() == 1)
 }
 
@@ -59,16 +59,16 @@ pub fn is_plain_list(kinds: &[FieldKind], register: Option<&State<'_>>) -> bool 
 /// live entries, and the contested register, which may have a list from before the field became a set. It reads no
 /// other element, because a set may have millions.
 #[derive(Debug)]
-pub struct Set<'a> {
+pub struct SetEditor<'a> {
     pub kind: FieldKind,
-    pub live: Kinds,
+    pub live: FieldKinds,
     /// The contested cell, if it is live.
-    pub register: Option<State<'a>>,
+    pub register: Option<CellState<'a>>,
 }
 
-impl Set<'_> {
+impl SetEditor<'_> {
     /// With `is_diff`, it writes no element that the set has already.
-    pub fn add(&self, plan: &mut Plan<'_>, value: &Json, is_diff: bool) -> Result<(), Refusal> {
+    pub fn add(&self, plan: &mut OpCollector<'_>, value: &Json, is_diff: bool) -> Result<(), CrdtRefusal> {
         let cell_key = plan.part_key(self.kind, &element(value)?);
         let state = plan.state_at(&cell_key);
         // An element of a list or of the default has a cell of its own only once somebody has added or removed it.
@@ -77,22 +77,22 @@ impl Set<'_> {
             return Ok(());
         }
         start(plan, self.kind, self.live.is_empty());
-        plan.push_at(cell_key, if is_diff { ensure(&state) } else { Some(add(&state)) });
+        plan.push_at(cell_key, if is_diff { add_if_missing(&state) } else { Some(add(&state)) });
         Ok(())
     }
 
-    fn is_listed(&self, plan: &Plan<'_>, value: &Json) -> bool {
+    fn is_listed(&self, plan: &OpCollector<'_>, value: &Json) -> bool {
         let lists = self.register.iter().flat_map(lists).map(|(_, items)| items);
         let default = plan.shown_default(self.live.is_empty()).and_then(Json::as_array);
         lists.chain(default.cloned()).any(|items| items.contains(value))
     }
 
     /// The removal of a missing element writes nothing.
-    pub fn remove(&self, plan: &mut Plan<'_>, value: &Json) -> Result<(), Refusal> {
+    pub fn remove(&self, plan: &mut OpCollector<'_>, value: &Json) -> Result<(), CrdtRefusal> {
         let Self { kind, live, register } = self;
         let element = element(value)?;
         if *kind == FieldKind::GSet {
-            return Err(Refusal::GrowOnly);
+            return Err(CrdtRefusal::GrowOnly);
         }
         let is_added = |kind: &FieldKind| kind.is_set() && has(&plan.state_at(&plan.part_key(*kind, &element)));
         if !live.iter().any(is_added) && !self.is_listed(plan, value) {
@@ -111,30 +111,30 @@ impl Set<'_> {
 /// Writes the whole set `value` to a field that shows the value `shown`. If `named` is given, it writes only the
 /// differences and these elements, and the set still continues from its older values.
 pub fn write(
-    plan: &mut Plan<'_>,
+    plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],
     kind: FieldKind,
     shown: Option<Json>,
     value: &Json,
     named: Option<Vec<&Json>>,
-) -> Result<(), Refusal> {
+) -> Result<(), CrdtRefusal> {
     let wanted = encoded(value);
     wanted.iter().try_for_each(|element| check_element(element))?;
     let mut shown = shown.as_ref().map(encoded).unwrap_or_default();
     if kind == FieldKind::GSet && !shown.is_subset(&wanted) {
-        return Err(Refusal::GrowOnly);
+        return Err(CrdtRefusal::GrowOnly);
     }
     let continues = named.is_some();
     let named: BTreeSet<_> = named.into_iter().flatten().map(Value::encode_json).collect();
     if continues {
-        plan.keep_only(seen, kind);
+        plan.remove_incompatible_values(seen, kind);
         shown.extend(plan.shown_default(is_missing(seen)).map(encoded).unwrap_or_default());
         start(plan, kind, is_missing(seen));
     } else {
         plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
         plan.push(kind, Some(add(&state_of(seen, kind, b""))));
     }
-    let lists = older_lists(plan, cell_of(seen, FieldKind::Contested).filter(|_| continues));
+    let lists = older_lists(plan, live_state_of(seen, FieldKind::Contested).filter(|_| continues));
     let has_other_kind = continues && seen.iter().any(|cell| cell.kind.is_set() && cell.kind != kind);
     let stored = seen.iter().filter(|cell| cell.kind == kind || has_other_kind && cell.kind.is_set());
     let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
@@ -153,10 +153,10 @@ pub fn write(
 
 /// Removes an element from the cells of the set, and hides it in the lists that have it. See [`remove`].
 fn drop_element(
-    plan: &mut Plan<'_>,
+    plan: &mut OpCollector<'_>,
     kind: FieldKind,
     element: &[u8],
-    lists: &[List],
+    lists: &[InheritedList],
     has_other_kind: bool,
     rewrites: bool,
 ) {
@@ -178,10 +178,10 @@ fn drop_element(
 /// A plain list whose elements count as elements of the set, because it was written before the field became a set, or
 /// is the field's default. The pair has the id under which removals hide elements of the list, and the encoded
 /// elements.
-type List = (ListId, BTreeSet<Vec<u8>>);
+type InheritedList = (ListId, BTreeSet<Vec<u8>>);
 
 /// The lists in the register, and the default. Another node may be storing the default right now.
-fn older_lists(plan: &Plan<'_>, register: Option<&State<'_>>) -> Vec<List> {
+fn older_lists(plan: &OpCollector<'_>, register: Option<&CellState<'_>>) -> Vec<InheritedList> {
     let default = plan.default.map(|list| (Value::encode_json(list), encoded(list)));
     let mut lists = Vec::new();
     for (entry, items) in register.map(self::lists).unwrap_or_default() {
@@ -196,8 +196,8 @@ fn older_lists(plan: &Plan<'_>, register: Option<&State<'_>>) -> Vec<List> {
 }
 
 /// The lists in a contested register, each with its entry.
-fn lists<'a>(register: &State<'a>) -> Vec<(Live<'a>, Vec<Json>)> {
-    let list = |entry: &Live<'a>| match Value::decode(entry.value).map(Value::into_json) {
+fn lists<'a>(register: &CellState<'a>) -> Vec<(LiveEntry<'a>, Vec<Json>)> {
+    let list = |entry: &LiveEntry<'a>| match Value::decode(entry.value).map(Value::into_json) {
         Ok(Json::Array(items)) => Some((*entry, items)),
         _ => None,
     };
@@ -205,27 +205,27 @@ fn lists<'a>(register: &State<'a>) -> Vec<(Live<'a>, Vec<Json>)> {
 }
 
 /// Makes sure that the set exists. A missing one starts from its default.
-fn start(plan: &mut Plan<'_>, kind: FieldKind, is_missing: bool) {
+fn start(plan: &mut OpCollector<'_>, kind: FieldKind, is_missing: bool) {
     if let Some(default) = plan.shown_default(is_missing).filter(|default| default.get(0).is_some()) {
-        plan.continue_from(Value::encode_json(default));
+        plan.store_default(Value::encode_json(default));
     }
-    mark(plan, kind);
+    ensure_marker(plan, kind);
 }
 
 /// Writes the marker of a set or a map, unless it is there.
-pub fn mark(plan: &mut Plan<'_>, kind: FieldKind) {
+pub fn ensure_marker(plan: &mut OpCollector<'_>, kind: FieldKind) {
     let cell_key = plan.part_key(kind, b"");
-    let change = ensure(&plan.state_at(&cell_key));
+    let change = add_if_missing(&plan.state_at(&cell_key));
     plan.push_at(cell_key, change);
 }
 
-fn element(value: &Json) -> Result<Vec<u8>, Refusal> {
+fn element(value: &Json) -> Result<Vec<u8>, CrdtRefusal> {
     check_depth(value)?;
     let element = Value::encode_json(value);
     check_element(&element).map(|()| element)
 }
 
-fn check_element(element: &[u8]) -> Result<(), Refusal> {
+fn check_element(element: &[u8]) -> Result<(), CrdtRefusal> {
     check_len("an element", element.len(), SUB_BYTES_MAX)
 }
 
@@ -240,7 +240,7 @@ fn encoded(list: &Json) -> BTreeSet<Vec<u8>> {
 const ADDED: &[u8] = b"";
 
 /// Returns true if the element was added to the set. Elements of an earlier list do not count.
-fn has(state: &State<'_>) -> bool {
+fn has(state: &CellState<'_>) -> bool {
     state.live.iter().any(|entry| entry.value == ADDED)
 }
 
@@ -252,7 +252,7 @@ pub(super) struct ListId([u8; 8]);
 
 impl ListId {
     /// Names one write of a list.
-    fn of_entry(list: &Live<'_>) -> Self {
+    fn of_entry(list: &LiveEntry<'_>) -> Self {
         Self(xxh3_64_with_seed(&list.replica.to_bytes(), list.dot.seq()).to_le_bytes())
     }
 
@@ -263,23 +263,23 @@ impl ListId {
 }
 
 /// Returns true if the element was removed from the list.
-fn is_hidden(state: &State<'_>, list: ListId) -> bool {
+fn is_hidden(state: &CellState<'_>, list: ListId) -> bool {
     state.live.iter().any(|entry| entry.value.as_chunks().0.contains(&list.0))
 }
 
 /// Adds the element, even if it is already in the set. Only a new entry survives a concurrent remove.
-pub(super) fn add(state: &State<'_>) -> Change {
+pub(super) fn add(state: &CellState<'_>) -> CellOp {
     state.replace(ADDED.to_vec())
 }
 
 /// Adds the element only if it is missing.
-pub(super) fn ensure(state: &State<'_>) -> Option<Change> {
+pub(super) fn add_if_missing(state: &CellState<'_>) -> Option<CellOp> {
     (!has(state)).then(|| add(state))
 }
 
 /// Removes the element from the set, and hides it in `lists`. With `rewrites`, it does so even if the element is hidden
 /// already, so that it stays hidden after a concurrent removal of the set.
-pub(super) fn remove(state: &State<'_>, lists: &[ListId], rewrites: bool) -> Option<Change> {
+pub(super) fn remove(state: &CellState<'_>, lists: &[ListId], rewrites: bool) -> Option<CellOp> {
     if lists.is_empty() {
         return state.remove();
     }

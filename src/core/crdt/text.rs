@@ -6,9 +6,9 @@ use automerge::transaction::Transactable;
 use automerge::{AutoCommit, ObjId, ObjType, ROOT, ReadDoc};
 use serde_json::Value as Json;
 
-use super::collaborative::{self, Cells, Content, Draft, EditError, KEY};
-use super::difference::differences;
+use super::collaborative::{self, AutomergeCells, AutomergeContent, EditDraft, EditError, KEY};
 use super::register;
+use super::text_diff::diff_splices;
 use crate::clock::ReplicaId;
 
 /// One step in an edit of a `text` field: a replacement of the whole text, or a splice. The steps of an edit are
@@ -43,10 +43,10 @@ impl TextEdit<'_> {
     }
 }
 
-/// The [`Content`] of a `text` field: an Automerge text.
-struct Text;
+/// The [`AutomergeContent`] of a `text` field: an Automerge text.
+struct TextContent;
 
-impl Content for Text {
+impl AutomergeContent for TextContent {
     const EMPTY: ObjType = ObjType::Text;
     const IS_ALWAYS_WHOLE: bool = false;
 
@@ -60,12 +60,12 @@ impl Content for Text {
 }
 
 /// Returns `None` if the cells hold no text.
-pub fn read(cells: &Cells<'_>) -> Option<Json> {
-    collaborative::read::<Text>(cells)
+pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
+    collaborative::read::<TextContent>(cells)
 }
 
 /// The text that the changes insert. This is all that is left of them if the text that they edit was removed.
-pub fn inserted(cells: &Cells<'_>) -> String {
+pub fn inserted_text(cells: &AutomergeCells<'_>) -> String {
     let changes = register::siblings(&cells.changes.live).into_iter().rev();
     let changes = changes.filter_map(|entry| automerge::Change::try_from(entry.value).ok());
     let values = changes.flat_map(|change| change.decode().operations).filter_map(|op| op.primitive_value());
@@ -73,7 +73,7 @@ pub fn inserted(cells: &Cells<'_>) -> String {
 }
 
 /// Applies the steps in order.
-pub fn edit(cells: &Cells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<Draft, EditError> {
+pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<EditDraft, EditError> {
     let last_set = steps.iter().rposition(|step| matches!(step, TextEdit::Set(_)));
     let (overwritten, steps) = match last_set {
         Some(last) => (&steps[..last], &steps[last..]),
@@ -95,7 +95,7 @@ pub fn edit(cells: &Cells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<
             what.update(format!("{at}:{delete}:{}:", insert.len()).as_bytes()).update(insert.as_bytes());
         }
     }
-    collaborative::draft::<Text>(cells, me, set.as_ref(), what.finalize().as_bytes(), |document| {
+    collaborative::draft_edit::<TextContent>(cells, me, set.as_ref(), what.finalize().as_bytes(), |document| {
         let text = object(document)?;
         let mut len = document.length(&text);
         for step in splices {
@@ -112,7 +112,7 @@ pub fn edit(cells: &Cells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<
 fn set(document: &mut AutoCommit, text: &ObjId, new: &str) -> Result<(), EditError> {
     let old = document.text(text)?;
     // Start from the end, so that no edit moves the position of another.
-    for edit in differences(&old, new).into_iter().rev() {
+    for edit in diff_splices(&old, new).into_iter().rev() {
         document.splice_text(text, edit.at, edit.delete as isize, edit.insert)?;
     }
     Ok(())

@@ -8,9 +8,9 @@ use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
-use super::based;
-use super::counter::Assignment;
-use super::creation::bare;
+use super::ancestry;
+use super::counter::CounterAssignment;
+use super::creation::strip_creation_ids;
 
 /// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -89,7 +89,7 @@ impl Value {
 
     /// True if these bytes encode an array.
     pub(crate) fn is_list(bytes: &[u8]) -> bool {
-        based::value(bytes).starts_with(&[JSON, b'['])
+        ancestry::strip_ancestry(bytes).starts_with(&[JSON, b'['])
     }
 
     /// The bytes that are stored and sent.
@@ -134,7 +134,7 @@ impl Value {
 
     /// The inverse of [`Self::encode`]. Accepts only the canonical form, and skips the ids of an edit.
     pub fn decode(bytes: &[u8]) -> Result<Value, ValueError> {
-        let bytes = bare(bytes);
+        let bytes = strip_creation_ids(bytes);
         if bytes.len() > VALUE_BYTES_MAX {
             return Err(ValueError::TooLong(bytes.len()));
         }
@@ -153,8 +153,10 @@ impl Value {
             BYTES => Some(Value::Bytes(payload.to_vec())),
             JSON => text().map(Value::Json),
             COUNT => read_count(payload),
-            based::BASED if based::has_ancestry(bytes) => return Value::decode(based::value(bytes)),
-            based::BASED => Assignment::decode_envelope(bytes).map(|it| Value::from_json(&integer_to_json(it.value))),
+            ancestry::BASED if ancestry::has_ancestry(bytes) => return Value::decode(ancestry::strip_ancestry(bytes)),
+            ancestry::BASED => {
+                CounterAssignment::decode_envelope(bytes).map(|it| Value::from_json(&integer_to_json(it.value)))
+            }
             unknown => return Err(ValueError::Kind(unknown)),
         };
         value.ok_or(ValueError::Payload(*kind))

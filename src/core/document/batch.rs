@@ -2,7 +2,7 @@
 //! consecutive and belong to one replica. A batch is signed once and chained by hash. It is applied, sent and stored as
 //! a whole.
 //!
-//! A [`Naming`] defines how ops name replicas. On a link, ops use slots. In the log and in the signed bytes, they
+//! A [`ReplicaNaming`] defines how ops name replicas. On a link, ops use slots. In the log and in the signed bytes, they
 //! use full ids. The encoding of an op is
 //!
 //! ```text
@@ -14,7 +14,7 @@
 use smallvec::SmallVec;
 
 use super::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, is_address};
-use super::codec::{DecodeError, Reader, Writer};
+use super::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::cell::CellKey;
 
@@ -60,12 +60,12 @@ impl<'a> Batch<'a> {
         self.first + self.count as u64 - 1
     }
 
-    pub fn read_ops(&self, naming: impl Naming) -> Result<Vec<OpRef<'a>>, DecodeError> {
+    pub fn read_ops(&self, naming: impl ReplicaNaming) -> Result<Vec<OpRef<'a>>, DecodeError> {
         OpReader::new(self, naming).collect()
     }
 
     /// Encodes this batch's ops again, with other names for the replicas.
-    pub fn encode_ops(&self, ops: &[OpRef<'_>], naming: impl Naming) -> Vec<u8> {
+    pub fn encode_ops(&self, ops: &[OpRef<'_>], naming: impl ReplicaNaming) -> Vec<u8> {
         let mut writer = OpWriter::new(self.replica, naming);
         ops.iter().zip(self.first..).for_each(|(op, seq)| writer.push(seq, op));
         writer.into_bytes()
@@ -73,23 +73,23 @@ impl<'a> Batch<'a> {
 }
 
 /// Defines how encoded ops refer to replicas. A name never starts with 0: that byte stands for the batch's own replica.
-pub trait Naming {
-    fn write(&self, slot: Slot, writer: &mut Writer);
+pub trait ReplicaNaming {
+    fn write(&self, slot: Slot, writer: &mut ByteWriter);
     /// Reads a name, and returns our slot of the replica.
-    fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError>;
+    fn read(&self, reader: &mut ByteReader<'_>) -> Result<Slot, DecodeError>;
 }
 
-/// The [`Naming`] in which encoded ops refer to replicas by this node's own slots (its short local numbers for them). A
+/// The [`ReplicaNaming`] in which encoded ops refer to replicas by this node's own slots (its short local numbers for them). A
 /// node uses this naming for all ops that it sends.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnSlots;
 
-impl Naming for OwnSlots {
-    fn write(&self, slot: Slot, writer: &mut Writer) {
+impl ReplicaNaming for OwnSlots {
+    fn write(&self, slot: Slot, writer: &mut ByteWriter) {
         writer.varint(u64::from(slot.0) + 1);
     }
 
-    fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError> {
+    fn read(&self, reader: &mut ByteReader<'_>) -> Result<Slot, DecodeError> {
         let name = reader.varint()?;
         let slot = name.checked_sub(1).filter(|n| *n <= u64::from(Slot::MAX));
         slot.map(|n| Slot(n as u32)).ok_or(DecodeError::Bounds("a slot"))
@@ -138,12 +138,12 @@ impl FromIterator<Slot> for PeerSlots {
     }
 }
 
-impl Naming for &PeerSlots {
-    fn write(&self, _: Slot, _: &mut Writer) {
+impl ReplicaNaming for &PeerSlots {
+    fn write(&self, _: Slot, _: &mut ByteWriter) {
         unreachable!("a node writes in its own slots")
     }
 
-    fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError> {
+    fn read(&self, reader: &mut ByteReader<'_>) -> Result<Slot, DecodeError> {
         let theirs = OwnSlots.read(reader)?.index();
         let page = self.pages.get(theirs / PeerSlots::PAGE_SLOTS);
         page.and_then(|page| *page.get(theirs % PeerSlots::PAGE_SLOTS)?)
@@ -151,20 +151,20 @@ impl Naming for &PeerSlots {
     }
 }
 
-/// The [`Naming`] in which encoded ops refer to replicas by their full ids, which mean the same on every node.
+/// The [`ReplicaNaming`] in which encoded ops refer to replicas by their full ids, which mean the same on every node.
 /// Signatures and the log use this form.
 #[derive(Debug, Clone, Copy)]
 pub struct FullIds<'a> {
     pub replica_table: &'a ReplicaTable,
 }
 
-impl Naming for FullIds<'_> {
-    fn write(&self, slot: Slot, writer: &mut Writer) {
+impl ReplicaNaming for FullIds<'_> {
+    fn write(&self, slot: Slot, writer: &mut ByteWriter) {
         writer.u8(1);
         writer.raw(&self.replica_table.id(slot).to_bytes());
     }
 
-    fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError> {
+    fn read(&self, reader: &mut ByteReader<'_>) -> Result<Slot, DecodeError> {
         let _one = reader.u8()?;
         let id = ReplicaId::from_bytes(&reader.array()?);
         self.replica_table.slot(&id).ok_or(DecodeError::Bounds("a replica not in the table"))
@@ -175,16 +175,16 @@ impl Naming for FullIds<'_> {
 /// relative to the previous op.
 #[derive(Debug)]
 pub struct OpWriter<N> {
-    writer: Writer,
+    writer: ByteWriter,
     naming: N,
     replica: Slot,
     document: String,
     at: HybridTime,
 }
 
-impl<N: Naming> OpWriter<N> {
+impl<N: ReplicaNaming> OpWriter<N> {
     pub fn new(replica: Slot, naming: N) -> Self {
-        Self { writer: Writer::new(), naming, replica, document: String::new(), at: HybridTime::default() }
+        Self { writer: ByteWriter::new(), naming, replica, document: String::new(), at: HybridTime::default() }
     }
 
     /// Appends an op with the sequence number `seq`.
@@ -222,7 +222,7 @@ impl<N: Naming> OpWriter<N> {
 /// Reads the ops of a batch, and checks that each op is within all limits.
 #[derive(Debug)]
 pub struct OpReader<'a, N> {
-    reader: Reader<'a>,
+    reader: ByteReader<'a>,
     naming: N,
     replica: Slot,
     seq: u64,
@@ -231,10 +231,10 @@ pub struct OpReader<'a, N> {
     at: HybridTime,
 }
 
-impl<'a, N: Naming> OpReader<'a, N> {
+impl<'a, N: ReplicaNaming> OpReader<'a, N> {
     pub fn new(batch: &Batch<'a>, naming: N) -> Self {
         Self {
-            reader: Reader::new(batch.ops),
+            reader: ByteReader::new(batch.ops),
             naming,
             replica: batch.replica,
             seq: batch.first,
@@ -277,20 +277,20 @@ impl<'a, N: Naming> OpReader<'a, N> {
     }
 }
 
-impl<'a, N: Naming> Iterator for OpReader<'a, N> {
+impl<'a, N: ReplicaNaming> Iterator for OpReader<'a, N> {
     type Item = Result<OpRef<'a>, DecodeError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.left == 0 {
             let trailing = !self.reader.is_empty();
-            self.reader = Reader::new(&[]);
+            self.reader = ByteReader::new(&[]);
             return trailing.then_some(Err(DecodeError::Trailing));
         }
         self.left -= 1;
         let op = self.read();
         if op.is_err() {
             self.left = 0;
-            self.reader = Reader::new(&[]);
+            self.reader = ByteReader::new(&[]);
         }
         Some(op)
     }
@@ -299,7 +299,7 @@ impl<'a, N: Naming> Iterator for OpReader<'a, N> {
 /// Writes a document's name and a cell's key. `last` is the previous name. A repeated name is written as an empty
 /// string.
 #[inline]
-pub fn write_cell_name(writer: &mut Writer, last: &mut String, document: &str, key: &[u8]) {
+pub fn write_cell_name(writer: &mut ByteWriter, last: &mut String, document: &str, key: &[u8]) {
     if last == document {
         writer.varint(0);
     } else {
@@ -311,7 +311,7 @@ pub fn write_cell_name(writer: &mut Writer, last: &mut String, document: &str, k
 }
 
 /// Reads the output of [`write_cell_name`]. Returns the key, and stores the document's name in `last`.
-pub fn read_cell_name<'a>(reader: &mut Reader<'a>, last: &mut &'a str) -> Result<&'a [u8], DecodeError> {
+pub fn read_cell_name<'a>(reader: &mut ByteReader<'a>, last: &mut &'a str) -> Result<&'a [u8], DecodeError> {
     let name = reader.str()?;
     if !name.is_empty() {
         check_name(name)?;
@@ -330,7 +330,7 @@ pub fn check_name(name: &str) -> Result<(), DecodeError> {
 
 /// The hash that a replica signs for a batch. It is also the head of the replica's chain after the batch:
 /// `blake3(previous head | replica | first | count | ops with full ids)`.
-pub fn chain(previous: &[u8; 32], replica: &ReplicaId, first: u64, count: usize, ops: &[u8]) -> [u8; 32] {
+pub fn chain_hash(previous: &[u8; 32], replica: &ReplicaId, first: u64, count: usize, ops: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(previous).update(&replica.to_bytes());
     hasher.update(&first.to_le_bytes()).update(&(count as u64).to_le_bytes());
@@ -360,7 +360,7 @@ mod tests {
         Batch { replica: Slot(0), first: 10, count, signature: [0; 64], ops }
     }
 
-    fn encode(naming: impl Naming) -> Vec<u8> {
+    fn encode(naming: impl ReplicaNaming) -> Vec<u8> {
         batch(&[], 3).encode_ops(&ops(), naming)
     }
 

@@ -3,12 +3,12 @@
 //!
 //! A user's schema for such a collection can add fields, and change how conflicts are settled. If it gives a field a
 //! type that would break a built-in workflow, [`check`] refuses the schema. If such a schema is stored anyway,
-//! [`in_force`] ignores the type.
+//! [`effective_schema`] ignores the type.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use super::evolution::Incompatible;
+use super::evolution::IncompatibleChange;
 use super::schema::{Schema, parse_file};
 
 static SCHEMAS: LazyLock<BTreeMap<String, Schema>> =
@@ -25,7 +25,7 @@ const UNUSED: [(&str, &str); 5] =
     "field `{field}` of `{collection}` must stay of type {needed}, because the built-in commands need it: leave the \
      field out of your schema, or choose another name"
 )]
-pub struct Unusable {
+pub struct BuiltinFieldError {
     /// The collection that the schema describes.
     pub collection: String,
     /// The field whose declaration does not fit.
@@ -45,7 +45,7 @@ pub fn builtins() -> &'static BTreeMap<String, Schema> {
 }
 
 /// Checks that the built-in workflows still work with a user's schema.
-pub fn check(collection: &str, schema: &Schema) -> Result<(), Unusable> {
+pub fn check(collection: &str, schema: &Schema) -> Result<(), BuiltinFieldError> {
     for (name, needed) in builtin(collection).into_iter().flat_map(|built_in| &built_in.fields) {
         let needed = if schema.default_of(name).is_some() || schema.names(name).nth(1).is_some() {
             format!("{}, without a default or another name", needed.described())
@@ -54,18 +54,18 @@ pub fn check(collection: &str, schema: &Schema) -> Result<(), Unusable> {
         } else {
             continue;
         };
-        return Err(Unusable { collection: collection.to_owned(), field: name.clone(), needed });
+        return Err(BuiltinFieldError { collection: collection.to_owned(), field: name.clone(), needed });
     }
     Ok(())
 }
 
 /// Checks that `new` can replace the `active` schema of a collection. For built-in fields, [`check`] decides instead.
-pub fn check_change(collection: &str, active: &Schema, new: &Schema) -> Result<(), Incompatible> {
+pub fn check_change(collection: &str, active: &Schema, new: &Schema) -> Result<(), IncompatibleChange> {
     active.check_change(new, |name| builtin(collection).is_some_and(|built_in| built_in.field(name).is_some()))
 }
 
 /// Returns the effective schema of a collection. It combines the user's `schema` with the built-in schema.
-pub fn in_force(collection: &str, schema: Schema) -> Schema {
+pub fn effective_schema(collection: &str, schema: Schema) -> Schema {
     match builtin(collection) {
         Some(built_in) => schema.over(built_in, |field| is_relied_on(collection, field)),
         None => schema,
@@ -104,7 +104,7 @@ mod tests {
             let schema = Schema::parse(&format!("[fields.{field}]\n{declared}\n[fields.mine]\ntype = \"mv\"")).unwrap();
             let error = check(collection, &schema).unwrap_err();
             assert_eq!((error.field.as_str(), error.collection.as_str()), (field, collection));
-            let held = in_force(collection, schema);
+            let held = effective_schema(collection, schema);
             assert_eq!(held.fields[field], builtin(collection).unwrap().fields[field], "{collection}.{field}");
             assert!(held.field("mine").is_some());
         }
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(check("workers", &schema("[fields.cpu]\ntype = \"max\"")), Ok(()));
         assert_eq!(check("notes", &schema("[fields.state]\ntype = \"gset\"")), Ok(()));
         // Without a time to live, a worker that stopped reporting would count as alive forever.
-        let heartbeat = |text: &str| in_force("workers", schema(text)).fields["heartbeat"].ttl_ms;
+        let heartbeat = |text: &str| effective_schema("workers", schema(text)).fields["heartbeat"].ttl_ms;
         assert_eq!(heartbeat("[fields.heartbeat]\ntype = \"lww\""), Some(15_000));
         assert_eq!(heartbeat("[fields.heartbeat]\ntype = \"lww\"\nttl_ms = 60000"), Some(60_000));
     }

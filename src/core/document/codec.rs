@@ -1,6 +1,6 @@
 //! Encodes and decodes bytes. All bytes from a link or a disk are read here.
 //!
-//! [`Writer`] and [`Reader`] handle the frequent formats: varints and slices with a length. Rare messages use serde and
+//! [`ByteWriter`] and [`ByteReader`] handle the frequent formats: varints and slices with a length. Rare messages use serde and
 //! bincode. Their size is limited, trailing bytes are refused, and no transmitted type is recursive or zero-sized. So
 //! the length of the input limits the cost of decoding.
 
@@ -38,11 +38,11 @@ pub enum DecodeError {
 
 /// Appends encoded values to a buffer.
 #[derive(Debug, Default)]
-pub struct Writer {
+pub struct ByteWriter {
     pub bytes: Vec<u8>,
 }
 
-impl Writer {
+impl ByteWriter {
     pub fn new() -> Self {
         Self::default()
     }
@@ -99,11 +99,11 @@ impl Writer {
 
 /// Reads encoded values from the start of a slice. It never reads beyond the end.
 #[derive(Debug, Clone, Copy)]
-pub struct Reader<'a> {
+pub struct ByteReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> ByteReader<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
@@ -225,10 +225,10 @@ mod tests {
 
     #[test]
     fn a_length_beyond_the_input_is_refused_before_anything_is_allocated() {
-        let mut writer = Writer::new();
+        let mut writer = ByteWriter::new();
         writer.varint(1 << 40);
-        assert!(Reader::new(&writer.bytes).slice().is_err());
-        assert!(Reader::new(&writer.bytes).count(1).is_err());
+        assert!(ByteReader::new(&writer.bytes).slice().is_err());
+        assert!(ByteReader::new(&writer.bytes).count(1).is_err());
         assert!(decode_serde::<Vec<u64>>(&encode_serde(&(1u64 << 40))).is_err());
         assert_eq!(decode_serde::<u8>(&[1, 2]), Err(DecodeError::Trailing));
     }
@@ -236,13 +236,13 @@ mod tests {
     proptest! {
         #[test]
         fn encoded_values_round_trip(n in any::<u64>(), bytes in prop::collection::vec(any::<u8>(), 0..40)) {
-            let mut writer = Writer::new();
+            let mut writer = ByteWriter::new();
             writer.varint(n);
             writer.signed(n as i64);
             writer.slice(&bytes);
             writer.optional_slice(None);
             writer.optional_slice(Some(&bytes));
-            let mut reader = Reader::new(&writer.bytes);
+            let mut reader = ByteReader::new(&writer.bytes);
             prop_assert_eq!(reader.varint()?, n);
             prop_assert_eq!(reader.signed()?, n as i64);
             prop_assert_eq!(reader.slice()?, &bytes[..]);
@@ -253,7 +253,7 @@ mod tests {
 
         #[test]
         fn no_input_makes_a_reader_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let mut reader = Reader::new(&bytes);
+            let mut reader = ByteReader::new(&bytes);
             while reader.varint().is_ok() && reader.slice().is_ok() && reader.optional_slice().is_ok() && !reader.is_empty() {}
             let _ = decode_serde::<Vec<(u64, String)>>(&bytes);
         }

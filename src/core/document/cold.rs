@@ -8,17 +8,17 @@ use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::CellKey;
-use crate::crdt::collaborative::{Cells, WHOLE_BYTES_MAX};
+use crate::crdt::collaborative::{AutomergeCells, WHOLE_BYTES_MAX};
 use crate::crdt::{FieldKind, json, text};
 
 /// Returns true if the document has a text or JSON value that must be loaded before it can be read.
 pub fn is_cold(document: &Document, replica_table: &ReplicaTable) -> bool {
     let is_small = document.live_bytes() <= WHOLE_BYTES_MAX;
-    !is_small && !fields(document, replica_table).iter().all(|(_, cells)| cells.is_ready())
+    !is_small && !fields(document, replica_table).iter().all(|(_, cells)| cells.is_fast_to_read())
 }
 
 /// Loads all texts and JSON values of the document, so that the next read is fast.
-pub fn load(document: &Document, replica_table: &ReplicaTable) {
+pub fn warm_cache(document: &Document, replica_table: &ReplicaTable) {
     for (kind, cells) in fields(document, replica_table) {
         match kind {
             FieldKind::Text => drop(text::read(&cells)),
@@ -28,7 +28,7 @@ pub fn load(document: &Document, replica_table: &ReplicaTable) {
 }
 
 /// Returns the fields with collaborative types. Skips all other cells, because a set may have a million cells.
-fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(FieldKind, Cells<'a>)> {
+fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(FieldKind, AutomergeCells<'a>)> {
     let mut found = Vec::new();
     let mut bound = vec![0];
     loop {
@@ -36,7 +36,7 @@ fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(Fiel
         let Some(key) = next.and_then(|cell| CellKey::decode(cell.key)) else { return found };
         let tag = match FieldKind::from_tag(key.tag) {
             Some(kind @ (FieldKind::Text | FieldKind::Json)) => {
-                found.push((kind, Cells::of(&reading::cells(document, key.field, replica_table), kind)));
+                found.push((kind, AutomergeCells::of(&reading::cells(document, key.field, replica_table), kind)));
                 key.tag + 1
             }
             _ if key.tag < FieldKind::Text.tag() => FieldKind::Text.tag(),

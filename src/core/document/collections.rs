@@ -1,10 +1,10 @@
 //! The table of the built-in collections: how the nodes treat each one, and which plain writes it takes. A *plain*
 //! write is one that a client or an embedding program composes itself. The types of the fields are in `builtin.toml`.
 
-use Property::{
+use AllowedWrites::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
+use CollectionProperty::{
     AdminsOnly, Bulk, Essential, Internal, OfCluster, OwnDecisions, OwnFields, PerNode, SelfReconciled, System,
 };
-use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
 /// The collection of the API's access tokens.
 pub const TOKENS: &str = "tokens";
@@ -23,16 +23,16 @@ pub struct BuiltinCollection {
     /// The first part of the addresses of its documents.
     pub name: &'static str,
     /// The plain writes that clients may make.
-    pub writes: Writes,
+    pub writes: AllowedWrites,
     /// What changes the documents instead of a plain write. Errors name it.
     pub owner: &'static str,
-    properties: &'static [Property],
+    properties: &'static [CollectionProperty],
 }
 
 /// Which direct writes and deletions by clients (*plain* writes) a built-in collection accepts. All other changes must
 /// go through the built-in commands that own the collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writes {
+pub enum AllowedWrites {
     /// Clients may write and delete.
     Any,
     /// Only built-in commands change the documents.
@@ -48,7 +48,7 @@ pub enum Writes {
 /// A special rule that applies to some built-in collections, such as "only admins may read it" or "exports leave it
 /// out". The table [`ALL`] lists the properties of each collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Property {
+pub enum CollectionProperty {
     /// All nodes depend on the documents. No schema, policy or resolved conflict changes how they read.
     System,
     /// Only admins may read and write it. A restore skips it, unless the request names it.
@@ -127,7 +127,7 @@ pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {
     ALL.iter().find(|row| row.name == collection)
 }
 
-impl Property {
+impl CollectionProperty {
     /// True if this is a built-in collection with the property.
     pub fn holds_for(self, collection: &str) -> bool {
         find(collection).is_some_and(|row| row.properties.contains(&self))
@@ -136,9 +136,9 @@ impl Property {
 
 const fn row(
     name: &'static str,
-    writes: Writes,
+    writes: AllowedWrites,
     owner: &'static str,
-    properties: &'static [Property],
+    properties: &'static [CollectionProperty],
 ) -> BuiltinCollection {
     BuiltinCollection { name, writes, owner, properties }
 }

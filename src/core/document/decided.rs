@@ -6,9 +6,9 @@ use super::packed::Document;
 use super::plan::PlannedOp;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
-use crate::crdt::creation::{Creations, Id};
-use crate::crdt::quorum::{Decided, latest, publish};
-use crate::crdt::{FieldKind, State};
+use crate::crdt::creation::{CreationId, Creations};
+use crate::crdt::quorum::{DecidedEntry, latest, publish};
+use crate::crdt::{CellState, FieldKind};
 
 /// The name of a hidden decided field that lists the [owners](crate::engine::consensus::owners) of the other decided
 /// fields: the creations of the document for which the decisions were made.
@@ -18,7 +18,7 @@ pub const OWNERS_KIND: u8 = 0x3e;
 const OWNER_BYTES: usize = 19;
 
 /// Each owner in a value of [`OWNERS`]: the id of the creation, and the replica's key and the seq of its dot.
-pub fn decode_owners(owners: &[u8]) -> impl Iterator<Item = (Id, u64, u64)> {
+pub fn decode_owners(owners: &[u8]) -> impl Iterator<Item = (CreationId, u64, u64)> {
     owners.get(1..).unwrap_or_default().as_chunks::<OWNER_BYTES>().0.iter().filter_map(|owner| {
         let (id, dot) = owner.split_first_chunk()?;
         Some((*id, u64::from_le_bytes(*dot.first_chunk()?), u64::from_le_bytes(*dot.last_chunk()?)))
@@ -26,16 +26,16 @@ pub fn decode_owners(owners: &[u8]) -> impl Iterator<Item = (Id, u64, u64)> {
 }
 
 /// True if none of these owners is among the creations.
-pub fn are_foreign(owners: &[u8], creations: &Creations) -> bool {
-    creations.exclude(&Vec::from_iter(decode_owners(owners).map(|(id, ..)| id)))
+pub fn owners_are_foreign(owners: &[u8], creations: &Creations) -> bool {
+    creations.excludes(&Vec::from_iter(decode_owners(owners).map(|(id, ..)| id)))
 }
 
 /// True if the decisions in this document were made for a deleted one, whose deletion had not seen them.
-pub fn are_lost(document: &Document) -> bool {
-    let entries = document.cells_of(OWNERS).flat_map(|cell| cell.valued());
-    let latest = entries.filter_map(|entry| Decided::decode(entry.value?)).max();
+pub fn decisions_are_leftovers(document: &Document) -> bool {
+    let entries = document.cells_of(OWNERS).flat_map(|cell| cell.live_entries());
+    let latest = entries.filter_map(|entry| DecidedEntry::decode(entry.value?)).max();
     let owners = latest.and_then(|decided| decided.value).filter(|owners| owners.starts_with(&[OWNERS_KIND]));
-    owners.is_some_and(|owners| are_foreign(owners, &leftovers::creations(document)))
+    owners.is_some_and(|owners| owners_are_foreign(owners, &leftovers::creations(document)))
 }
 
 /// True if this cell holds decisions.
@@ -50,25 +50,25 @@ pub fn plan_decided(
     document: &Document,
     replica_table: &ReplicaTable,
     field: &str,
-    decided: &Decided<'_>,
+    decided: &DecidedEntry<'_>,
 ) -> Option<PlannedOp> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
-    Some(publish(&State::at(document, &key, replica_table), decided)?.at(key))
+    Some(publish(&CellState::at(document, &key, replica_table), decided)?.with_key(key))
 }
 
 /// Plans the op that writes the latest decision for `field` once more, if the document has one.
-pub fn plan_again(document: &Document, replica_table: &ReplicaTable, field: &str) -> Option<PlannedOp> {
+pub fn plan_republish(document: &Document, replica_table: &ReplicaTable, field: &str) -> Option<PlannedOp> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
-    let state = State::of(document.cell(&key)?, replica_table);
-    Some(state.replace(latest(&state.live)?.encode()).at(key))
+    let state = CellState::of(document.cell(&key)?, replica_table);
+    Some(state.replace(latest(&state.live)?.encode()).with_key(key))
 }
 
 /// Returns the latest decision for each field of the document.
-pub fn all_published<'d>(
+pub fn latest_decisions<'d>(
     document: &'d Document,
     replica_table: &ReplicaTable,
-) -> impl Iterator<Item = (&'d str, Decided<'d>)> {
-    decided_cells(document).filter_map(|(field, cell)| Some((field, latest(&State::of(cell, replica_table).live)?)))
+) -> impl Iterator<Item = (&'d str, DecidedEntry<'d>)> {
+    decided_cells(document).filter_map(|(field, cell)| Some((field, latest(&CellState::of(cell, replica_table).live)?)))
 }
 
 /// Returns each cell that holds decisions, with the name of its field.
@@ -80,7 +80,11 @@ pub fn decided_cells(document: &Document) -> impl Iterator<Item = (&str, CellRef
 }
 
 /// Returns the latest decision for `field` in this document.
-pub fn published<'d>(document: &'d Document, replica_table: &ReplicaTable, field: &str) -> Option<Decided<'d>> {
+pub fn latest_decision<'d>(
+    document: &'d Document,
+    replica_table: &ReplicaTable,
+    field: &str,
+) -> Option<DecidedEntry<'d>> {
     let key = CellKey { field, tag: FieldKind::Quorum.tag(), sub: b"" }.encode();
-    latest(&State::of(document.cell(&key)?, replica_table).live)
+    latest(&CellState::of(document.cell(&key)?, replica_table).live)
 }

@@ -1,9 +1,9 @@
 //! Computes edits of `text` and `json` fields before the write is planned.
 //!
 //! Such an edit can take a second: it loads a history and compares texts. The node must not hold its lock for that
-//! long, so it plans a write in up to three steps. First it plans with [`Drafts::quick`]. If an edit would take long,
+//! long, so it plans a write in up to three steps. First it plans with [`EditDrafts::quick`]. If an edit would take long,
 //! the plan ends with [`PlanError::Undrafted`]. In that case, the node releases the lock and plans the write on a copy
-//! of the documents. This second step uses [`Drafts::recording`]. Finally, the node plans on the real documents again,
+//! of the documents. This second step uses [`EditDrafts::recording`]. Finally, the node plans on the real documents again,
 //! with the recorded drafts.
 
 use std::cell::{Cell, RefCell};
@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::plan::PlanError;
 use crate::clock::ReplicaId;
-use crate::crdt::collaborative::{CellChange, Cells, Draft, EditError, WHOLE_BYTES_MAX};
+use crate::crdt::collaborative::{AutomergeCells, EditDraft, EditError, SuffixedCellOp, WHOLE_BYTES_MAX};
 use crate::crdt::json::JsonEdit;
 use crate::crdt::text::TextEdit;
 use crate::crdt::{json, text};
@@ -24,9 +24,9 @@ use crate::crdt::{json, text};
 const QUICK_EDITS_MAX: usize = 16;
 
 /// What a write asks of a `text` or `json` field: edits of the text, a whole new JSON value, or the operations of a
-/// JSON Patch. [`Drafts`] computes the Automerge change for it.
+/// JSON Patch. [`EditDrafts`] computes the Automerge change for it.
 #[derive(Clone, Copy, Debug, Hash)]
-pub enum NewValue<'a> {
+pub enum EditRequest<'a> {
     Text(&'a [TextEdit<'a>]),
     Json(&'a Json),
     /// See `json::edit`.
@@ -41,15 +41,15 @@ pub enum NewValue<'a> {
 /// computes an edit on the spot, or hands out one that an earlier plan has computed without the replica's lock (a
 /// *draft*). The drafts are kept in the order in which a plan asks for them.
 #[derive(Debug)]
-pub struct Drafts {
-    mode: Mode,
-    made: RefCell<VecDeque<(u128, Result<Draft, EditError>)>>,
+pub struct EditDrafts {
+    mode: DraftMode,
+    made: RefCell<VecDeque<(u128, Result<EditDraft, EditError>)>>,
     quick: Cell<usize>,
 }
 
-/// Says what [`Drafts`] does if a plan needs an edit that has not been computed yet.
+/// Says what [`EditDrafts`] does if a plan needs an edit that has not been computed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Mode {
+enum DraftMode {
     /// Computes missing drafts, however long that takes.
     Inline,
     /// Computes missing drafts, and records them.
@@ -58,24 +58,24 @@ enum Mode {
     Quick,
 }
 
-impl Drafts {
-    fn new(mode: Mode) -> Self {
+impl EditDrafts {
+    fn new(mode: DraftMode) -> Self {
         Self { mode, made: RefCell::default(), quick: Cell::new(0) }
     }
 
     /// Computes every edit when it is planned.
     pub fn inline() -> Self {
-        Self::new(Mode::Inline)
+        Self::new(DraftMode::Inline)
     }
 
     /// Computes every edit, and records it for a second plan.
     pub fn recording() -> Self {
-        Self::new(Mode::Recording)
+        Self::new(DraftMode::Recording)
     }
 
     /// Computes only edits that are fast.
     pub fn quick() -> Self {
-        Self::new(Mode::Quick)
+        Self::new(DraftMode::Quick)
     }
 
     /// Computes no edit.
@@ -84,23 +84,23 @@ impl Drafts {
     }
 
     /// Prepares the second plan: it uses the recorded drafts, and computes a missing draft only if that is fast.
-    pub fn recorded(self) -> Self {
-        Self { mode: Mode::Quick, ..self }
+    pub fn into_replay(self) -> Self {
+        Self { mode: DraftMode::Quick, ..self }
     }
 
     /// Returns the ops that change the field `name` to `new_value`.
     pub(super) fn edit(
         &self,
         name: &str,
-        cells: &Cells<'_>,
+        cells: &AutomergeCells<'_>,
         me: ReplicaId,
-        new_value: NewValue<'_>,
-    ) -> Result<Vec<CellChange>, PlanError> {
+        new_value: EditRequest<'_>,
+    ) -> Result<Vec<SuffixedCellOp>, PlanError> {
         let refused = |cause: EditError| PlanError::text(name, &cause);
-        if self.mode == Mode::Quick {
+        if self.mode == DraftMode::Quick {
             let drafted = self.made.borrow_mut().pop_front();
-            if let Some((_, draft)) = drafted.filter(|(made_for, _)| *made_for == new_value.mark(name, cells)) {
-                return draft.map_err(refused)?.place(cells, me).ok_or(PlanError::Undrafted);
+            if let Some((_, draft)) = drafted.filter(|(made_for, _)| *made_for == new_value.fingerprint(name, cells)) {
+                return draft.map_err(refused)?.to_ops(cells, me).ok_or(PlanError::Undrafted);
             }
             self.quick.set(self.quick.get() + 1);
             if cells.bytes() + cells.start.as_ref().map_or(0, size) + new_value.size() > WHOLE_BYTES_MAX
@@ -110,18 +110,18 @@ impl Drafts {
             }
         }
         let draft = match new_value {
-            NewValue::Text(steps) => text::edit(cells, me, steps),
-            NewValue::Json(new) => json::set(cells, me, new),
-            NewValue::JsonEdits { whole, edits, rewrites } => json::edit(cells, me, whole, edits, rewrites),
+            EditRequest::Text(steps) => text::edit(cells, me, steps),
+            EditRequest::Json(new) => json::set(cells, me, new),
+            EditRequest::JsonEdits { whole, edits, rewrites } => json::edit(cells, me, whole, edits, rewrites),
         };
-        if self.mode == Mode::Recording {
-            self.made.borrow_mut().push_back((new_value.mark(name, cells), draft.clone()));
+        if self.mode == DraftMode::Recording {
+            self.made.borrow_mut().push_back((new_value.fingerprint(name, cells), draft.clone()));
         }
-        draft.map_err(refused)?.place(cells, me).ok_or(PlanError::Undrafted)
+        draft.map_err(refused)?.to_ops(cells, me).ok_or(PlanError::Undrafted)
     }
 }
 
-impl NewValue<'_> {
+impl EditRequest<'_> {
     /// The approximate size in bytes.
     fn size(self) -> usize {
         match self {
@@ -134,7 +134,7 @@ impl NewValue<'_> {
     }
 
     /// A hash that identifies the field and its new value.
-    fn mark(self, name: &str, cells: &Cells<'_>) -> u128 {
+    fn fingerprint(self, name: &str, cells: &AutomergeCells<'_>) -> u128 {
         let mut hasher = Xxh3::new();
         (name, self, &cells.start, cells.is_rewritten).hash(&mut hasher);
         hasher.digest128()

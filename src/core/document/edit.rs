@@ -12,7 +12,7 @@ use crate::crdt::FieldKind;
 use crate::crdt::cell::{EntryRef, apply_op};
 use crate::crdt::collaborative::EditError;
 use crate::crdt::counter::CountError;
-use crate::crdt::plan::{DEPTH_MAX, Refusal};
+use crate::crdt::plan::{CrdtRefusal, DEPTH_MAX};
 use crate::crdt::text::TextEdit;
 
 pub use crate::crdt::cell::PlannedOp;
@@ -43,7 +43,7 @@ impl Write {
     }
 
     /// Makes edits write only differences. Workflows repeat their edits, and must stay silent if nothing has changed.
-    pub fn of_upkeep(self) -> Self {
+    pub fn skip_unchanged_edits(self) -> Self {
         if matches!(self, Self::Edits(_) | Self::Upsert(_)) { self.diff() } else { self }
     }
 }
@@ -51,7 +51,7 @@ impl Write {
 impl PlannedOp {
     /// Gives the op this `dot`, and applies the op to a copy of a document. The timestamp is a placeholder, because
     /// callers only need the dots of the copy.
-    pub fn try_on(&self, document: &mut Document, dot: Dot) {
+    pub fn apply_to_copy(&self, document: &mut Document, dot: Dot) {
         let mut packed = Vec::new();
         let entry = EntryRef { dot, at: HybridTime(u64::MAX), value: self.value.as_deref() };
         apply_op(document.entries_of(&self.key), &self.supersedes, entry, &mut packed);
@@ -188,13 +188,13 @@ pub enum PlanError {
 }
 
 impl PlanError {
-    pub(super) fn refused(field: String, refusal: Refusal) -> Self {
+    pub(super) fn refused(field: String, refusal: CrdtRefusal) -> Self {
         match refusal {
-            Refusal::Count(cause) => Self::Count { field, cause },
-            Refusal::GrowOnly => Self::GrowOnly { field },
-            Refusal::AlreadyWritten => Self::AlreadyWritten { field },
-            Refusal::TooLong { what, len, max } => Self::TooLong { field, what, len, max },
-            Refusal::TooDeep => Self::TooDeep { field, max: DEPTH_MAX },
+            CrdtRefusal::Count(cause) => Self::Count { field, cause },
+            CrdtRefusal::GrowOnly => Self::GrowOnly { field },
+            CrdtRefusal::AlreadyWritten => Self::AlreadyWritten { field },
+            CrdtRefusal::TooLong { what, len, max } => Self::TooLong { field, what, len, max },
+            CrdtRefusal::TooDeep => Self::TooDeep { field, max: DEPTH_MAX },
         }
     }
 
@@ -213,7 +213,7 @@ pub(super) fn is_set(edit: &Edit) -> bool {
 }
 
 /// Converts the edit to a [`TextEdit`], if possible.
-pub(super) fn as_step(edit: &Edit) -> Option<TextEdit<'_>> {
+pub(super) fn as_text_edit(edit: &Edit) -> Option<TextEdit<'_>> {
     match edit {
         Edit::Splice { at, delete, insert, .. } => Some(TextEdit::Splice { at: *at, delete: *delete, insert }),
         Edit::Set { value: Json::String(text), .. } => Some(TextEdit::Set(text)),

@@ -19,7 +19,7 @@ pub const DEFAULT_BYTES_MAX: usize = 4_000;
 /// have the old one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Incompatible {
+pub enum IncompatibleChange {
     /// The new type cannot take over the writes of the old type.
     #[error(
         "field `{field}` cannot change from {from} to {to}, because a host that is offline may still write the old \
@@ -56,21 +56,25 @@ impl Schema {
     }
 
     /// Checks that `new` can replace this schema. `is_exempt` names the fields that may get any type.
-    pub(super) fn check_change(&self, new: &Self, is_exempt: impl Fn(&str) -> bool) -> Result<(), Incompatible> {
+    pub(super) fn check_change(&self, new: &Self, is_exempt: impl Fn(&str) -> bool) -> Result<(), IncompatibleChange> {
         let mut sources = BTreeMap::new();
         for (name, old) in &self.fields {
             let field = new.current_name(name);
             if let Some(other) = sources.insert(field, name) {
-                return Err(Incompatible::Mixed(other.clone(), name.clone()));
+                return Err(IncompatibleChange::Mixed(other.clone(), name.clone()));
             }
             let keeps_names = self.names(name).zip(new.names(name).chain([""])).all(|(old, new)| old == new);
             if self.renamed_from.contains_key(name) && !keeps_names {
                 let mut names: Vec<String> = self.names(name).map(str::to_owned).collect();
                 names.pop_if(|last| last == field);
-                return Err(Incompatible::Names { field: field.to_owned(), names });
+                return Err(IncompatibleChange::Names { field: field.to_owned(), names });
             }
             if let Some(to) = new.field(field).filter(|to| !old.can_become(to) && !is_exempt(name)) {
-                return Err(Incompatible::Type { field: name.clone(), from: old.described(), to: to.described() });
+                return Err(IncompatibleChange::Type {
+                    field: name.clone(),
+                    from: old.described(),
+                    to: to.described(),
+                });
             }
         }
         Ok(())
@@ -78,7 +82,7 @@ impl Schema {
 
     /// Adds the renames, defaults and wider types of a concurrent schema that lost against this one.
     /// Programs on its side of the partition already rely on them.
-    pub(crate) fn absorb(&mut self, loser: &Self) {
+    pub(crate) fn merge_concurrent(&mut self, loser: &Self) {
         for (name, field) in &loser.fields {
             let declared = loser.names(name).filter(|it| self.field(it).is_some());
             let mut own: BTreeSet<String> = declared.map(|it| self.current_name(it).to_owned()).collect();
@@ -157,7 +161,7 @@ impl Schema {
     }
 
     /// Removes the default and the former names of the field that has or had this name.
-    pub(super) fn drop_shape(&mut self, name: &str) {
+    pub(super) fn remove_default_and_renames(&mut self, name: &str) {
         let field = self.current_name(name).to_owned();
         self.defaults.remove(&field);
         self.renamed_from.remove(&field);

@@ -13,7 +13,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::codec::{Reader, Writer};
+use super::codec::{ByteReader, ByteWriter};
 use super::edit::PlannedOp;
 use super::leftovers;
 use super::packed::Document;
@@ -28,7 +28,7 @@ pub const MARK_KEY: &[u8] = &[0, FieldKind::Existence as u8, 1];
 pub fn marks(document: &Document) -> impl Iterator<Item = EntryRef<'_>> {
     // Most documents have no mark. This search ends at the second cell, but `Document::cell` would read the whole page.
     let cell = document.cells_from(MARK_KEY).next().filter(|cell| cell.key == MARK_KEY);
-    CellRef { key: MARK_KEY, packed: cell.map_or(&[], |cell| cell.packed) }.valued()
+    CellRef { key: MARK_KEY, packed: cell.map_or(&[], |cell| cell.packed) }.live_entries()
 }
 
 /// True if a mark hides the document.
@@ -74,13 +74,13 @@ fn digest(document: &Document, field: &str) -> u64 {
         let hash = move |entry: EntryRef<'_>| {
             xxh3_64_with_seed(&entry.at.0.to_le_bytes(), xxh3_64_with_seed(cell.key, entry.dot.seq()))
         };
-        cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)).map(hash)
+        cell.live_entries().filter(move |entry| !creations.is_lost(cell.key, entry)).map(hash)
     });
     hashes.fold(0, u64::wrapping_add)
 }
 
 fn encode<'a>(digests: impl Iterator<Item = (&'a str, u64)>) -> Vec<u8> {
-    let mut writer = Writer::new();
+    let mut writer = ByteWriter::new();
     for (field, digest) in digests {
         writer.slice(field.as_bytes());
         writer.u64(digest);
@@ -91,7 +91,7 @@ fn encode<'a>(digests: impl Iterator<Item = (&'a str, u64)>) -> Vec<u8> {
 /// `None` if the value is not a mark. Such a value hides nothing.
 fn decode(value: &[u8]) -> Option<Vec<(String, u64)>> {
     let Ok(Value::Bytes(bytes)) = Value::decode(value) else { return None };
-    let mut reader = Reader::new(&bytes);
+    let mut reader = ByteReader::new(&bytes);
     let mut digests = Vec::new();
     while !reader.is_empty() {
         digests.push((reader.str().ok()?.to_owned(), reader.u64().ok()?));

@@ -3,27 +3,27 @@
 
 use serde_json::Value as Json;
 
-use super::draft::{Drafts, NewValue};
+use super::draft::{EditDrafts, EditRequest};
 use super::infer::{infer, infer_key};
 use super::kinds::{contested_cell, kinds_of};
 use super::packed::Document;
 use super::plan::PlanError;
-use super::reading::{self, in_use};
-use super::revision::Revised;
+use super::reading::{self, effective_field};
+use super::revision::RevisedField;
 use super::schema::{Field, Schema};
 use crate::crdt::cell::{PlannedOp, is_removed_shares};
-use crate::crdt::collaborative::Editing;
+use crate::crdt::collaborative::CollaborativeWrite;
 use crate::crdt::counter::{self, Counter};
-use crate::crdt::field::{TypedCell, builds_on, cell_of, continued, continues_from};
-use crate::crdt::plan::{Plan, Refusal, Writer, check_depth};
-use crate::crdt::set::{self, Set};
+use crate::crdt::field::{TypedCell, can_continue_from_entry, continues_from, continuing_kind, live_state_of};
+use crate::crdt::plan::{CrdtRefusal, OpCollector, WriteAuthor, check_depth};
+use crate::crdt::set::{self, SetEditor};
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, State, extreme, map, quorum, register};
+use crate::crdt::{CellState, FieldKind, extreme, map, quorum, register};
 
 /// Says how much of a field's new value a write stores: all parts, or only those that have changed. This matters in a
 /// merge, because only a part that was written survives a concurrent removal. `docs/data/merges.md` has the rules.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) enum Intent<'r> {
+pub(super) enum WriteMode<'r> {
     /// A plain put. It writes all parts, so that the value survives a concurrent removal.
     Put,
     /// Like `Put`, but a text is only edited, and a `max` or `min` that loses is not written.
@@ -31,11 +31,11 @@ pub(super) enum Intent<'r> {
     /// Writes only the parts that differ from the stored value, or that have siblings.
     Update,
     /// Writes the parts that a patch changes or names.
-    Revise(&'r Revised),
+    Revise(&'r RevisedField),
 }
 
-impl Intent<'_> {
-    fn names_all(self) -> bool {
+impl WriteMode<'_> {
+    fn writes_all_parts(self) -> bool {
         matches!(self, Self::Put | Self::Set)
     }
 }
@@ -43,10 +43,10 @@ impl Intent<'_> {
 /// The context that all fields of one write share while it is planned: the schema, the precomputed edits of texts, the
 /// writer, and whether the write creates or restores the document.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Occasion<'a> {
+pub(super) struct PlanContext<'a> {
     pub schema: &'a Schema,
-    pub drafts: &'a Drafts,
-    pub writer: Writer<'a>,
+    pub drafts: &'a EditDrafts,
+    pub writer: WriteAuthor<'a>,
     /// The write creates the document. So no reader has seen its defaults.
     pub creates: bool,
     /// A value that does not fit its declared type is written as if no type were declared.
@@ -62,29 +62,34 @@ pub(super) struct FieldPlan<'p> {
     /// settings from the map.
     map: Option<Field>,
     document: &'p Document,
-    occasion: &'p Occasion<'p>,
-    plan: Plan<'p>,
+    context: &'p PlanContext<'p>,
+    plan: OpCollector<'p>,
 }
 
 impl<'p> FieldPlan<'p> {
     /// The plan appends its ops to `out`.
-    pub fn new(document: &'p Document, name: &'p str, occasion: &'p Occasion<'p>, out: &'p mut Vec<PlannedOp>) -> Self {
-        let Occasion { schema, writer, .. } = occasion;
-        let plan = Plan { name, key: None, default: schema.default_of(name), document, writer, out };
-        Self { declared: schema.field(name).copied(), map: None, document, occasion, plan }
+    pub fn new(
+        document: &'p Document,
+        name: &'p str,
+        occasion: &'p PlanContext<'p>,
+        out: &'p mut Vec<PlannedOp>,
+    ) -> Self {
+        let PlanContext { schema, writer, .. } = occasion;
+        let plan = OpCollector { name, key: None, default: schema.default_of(name), document, writer, out };
+        Self { declared: schema.field(name).copied(), map: None, document, context: occasion, plan }
     }
 
     /// The plan for one key of the map that `plan` writes.
     fn of_key(
         document: &'p Document,
-        occasion: &'p Occasion<'p>,
-        plan: &'p mut Plan<'_>,
+        occasion: &'p PlanContext<'p>,
+        plan: &'p mut OpCollector<'_>,
         map: &Field,
         key: &'p str,
     ) -> Result<Self, PlanError> {
         let name = plan.name;
         let plan = map::plan_of_key(plan, key).map_err(|why| PlanError::refused(occasion.path(name, None), why))?;
-        Ok(Self { declared: map.of_key(), map: Some(*map), document, occasion, plan })
+        Ok(Self { declared: map.of_key(), map: Some(*map), document, context: occasion, plan })
     }
 
     /// Plans a write of this field. A field with a time to live counts as written even if its value stays the same.
@@ -106,7 +111,8 @@ impl<'p> FieldPlan<'p> {
     /// Writes an entry of the field again, with the same value. Does nothing if an op from `out[before..]` removes that
     /// entry, because the whole field is then removed.
     fn renew(&mut self, seen: &[TypedCell<'_>], before: usize) -> Result<(), PlanError> {
-        let Some(used) = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum) else {
+        let Some(used) = effective_field(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum)
+        else {
             return Ok(());
         };
         let cells = seen.iter().filter(|cell| !cell.state.live.is_empty());
@@ -116,73 +122,74 @@ impl<'p> FieldPlan<'p> {
         }
         match used.kind {
             kind if kind.is_counter() => counter::renew(&mut self.plan, seen, kind),
-            FieldKind::Text => self.collaborate(seen, used.kind, NewValue::Text(&[]), true)?,
+            FieldKind::Text => self.write_collaborative(seen, used.kind, EditRequest::Text(&[]), true)?,
             FieldKind::Json => {
-                let unchanged = NewValue::JsonEdits { whole: None, edits: &[], rewrites: false };
-                self.collaborate(seen, used.kind, unchanged, true)?;
+                let unchanged = EditRequest::JsonEdits { whole: None, edits: &[], rewrites: false };
+                self.write_collaborative(seen, used.kind, unchanged, true)?;
             }
             _ => register::renew(&mut self.plan, cell, used.keeps_base),
         }
         Ok(())
     }
 
-    pub fn set(&mut self, seen: &[TypedCell<'_>], value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
-        let used = in_use(seen, self.declared.as_ref());
+    pub fn set(&mut self, seen: &[TypedCell<'_>], value: &Json, intent: WriteMode<'_>) -> Result<(), PlanError> {
+        let used = effective_field(seen, self.declared.as_ref());
         if self.declared.or(used).is_some_and(|used| used.kind == FieldKind::Quorum) {
-            return Err(self.by_ballot());
+            return Err(self.needs_quorum_error());
         }
         let is_shown = || used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
-        if intent == Intent::Update && used.is_some_and(|used| has_no_conflict(seen, &used)) && is_shown() {
+        if intent == WriteMode::Update && used.is_some_and(|used| has_no_conflict(seen, &used)) && is_shown() {
             return Ok(());
         }
         // Readers see a default like a value. But only a write starts a time to live.
         let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
-        if intent == Intent::Update && used.is_none() && self.plan.default == Some(value) && !has_ttl {
+        if intent == WriteMode::Update && used.is_none() && self.plan.default == Some(value) && !has_ttl {
             return Ok(());
         }
         let field = match (self.declared, used) {
             (Some(declared), _) if declared.kind.fits(value) || declared.kind == FieldKind::Contested => declared,
             // A document that was read can be written back, also with a value from before the schema.
-            (Some(_), _) if self.occasion.is_restore || is_shown() => self.inferred(None, value),
+            (Some(_), _) if self.context.is_restore || is_shown() => self.inferred(None, value),
             (Some(declared), _) => declared,
-            (None, Some(used)) if used.kind.is_set() && intent == Intent::Put && is_shown() => used,
+            (None, Some(used)) if used.kind.is_set() && intent == WriteMode::Put && is_shown() => used,
             (None, _) => self.inferred(used, value),
         };
         self.check_value(&field, value)?;
         let kind = field.kind;
-        let is_put = intent == Intent::Put;
+        let is_put = intent == WriteMode::Put;
         let plan = &mut self.plan;
         let shown = || reading::read(seen, &used?);
         let planned = match kind {
             FieldKind::GCounter | FieldKind::PnCounter => counter_of(&field).assign(plan, seen, shown(), value),
             FieldKind::GSet | FieldKind::OrSet => {
-                let continues = |used: Field| continues_from(kind, used.kind, cell_of(seen, FieldKind::Contested));
-                let named = (!intent.names_all() && used.is_none_or(continues)).then(|| match intent {
-                    Intent::Revise(revised) => revised.named_elements().collect(),
+                let continues =
+                    |used: Field| continues_from(kind, used.kind, live_state_of(seen, FieldKind::Contested));
+                let named = (!intent.writes_all_parts() && used.is_none_or(continues)).then(|| match intent {
+                    WriteMode::Revise(revised) => revised.mentioned_elements().collect(),
                     _ => Vec::new(),
                 });
                 set::write(plan, seen, kind, shown(), value, named)
             }
             FieldKind::Max | FieldKind::Min => extreme::write(plan, seen, kind, shown(), value, is_put),
-            FieldKind::Fww => register::write_first(plan, seen, shown(), value),
+            FieldKind::Fww => register::write_fww(plan, seen, shown(), value),
             FieldKind::Contested if field.keeps_base => {
-                register::write_with_base(plan, seen, shown, value, self.occasion.creates)
+                register::write_with_base(plan, seen, shown, value, self.context.creates)
             }
             FieldKind::Map => return self.set_keys(seen, &field, value, intent),
             FieldKind::Text => {
                 let steps = [TextEdit::Set(value.as_str().unwrap_or_default())];
-                return self.collaborate(seen, kind, NewValue::Text(&steps), is_put);
+                return self.write_collaborative(seen, kind, EditRequest::Text(&steps), is_put);
             }
             FieldKind::Json => {
                 let new_value = match intent {
-                    Intent::Revise(Revised { steps, named, .. }) => NewValue::JsonEdits {
+                    WriteMode::Revise(RevisedField { steps, mentioned: named, .. }) => EditRequest::JsonEdits {
                         whole: steps.is_empty().then_some(value),
                         edits: if steps.is_empty() { &named.unchanged } else { steps },
                         rewrites: !named.parts.is_empty(),
                     },
-                    _ => NewValue::Json(value),
+                    _ => EditRequest::Json(value),
                 };
-                return self.collaborate(seen, kind, new_value, is_put);
+                return self.write_collaborative(seen, kind, new_value, is_put);
             }
             _ => register::write(plan, seen, kind, value),
         };
@@ -192,29 +199,29 @@ impl<'p> FieldPlan<'p> {
     pub fn unset(&mut self, seen: &[TypedCell<'_>]) -> Result<(), PlanError> {
         if self.is_decided(seen) {
             let is_none = quorum::read(seen).is_none();
-            return if is_none { Ok(()) } else { Err(self.by_ballot()) };
+            return if is_none { Ok(()) } else { Err(self.needs_quorum_error()) };
         }
         let is_gset = self.declared.is_some_and(|declared| declared.kind == FieldKind::GSet);
-        if is_gset && matches!(self.shown(seen), Some(Json::Array(all)) if !all.is_empty()) {
-            return Err(self.refused(Refusal::GrowOnly));
+        if is_gset && matches!(self.visible_value(seen), Some(Json::Array(all)) if !all.is_empty()) {
+            return Err(self.refused(CrdtRefusal::GrowOnly));
         }
         self.plan.remove_cells(seen.iter());
         Ok(())
     }
 
     /// Restores several concurrent values, the newest first.
-    pub fn reopen(&mut self, seen: &[TypedCell<'_>], values: &[Json]) -> Result<(), PlanError> {
+    pub fn restore_siblings(&mut self, seen: &[TypedCell<'_>], values: &[Json]) -> Result<(), PlanError> {
         let kind = self.declared.map_or(FieldKind::Contested, |declared| declared.kind);
         if kind != FieldKind::Contested && !kind.is_counter() {
             return Err(self.wrong_edit(kind, "reopen", "a contested field"));
         }
         // The assignments of a counter are in its register, too.
-        register::reopen(&mut self.plan, seen, values).map_err(|why| self.refused(why))
+        register::restore_siblings(&mut self.plan, seen, values).map_err(|why| self.refused(why))
     }
 
     pub fn increment(&mut self, seen: &[TypedCell<'_>], by: i64) -> Result<(), PlanError> {
-        let used = in_use(seen, self.declared.as_ref());
-        let register = cell_of(seen, FieldKind::Contested);
+        let used = effective_field(seen, self.declared.as_ref());
+        let register = live_state_of(seen, FieldKind::Contested);
         let keeps = |kind: &FieldKind| kind.is_counter() || !continues_from(FieldKind::PnCounter, *kind, register);
         let inferred = || self.field_of(used.map(|used| used.kind).filter(keeps).unwrap_or(FieldKind::PnCounter));
         let field = self.declared.unwrap_or_else(inferred);
@@ -223,13 +230,13 @@ impl<'p> FieldPlan<'p> {
             return Err(self.wrong_edit(field.kind, "incr", wanted));
         }
         if let Some(used) = used.filter(|used| !continues_from(field.kind, used.kind, register)) {
-            return Err(self.misfit(field.kind, &reading::read(seen, &used).unwrap_or_default()));
+            return Err(self.misfit_error(field.kind, &reading::read(seen, &used).unwrap_or_default()));
         }
         counter_of(&field).increment(&mut self.plan, seen, by).map_err(|why| self.refused(why))
     }
 
-    pub fn add(&mut self, value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
-        self.open_set("add")?.add(&mut self.plan, value, intent == Intent::Update).map_err(|why| self.refused(why))
+    pub fn add(&mut self, value: &Json, intent: WriteMode<'_>) -> Result<(), PlanError> {
+        self.open_set("add")?.add(&mut self.plan, value, intent == WriteMode::Update).map_err(|why| self.refused(why))
     }
 
     pub fn remove(&mut self, value: &Json) -> Result<(), PlanError> {
@@ -237,7 +244,7 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// Prepares an edit of one element. Such an edit turns an undeclared list or gset into an orset.
-    fn open_set(&mut self, edit: &'static str) -> Result<Set<'p>, PlanError> {
+    fn open_set(&mut self, edit: &'static str) -> Result<SetEditor<'p>, PlanError> {
         let live = kinds_of(self.document, self.plan.name);
         let mut kind = self.kind_for(&live, FieldKind::OrSet);
         // A search for a missing cell reads a whole page.
@@ -249,7 +256,7 @@ impl<'p> FieldPlan<'p> {
             return Err(self.wrong_edit(kind, edit, "a gset or an orset"));
         }
         self.remove_other_kinds(&live, kind, register.as_ref());
-        Ok(Set { kind, live, register })
+        Ok(SetEditor { kind, live, register })
     }
 
     fn set_keys(
@@ -257,14 +264,14 @@ impl<'p> FieldPlan<'p> {
         seen: &[TypedCell<'_>],
         map: &Field,
         value: &Json,
-        intent: Intent<'_>,
+        intent: WriteMode<'_>,
     ) -> Result<(), PlanError> {
-        let Self { document, occasion, declared, .. } = *self;
+        let Self { document, context: occasion, declared, .. } = *self;
         let is_shown = || kind_to_edit(seen, declared) == Some(FieldKind::Map);
-        map::write(&mut self.plan, seen, value, intent.names_all(), is_shown, |plan, key, seen, value| {
+        map::write(&mut self.plan, seen, value, intent.writes_all_parts(), is_shown, |plan, key, seen, value| {
             let intent = match intent {
-                Intent::Revise(revised) if !seen.is_empty() && !revised.writes_key(key, value) => return Ok(()),
-                Intent::Revise(_) => Intent::Set,
+                WriteMode::Revise(revised) if !seen.is_empty() && !revised.writes_key(key, value) => return Ok(()),
+                WriteMode::Revise(_) => WriteMode::Set,
                 intent => intent,
             };
             FieldPlan::of_key(document, occasion, plan, map, key)?.set(seen, value, intent)
@@ -284,10 +291,10 @@ impl<'p> FieldPlan<'p> {
             return Err(self.wrong_edit(kind, edit, "a map"));
         }
         self.remove_other_kinds(&live, kind, None);
-        set::mark(&mut self.plan, kind);
+        set::ensure_marker(&mut self.plan, kind);
         let map = self.declared.unwrap_or_else(|| Field::of(kind));
-        let seen = map::key_cells(self.document, self.plan.name, key, self.plan.writer.replica_table);
-        plan(&mut FieldPlan::of_key(self.document, self.occasion, &mut self.plan, &map, key)?, &seen)
+        let seen = map::cells_of_key(self.document, self.plan.name, key, self.plan.writer.replica_table);
+        plan(&mut FieldPlan::of_key(self.document, self.context, &mut self.plan, &map, key)?, &seen)
     }
 
     /// The removal of a missing key writes nothing. A marker would keep the map beside a concurrent removal.
@@ -313,23 +320,23 @@ impl<'p> FieldPlan<'p> {
         if kind != FieldKind::Text {
             return Err(self.wrong_edit(kind, "splice", "a text"));
         }
-        let used = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != kind);
+        let used = effective_field(seen, self.declared.as_ref()).filter(|used| used.kind != kind);
         let older = used.and_then(|used| reading::read(seen, &used)).filter(|older| !kind.fits(older));
         if let (Some(older), Some(TextEdit::Splice { .. })) = (older, steps.first()) {
-            return Err(self.misfit(kind, &older));
+            return Err(self.misfit_error(kind, &older));
         }
-        self.collaborate(seen, kind, NewValue::Text(steps), false)
+        self.write_collaborative(seen, kind, EditRequest::Text(steps), false)
     }
 
-    fn collaborate(
+    fn write_collaborative(
         &mut self,
         seen: &[TypedCell<'_>],
         kind: FieldKind,
-        new: NewValue<'_>,
+        new: EditRequest<'_>,
         is_put: bool,
     ) -> Result<(), PlanError> {
-        let editing = Editing::new(&self.plan, seen, kind, || self.shown(seen), is_put);
-        let changes = self.occasion.drafts.edit(&self.path(), &editing.cells, self.plan.writer.id(), new)?;
+        let editing = CollaborativeWrite::new(&self.plan, seen, kind, || self.visible_value(seen), is_put);
+        let changes = self.context.drafts.edit(&self.path(), &editing.cells, self.plan.writer.id(), new)?;
         editing.write(&mut self.plan, seen, changes).map_err(|why| self.refused(why))
     }
 
@@ -337,13 +344,13 @@ impl<'p> FieldPlan<'p> {
         reading::cells(self.document, self.plan.name, self.plan.writer.replica_table)
     }
 
-    fn register(&self) -> Option<State<'p>> {
+    fn register(&self) -> Option<CellState<'p>> {
         contested_cell(self.document, self.plan.name, None, self.plan.writer.replica_table)
     }
 
     /// The value that readers see before conflicts are resolved, without the default.
-    pub fn shown(&self, seen: &[TypedCell<'_>]) -> Option<Json> {
-        reading::read(seen, &in_use(seen, self.declared.as_ref())?)
+    pub fn visible_value(&self, seen: &[TypedCell<'_>]) -> Option<Json> {
+        reading::read(seen, &effective_field(seen, self.declared.as_ref())?)
     }
 
     /// The kind that an edit of this field works on.
@@ -383,18 +390,18 @@ impl<'p> FieldPlan<'p> {
             [] => fresh,
             [only] => only,
             _ => {
-                let continued = continued(live, self.register().as_ref());
-                continued.unwrap_or_else(|| in_use(&self.cells(), None).map_or(fresh, |used| used.kind))
+                let continued = continuing_kind(live, self.register().as_ref());
+                continued.unwrap_or_else(|| effective_field(&self.cells(), None).map_or(fresh, |used| used.kind))
             }
         }
     }
 
-    /// Like [`Plan::keep_only`]. It reads all cells only if the kinds `live` or the contested cell `register` need it.
-    fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&State<'_>>) {
-        let has_sibling = register.is_some_and(|it| it.live.iter().any(|entry| !builds_on(kind, entry)));
+    /// Like [`OpCollector::remove_incompatible_values`]. It reads all cells only if the kinds `live` or the contested cell `register` need it.
+    fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&CellState<'_>>) {
+        let has_sibling = register.is_some_and(|it| it.live.iter().any(|entry| !can_continue_from_entry(kind, entry)));
         if has_sibling || live.iter().any(|other| !continues_from(kind, *other, register)) {
             let seen = self.cells();
-            self.plan.keep_only(&seen, kind);
+            self.plan.remove_incompatible_values(&seen, kind);
         }
     }
 
@@ -405,16 +412,16 @@ impl<'p> FieldPlan<'p> {
         check_depth(value).map_err(|why| self.refused(why))
     }
 
-    fn refused(&self, why: Refusal) -> PlanError {
+    fn refused(&self, why: CrdtRefusal) -> PlanError {
         PlanError::refused(self.path(), why)
     }
 
-    fn by_ballot(&self) -> PlanError {
+    fn needs_quorum_error(&self) -> PlanError {
         PlanError::ByBallot { field: self.path() }
     }
 
     /// Returns the error for a partial edit of an old value that does not fit the current type of the field.
-    pub fn misfit(&self, kind: FieldKind, value: &Json) -> PlanError {
+    pub fn misfit_error(&self, kind: FieldKind, value: &Json) -> PlanError {
         PlanError::Misfit { field: self.path(), kind, got: describe(value) }
     }
 
@@ -423,11 +430,11 @@ impl<'p> FieldPlan<'p> {
     }
 
     fn path(&self) -> String {
-        self.occasion.path(self.plan.name, self.plan.key)
+        self.context.path(self.plan.name, self.plan.key)
     }
 }
 
-impl Occasion<'_> {
+impl PlanContext<'_> {
     /// `field` or `field.key`, for error messages.
     fn path(&self, name: &str, key: Option<&str>) -> String {
         super::path::join(self.schema.current_name(name), key).into_owned()
@@ -436,7 +443,7 @@ impl Occasion<'_> {
 
 /// The declared kind, or the current kind of an undeclared field.
 fn kind_to_edit(seen: &[TypedCell<'_>], declared: Option<Field>) -> Option<FieldKind> {
-    declared.or_else(|| in_use(seen, None)).map(|used| used.kind)
+    declared.or_else(|| effective_field(seen, None)).map(|used| used.kind)
 }
 
 fn counter_of(field: &Field) -> Counter {

@@ -4,11 +4,16 @@
 use super::view::{exists, for_each_field};
 use super::{Document, PlannedOp, Schema};
 use crate::clock::ReplicaTable;
-use crate::crdt::counter::fold::{self, Final};
+use crate::crdt::counter::fold::{self, FinalShares};
 use crate::crdt::{FieldKind, map};
 
 /// The ops for each counter that has something to fold. Those of one counter belong in one transaction.
-pub fn plan_folds(document: &Document, schema: &Schema, table: &ReplicaTable, until: Final<'_>) -> Vec<Vec<PlannedOp>> {
+pub fn plan_folds(
+    document: &Document,
+    schema: &Schema,
+    table: &ReplicaTable,
+    until: FinalShares<'_>,
+) -> Vec<Vec<PlannedOp>> {
     let mut plans = Vec::new();
     if !exists(document) {
         return plans;

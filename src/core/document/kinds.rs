@@ -11,12 +11,12 @@ use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::CellKey;
-use crate::crdt::field::{Kinds, TypedCell, continued};
-use crate::crdt::map::{key_cell, register_cell};
-use crate::crdt::{FieldKind, State};
+use crate::crdt::field::{FieldKinds, TypedCell, continuing_kind};
+use crate::crdt::map::{map_cell_key, register_cell_key};
+use crate::crdt::{CellState, FieldKind};
 
 /// Returns the types of a field. The search jumps from type to type, so the cost does not depend on the size of a set.
-pub fn kinds_of(document: &Document, field: &str) -> Kinds {
+pub fn kinds_of(document: &Document, field: &str) -> FieldKinds {
     live_kinds(document, &CellKey { field, tag: 0, sub: b"" }.encode())
 }
 
@@ -42,7 +42,7 @@ pub fn kind_relation(
     };
     match kinds.as_slice() {
         [] | [_] => KindRelation::None,
-        kinds if continued(kinds, contested_cell(document, field, key, replica_table).as_ref()).is_some() => {
+        kinds if continuing_kind(kinds, contested_cell(document, field, key, replica_table).as_ref()).is_some() => {
             KindRelation::Continues
         }
         // A text contains the value that it started from.
@@ -98,13 +98,13 @@ pub enum KindRelation {
 }
 
 /// The types of one key of a map.
-fn kinds_of_key(document: &Document, field: &str, key: &str) -> Kinds {
+fn kinds_of_key(document: &Document, field: &str, key: &str) -> FieldKinds {
     // In nearly every map, all keys have the same type.
     let mut kinds = live_kinds(document, &CellKey { field, tag: FieldKind::Map.tag(), sub: &[0] }.encode());
     if kinds.len() > 1 {
         kinds.retain(|kind| {
-            let cell = document.cell(&key_cell(field, *kind, key));
-            cell.is_some_and(|cell| cell.valued().next().is_some())
+            let cell = document.cell(&map_cell_key(field, *kind, key));
+            cell.is_some_and(|cell| cell.live_entries().next().is_some())
         });
     }
     kinds
@@ -116,13 +116,13 @@ pub fn contested_cell<'d>(
     field: &str,
     key: Option<&str>,
     replica_table: &ReplicaTable,
-) -> Option<State<'d>> {
-    let cell = document.cell(&register_cell(field, FieldKind::Contested, key))?;
-    Some(State::of(cell, replica_table)).filter(|state| !state.live.is_empty())
+) -> Option<CellState<'d>> {
+    let cell = document.cell(&register_cell_key(field, FieldKind::Contested, key))?;
+    Some(CellState::of(cell, replica_table)).filter(|state| !state.live.is_empty())
 }
 
 /// The kinds with live cells under a prefix. `bound` is the prefix with a tag of 0.
-fn live_kinds(document: &Document, bound: &[u8]) -> Kinds {
+fn live_kinds(document: &Document, bound: &[u8]) -> FieldKinds {
     tags(document, bound, true).filter_map(FieldKind::from_tag).collect()
 }
 

@@ -19,7 +19,7 @@ use super::expiry::MARK_KEY;
 use super::packed::Document;
 use super::path;
 use super::schema::Schema;
-use super::view::{DocumentView, EXISTENCE_KEY, Sibling, print_dot};
+use super::view::{DocumentView, EXISTENCE_KEY, Sibling, format_dot};
 use crate::clock::{ReplicaTable, Slot};
 use crate::crdt::cell::{CellKey, CellRef, EntryRef, PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::CHANGES;
@@ -42,22 +42,22 @@ pub fn creations(document: &Document) -> Creations {
 pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
     let is_deleted = is_deleted(document);
     let creations = creations(document);
-    let has_lost_decisions = decided::are_lost(document);
+    let has_lost_decisions = decided::decisions_are_leftovers(document);
     let is_all_lost = move |cell| is_deleted || has_lost_decisions && is_decided(cell);
     let cells = document.live_cells().filter(move |cell| match is_deleted {
         true => cell.key != MARK_KEY && !is_removed_shares(cell.key),
         false => creation::may_have_edits(*cell) || is_all_lost(*cell),
     });
-    cells.flat_map(CellRef::singles).filter_map(move |(entry, cell)| {
+    cells.flat_map(CellRef::single_entry_cells).filter_map(move |(entry, cell)| {
         (is_all_lost(cell) && entry.value.is_some() || creations.is_lost(cell.key, &entry)).then_some(cell)
     })
 }
 
 /// True if this cell has an edit or a decision of an earlier document with the same name.
 #[inline]
-pub fn are_in(document: &Document, cell: CellRef<'_>) -> bool {
+pub fn are_in_cell(document: &Document, cell: CellRef<'_>) -> bool {
     if is_decided(cell) {
-        return decided::are_lost(document);
+        return decided::decisions_are_leftovers(document);
     }
     creation::may_have_edits(cell) && {
         let creations = creations(document);
@@ -66,10 +66,10 @@ pub fn are_in(document: &Document, cell: CellRef<'_>) -> bool {
 }
 
 /// The document without the edits and decisions of earlier documents with the same name.
-pub fn without(document: &Document) -> Cow<'_, Document> {
+pub fn strip(document: &Document) -> Cow<'_, Document> {
     let mut own = Cow::Borrowed(document);
     let creations = creations(document);
-    let has_lost_decisions = LazyCell::new(|| decided::are_lost(document));
+    let has_lost_decisions = LazyCell::new(|| decided::decisions_are_leftovers(document));
     let is_lost = |cell: CellRef<'_>, entry: &EntryRef<'_>| match is_decided(cell) {
         true => *has_lost_decisions,
         false => creations.is_lost(cell.key, entry),
@@ -84,8 +84,8 @@ pub fn without(document: &Document) -> Cow<'_, Document> {
 
 /// Ties the ops of an edit to the document as it is now. Each value gets the ids of the document's creations as a
 /// prefix. The ops of a creation or a plain put stay as they are, and so do increments.
-pub(super) fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
-    if !are_listed(collection) || ops.iter().any(|op| op.key == EXISTENCE_KEY) {
+pub(super) fn tie_to_creations(collection: &str, document: &Document, ops: &mut [PlannedOp]) {
+    if !tracks_lost_edits(collection) || ops.iter().any(|op| op.key == EXISTENCE_KEY) {
         return;
     }
     let creations = creations(document);
@@ -94,14 +94,14 @@ pub(super) fn tie(collection: &str, document: &Document, ops: &mut [PlannedOp]) 
         let is_element = || CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_set);
         let is_increment = |value: &[u8]| Value::is_count(value) && !is_element() || is_removed_shares(key);
         if let Some(value) = value.as_mut().filter(|value| !is_increment(value) && !is_of_host(collection, key)) {
-            value.splice(..0, creations.of_edit().as_flattened().iter().copied());
+            value.splice(..0, creations.ids_for_edit().as_flattened().iter().copied());
         }
     }
 }
 
 /// False for the collections that Folkmoot maintains itself. Their lost edits are no conflicts. They also count in a
 /// successor, because a worker or a mailbox that is created again stands for the same thing as before.
-pub(super) fn are_listed(collection: &str) -> bool {
+pub(super) fn tracks_lost_edits(collection: &str) -> bool {
     collection == "vms" || collections::find(collection).is_none()
 }
 
@@ -128,7 +128,8 @@ impl LostEdits {
     pub fn of(collection: &str, document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         let mut by_replica = BTreeMap::<Slot, Vec<_>>::new();
         for (key, cell) in edited(collection, document, schema) {
-            let written = cell.valued().filter(|entry| !counter::is_fold(cell.key, entry.value.unwrap_or_default()));
+            let written =
+                cell.live_entries().filter(|entry| !counter::is_fold(cell.key, entry.value.unwrap_or_default()));
             written.for_each(|entry| by_replica.entry(entry.dot.slot()).or_default().push((key, entry)));
         }
         let mut lost = Self { has_successor: !is_deleted(document), ..Self::default() };
@@ -166,7 +167,7 @@ impl LostEdits {
         }
         self.edits.push(Sibling {
             value: fields.into(),
-            dot: print_dot(newest.dot, replica_table),
+            dot: format_dot(newest.dot, replica_table),
             replica: replica_table.name(newest.dot.slot()).to_owned(),
             at: newest.at.ms(),
             base: None,
@@ -180,7 +181,7 @@ impl LostEdits {
 pub fn prefer_edits(collection: &str, deleted: &Document, schema: &Schema, past: &mut Document) {
     for (key, single) in edited(collection, deleted, schema) {
         let cell = deleted.cell(single.key).unwrap_or(single);
-        let merges = is_collaborative(&key) || cell.valued().any(|entry| is_partial(&key, &entry));
+        let merges = is_collaborative(&key) || cell.live_entries().any(|entry| is_partial(&key, &entry));
         if !merges || past.cell(cell.key).is_none() {
             past.put(cell.key, cell.packed);
         }
@@ -200,7 +201,7 @@ fn edited<'a>(
         };
         is_value && schema.field(key.field).is_none_or(|field| field.ttl_ms.is_none())
     };
-    let of_users = of(document).filter(move |cell| are_listed(collection) && !is_of_host(collection, cell.key));
+    let of_users = of(document).filter(move |cell| tracks_lost_edits(collection) && !is_of_host(collection, cell.key));
     of_users.filter_map(move |cell| Some((CellKey::decode(cell.key).filter(is_edit)?, cell)))
 }
 

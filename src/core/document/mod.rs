@@ -63,4 +63,4 @@ pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use revision::{Patch, PatchError, Revision};
 pub use schema::{Field, Schema, SchemaError};
-pub use view::{DocumentView, FieldValue, Sibling, etag, exists};
+pub use view::{DocumentView, FieldReadResult, Sibling, etag, exists};

@@ -4,7 +4,7 @@
 //! same cells, and their writes merge as if there had been no rename.
 //!
 //! A node that lacks the new schema can still get a write under the new name. It then creates *stray* cells. Reads and
-//! plans use a copy of the document in which these cells have the stored name: see [`Schema::gather`].
+//! plans use a copy of the document in which these cells have the stored name: see [`Schema::merge_stray_cells`].
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use super::schema::Schema;
 use super::view::exists;
 use crate::crdt::cell::{CellKey, CellRef};
 
-type Fields = Map<String, Json>;
+type JsonFields = Map<String, Json>;
 
 impl Schema {
     /// True if a field has `renamed_from`.
@@ -56,12 +56,16 @@ impl Schema {
     }
 
     /// Gives each field its current name. Fails if two names of one field have different values.
-    pub fn with_current_names(&self, fields: Fields) -> Result<Fields, PlanError> {
+    pub fn with_current_names(&self, fields: JsonFields) -> Result<JsonFields, PlanError> {
         if self.has_renames() { self.rename_all(fields, Self::current_name) } else { Ok(fields) }
     }
 
-    fn rename_all(&self, fields: Fields, to: for<'a> fn(&'a Self, &'a str) -> &'a str) -> Result<Fields, PlanError> {
-        let mut renamed = Fields::new();
+    fn rename_all(
+        &self,
+        fields: JsonFields,
+        to: for<'a> fn(&'a Self, &'a str) -> &'a str,
+    ) -> Result<JsonFields, PlanError> {
+        let mut renamed = JsonFields::new();
         for (name, value) in fields {
             if *renamed.entry(to(self, &name)).or_insert_with(|| value.clone()) != value {
                 return Err(PlanError::TwoNames { field: self.current_name(&name).to_owned() });
@@ -71,7 +75,7 @@ impl Schema {
     }
 
     pub(super) fn with_stored_names(&self, write: &Write) -> Result<Write, PlanError> {
-        let of_fields = |fields: &Fields| self.rename_all(fields.clone(), Self::stored_name);
+        let of_fields = |fields: &JsonFields| self.rename_all(fields.clone(), Self::stored_name);
         let of_edit = |edit: &Edit| edit.clone().with_field(self.stored_name(edit.field()));
         Ok(match write {
             Write::Put(fields) => Write::Put(of_fields(fields)?),
@@ -90,7 +94,7 @@ impl Schema {
     }
 
     /// The stray cells of a document, each with its key under the stored name.
-    pub(crate) fn strays<'a>(&'a self, document: &'a Document) -> impl Iterator<Item = (Vec<u8>, CellRef<'a>)> {
+    pub(crate) fn stray_cells<'a>(&'a self, document: &'a Document) -> impl Iterator<Item = (Vec<u8>, CellRef<'a>)> {
         self.renamed_from.keys().flat_map(move |field| {
             let cells = self.names(field).skip(1).flat_map(move |name| document.cells_of(name));
             cells.filter_map(move |cell| {
@@ -102,13 +106,13 @@ impl Schema {
     /// Returns the document with the entries of its stray cells under the stored names. They are then concurrent with
     /// the entries that are already there.
     #[doc(hidden)]
-    pub fn gather<'d>(&self, document: &'d Document) -> Cow<'d, Document> {
+    pub fn merge_stray_cells<'d>(&self, document: &'d Document) -> Cow<'d, Document> {
         let mut gathered = Cow::Borrowed(document);
         // In an expired document, a moved entry would look like a renewal.
         if !self.has_renames() || !exists(document) {
             return gathered;
         }
-        for (key, stray) in self.strays(document) {
+        for (key, stray) in self.stray_cells(document) {
             let own = CellRef { key: &key, packed: gathered.entries_of(&key) };
             let mut entries: Vec<_> = own.entries().chain(stray.entries()).collect();
             entries.sort_by_key(|entry| entry.dot);
@@ -122,7 +126,7 @@ impl Schema {
 
     /// Turns an op on the gathered document into ops on the real one. An op replaces only entries of its own cell, so
     /// each stray cell needs a removal.
-    pub(super) fn scatter(&self, document: &Document, mut op: PlannedOp, out: &mut Vec<PlannedOp>) {
+    pub(super) fn split_op_over_stray_cells(&self, document: &Document, mut op: PlannedOp, out: &mut Vec<PlannedOp>) {
         if let Some(own) = CellKey::decode(&op.key) {
             for field in self.names(own.field).filter(|name| *name != own.field) {
                 let key = CellKey { field, ..own }.encode();

@@ -3,9 +3,9 @@
 
 use smallvec::SmallVec;
 
-use super::page::{Cells, Page, Place, is_before};
+use super::page::{Page, PageCells, PageLocation, is_before};
 use super::page_list::PageList;
-use crate::crdt::cell::{CellRef, Lookup};
+use crate::crdt::cell::{CellLookup, CellRef};
 
 /// The cells of a document, sorted by key.
 ///
@@ -20,7 +20,7 @@ pub struct Document {
 /// The pages of a document that the write of one cell has changed, by id. Each page is a row on disk, so this tells the
 /// caller which rows it must write or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Touched {
+pub enum TouchedPages {
     Page(u32),
     /// The page exceeded its size limit and was split. Both halves changed.
     Split(u32, u32),
@@ -32,7 +32,7 @@ pub enum Touched {
 /// The position of an existing cell, or the position at which to insert a new cell. It is valid until the document
 /// changes.
 #[derive(Clone, Copy, Debug)]
-pub struct CellPosition(Option<(usize, Place)>);
+pub struct CellPosition(Option<(usize, PageLocation)>);
 
 impl Document {
     /// Builds a document from its stored pages. Returns `None` if their cells overlap.
@@ -45,8 +45,8 @@ impl Document {
     }
 
     /// Returns true if `other` is a copy of this document and neither has changed since.
-    pub fn is_same(&self, other: &Self) -> bool {
-        self.pages.len() == other.pages.len() && self.pages.iter().zip(other.pages()).all(|(a, b)| a.is_same(b))
+    pub fn ptr_eq(&self, other: &Self) -> bool {
+        self.pages.len() == other.pages.len() && self.pages.iter().zip(other.pages()).all(|(a, b)| a.ptr_eq(b))
     }
 
     /// True if the document has no cells.
@@ -65,7 +65,7 @@ impl Document {
     }
 
     /// True if the document has several pages, and one of them has only tombstones.
-    pub fn has_removed_pages(&self) -> bool {
+    pub fn has_tombstone_only_pages(&self) -> bool {
         self.pages.len() > 1 && !self.pages.iter().all(Page::has_values)
     }
 
@@ -76,13 +76,13 @@ impl Document {
 
     /// All cells, including those that have only tombstones.
     pub fn cells(&self) -> impl Iterator<Item = CellRef<'_>> {
-        Cursor { cells: Cells::default(), later: self.pages.iter() }
+        Cursor { cells: PageCells::default(), later: self.pages.iter() }
     }
 
     /// The cells that have a value. While a member is away, a busy set can have many more tombstones than values. This
     /// iterator skips their pages.
     pub fn live_cells(&self) -> impl Iterator<Item = CellRef<'_>> {
-        LiveCursor(Cursor { cells: Cells::default(), later: self.pages.iter() })
+        LiveCursor(Cursor { cells: PageCells::default(), later: self.pages.iter() })
     }
 
     /// Like [`Document::live_cells`], for the cells whose key is at least `bound`.
@@ -136,13 +136,13 @@ impl Document {
     }
 
     /// Replaces all entries of the cell `key`. If `entries` is empty, the cell is removed.
-    pub fn put(&mut self, key: &[u8], entries: &[u8]) -> Touched {
+    pub fn put(&mut self, key: &[u8], entries: &[u8]) -> TouchedPages {
         self.put_at(self.seek(key), key, entries)
     }
 
     /// Looks up `key` once, so that you can then read and write its cell.
     pub fn seek(&self, key: &[u8]) -> CellPosition {
-        let position = |page: usize| (page, self.pages[page].place(key));
+        let position = |page: usize| (page, self.pages[page].locate(key));
         CellPosition(self.page_for(key).map(position))
     }
 
@@ -153,12 +153,12 @@ impl Document {
     }
 
     /// Like [`Document::put`], for a key that you looked up before.
-    pub fn put_at(&mut self, position: CellPosition, key: &[u8], entries: &[u8]) -> Touched {
+    pub fn put_at(&mut self, position: CellPosition, key: &[u8], entries: &[u8]) -> TouchedPages {
         let Some((at, place)) = position.0 else {
             return self.put_first(key, entries);
         };
-        if entries.is_empty() && matches!(place, Place::Vacant { .. }) {
-            return Touched::Nothing;
+        if entries.is_empty() && matches!(place, PageLocation::Vacant { .. }) {
+            return TouchedPages::Nothing;
         }
         let new_id = self.pages.next_id();
         let page = &mut self.pages[at];
@@ -166,25 +166,25 @@ impl Document {
         page.put(place, key, entries);
         if page.is_empty() {
             self.pages.remove(at);
-            return Touched::Gone(id);
+            return TouchedPages::Gone(id);
         }
         if !page.wants_split() {
-            return Touched::Page(id);
+            return TouchedPages::Page(id);
         }
         let upper = page.split(new_id);
         self.pages.insert(at + 1, upper);
-        Touched::Split(id, new_id)
+        TouchedPages::Split(id, new_id)
     }
 
-    fn put_first(&mut self, key: &[u8], entries: &[u8]) -> Touched {
+    fn put_first(&mut self, key: &[u8], entries: &[u8]) -> TouchedPages {
         if entries.is_empty() {
-            return Touched::Nothing;
+            return TouchedPages::Nothing;
         }
         let mut page = Page::new(self.pages.next_id());
-        page.put(Place::Vacant { at: 0 }, key, entries);
+        page.put(PageLocation::Vacant { at: 0 }, key, entries);
         let id = page.id;
         self.pages.insert(0, page);
-        Touched::Page(id)
+        TouchedPages::Page(id)
     }
 
     /// Returns the page in which `key` belongs. This is the last page that starts at or before `key`. If all pages
@@ -199,7 +199,7 @@ impl Document {
     }
 }
 
-impl Lookup for Document {
+impl CellLookup for Document {
     fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
         Document::cell(self, key)
     }
@@ -207,7 +207,7 @@ impl Lookup for Document {
 
 /// Iterates over the rest of one page, and then over the later pages.
 struct Cursor<'a> {
-    cells: Cells<'a>,
+    cells: PageCells<'a>,
     later: std::slice::Iter<'a, Page>,
 }
 
@@ -297,9 +297,9 @@ mod tests {
         for entries in [packed(3, 3), Vec::new()] {
             let snapshot = document.clone();
             let before = document.pages()[0].bytes().to_vec();
-            assert!(snapshot.is_same(&document));
+            assert!(snapshot.ptr_eq(&document));
             document.put(b"\x01b\x01", &entries);
-            assert!(!snapshot.is_same(&document));
+            assert!(!snapshot.ptr_eq(&document));
             assert_eq!(snapshot.pages()[0].bytes(), before);
         }
     }
@@ -333,10 +333,10 @@ mod tests {
                     rows.insert(id, page.bytes().to_vec());
                 };
                 match touched {
-                    Touched::Page(id) => store(id, &mut rows),
-                    Touched::Split(a, b) => { store(a, &mut rows); store(b, &mut rows); }
-                    Touched::Gone(id) => { rows.remove(&id); }
-                    Touched::Nothing => {}
+                    TouchedPages::Page(id) => store(id, &mut rows),
+                    TouchedPages::Split(a, b) => { store(a, &mut rows); store(b, &mut rows); }
+                    TouchedPages::Gone(id) => { rows.remove(&id); }
+                    TouchedPages::Nothing => {}
                 }
             }
             let cells: Vec<_> = document.cells().map(|c| (c.key.to_vec(), c.packed.to_vec())).collect();

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use crate::crdt::cell::{CellKey, CellRef, entries_are_whole};
+use crate::crdt::cell::{CellKey, CellRef, entries_are_well_formed};
 
 /// A page that exceeds this size is split in two. On average, an edit moves at most half as many bytes.
 pub const PAGE_BYTES_MAX: usize = 4096;
@@ -19,7 +19,7 @@ const CELL_HEADER: usize = 6;
 #[derive(Clone, Debug)]
 pub struct Page {
     pub id: u32,
-    content: Content,
+    summary: PageSummary,
     /// An `Arc<Vec<u8>>` would cost each read one more cache miss.
     buffer: Arc<[u8]>,
 }
@@ -27,9 +27,9 @@ pub struct Page {
 /// Two facts about a page, packed into one word: the number of bytes that its cells take in the buffer, and whether any
 /// cell has a value and not only tombstones. Two fields would cost each document 8 bytes more.
 #[derive(Clone, Copy, Debug, Default)]
-struct Content(u32);
+struct PageSummary(u32);
 
-impl Content {
+impl PageSummary {
     fn new(len: usize, has_values: bool) -> Self {
         Self((len as u32) << 1 | u32::from(has_values))
     }
@@ -48,7 +48,7 @@ impl Content {
 /// The result of looking up a key in a page: the byte range of the existing cell, or the offset at which to insert a
 /// new cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum PageLocation {
     Found { start: usize, end: usize },
     Vacant { at: usize },
 }
@@ -60,12 +60,12 @@ pub struct MalformedPage;
 
 impl Page {
     pub(super) fn new(id: u32) -> Self {
-        Self { id, content: Content::default(), buffer: Arc::default() }
+        Self { id, summary: PageSummary::default(), buffer: Arc::default() }
     }
 
     fn copied_from(id: u32, bytes: &[u8]) -> Self {
-        let has_values = Cells { rest: bytes }.any(|cell| cell.has_value());
-        Self { id, content: Content::new(bytes.len(), has_values), buffer: bytes.into() }
+        let has_values = PageCells { rest: bytes }.any(|cell| cell.has_value());
+        Self { id, summary: PageSummary::new(bytes.len(), has_values), buffer: bytes.into() }
     }
 
     /// Validates bytes that were read from disk, and builds a page from them.
@@ -75,7 +75,7 @@ impl Page {
         let mut last: &[u8] = &[];
         for cell in page.cells() {
             let rising = cell.key > last;
-            if !rising || CellKey::decode(cell.key).is_none() || !entries_are_whole(cell.packed) {
+            if !rising || CellKey::decode(cell.key).is_none() || !entries_are_well_formed(cell.packed) {
                 return Err(MalformedPage);
             }
             end += packed_len(&cell);
@@ -86,35 +86,35 @@ impl Page {
 
     #[inline]
     pub fn bytes(&self) -> &[u8] {
-        &self.buffer[..self.content.len()]
+        &self.buffer[..self.summary.len()]
     }
 
     pub fn is_empty(&self) -> bool {
-        self.content.len() == 0
+        self.summary.len() == 0
     }
 
     /// False if the page has only tombstones. Readers skip such a page.
     pub fn has_values(&self) -> bool {
-        self.content.has_values()
+        self.summary.has_values()
     }
 
     /// Returns true if `other` is a copy of this page and neither has changed since.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.buffer, &other.buffer)
     }
 
     #[inline]
-    pub fn cells(&self) -> Cells<'_> {
-        Cells { rest: self.bytes() }
+    pub fn cells(&self) -> PageCells<'_> {
+        PageCells { rest: self.bytes() }
     }
 
     /// The cells whose key is at least `bound`.
-    pub(super) fn cells_from(&self, bound: &[u8]) -> Cells<'_> {
+    pub(super) fn cells_from(&self, bound: &[u8]) -> PageCells<'_> {
         let mut cells = self.cells();
         loop {
             let rest = cells.rest;
             if !cells.next().is_some_and(|cell| is_before(cell.key, bound)) {
-                return Cells { rest };
+                return PageCells { rest };
             }
         }
     }
@@ -123,13 +123,14 @@ impl Page {
         self.cells().next().map(|cell| cell.key)
     }
 
-    pub(super) fn place(&self, key: &[u8]) -> Place {
+    pub(super) fn locate(&self, key: &[u8]) -> PageLocation {
         // Most keys exist, and it is faster to test for equality than for order.
-        self.find(key).unwrap_or_else(|| Place::Vacant { at: self.bytes().len() - self.cells_from(key).rest.len() })
+        self.find(key)
+            .unwrap_or_else(|| PageLocation::Vacant { at: self.bytes().len() - self.cells_from(key).rest.len() })
     }
 
     /// The place of an existing cell. Keys differ most at their ends, so the ends are compared first.
-    pub(super) fn find(&self, key: &[u8]) -> Option<Place> {
+    pub(super) fn find(&self, key: &[u8]) -> Option<PageLocation> {
         let end_of_key = key.last_chunk::<8>();
         let mut rest = self.bytes();
         while let Some((header, cell)) = rest.split_first_chunk::<CELL_HEADER>() {
@@ -137,7 +138,7 @@ impl Page {
             let (name, after) = cell.split_at_checked(key_len)?;
             if key_len == key.len() && name.last_chunk::<8>() == end_of_key && name == key {
                 let start = self.bytes().len() - rest.len();
-                return Some(Place::Found { start, end: start + CELL_HEADER + key_len + packed_len });
+                return Some(PageLocation::Found { start, end: start + CELL_HEADER + key_len + packed_len });
             }
             rest = after.get(packed_len..)?;
         }
@@ -146,17 +147,17 @@ impl Page {
 
     /// The cell at `place`. `key_len` must be the length of the key that was looked up.
     #[inline]
-    pub(super) fn cell_at(&self, place: Place, key_len: usize) -> Option<CellRef<'_>> {
-        let Place::Found { start, end } = place else { return None };
+    pub(super) fn cell_at(&self, place: PageLocation, key_len: usize) -> Option<CellRef<'_>> {
+        let PageLocation::Found { start, end } = place else { return None };
         let (key, packed) = self.buffer[start + CELL_HEADER..end].split_at(key_len);
         Some(CellRef { key, packed })
     }
 
     /// Replaces all entries of the cell at `place`. If `entries` is empty, the cell is removed.
-    pub(super) fn put(&mut self, place: Place, key: &[u8], entries: &[u8]) {
+    pub(super) fn put(&mut self, place: PageLocation, key: &[u8], entries: &[u8]) {
         let (start, end) = match place {
-            Place::Found { start, end } => (start, end),
-            Place::Vacant { at } => (at, at),
+            PageLocation::Found { start, end } => (start, end),
+            PageLocation::Vacant { at } => (at, at),
         };
         if entries.is_empty() {
             self.make_room(start, end, 0);
@@ -169,16 +170,16 @@ impl Page {
         }
         // Look behind the cell first. A set that is emptied in order has only tombstones before it.
         let (before, behind) = self.bytes().split_at(start);
-        let any_value = |rest| Cells { rest }.any(|cell| cell.has_value());
+        let any_value = |rest| PageCells { rest }.any(|cell| cell.has_value());
         let is_value = CellRef { key, packed: entries }.has_value();
         let has_values = is_value || self.has_values() && (any_value(behind) || any_value(before));
-        self.content = Content::new(self.content.len(), has_values);
+        self.summary = PageSummary::new(self.summary.len(), has_values);
     }
 
     /// Changes the length of `start..end` to `len` bytes, and returns these bytes. Reserves little spare capacity,
     /// because there are at least as many pages as documents.
     fn make_room(&mut self, start: usize, end: usize, len: usize) -> &mut [u8] {
-        let old_len = self.content.len();
+        let old_len = self.summary.len();
         let new_len = old_len - (end - start) + len;
         // A buffer also shrinks, because a write during a snapshot copies all of it.
         if new_len > self.buffer.len() || new_len < self.buffer.len() / 2 {
@@ -191,7 +192,7 @@ impl Page {
         } else if new_len != old_len {
             Arc::make_mut(&mut self.buffer).copy_within(end..old_len, start + len);
         }
-        self.content = Content::new(new_len, self.has_values());
+        self.summary = PageSummary::new(new_len, self.has_values());
         &mut Arc::make_mut(&mut self.buffer)[start..start + len]
     }
 
@@ -250,11 +251,11 @@ fn lengths(header: &[u8; CELL_HEADER]) -> (usize, usize) {
 
 /// Iterates over the cells of one page, in the order of their keys.
 #[derive(Clone, Debug, Default)]
-pub struct Cells<'a> {
+pub struct PageCells<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Iterator for Cells<'a> {
+impl<'a> Iterator for PageCells<'a> {
     type Item = CellRef<'a>;
 
     #[inline]
@@ -276,7 +277,7 @@ mod tests {
     fn a_page_frees_its_memory_when_a_large_value_shrinks() {
         let mut page = Page::new(0);
         for (key, len) in [(b"a", 10), (b"b", 100_000), (b"c", 30), (b"b", 20)] {
-            page.put(page.place(key), key, &vec![key[0]; len]);
+            page.put(page.locate(key), key, &vec![key[0]; len]);
         }
         let values: Vec<_> = page.cells().map(|cell| cell.packed).collect();
         assert_eq!(values, [&[b'a'; 10][..], &[b'b'; 20], &[b'c'; 30]]);

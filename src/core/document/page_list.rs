@@ -9,11 +9,11 @@ use super::page::Page;
 pub(super) enum PageList {
     One(Page),
     /// `None` is the empty list. A third variant would make the list larger.
-    Many(Option<Box<Many>>),
+    Many(Option<Box<ManyPages>>),
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Many {
+pub(super) struct ManyPages {
     pages: Vec<Page>,
     next_id: u32,
 }
@@ -65,7 +65,7 @@ impl From<Vec<Page>> for PageList {
             return pages.pop().map_or_else(Self::default, Self::One);
         }
         let next_id = pages.iter().map(|page| page.id).max().map_or(0, |id| id.wrapping_add(1));
-        Self::Many(Some(Box::new(Many { pages, next_id })))
+        Self::Many(Some(Box::new(ManyPages { pages, next_id })))
     }
 }
 

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::{Map, Value as Json};
 
 use super::address::collection_of;
-use super::collections::{self, Property};
+use super::collections::{self, CollectionProperty};
 use super::decided::decided_cells;
-use super::draft::Drafts;
-use super::edit::{as_step, is_partial, is_set};
+use super::draft::EditDrafts;
+use super::edit::{as_text_edit, is_partial, is_set};
 use super::expiry::MARK_KEY;
-use super::field::{FieldPlan, Intent, Occasion};
+use super::field::{FieldPlan, PlanContext, WriteMode};
 use super::kinds::{contested_cell, kinds_of};
 use super::leftovers;
 use super::packed::Document;
@@ -24,12 +24,12 @@ use super::revision::Revision;
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaTable, Slot};
-use crate::crdt::based::Versioning;
+use crate::crdt::ancestry::Versioning;
 use crate::crdt::cell::{CellKey, CellRef, is_removed_shares};
 use crate::crdt::field::continues_from;
-use crate::crdt::plan::Writer;
+use crate::crdt::plan::WriteAuthor;
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, State, Value, counter, creation};
+use crate::crdt::{CellState, FieldKind, Value, counter, creation};
 
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 
@@ -43,10 +43,10 @@ pub struct Planner<'a> {
     pub me: Slot,
     pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
-    pub drafts: &'a Drafts,
+    pub drafts: &'a EditDrafts,
     /// If true, a put writes only what differs, and the removal of a counter stores no copies of its shares. This is
     /// for writes that are too large otherwise.
-    pub saves_room: bool,
+    pub is_size_limited: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
 }
@@ -67,7 +67,7 @@ pub fn plan(
     }
     if let Some(document) = document {
         out[start..].iter_mut().for_each(|op| replace_tombstones(document, op));
-        leftovers::tie(planner.collection(), document, &mut out[start..]);
+        leftovers::tie_to_creations(planner.collection(), document, &mut out[start..]);
     }
     planned
 }
@@ -88,8 +88,8 @@ impl<'a> Planner<'a> {
             return self.plan(document, write, out);
         }
         let mut ops = Vec::new();
-        self.plan(&self.schema.gather(document), &self.schema.with_stored_names(write)?, &mut ops)?;
-        ops.into_iter().for_each(|op| self.schema.scatter(document, op, out));
+        self.plan(&self.schema.merge_stray_cells(document), &self.schema.with_stored_names(write)?, &mut ops)?;
+        ops.into_iter().for_each(|op| self.schema.split_op_over_stray_cells(document, op, out));
         Ok(())
     }
 
@@ -110,10 +110,10 @@ impl<'a> Planner<'a> {
         if out.len() == start {
             return self.change(document, write, is_diff, out);
         }
-        let mut draft = Draft::new(self.me, document);
+        let mut draft = ScratchDocument::new(self.me, document);
         draft.apply(&out[start..]);
         self.change(&draft.document, write, is_diff, out)?;
-        draft.merge(start, out);
+        draft.coalesce_ops(start, out);
         Ok(())
     }
 
@@ -144,17 +144,17 @@ impl<'a> Planner<'a> {
         is_diff: bool,
         out: &mut Vec<PlannedOp>,
     ) -> Result<(), PlanError> {
-        let mut plan = DocumentPlan { occasion: self.occasion(false), intent: Intent::Set, out };
+        let mut plan = DocumentPlan { context: self.plan_context(false), mode: WriteMode::Set, out };
         if is_diff {
-            plan.intent = Intent::Update;
+            plan.mode = WriteMode::Update;
         }
         match write {
             Write::Put(fields) if is_diff || self.is_put_an_edit(document, fields) => {
-                DocumentPlan { intent: Intent::Update, ..plan }.make(document, fields)
+                DocumentPlan { mode: WriteMode::Update, ..plan }.replace_fields(document, fields)
             }
             Write::Put(fields) => {
-                self.write_existence(document, leftovers::creations(document).passed_on(), plan.out);
-                DocumentPlan { intent: Intent::Put, ..plan }.make(document, fields)
+                self.write_existence(document, leftovers::creations(document).existence_entry_for_put(), plan.out);
+                DocumentPlan { mode: WriteMode::Put, ..plan }.replace_fields(document, fields)
             }
             Write::Edits(edits) | Write::Upsert(edits) => plan.edit_all(document, edits),
             Write::Revision(revision) => plan.revise(document, revision),
@@ -174,27 +174,27 @@ impl<'a> Planner<'a> {
             self.clear(document, |_| true, out);
         }
         let cleared = out.len() > start;
-        let existence = match leftovers::are_listed(self.collection()) {
-            true => creation::begin(self.versioning.new_id(self.writer().id(), EXISTENCE_KEY)),
+        let existence = match leftovers::tracks_lost_edits(self.collection()) {
+            true => creation::new_existence_entry(self.versioning.new_id(self.writer().id(), EXISTENCE_KEY)),
             false => Value::Null.encode(),
         };
         self.write_existence(document, existence, out);
-        let mut draft = Draft::new(self.me, document);
+        let mut draft = ScratchDocument::new(self.me, document);
         if cleared {
             draft.apply(&out[start..]);
         }
-        let mut plan = DocumentPlan { occasion: self.occasion(true), intent: Intent::Put, out };
+        let mut plan = DocumentPlan { context: self.plan_context(true), mode: WriteMode::Put, out };
         match write {
-            Write::Put(fields) => plan.make(&draft.document, fields)?,
+            Write::Put(fields) => plan.replace_fields(&draft.document, fields)?,
             Write::Revision(revision) if revision.creates => plan.revise(&draft.document, revision)?,
             Write::Upsert(edits) if cleared => {
-                DocumentPlan { intent: Intent::Set, ..plan }.edit_in_turn(&mut draft, edits)?
+                DocumentPlan { mode: WriteMode::Set, ..plan }.edit_sequentially(&mut draft, edits)?
             }
-            Write::Upsert(edits) => return DocumentPlan { intent: Intent::Set, ..plan }.edit_all(document, edits),
+            Write::Upsert(edits) => return DocumentPlan { mode: WriteMode::Set, ..plan }.edit_all(document, edits),
             Write::Edits(_) | Write::Revision(_) | Write::Diff(_) | Write::Delete => return Err(PlanError::Missing),
         }
         if cleared {
-            draft.merge(start, out);
+            draft.coalesce_ops(start, out);
         }
         Ok(())
     }
@@ -210,8 +210,9 @@ impl<'a> Planner<'a> {
     }
 
     fn write_existence(self, document: &Document, value: Vec<u8>, out: &mut Vec<PlannedOp>) {
-        let state = document.cell(EXISTENCE_KEY).map(|cell| State::of(cell, self.replica_table)).unwrap_or_default();
-        out.push(state.replace(value).at(EXISTENCE_KEY.to_vec()));
+        let state =
+            document.cell(EXISTENCE_KEY).map(|cell| CellState::of(cell, self.replica_table)).unwrap_or_default();
+        out.push(state.replace(value).with_key(EXISTENCE_KEY.to_vec()));
     }
 
     /// True if a put must write only what differs, as an edit does. A put usually writes everything, and wins over a
@@ -222,9 +223,10 @@ impl<'a> Planner<'a> {
     /// - Not with decided fields. The voters forget the decisions about a deleted document. So a late put would bring it
     ///   back with old decisions.
     fn is_put_an_edit(self, document: &Document, fields: &Map<String, Json>) -> bool {
-        self.saves_room
+        self.is_size_limited
             || fields.len() > FIELDS_MAX
-            || collections::find(self.collection()).is_some() && !Property::Internal.holds_for(self.collection())
+            || collections::find(self.collection()).is_some()
+                && !CollectionProperty::Internal.holds_for(self.collection())
             || self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum)
             || decided_cells(document).next().is_some()
     }
@@ -233,38 +235,41 @@ impl<'a> Planner<'a> {
         collection_of(self.versioning.document)
     }
 
-    fn occasion(self, creates: bool) -> Occasion<'a> {
-        Occasion { schema: self.schema, drafts: self.drafts, writer: self.writer(), creates, is_restore: false }
+    fn plan_context(self, creates: bool) -> PlanContext<'a> {
+        PlanContext { schema: self.schema, drafts: self.drafts, writer: self.writer(), creates, is_restore: false }
     }
 
-    fn writer(self) -> Writer<'a> {
-        let Self { replica_table, me, versioning, saves_room, .. } = self;
-        Writer { replica_table, me, versioning, saves_room }
+    fn writer(self) -> WriteAuthor<'a> {
+        let Self { replica_table, me, versioning, is_size_limited: saves_room, .. } = self;
+        WriteAuthor { replica_table, me, versioning, is_size_limited: saves_room }
     }
 }
 
 /// Turns one write of a document into ops, field by field, and appends the ops to `out`.
 struct DocumentPlan<'p> {
-    occasion: Occasion<'p>,
-    intent: Intent<'p>,
+    context: PlanContext<'p>,
+    mode: WriteMode<'p>,
     out: &'p mut Vec<PlannedOp>,
 }
 
 impl DocumentPlan<'_> {
     /// Writes `fields`, and removes all other fields of the document.
-    fn make(&mut self, document: &Document, fields: &Map<String, Json>) -> Result<(), PlanError> {
+    fn replace_fields(&mut self, document: &Document, fields: &Map<String, Json>) -> Result<(), PlanError> {
         // Unchanged fields do not count towards the limit. So a document that was read can always be written back.
         let mut written = 0;
-        let intent = self.intent;
+        let intent = self.mode;
         let mut present = BTreeMap::new();
-        for_each_field(document, self.occasion.writer.replica_table, |name, seen| drop(present.insert(name, seen)));
+        for_each_field(document, self.context.writer.replica_table, |name, seen| drop(present.insert(name, seen)));
         for (name, value) in fields {
             check_field_name(name)?;
             let seen = present.remove(name.as_str()).unwrap_or_default();
             let before = self.out.len();
             let mut field = self.field(document, name);
             // A client may send back the decided value that it read, or leave it out.
-            if intent != Intent::Update || !field.is_decided(&seen) || field.shown(&seen).as_ref() != Some(value) {
+            if intent != WriteMode::Update
+                || !field.is_decided(&seen)
+                || field.visible_value(&seen).as_ref() != Some(value)
+            {
                 field.write(&seen, |field| field.set(&seen, value, intent))?;
             }
             written += usize::from(self.out.len() > before);
@@ -279,7 +284,7 @@ impl DocumentPlan<'_> {
     }
 
     fn revise(&mut self, document: &Document, revision: &Revision) -> Result<(), PlanError> {
-        self.occasion.is_restore = revision.is_restore;
+        self.context.is_restore = revision.is_restore;
         let written = revision.fields.iter().filter(|field| field.new.is_some() && field.new != field.old).count();
         if written > FIELDS_MAX && !revision.is_restore {
             return Err(PlanError::TooManyFields(written));
@@ -290,8 +295,8 @@ impl DocumentPlan<'_> {
             let seen = field.cells();
             let is_new_map = |old: &Json| !old.is_object() && revised.new.as_ref().is_some_and(Json::is_object);
             let is_whole =
-                revised.named.is_whole || revised.old.as_ref().is_none_or(is_new_map) && revised.steps.is_empty();
-            let intent = if is_whole { Intent::Set } else { Intent::Revise(revised) };
+                revised.mentioned.is_whole || revised.old.as_ref().is_none_or(is_new_map) && revised.steps.is_empty();
+            let intent = if is_whole { WriteMode::Set } else { WriteMode::Revise(revised) };
             match &revised.new {
                 Some(new) => field.write(&seen, |field| field.set(&seen, new, intent))?,
                 None => field.unset(&seen)?,
@@ -309,16 +314,16 @@ impl DocumentPlan<'_> {
             return edits.iter().try_for_each(|edit| self.edit(document, edit));
         }
         let start = self.out.len();
-        let mut draft = Draft::new(self.occasion.writer.me, document);
-        self.edit_in_turn(&mut draft, edits)?;
-        draft.merge(start, self.out);
+        let mut draft = ScratchDocument::new(self.context.writer.me, document);
+        self.edit_sequentially(&mut draft, edits)?;
+        draft.coalesce_ops(start, self.out);
         Ok(())
     }
 
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
     /// needs that value in the declared type. So this function first adds a `set` that converts the value.
     fn with_conversions<'e>(&mut self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
-        if !edits.iter().any(|edit| is_partial(edit) && self.occasion.schema.field(edit.field()).is_some()) {
+        if !edits.iter().any(|edit| is_partial(edit) && self.context.schema.field(edit.field()).is_some()) {
             return Ok(Cow::Borrowed(edits));
         }
         let mut names = BTreeSet::new();
@@ -337,7 +342,7 @@ impl DocumentPlan<'_> {
 
     fn converted(&mut self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
         let name = edit.field();
-        let Occasion { schema, writer, .. } = self.occasion;
+        let PlanContext { schema, writer, .. } = self.context;
         // A text starts from its older value by itself.
         let Some(declared) = schema.field(name).filter(|it| is_partial(edit) && it.kind != FieldKind::Text) else {
             return Ok(None);
@@ -351,13 +356,13 @@ impl DocumentPlan<'_> {
             return Ok(None);
         }
         let field = self.field(document, name);
-        match field.shown(&field.cells()) {
-            Some(value) if !declared.kind.fits(&value) => Err(field.misfit(declared.kind, &value)),
+        match field.visible_value(&field.cells()) {
+            Some(value) if !declared.kind.fits(&value) => Err(field.misfit_error(declared.kind, &value)),
             value => Ok(value),
         }
     }
 
-    fn edit_in_turn(&mut self, draft: &mut Draft, edits: &[Edit]) -> Result<(), PlanError> {
+    fn edit_sequentially(&mut self, draft: &mut ScratchDocument, edits: &[Edit]) -> Result<(), PlanError> {
         // An edit depends only on earlier edits of the same field, so the fields can be processed one by one.
         let mut fields: Vec<(&str, Vec<&Edit>)> = Vec::new();
         let mut places = BTreeMap::new();
@@ -387,7 +392,7 @@ impl DocumentPlan<'_> {
     /// costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
         let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
-        let steps = is_run(|edit| as_step(edit).is_some());
+        let steps = is_run(|edit| as_text_edit(edit).is_some());
         let sets = is_run(is_set);
         if !steps && !sets {
             return Ok(0);
@@ -397,7 +402,7 @@ impl DocumentPlan<'_> {
         let seen = field.cells();
         match field.kind(&seen) {
             Some(FieldKind::Text) if steps => {
-                let steps: Vec<_> = edits.iter().map_while(|edit| as_step(edit)).collect();
+                let steps: Vec<_> = edits.iter().map_while(|edit| as_text_edit(edit)).collect();
                 field.edit_text(&seen, &steps)?;
                 Ok(steps.len())
             }
@@ -409,7 +414,7 @@ impl DocumentPlan<'_> {
 
     fn edit(&mut self, document: &Document, edit: &Edit) -> Result<(), PlanError> {
         check_field_name(edit.field())?;
-        let intent = self.intent;
+        let intent = self.mode;
         let mut field = self.field(document, edit.field());
         if field.declared.is_some_and(|declared| declared.ttl_ms.is_some()) {
             return field.write(&field.cells(), |field| edit_field(field, edit, intent));
@@ -418,11 +423,11 @@ impl DocumentPlan<'_> {
     }
 
     fn field<'f>(&'f mut self, document: &'f Document, name: &'f str) -> FieldPlan<'f> {
-        FieldPlan::new(document, name, &self.occasion, self.out)
+        FieldPlan::new(document, name, &self.context, self.out)
     }
 }
 
-fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Result<(), PlanError> {
+fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: WriteMode<'_>) -> Result<(), PlanError> {
     match edit {
         Edit::Set { value, .. } => field.set(&field.cells(), value, intent),
         Edit::Unset { .. } => field.unset(&field.cells()),
@@ -432,9 +437,9 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Res
         }
         Edit::Add { value, .. } => field.add(value, intent),
         Edit::Remove { value, .. } => field.remove(value),
-        Edit::Siblings { key: None, values, .. } => field.reopen(&field.cells(), values),
+        Edit::Siblings { key: None, values, .. } => field.restore_siblings(&field.cells(), values),
         Edit::Siblings { key: Some(key), values, .. } => {
-            field.edit_key(key, "reopen key", |key, seen| key.reopen(seen, values))
+            field.edit_key(key, "reopen key", |key, seen| key.restore_siblings(seen, values))
         }
         Edit::SetKey { key, value, .. } => field.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
         Edit::UnsetKey { key, .. } => field.unset_key(key),
@@ -444,28 +449,28 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Res
 
 /// A scratch copy of the document, to which planned ops are applied, so that later edits of the same write see the
 /// earlier ones. The ops get placeholder dots. Only the changed pages are really copied.
-struct Draft {
+struct ScratchDocument {
     document: Document,
     me: Slot,
     /// Placeholders count down from the highest possible seq, which no real dot reaches.
     next_seq: u64,
 }
 
-impl Draft {
+impl ScratchDocument {
     fn new(me: Slot, document: &Document) -> Self {
         Self { document: document.clone(), me, next_seq: Dot::SEQ_MAX }
     }
 
     fn apply(&mut self, ops: &[PlannedOp]) {
         for op in ops {
-            op.try_on(&mut self.document, Dot::new(self.me, self.next_seq));
+            op.apply_to_copy(&mut self.document, Dot::new(self.me, self.next_seq));
             self.next_seq -= 1;
         }
     }
 
     /// Combines the ops of each cell into one op. The combined op has the last value. It supersedes the same dots as
     /// the original ops, except for the placeholders.
-    fn merge(&self, start: usize, out: &mut Vec<PlannedOp>) {
+    fn coalesce_ops(&self, start: usize, out: &mut Vec<PlannedOp>) {
         let mut merged: BTreeMap<Vec<u8>, PlannedOp> = BTreeMap::new();
         for op in out.drain(start..) {
             let into =

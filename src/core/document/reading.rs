@@ -10,29 +10,32 @@ use super::packed::Document;
 use super::schema::Field;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
-use crate::crdt::collaborative::{Cells, generations};
+use crate::crdt::collaborative::{AutomergeCells, generations};
 use crate::crdt::counter::{self, Counter};
-use crate::crdt::extreme::{self, End};
-use crate::crdt::field::{Kinds, TypedCell, builds_on, cell_of, continued, continues_from, last_written, live_kinds};
-use crate::crdt::{FieldKind, Live, State, Value, flag, json, map, quorum, register, set, text};
+use crate::crdt::extreme::{self, Extremum};
+use crate::crdt::field::{
+    FieldKinds, TypedCell, can_continue_from_entry, continues_from, continuing_kind, last_written, live_kinds,
+    live_state_of,
+};
+use crate::crdt::{CellState, FieldKind, LiveEntry, Value, flag, json, map, quorum, register, set, text};
 
 /// Returns the cells of one field that have a value, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<TypedCell<'a>> {
     let mut seen = Vec::new();
-    collect(document.cells_of(field), replica_table, &mut seen);
+    unpack_cells(document.cells_of(field), replica_table, &mut seen);
     seen
 }
 
 /// Fills the empty list `seen` with the cells of one field. They must be sorted by key.
-pub fn collect<'a>(
+pub fn unpack_cells<'a>(
     cells: impl Iterator<Item = CellRef<'a>>,
     replica_table: &ReplicaTable,
     seen: &mut Vec<TypedCell<'a>>,
 ) {
     let mut removed = Vec::new();
-    let mut tied = Kinds::new();
+    let mut tied = FieldKinds::new();
     for cell in cells {
-        match see(cell, replica_table) {
+        match unpack_cell(cell, replica_table) {
             Some(cell) if cell.kind == FieldKind::Existence => {}
             Some(cell) => {
                 if generations::has_ties(&cell) {
@@ -46,19 +49,19 @@ pub fn collect<'a>(
     if !removed.is_empty() {
         counter::attach_copies(seen, &removed);
     }
-    tied.into_iter().for_each(|kind| generations::hide(seen, kind));
+    tied.into_iter().for_each(|kind| generations::hide_overruled(seen, kind));
 }
 
 /// Returns `None` for a kind that this version does not know.
-fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<TypedCell<'a>> {
+fn unpack_cell<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<TypedCell<'a>> {
     let key = CellKey::decode(cell.key)?;
-    Some(TypedCell::new(FieldKind::from_tag(key.tag)?, key.sub, cell.key, State::of(cell, replica_table)))
+    Some(TypedCell::new(FieldKind::from_tag(key.tag)?, key.sub, cell.key, CellState::of(cell, replica_table)))
 }
 
 /// Returns the rules for reading a field. The declaration applies if its kind can read a live entry. The second choice
 /// is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared kind
 /// uses its default rules. Returns `None` if there are no live entries.
-pub fn in_use(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field> {
+pub fn effective_field(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field> {
     if seen.is_empty() {
         return None;
     }
@@ -69,12 +72,16 @@ pub fn in_use(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field>
         ([only], Some(declared)) if *only == declared.kind => return Some(*declared),
         _ => {}
     }
-    let register = cell_of(seen, FieldKind::Contested);
+    let register = live_state_of(seen, FieldKind::Contested);
     let applies = |declared: &&Field| match declared.kind {
         kind if kind.is_register() => !register::values(seen, kind).is_empty(),
         kind if kinds.contains(&kind) => true,
         kind if kind.is_set() && set::is_plain_list(&kinds, register) => false,
-        kind if register.is_some_and(|register| register.live.iter().any(|entry| builds_on(kind, entry))) => true,
+        kind if register
+            .is_some_and(|register| register.live.iter().any(|entry| can_continue_from_entry(kind, entry))) =>
+        {
+            true
+        }
         kind => kinds.iter().all(|other| continues_from(kind, *other, register)),
     };
     let newest = || {
@@ -82,7 +89,7 @@ pub fn in_use(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field>
         let heir = |kind: &FieldKind| newest == FieldKind::Contested && continues_from(*kind, newest, register);
         kinds.iter().copied().find(heir).or(Some(newest))
     };
-    declared.filter(applies).copied().or_else(|| continued(&kinds, register).or_else(newest).map(Field::of))
+    declared.filter(applies).copied().or_else(|| continuing_kind(&kinds, register).or_else(newest).map(Field::of))
 }
 
 /// The value of a field. `None` if it has no readable live entry.
@@ -94,17 +101,17 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
         FieldKind::GSet | FieldKind::OrSet => Some(set::read(seen)),
         FieldKind::Flag => flag::read(&register::values(seen, kind), field.disable_wins).map(Json::from),
         FieldKind::Max | FieldKind::Min => {
-            extreme::read(&register::values(seen, kind), End::of(kind)).map(Value::into_json)
+            extreme::read(&register::values(seen, kind), Extremum::of(kind)).map(Value::into_json)
         }
         FieldKind::Lww | FieldKind::Fww | FieldKind::Mv | FieldKind::Contested => {
             register::read(seen, kind, field.resolver)
         }
         FieldKind::Map => {
             let declared = field.of_key();
-            Some(map::read(seen, |seen| read(seen, &field.with_kind(in_use(seen, declared.as_ref())?.kind))))
+            Some(map::read(seen, |seen| read(seen, &field.with_kind(effective_field(seen, declared.as_ref())?.kind))))
         }
-        FieldKind::Text => text::read(&Cells::of(seen, kind)),
-        FieldKind::Json => json::read(&Cells::of(seen, kind)),
+        FieldKind::Text => text::read(&AutomergeCells::of(seen, kind)),
+        FieldKind::Json => json::read(&AutomergeCells::of(seen, kind)),
         FieldKind::Quorum => quorum::read(seen),
     }
 }
@@ -112,30 +119,33 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
 /// Returns the concurrent values of a field, each with its newest entry. The newest value is first. These are the
 /// values of several types, of a contested register, the assignments of a counter, or the versions of a JSON value
 /// whose merge has lost a change. They may all be equal.
-pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
+pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     let kinds = live_kinds(seen);
-    let register = cell_of(seen, FieldKind::Contested);
+    let register = live_state_of(seen, FieldKind::Contested);
     let has_set = kinds.iter().any(|kind| kind.is_set());
-    let has_sibling = || register.is_some_and(|register| register.live.iter().any(|it| !set::builds_on(it)));
-    let mut siblings: Vec<_> = if kinds.len() > 1 && (continued(&kinds, register).is_none() || has_set && has_sibling())
+    let has_sibling =
+        || register.is_some_and(|register| register.live.iter().any(|it| !set::can_continue_from_entry(it)));
+    let mut siblings: Vec<_> = if kinds.len() > 1
+        && (continuing_kind(&kinds, register).is_none() || has_set && has_sibling())
     {
         // A set contains the lists, and a counter its last assignment. So these are no siblings of their own.
         let last = register.and_then(last_written);
-        let contains =
-            |kind: FieldKind, entry: &Live<'_>| builds_on(kind, entry) && (kind.is_set() || last == Some(entry));
+        let contains = |kind: FieldKind, entry: &LiveEntry<'_>| {
+            can_continue_from_entry(kind, entry) && (kind.is_set() || last == Some(entry))
+        };
         let mut siblings = Vec::new();
         for kind in &kinds {
             for (entry, value) in values_of(seen, *kind, used) {
                 let parts = register.into_iter().flat_map(|it| &it.live).filter(|it| contains(*kind, it));
                 if *kind != FieldKind::Contested || !kinds.iter().any(|kind| contains(*kind, &entry)) {
-                    siblings.push((parts.copied().chain([entry]).max_by_key(Live::rank).unwrap_or(entry), value));
+                    siblings.push((parts.copied().chain([entry]).max_by_key(LiveEntry::rank).unwrap_or(entry), value));
                 }
             }
         }
         siblings
     } else if used.kind == FieldKind::Contested || register.is_some() && (!used.kind.is_set() || has_sibling()) {
         let kinds = kinds.into_iter().filter(|kind| kind.is_register());
-        let is_contested = |kind: &FieldKind| cell_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
+        let is_contested = |kind: &FieldKind| live_state_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
         kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()
     } else if used.kind == FieldKind::Json {
         json_versions(seen)
@@ -149,17 +159,17 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(Live<'a>, Json
     siblings
 }
 
-fn json_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(Live<'a>, Json)> {
-    json::siblings(&Cells::of(seen, FieldKind::Json))
+fn json_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
+    json::siblings(&AutomergeCells::of(seen, FieldKind::Json))
         .into_iter()
         .map(|(entry, version)| (entry, version.value))
         .collect()
 }
 
 /// All written entries of a register, the conflicting versions of a JSON value, or the single value of any other kind.
-fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<'a>, Json)> {
+fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     if kind.is_register() {
-        let entries = cell_of(seen, kind).into_iter().flat_map(|state| &state.live);
+        let entries = live_state_of(seen, kind).into_iter().flat_map(|state| &state.live);
         let written = entries.filter(|entry| !Value::is_count(entry.value));
         return written.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
     }

@@ -20,7 +20,7 @@ use crate::crdt::json::JsonEdit;
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
 
-type Fields = Map<String, Json>;
+type JsonFields = Map<String, Json>;
 
 /// A change of a document that is expressed against the JSON that readers see, after defaults and resolvers: a JSON
 /// Merge Patch, a JSON Patch, or a new version of the whole document. [`Revision::new`] works out which fields it
@@ -33,19 +33,19 @@ pub enum Patch {
     Json(json_patch::Patch),
     /// The whole document, from a put that writes only differences. It renews the fields with a time to live, and may
     /// leave out the fields that a quorum decides.
-    Put(Fields),
+    Put(JsonFields),
     /// The whole document, after a program has changed it.
-    Update(Fields),
+    Update(JsonFields),
     /// The whole document, from a backup. A value that does not fit its declared type is written as if no type were
     /// declared.
-    Restore(Fields),
+    Restore(JsonFields),
 }
 
 /// A [`Patch`] after it was applied to the document that readers see: the old and the new value of each field that must
 /// be written. The planner turns it into ops.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Revision {
-    pub(super) fields: Vec<Revised>,
+    pub(super) fields: Vec<RevisedField>,
     pub(super) creates: bool,
     pub(super) is_restore: bool,
 }
@@ -53,11 +53,11 @@ pub struct Revision {
 /// One field of a [`Revision`], with its value before and after the patch. The field is listed because the patch
 /// changes it, or mentions it with the value that it already has.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Revised {
+pub(super) struct RevisedField {
     pub name: String,
     pub old: Option<Json>,
     pub new: Option<Json>,
-    pub named: Named,
+    pub mentioned: MentionedParts,
     /// The operations of a JSON Patch that lead from `old` to `new`, if they are all inside the field.
     pub steps: Vec<JsonEdit>,
 }
@@ -65,7 +65,7 @@ pub(super) struct Revised {
 /// The parts of a field that a patch mentions explicitly. They are written even if their value is unchanged, so that
 /// the write counts against a concurrent change or removal.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Named {
+pub(super) struct MentionedParts {
     pub is_whole: bool,
     /// The first name of each path into the field.
     pub parts: BTreeSet<String>,
@@ -107,7 +107,7 @@ impl Revision {
             Patch::Update(new) | Patch::Restore(new) => compared(old, schema.with_current_names(new)?, |_| false),
         };
         // A client may send back the decided value that it read. A missing field can have overruled edits to remove.
-        let is_named = |field: &Revised| field.new.is_some() || field.named.is_whole;
+        let is_named = |field: &RevisedField| field.new.is_some() || field.mentioned.is_whole;
         fields.retain(|field| field.old != field.new || is_named(field) && !shown.decided.contains(&field.name));
         if is_diff && !creates {
             fields.retain_mut(|field| field.keep_differences(&shown));
@@ -116,47 +116,48 @@ impl Revision {
     }
 
     /// The new value of each field that it writes, and `null` for each field that it removes.
-    pub fn into_values(self) -> Fields {
+    pub fn into_values(self) -> JsonFields {
         self.fields.into_iter().map(|field| (field.name, field.new.unwrap_or_default())).collect()
     }
 
     pub(super) fn renamed(&self, to: impl Fn(&str) -> String) -> Self {
-        let fields = self.fields.iter().map(|field| Revised { name: to(&field.name), ..field.clone() });
+        let fields = self.fields.iter().map(|field| RevisedField { name: to(&field.name), ..field.clone() });
         Self { fields: fields.collect(), ..*self }
     }
 }
 
-impl Revised {
+impl RevisedField {
     /// Returns false if nothing is left to write.
     fn keep_differences(&mut self, shown: &DocumentView) -> bool {
         let is_contested = shown.has_siblings(&self.name, None);
-        if self.named.is_whole && !is_contested {
+        if self.mentioned.is_whole && !is_contested {
             let keys = self.new.iter().filter_map(Json::as_object).flat_map(|new| new.keys().cloned());
-            self.named = Named { parts: keys.collect(), ..Named::default() };
+            self.mentioned = MentionedParts { parts: keys.collect(), ..MentionedParts::default() };
         }
-        self.named.unchanged.clear();
-        self.named.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
-        self.old != self.new || self.named != Named::default() || shown.ttl_ms.contains_key(&self.name)
+        self.mentioned.unchanged.clear();
+        self.mentioned.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
+        self.old != self.new || self.mentioned != MentionedParts::default() || shown.ttl_ms.contains_key(&self.name)
     }
 
     /// True if this key of a map must be written.
     pub fn writes_key(&self, key: &str, new: &Json) -> bool {
-        self.named.parts.contains(key) || self.old.as_ref().and_then(|old| old.get(key)) != Some(new)
+        self.mentioned.parts.contains(key) || self.old.as_ref().and_then(|old| old.get(key)) != Some(new)
     }
 
     /// The elements of a set that the patch names.
-    pub fn named_elements(&self) -> impl Iterator<Item = &Json> {
-        let steps = self.steps.iter().filter(|step| step.path.len() == 1 && !self.named.parts.is_empty());
+    pub fn mentioned_elements(&self) -> impl Iterator<Item = &Json> {
+        let steps = self.steps.iter().filter(|step| step.path.len() == 1 && !self.mentioned.parts.is_empty());
         steps.filter_map(|step| step.value.as_ref())
     }
 }
 
-fn merged(mut old: Fields, patch: Fields, schema: &Schema) -> Vec<Revised> {
+fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<RevisedField> {
     let revise = |(name, patch): (String, Json)| {
         let old = old.remove(&name);
         let is_whole = !(patch.is_object() && old.as_ref().is_some_and(Json::is_object));
         let members = patch.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let mut named = Named { is_whole, parts: members.map(|(key, _)| key.clone()).collect(), unchanged: Vec::new() };
+        let mut named =
+            MentionedParts { is_whole, parts: members.map(|(key, _)| key.clone()).collect(), unchanged: Vec::new() };
         if let Some(old) = old.as_ref().filter(|_| schema.field(&name).is_some_and(|it| it.kind == FieldKind::Json)) {
             find_unchanged(old, &patch, &mut Vec::new(), &mut named.unchanged);
         }
@@ -169,7 +170,13 @@ fn merged(mut old: Fields, patch: Fields, schema: &Schema) -> Vec<Revised> {
             }
             value => Some(value),
         };
-        (old != new || named != Named::default()).then_some(Revised { name, old, new, named, steps: Vec::new() })
+        (old != new || named != MentionedParts::default()).then_some(RevisedField {
+            name,
+            old,
+            new,
+            mentioned: named,
+            steps: Vec::new(),
+        })
     };
     patch.into_iter().filter_map(revise).collect()
 }
@@ -186,12 +193,12 @@ fn find_unchanged(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut 
     }
 }
 
-fn patched(old: Fields, patch: json_patch::Patch) -> Result<Vec<Revised>, PatchError> {
+fn patched(old: JsonFields, patch: json_patch::Patch) -> Result<Vec<RevisedField>, PatchError> {
     let mut document = Json::Object(old.clone());
     let steps = apply_patch(&mut document, &patch, PATCHED_BYTES_MAX).map_err(PatchError::Conflict)?;
     let Json::Object(new) = document else { return Err(not_an_object()) };
     let names_all = steps.iter().any(|step| step.path.is_empty());
-    let mut touched: BTreeMap<String, (Named, Vec<JsonEdit>)> = BTreeMap::new();
+    let mut touched: BTreeMap<String, (MentionedParts, Vec<JsonEdit>)> = BTreeMap::new();
     for mut step in steps.into_iter().filter(|_| !names_all) {
         let (named, steps) = touched.entry(step.path.remove(0)).or_default();
         named.is_whole |= step.path.is_empty();
@@ -203,14 +210,15 @@ fn patched(old: Fields, patch: json_patch::Patch) -> Result<Vec<Revised>, PatchE
     for field in &mut fields {
         let (named, steps) = touched.remove(&field.name).unwrap_or_default();
         field.steps = if named.is_whole { Vec::new() } else { steps };
-        field.named = Named { is_whole: named.is_whole || names_all, ..named };
+        field.mentioned = MentionedParts { is_whole: named.is_whole || names_all, ..named };
     }
     Ok(fields)
 }
 
 /// The fields that differ, and those for which `is_wanted` is true.
-fn compared(mut old: Fields, new: Fields, is_wanted: impl Fn(&str) -> bool) -> Vec<Revised> {
-    let revised = |name, old, new| Revised { name, old, new, named: Named::default(), steps: Vec::new() };
+fn compared(mut old: JsonFields, new: JsonFields, is_wanted: impl Fn(&str) -> bool) -> Vec<RevisedField> {
+    let revised =
+        |name, old, new| RevisedField { name, old, new, mentioned: MentionedParts::default(), steps: Vec::new() };
     let written = new.into_iter().map(|(name, new)| {
         let old = old.remove(&name);
         revised(name, old, Some(new))

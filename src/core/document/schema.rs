@@ -51,7 +51,7 @@ pub const EMBEDDING_FIELDS: [&str; 3] = ["embedding", "embedding_model", "embedd
 /// The schema of a collection: the type and the resolver of each declared field, the rules for whole documents, and the
 /// indexes. The types of all undeclared fields are inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "Written")]
+#[serde(try_from = "RawSchema")]
 pub struct Schema {
     /// The declared fields, by name.
     pub fields: BTreeMap<String, Field>,
@@ -75,9 +75,9 @@ pub struct Schema {
 /// A schema as it appears in TOML or JSON.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct RawSchema {
     #[serde(default, deserialize_with = "bounded_fields")]
-    fields: BTreeMap<String, Declared>,
+    fields: BTreeMap<String, CheckedDeclaration>,
     #[serde(default, deserialize_with = "bounded_rules")]
     rules: Vec<Rule>,
     #[serde(default, deserialize_with = "bounded_index")]
@@ -87,11 +87,11 @@ struct Written {
     embed: Option<FieldName>,
 }
 
-impl TryFrom<Written> for Schema {
+impl TryFrom<RawSchema> for Schema {
     type Error = String;
 
-    fn try_from(written: Written) -> Result<Self, String> {
-        let Written { fields, rules, index, ttl_delete, embed } = written;
+    fn try_from(written: RawSchema) -> Result<Self, String> {
+        let RawSchema { fields, rules, index, ttl_delete, embed } = written;
         let mut schema = Self { rules, index, ttl_delete, embed: embed.map(|name| name.0), ..Self::default() };
         for (name, declared) in fields {
             if declared.settings != Settings::default() {
@@ -116,7 +116,7 @@ impl TryFrom<Written> for Schema {
 /// default and its former names.
 #[derive(Deserialize)]
 #[serde(try_from = "Declaration")]
-struct Declared {
+struct CheckedDeclaration {
     field: Field,
     settings: Settings,
     default: Option<Json>,
@@ -158,11 +158,11 @@ pub struct SchemaError {
 
 impl Schema {
     /// Adds the fields and rules that only `base` has. If both schemas declare a field, the declaration in this schema
-    /// wins. But a field for which `relied_on` returns true must keep a compatible type, see [`Field::serves_as`]. If
+    /// wins. But a field for which `write_dependencies` returns true must keep a compatible type, see [`Field::serves_as`]. If
     /// its type is not compatible, the declaration in `base` wins.
     pub fn over(mut self, base: &Self, relied_on: impl Fn(&str) -> bool) -> Self {
         for (name, field) in &base.fields {
-            self.drop_shape(name);
+            self.remove_default_and_renames(name);
             match self.fields.get_mut(name) {
                 Some(_) if !relied_on(name) => {}
                 Some(own) if own.serves_as(field) => {
@@ -263,7 +263,7 @@ fn with_right_place(error: SchemaError) -> SchemaError {
 fn with_field_name(text: &str, error: SchemaError) -> SchemaError {
     let read: Option<Json> = from_toml(text).ok();
     let fields = read.as_ref().and_then(|read| read["fields"].as_object());
-    let faulty = |field: &Json| serde_json::from_value::<Declared>(field.clone()).is_err();
+    let faulty = |field: &Json| serde_json::from_value::<CheckedDeclaration>(field.clone()).is_err();
     let Some(name) = fields.and_then(|fields| Some(fields.iter().find(|(_, field)| faulty(field))?.0)) else {
         return error;
     };
@@ -415,7 +415,7 @@ struct Declaration {
     renamed_from: Vec<String>,
 }
 
-impl TryFrom<Declaration> for Declared {
+impl TryFrom<Declaration> for CheckedDeclaration {
     type Error = String;
 
     fn try_from(declared: Declaration) -> Result<Self, String> {
@@ -472,7 +472,7 @@ impl TryFrom<Declaration> for Declared {
                 .to_owned());
         }
         default.as_ref().map_or(Ok(()), |default| field.check_default(default))?;
-        Ok(Declared { field, settings, default, renamed_from })
+        Ok(CheckedDeclaration { field, settings, default, renamed_from })
     }
 }
 
@@ -526,10 +526,12 @@ fn bounded_index<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Strin
     Ok(names)
 }
 
-fn bounded_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, Declared>, D::Error> {
-    struct Fields;
-    impl<'de> Visitor<'de> for Fields {
-        type Value = BTreeMap<String, Declared>;
+fn bounded_fields<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeMap<String, CheckedDeclaration>, D::Error> {
+    struct FieldsVisitor;
+    impl<'de> Visitor<'de> for FieldsVisitor {
+        type Value = BTreeMap<String, CheckedDeclaration>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("a table of fields, each with its type")
         }
@@ -549,7 +551,7 @@ fn bounded_fields<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap
             Ok(fields)
         }
     }
-    deserializer.deserialize_map(Fields)
+    deserializer.deserialize_map(FieldsVisitor)
 }
 
 #[cfg(test)]

@@ -8,12 +8,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use replicated_document::*;
 
-use super::draft::Drafts;
+use super::draft::EditDrafts;
 use super::*;
 use crate::clock::{Dot, HybridTime, Slot};
-use crate::crdt::based::{Tips, Versioning};
+use crate::crdt::ancestry::{ChainTips, Versioning};
 use crate::crdt::cell::EntryRef;
-use crate::crdt::collaborative::{Cells, Draft};
+use crate::crdt::collaborative::{AutomergeCells, EditDraft};
 use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{FieldKind, Value};
 
@@ -225,7 +225,7 @@ fn a_value_that_is_written_again_does_not_expire() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"heartbeat": "alive", "phase": "up"}));
     let written = |world: &ReplicatedDocument| {
         let cells = world.replicas[0].document.cells_of("heartbeat");
-        cells.flat_map(|cell| cell.valued().map(|entry| entry.at).max()).max()
+        cells.flat_map(|cell| cell.live_entries().map(|entry| entry.at).max()).max()
     };
     for write in [
         Write::Put(object(json!({"heartbeat": "alive", "phase": "up"}))),
@@ -290,9 +290,9 @@ fn the_siblings_of_a_counter_include_the_later_increments() {
 /// generation.
 #[test]
 fn the_entries_of_version_0_2_can_be_read_and_edited() {
-    let empty = Cells::default();
+    let empty = AutomergeCells::default();
     let me = replica_id(0);
-    let snapshot = |draft: Draft| draft.place(&empty, me).unwrap().remove(0).1.value.unwrap();
+    let snapshot = |draft: EditDraft| draft.to_ops(&empty, me).unwrap().remove(0).1.value.unwrap();
     let list = Value::encode_json(&json!(["a", "b"]));
     let a = Value::encode_json(&json!("a"));
     let entries = [
@@ -488,9 +488,9 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         schema: &world.schema,
         replica_table: &replica.replica_table,
         me: Slot(0),
-        versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: "a/1" },
-        drafts: &Drafts::inline(),
-        saves_room: false,
+        versioning: Versioning { tips: &ChainTips::default(), next_seq: 1, document: "a/1" },
+        drafts: &EditDrafts::inline(),
+        is_size_limited: false,
         may_have_leftovers: true,
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();

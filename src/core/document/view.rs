@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_base::conflict::Lost;
+use folkmoot_base::conflict::Overruled;
 use serde::Serialize;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,14 +13,14 @@ use super::expiry::is_expired;
 use super::leftovers;
 use super::packed::Document;
 use super::path;
-use super::reading::{self, in_use};
+use super::reading::{self, effective_field};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
-use crate::crdt::collaborative::Cells;
+use crate::crdt::collaborative::AutomergeCells;
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::value::integer_to_json;
-use crate::crdt::{FieldKind, Live, NoBase, Value, based, counter, json, map};
+use crate::crdt::{FieldKind, LiveEntry, NoBase, Value, ancestry, counter, json, map};
 
 pub use folkmoot_base::conflict::{Sibling, present};
 
@@ -49,7 +49,7 @@ pub struct DocumentView {
     pub assigned: Vec<String>,
     /// The `json` fields among `siblings`, each with the changes that its merge has lost.
     #[serde(skip)]
-    pub overruled: BTreeMap<String, Vec<Lost>>,
+    pub overruled: BTreeMap<String, Vec<Overruled>>,
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
     pub ttl_ms: BTreeMap<String, u64>,
@@ -72,8 +72,8 @@ impl DocumentView {
         if !exists(document) {
             return None;
         }
-        let gathered = schema.gather(document);
-        let document = &*leftovers::without(&gathered);
+        let gathered = schema.merge_stray_cells(document);
+        let document = &*leftovers::strip(&gathered);
         let mut view = Self::default();
         let mut fields = Vec::with_capacity(FIELDS_EXPECTED);
         let mut seen = Vec::new();
@@ -90,7 +90,7 @@ impl DocumentView {
                 None => {
                     let of_field = std::iter::once(cell).chain(std::iter::from_fn(|| cells.next_if(is_of_field)));
                     seen.clear();
-                    reading::collect(of_field, replica_table, &mut seen);
+                    reading::unpack_cells(of_field, replica_table, &mut seen);
                     view.read(schema.current_name(name), &seen, schema, replica_table)
                 }
             };
@@ -147,7 +147,7 @@ impl DocumentView {
         schema: &Schema,
         replica_table: &ReplicaTable,
     ) -> Option<Json> {
-        let used = in_use(seen, schema.field(name))?;
+        let used = effective_field(seen, schema.field(name))?;
         let value = reading::read(seen, &used)?;
         if used.kind == FieldKind::Quorum {
             self.decided.push(name.to_owned());
@@ -160,17 +160,17 @@ impl DocumentView {
         let mut values = reading::siblings(seen, used);
         if used.kind == FieldKind::Map {
             for (key, seen) in map::keys(seen) {
-                if let Some(used) = in_use(&seen, used.of_key().as_ref()) {
+                if let Some(used) = effective_field(&seen, used.of_key().as_ref()) {
                     self.add_siblings(&format!("{name}.{key}"), &seen, &used, replica_table);
                 }
             }
         }
         let Some((_, newest)) = values.first() else { return };
-        let entries: Vec<Live<'_>> = values.iter().map(|(entry, _)| *entry).collect();
+        let entries: Vec<LiveEntry<'_>> = values.iter().map(|(entry, _)| *entry).collect();
         let is_register = seen.iter().all(|cell| cell.kind.is_register());
         let decode = |base| Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded);
-        let base = (is_register && entries.iter().any(|entry| based::has_ancestry(entry.value)))
-            .then(|| based::base(&entries).and_then(decode));
+        let base = (is_register && entries.iter().any(|entry| ancestry::has_ancestry(entry.value)))
+            .then(|| ancestry::merge_base(&entries).and_then(decode));
         // Equal values compete only if a resolver may add up their changes.
         let may_add_up =
             base.as_ref().is_some_and(|base| base.as_ref().map_or_else(|why| why.is_unknown(), |it| it != newest));
@@ -185,11 +185,11 @@ impl DocumentView {
             }
         }
         if live_kinds(seen)[..] == [FieldKind::Json] {
-            let lost = json::siblings(&Cells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {
+            let lost = json::siblings(&AutomergeCells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {
                 version
                     .lost
                     .into_iter()
-                    .map(move |lost| Lost { dots: vec![print_dot(entry.dot, replica_table)], ..lost })
+                    .map(move |lost| Overruled { dots: vec![format_dot(entry.dot, replica_table)], ..lost })
             });
             self.overruled.insert(name.to_owned(), lost.collect());
         }
@@ -204,7 +204,7 @@ impl DocumentView {
 /// The result of reading a single field from its own cells, without building the view of the whole document. If the
 /// field has concurrent values, the result is `Contested`, and the caller must read the whole document.
 #[derive(Clone, Debug, PartialEq)]
-pub enum FieldValue {
+pub enum FieldReadResult {
     /// The field has no value.
     Missing,
     /// The field has one value, and needs no resolver.
@@ -213,11 +213,11 @@ pub enum FieldValue {
     Contested,
 }
 
-impl FieldValue {
+impl FieldReadResult {
     /// Reads only the cells of this field. It does not check that the document exists.
     pub fn of(document: &Document, name: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         let value = match schema.has_renames() {
-            true => Self::stored(&schema.gather(document), schema.stored_name(name), schema, replica_table),
+            true => Self::stored(&schema.merge_stray_cells(document), schema.stored_name(name), schema, replica_table),
             false => Self::stored(document, name, schema, replica_table),
         };
         match value {
@@ -230,12 +230,12 @@ impl FieldValue {
         if name.is_empty() || name.len() > FIELD_BYTES_MAX {
             return Self::Missing;
         }
-        let only_cell = document.only_cell_of(name).filter(|cell| !leftovers::are_in(document, *cell));
+        let only_cell = document.only_cell_of(name).filter(|cell| !leftovers::are_in_cell(document, *cell));
         if let Some(value) = only_cell.and_then(|cell| single_value(cell, name)) {
             return Value::decode(value).map_or(Self::Missing, |value| Self::Plain(value.into_json()));
         }
-        if document.cells_of(name).any(|cell| leftovers::are_in(document, cell)) {
-            return Self::stored(&leftovers::without(document), name, schema, replica_table);
+        if document.cells_of(name).any(|cell| leftovers::are_in_cell(document, cell)) {
+            return Self::stored(&leftovers::strip(document), name, schema, replica_table);
         }
         let mut view = DocumentView::default();
         let value = view.read(name, &reading::cells(document, name, replica_table), schema, replica_table);
@@ -258,10 +258,10 @@ pub fn field_names(document: &Document) -> impl Iterator<Item = &str> {
     keys.filter_map(|cell| Some(CellKey::decode(cell.key)?.field)).filter(|name| !name.is_empty() && *name != OWNERS)
 }
 
-fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibling {
+fn sibling(entry: &LiveEntry<'_>, value: Json, replica_table: &ReplicaTable) -> Sibling {
     Sibling {
         value,
-        dot: print_dot(entry.dot, replica_table),
+        dot: format_dot(entry.dot, replica_table),
         replica: replica_table.name(entry.dot.slot()).to_owned(),
         at: entry.at.ms(),
         base: None,
@@ -270,7 +270,7 @@ fn sibling(entry: &Live<'_>, value: Json, replica_table: &ReplicaTable) -> Sibli
 }
 
 /// Formats a dot as `<replica>:<seq>`. The result is the same on every node.
-pub fn print_dot(dot: Dot, replica_table: &ReplicaTable) -> String {
+pub fn format_dot(dot: Dot, replica_table: &ReplicaTable) -> String {
     format!("{}:{}", replica_table.name(dot.slot()), dot.seq())
 }
 
@@ -280,7 +280,7 @@ pub const EXISTENCE_KEY: &[u8] = &[0, FieldKind::Existence as u8];
 
 /// True if readers see the document.
 pub fn exists(document: &Document) -> bool {
-    document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.valued().next().is_some()) && !is_expired(document)
+    document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.live_entries().next().is_some()) && !is_expired(document)
 }
 
 /// A hash of the document's live dots. It is the same on every node that has the same content.
@@ -293,9 +293,9 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
     };
     // Copies of removed shares count only if the value depends on them. So freeing them changes no tag.
     let is_needless =
-        |cell: &CellRef<'_>| is_removed_shares(cell.key) && counter::is_needless(document, *cell, replica_table);
+        |cell: &CellRef<'_>| is_removed_shares(cell.key) && counter::copies_are_unused(document, *cell, replica_table);
     let cells = document.live_cells().filter(|cell| !is_needless(cell));
-    let dots = cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+    let dots = cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.dot);
     dots.fold(0, |sum: u64, dot| sum.wrapping_add(hash(dot)))
 }
 
@@ -314,7 +314,7 @@ pub(super) fn for_each_field<'a>(
         // Most fields have one cell, and a `TypedCell` is large.
         let of_field = std::iter::from_fn(|| cells.next_if(is_of_field));
         let mut seen = Vec::with_capacity(1);
-        reading::collect(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
+        reading::unpack_cells(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
         each(name, seen);
     }
 }

@@ -19,7 +19,7 @@ use crate::engine::{Mutant, Now};
 const STEP_US: u64 = 100_000;
 /// Two arrivals are merged if the time between them is less than `age / PART`. So the node stores about
 /// `PART * ln(uptime / STEP_US)` arrivals for each replica. After a year, this number is about 170.
-const PART: u64 = 8;
+const AGE_DIVISOR: u64 = 8;
 /// The maximum expected difference between the timestamp of a live op and its arrival time, if all clocks are correct.
 pub const STAMP_ERROR_MS: u64 = 1_000;
 
@@ -38,7 +38,7 @@ struct Arrival {
 /// The times at which the ops of each replica arrived at this node. From them, the node computes the age of a value,
 /// for example for a time to live, without having to trust the clock of the writer.
 #[derive(Debug, Default)]
-pub struct Arrivals {
+pub struct ArrivalTimes {
     /// The arrivals of each replica's ops, oldest first.
     by_replica: BTreeMap<Slot, Vec<Arrival>>,
     /// Indexed by slot: for each replica that will never write again, all its arrivals merged into one.
@@ -48,13 +48,13 @@ pub struct Arrivals {
     hooks: Hooks,
 }
 
-impl Arrivals {
+impl ArrivalTimes {
     pub(super) fn new(hooks: Hooks) -> Self {
         Self { hooks, ..Self::default() }
     }
 
     /// Records when the ops of a replica up to `seq` arrived.
-    pub(super) fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
+    pub(super) fn record(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
         // Most replicas have ended, and get no second arrival.
         let arrivals = self.by_replica.entry(replica).or_insert_with(|| {
             self.ended
@@ -71,13 +71,13 @@ impl Arrivals {
             }
             _ => {
                 arrivals.push(Arrival { seq, at_us: now.mono_us, first_us: now.mono_us, live });
-                thin(arrivals, now.mono_us);
+                merge_old_arrivals(arrivals, now.mono_us);
             }
         }
     }
 
     /// Merges the arrivals of each replica that has ended for good, which takes a fraction of the memory.
-    pub(super) fn end(&mut self, has_ended: impl Fn(Slot) -> bool) {
+    pub(super) fn compact_ended(&mut self, has_ended: impl Fn(Slot) -> bool) {
         for (slot, arrivals) in self.by_replica.extract_if(.., |slot, _| has_ended(*slot)) {
             self.ended.resize(self.ended.len().max(slot.index() + 1), None);
             let merge = |a: Arrival, b: Arrival| Arrival { first_us: a.first_us, live: a.live && b.live, ..b };
@@ -113,21 +113,22 @@ impl Arrivals {
     pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
         let creations = &leftovers::creations(document);
         let cells = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key));
-        let entries = cells.flat_map(|cell| cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)));
+        let entries =
+            cells.flat_map(|cell| cell.live_entries().filter(move |entry| !creations.is_lost(cell.key, entry)));
         entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
     }
 
     /// Returns the age of a cell's value in ms, as this node measures it. If the cell has concurrent values, the oldest
     /// one counts, because readers may see any of them.
     pub fn cell_age_ms(&self, cell: CellRef<'_>, now: Now) -> Option<u64> {
-        cell.valued().map(|entry| self.op_age_ms(entry.dot, entry.at, now)).max()
+        cell.live_entries().map(|entry| self.op_age_ms(entry.dot, entry.at, now)).max()
     }
 
     /// Records the arrival of ops that did not come in live batches. Call this after a start and after a catch-up.
-    pub(super) fn note_caught_up(&mut self, clock: &Clock, now: Now) {
+    pub(super) fn record_catch_up(&mut self, clock: &Clock, now: Now) {
         let before = std::mem::replace(&mut self.caught_up, clock.clone());
         for (replica, seq) in clock.above(&before) {
-            self.note(replica, seq, false, now);
+            self.record(replica, seq, false, now);
         }
     }
 
@@ -151,14 +152,14 @@ impl Arrivals {
 
 /// Merges old arrivals that are close together. Merging costs accuracy only if the clock of a writer is wrong. The
 /// error is at most an eighth of the op's age.
-fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
+fn merge_old_arrivals(arrivals: &mut Vec<Arrival>, now_us: u64) {
     let mut n = 1;
     while n + 1 < arrivals.len() {
         let before = arrivals[n - 1];
         let joined = arrivals[n];
         let next = arrivals[n + 1];
         // `joined` may contain arrivals that were merged earlier. All of them came after `before`.
-        if joined.live == next.live && next.at_us - before.at_us < (now_us - next.at_us) / PART {
+        if joined.live == next.live && next.at_us - before.at_us < (now_us - next.at_us) / AGE_DIVISOR {
             arrivals[n + 1].first_us = joined.first_us;
             arrivals.remove(n);
         } else {
@@ -183,8 +184,8 @@ mod tests {
 
     #[test]
     fn the_age_of_a_live_op_does_not_depend_on_the_clock_of_its_writer() {
-        let mut arrivals = Arrivals::default();
-        arrivals.note(Slot(1), 5, true, now(1_000));
+        let mut arrivals = ArrivalTimes::default();
+        arrivals.record(Slot(1), 5, true, now(1_000));
         for stamp_ms in [0, now(0).wall_ms - HOUR_MS, now(0).wall_ms + HOUR_MS] {
             assert_eq!(arrivals.op_age_ms(dot(5), HybridTime::from_ms(stamp_ms), now(8_000)), 7_000);
         }
@@ -192,16 +193,16 @@ mod tests {
 
     #[test]
     fn an_op_that_arrives_soon_after_another_keeps_its_own_age() {
-        let mut arrivals = Arrivals::default();
-        [(1, 1_000), (2, 1_090)].into_iter().for_each(|(seq, ms)| arrivals.note(Slot(1), seq, true, now(ms)));
+        let mut arrivals = ArrivalTimes::default();
+        [(1, 1_000), (2, 1_090)].into_iter().for_each(|(seq, ms)| arrivals.record(Slot(1), seq, true, now(ms)));
         let age_ms = |seq, ms| arrivals.op_age_ms(dot(seq), HybridTime::from_ms(now(ms).wall_ms), now(5_000));
         assert_eq!((age_ms(1, 1_000), age_ms(2, 1_090)), (4_000, 3_910));
     }
 
     #[test]
     fn an_op_from_a_catch_up_has_the_higher_age_of_stamp_and_arrival() {
-        let mut arrivals = Arrivals::default();
-        arrivals.note(Slot(1), 5, false, now(1_000));
+        let mut arrivals = ArrivalTimes::default();
+        arrivals.record(Slot(1), 5, false, now(1_000));
         let age_ms = |stamp_ms| arrivals.op_age_ms(dot(3), HybridTime::from_ms(stamp_ms), now(8_000));
         assert_eq!(age_ms(now(0).wall_ms - HOUR_MS), HOUR_MS + 8_000);
         assert_eq!(age_ms(now(0).wall_ms + HOUR_MS), 7_000, "the writer's clock is ahead");
@@ -209,12 +210,12 @@ mod tests {
 
     #[test]
     fn a_year_of_arrivals_needs_few_entries_and_ages_stay_accurate() {
-        let mut arrivals = Arrivals::default();
+        let mut arrivals = ArrivalTimes::default();
         // A heartbeat every two seconds for a day, then a heartbeat every hour.
         let mut times: Vec<u64> = (0..43_200).map(|n| n * 2_000).collect();
         times.extend((25..8_760).map(|hour| hour * HOUR_MS));
         for (seq, at_ms) in (1..).zip(&times) {
-            arrivals.note(Slot(1), seq, true, now(*at_ms));
+            arrivals.record(Slot(1), seq, true, now(*at_ms));
         }
         assert!(arrivals.by_replica[&Slot(1)].len() < 200, "{}", arrivals.by_replica[&Slot(1)].len());
         let end = now(8_760 * HOUR_MS);

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::message::Refusal;
-use super::rows::persist::Tree;
+use super::message::LinkRefusal;
+use super::rows::persist::StoreTree;
 use super::test_cluster::{TestCluster, load};
-use super::write::{Planned, WriteError};
-use super::{Awaited, Event, Incident, Loaded, Replica};
+use super::write::{PlannedWrite, WriteError};
+use super::{AwaitedDurability, Event, Incident, LoadedStore, Replica};
 use crate::clock::NodeId;
 use crate::document::batch::OPS_MAX;
-use crate::document::draft::Drafts;
+use crate::document::draft::EditDrafts;
 use crate::document::{Address, Edit, PlanError, Write};
 
 /// The number of set elements in the large test document. They do not fit into one batch.
@@ -36,10 +36,10 @@ fn follows_at_once(world: &mut TestCluster, before: &serde_json::Value) {
             let seen = world.get(1, "disks/1");
             assert!(seen == *before || seen == after, "a part of a transaction is visible: {seen}");
         }
-        world.pass(100);
+        world.advance_time(100);
     }
     assert_eq!(world.get(1, "disks/1"), after);
-    assert!(world.agree());
+    assert!(world.has_converged());
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_document_larger_than_a_batch_is_deleted_emptied_and_replaced_atomically() {
         follows_at_once(&mut world, &before);
         world.restart(0, None);
         world.settle();
-        assert!(world.agree());
+        assert!(world.has_converged());
     }
 }
 
@@ -93,7 +93,7 @@ fn a_concurrent_write_survives_the_deletion_of_a_large_document() {
     world.write(1, "disks/1", Write::Put(fields.clone()));
     world.heal();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert!(world.get(0, "disks/1") == json!(fields), "the whole document that was put");
 }
 
@@ -102,7 +102,7 @@ fn a_new_node_cannot_join_with_a_name_that_is_in_use() {
     let mut world = TestCluster::new(2);
     let twin = world.join_as("n1");
     world.settle();
-    let refused = |event: &Event| matches!(event, Event::Refused { refusal: Refusal::NameTaken { .. }, .. });
+    let refused = |event: &Event| matches!(event, Event::Refused { refusal: LinkRefusal::NameTaken { .. }, .. });
     assert!(world.nodes[twin].events.iter().any(refused));
     assert_eq!(world.replica(twin).cluster(), None);
     assert_eq!(world.replica(0).members().iter().count(), 2);
@@ -115,7 +115,7 @@ fn founders(world: &mut TestCluster, lists: &[&[usize]]) -> Vec<usize> {
     for _ in 0..3 {
         let founds = |world: &mut TestCluster, node: usize| {
             let listed: Vec<NodeId> = lists[node].iter().map(|other| world.id(*other)).collect();
-            let founds = world.nodes[node].replica.founds_for(Some(&listed), world.now);
+            let founds = world.nodes[node].replica.should_found_cluster(Some(&listed), world.now);
             world.carry_out(node);
             founds
         };
@@ -147,7 +147,7 @@ fn hosts_whose_lists_differ_create_one_cluster() {
 #[test]
 fn a_host_with_a_damaged_store_creates_no_cluster_and_the_others_wait() {
     let mut world = TestCluster::without_cluster(2);
-    world.damaged = Some(Loaded::default());
+    world.damaged = Some(LoadedStore::default());
     world.restart(1, None);
     world.settle();
     assert!(founders(&mut world, &[&[1], &[0]]).is_empty());
@@ -171,10 +171,10 @@ fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     world.settle();
     assert_eq!(world.replica(0).membership().unreachable().len(), 3);
     assert_eq!(world.replica(4).membership().unreachable().len(), 2);
-    assert!(!world.agree());
+    assert!(!world.has_converged());
     world.heal();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(world.get(4, "vms/c"), json!({"n": 220}));
     assert_eq!(world.get(0, "vms/right-19"), json!({"n": 19}));
     assert_eq!(world.replica(3).view("disks/1").unwrap().siblings["state"].len(), 2);
@@ -192,7 +192,7 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
     world.heal();
     let before = world.sent_bytes;
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     // The voter's first overview on the new link names both nodes.
     let heartbeats = 2 * 25 * 65;
     let reached = 2 * 32;
@@ -214,7 +214,7 @@ fn tombstones_are_deleted_once_every_member_has_them() {
     for node in 0..3 {
         assert_eq!(world.replica(node).state().counts().tombstones, 0, "node {node}");
     }
-    assert!(world.agree());
+    assert!(world.has_converged());
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn a_restored_disk_reuses_no_dot_and_is_noticed() {
     world.restart(1, Some(old));
     world.incr(1, "vms/c", 1);
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(world.get(0, "vms/c"), json!({"n": 3}));
     let rolled_back = |event: &Event| matches!(event, Event::Incident(Incident::RolledBack { .. }));
     assert_eq!(world.nodes[1].events.iter().filter(|e| rolled_back(e)).count(), 1);
@@ -254,7 +254,7 @@ fn a_missing_or_altered_row_is_found_at_the_next_start() {
     }
     let disk = world.disk(0);
     assert!(load(&disk).is_ok());
-    for key in disk.keys().filter(|(tree, _)| matches!(tree, Tree::Cells)) {
+    for key in disk.keys().filter(|(tree, _)| matches!(tree, StoreTree::Cells)) {
         let mut damaged = disk.clone();
         damaged.remove(key);
         assert!(load(&damaged).is_err(), "a missing page went unnoticed");
@@ -292,7 +292,7 @@ fn writes_that_are_made_together_see_each_other_and_share_a_commit() {
     let replica = &mut world.nodes[0].replica;
     let address = Address::new("docs", "1").unwrap();
     replica.write_together(now, |replica| {
-        let mut write = |write| replica.write(&[(address.clone(), write)], Awaited::Here, now).is_ok();
+        let mut write = |write| replica.write(&[(address.clone(), write)], AwaitedDurability::Here, now).is_ok();
         let put = Write::Put(serde_json::Map::new());
         assert_eq!([write(Write::Delete), write(put), write(Write::Delete)], [false, true, true]);
         assert!(replica.take_disk_write().is_none());
@@ -300,7 +300,7 @@ fn writes_that_are_made_together_see_each_other_and_share_a_commit() {
     assert!(replica.take_disk_write().is_some());
 }
 
-fn plan_apart(replica: &Replica, writes: &[(Address, Write)]) -> Planned {
+fn plan_apart(replica: &Replica, writes: &[(Address, Write)]) -> PlannedWrite {
     replica.write_snapshot(writes.iter().map(|(address, _)| address)).plan(writes).unwrap()
 }
 
@@ -319,9 +319,9 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     world.put(1, "docs/3", json!({ "a": 1 }));
     let now = world.now;
     let replica = &mut world.nodes[1].replica;
-    assert!(replica.is_current(&planned));
-    replica.write_planned(&writes, planned, Awaited::Here, now).unwrap();
-    assert!(!replica.is_current(&late));
+    assert!(replica.is_plan_current(&planned));
+    replica.write_planned(&writes, planned, AwaitedDurability::Here, now).unwrap();
+    assert!(!replica.is_plan_current(&late));
     world.carry_out(1);
     world.settle();
     for node in 0..2 {
@@ -339,8 +339,8 @@ fn a_batch_that_writes_a_document_twice_is_applied_after_another_write() {
     world.put(0, "docs/2", json!({ "a": 0 }));
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
-    assert!(replica.is_current(&planned));
-    replica.write_planned(&twice, planned, Awaited::Here, now).unwrap();
+    assert!(replica.is_plan_current(&planned));
+    replica.write_planned(&twice, planned, AwaitedDurability::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
     for node in 0..2 {
@@ -357,7 +357,7 @@ fn a_write_is_planned_again_after_a_policy_changed() {
     world.put(0, "docs/1", json!({ "a": 1 }));
     let planned = plan_apart(&world.nodes[0].replica, &writes);
     world.put(0, "policies/1", json!({ "definition": { "rules": [] } }));
-    assert!(!world.nodes[0].replica.is_current(&planned));
+    assert!(!world.nodes[0].replica.is_plan_current(&planned));
 }
 
 #[test]
@@ -371,17 +371,17 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
     let before = replica.own_seq();
-    let refused = replica.write_drafted(&writes, &Drafts::quick(), Awaited::Here, now).unwrap_err();
+    let refused = replica.write_drafted(&writes, &EditDrafts::quick(), AwaitedDurability::Here, now).unwrap_err();
     assert!(matches!(refused, WriteError::Plan { cause: PlanError::Undrafted, .. }), "{refused}");
     assert_eq!(replica.own_seq(), before);
 
     let planned = plan_apart(replica, &writes);
-    assert!(replica.is_current(&planned));
+    assert!(replica.is_plan_current(&planned));
     world.edit(1, "disks/1", splice(text.len(), "last"));
     world.settle();
-    assert!(!world.nodes[0].replica.is_current(&planned));
+    assert!(!world.nodes[0].replica.is_plan_current(&planned));
     let drafts = planned.into_drafts();
-    world.nodes[0].replica.write_drafted(&writes, &drafts, Awaited::Here, now).unwrap();
+    world.nodes[0].replica.write_drafted(&writes, &drafts, AwaitedDurability::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
     for node in 0..2 {

@@ -13,7 +13,7 @@ pub struct Config {
     /// A random value, new at each start of the process (rule R4).
     pub incarnation: Incarnation,
     /// The id of the cluster to create if the store has no cluster id. `None` for a node that joins a cluster.
-    pub found: Option<ClusterId>,
+    pub cluster_to_create: Option<ClusterId>,
     /// If true, the node joins the first cluster that it meets. If false, it refuses to join, and reports the other
     /// cluster as an error.
     pub joins: bool,
@@ -46,7 +46,7 @@ impl Config {
         Self {
             name,
             incarnation,
-            found: None,
+            cluster_to_create: None,
             joins: false,
             rebuilt: false,
             disk_id: 0,

@@ -7,14 +7,14 @@
 
 use std::ops::Deref;
 
-use super::arrivals::Arrivals;
-use super::keys::Identity;
+use super::arrivals::ArrivalTimes;
+use super::keys::ReplicaIdentity;
 use super::members::Membership;
 use super::members::fence::Fences;
 use super::members::peer::Peers;
 use super::message::Message;
 use super::outbox::Outbox;
-use super::outgoing::Group;
+use super::outgoing::OpenBatch;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Now};
@@ -26,15 +26,15 @@ use crate::document::batch::OpRef;
 pub(super) struct DataContext<'a> {
     pub now: Now,
     pub config: &'a Config,
-    pub own: &'a Identity,
+    pub own: &'a ReplicaIdentity,
     pub membership: &'a Membership,
     pub schemas: &'a Schemas,
     pub state: &'a mut State,
     pub hybrid: &'a mut HybridClock,
-    pub arrivals: &'a mut Arrivals,
+    pub arrivals: &'a mut ArrivalTimes,
     pub fences: &'a mut Fences,
-    pub group: &'a mut Group,
-    /// Only [`DataContext::links`] can send.
+    pub open_batch: &'a mut OpenBatch,
+    /// Only [`DataContext::link_context`] can send.
     pub peers: ReadOnly<'a, Peers>,
     pub out: &'a mut Outbox,
 }
@@ -44,12 +44,12 @@ pub(super) struct DataContext<'a> {
 pub(super) struct LinkContext<'a> {
     pub now: Now,
     pub config: &'a Config,
-    pub own: &'a Identity,
+    pub own: &'a ReplicaIdentity,
     pub membership: &'a Membership,
     pub state: ReadOnly<'a, State>,
     pub hybrid: &'a mut HybridClock,
     pub fences: &'a mut Fences,
-    pub group: ReadOnly<'a, Group>,
+    pub open_batch: ReadOnly<'a, OpenBatch>,
     pub peers: &'a mut Peers,
     pub out: &'a mut Outbox,
 }
@@ -73,12 +73,12 @@ impl<T> Deref for ReadOnly<'_, T> {
 }
 
 impl DataContext<'_> {
-    pub fn links(&mut self) -> LinkContext<'_> {
-        let Self { now, config, own, membership, state, hybrid, fences, group, peers, out, .. } = self;
+    pub fn link_context(&mut self) -> LinkContext<'_> {
+        let Self { now, config, own, membership, state, hybrid, fences, open_batch: group, peers, out, .. } = self;
         let state = ReadOnly(&mut **state);
         let group = ReadOnly(&mut **group);
         let peers = &mut *peers.0;
-        LinkContext { now: *now, config, own, membership, state, hybrid, fences, group, peers, out }
+        LinkContext { now: *now, config, own, membership, state, hybrid, fences, open_batch: group, peers, out }
     }
 }
 
@@ -95,20 +95,20 @@ impl LinkContext<'_> {
 
     /// Signs and sends the own ops that wait. Call this before you show this node's clock to anybody, so that the
     /// clock covers only whole batches.
-    pub fn flush_group(&mut self) {
-        self.seal_group(None);
+    pub fn flush_open_batch(&mut self) {
+        self.seal_open_batch(None);
         self.send_sealed();
     }
 
-    /// See [`Group::seal`].
-    pub fn seal_group(&mut self, last: Option<&OpRef<'_>>) {
-        if !self.group.is_empty() {
+    /// See [`OpenBatch::seal`].
+    pub fn seal_open_batch(&mut self, last: Option<&OpRef<'_>>) {
+        if !self.open_batch.is_empty() {
             self.send_sealed();
-            self.group.0.seal(last, self.own, self.state.0, self.out, self.now);
+            self.open_batch.0.seal(last, self.own, self.state.0, self.out, self.now);
         }
     }
 
     fn send_sealed(&mut self) {
-        self.group.0.send_sealed(self.own, self.membership.tree(), &self.state, self.peers, self.config, self.out);
+        self.open_batch.0.send_sealed(self.own, self.membership.tree(), &self.state, self.peers, self.config, self.out);
     }
 }

@@ -16,9 +16,9 @@ pub const SHARDS: usize = 4096;
 /// A set of shard numbers, as a bitmap. A shard is one of the [`SHARDS`] hash buckets of documents for which the
 /// fingerprint has a separate sum.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shards(Box<[u64; SHARDS / 64]>);
+pub struct ShardSet(Box<[u64; SHARDS / 64]>);
 
-impl Shards {
+impl ShardSet {
     pub const BYTES: usize = SHARDS / 8;
 
     pub fn none() -> Self {
@@ -56,7 +56,7 @@ impl Shards {
     }
 }
 
-impl FromIterator<usize> for Shards {
+impl FromIterator<usize> for ShardSet {
     fn from_iter<I: IntoIterator<Item = usize>>(shards: I) -> Self {
         let mut some = Self::none();
         shards.into_iter().for_each(|shard| some.insert(shard));

@@ -6,24 +6,24 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::arrivals::Arrivals;
+use super::arrivals::ArrivalTimes;
 use super::conflicts::Conflicts;
 use super::consensus::Consensus;
 use super::disk::persistence::Persistence;
-use super::keys::{Ed25519, Identity, Keys};
+use super::keys::{Ed25519, NodeKeys, ReplicaIdentity};
 use super::members::Membership;
 use super::members::fence::Fences;
 use super::members::member::Member;
 use super::members::peer::{Link, Peers};
 use super::outbox::Outbox;
-use super::outgoing::Group;
+use super::outgoing::OpenBatch;
 use super::replica::lend;
 use super::schemas::Schemas;
 use super::state::State;
 use super::write::LocalWrites;
-use super::{Awaited, Config, Event, LinkId, Loaded, Now, Output};
+use super::{AwaitedDurability, Config, Event, LinkId, LoadedStore, Now, Output};
 use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId};
-use crate::document::draft::Drafts;
+use crate::document::draft::EditDrafts;
 use crate::document::{Address, Write};
 
 /// A stand-in for a replica in the test of a single part. It only holds state, so nothing runs unless the test calls
@@ -31,15 +31,15 @@ use crate::document::{Address, Write};
 pub(super) struct Fixture {
     pub now: Now,
     pub config: Config,
-    pub own: Identity,
+    pub own: ReplicaIdentity,
     pub state: State,
     pub hybrid: HybridClock,
-    pub arrivals: Arrivals,
+    pub arrival_times: ArrivalTimes,
     pub out: Outbox,
     pub peers: Peers,
     pub membership: Membership,
     pub fences: Fences,
-    pub group: Group,
+    pub group: OpenBatch,
     pub consensus: Consensus,
     pub schemas: Schemas,
     pub conflicts: Conflicts,
@@ -51,22 +51,22 @@ impl Fixture {
     pub fn new(n: u8) -> Self {
         let now = Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 };
         let config = Config { max_clock_skew_ms: 500, ..Config::detached(format!("n{n}"), Incarnation([n; 16])) };
-        let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[n; 32]));
+        let keys: Arc<dyn NodeKeys> = Arc::new(Ed25519::from_seed(&[n; 32]));
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
-        let loaded = Loaded { cluster: Some(ClusterId([9; 16])), ..Loaded::default() };
+        let loaded = LoadedStore { cluster: Some(ClusterId([9; 16])), ..LoadedStore::default() };
         let membership = Membership::load(loaded.cluster, loaded.data_flag, now);
-        let Loaded { mut state, log, .. } = loaded;
+        let LoadedStore { mut state, log, .. } = loaded;
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);
-        let own = Identity { id, slot: state.intern(id).unwrap(), keys, started_ms: now.wall_ms };
+        let own = ReplicaIdentity { id, slot: state.intern(id).unwrap(), keys, started_ms: now.wall_ms };
         Self {
             now,
             hybrid: HybridClock::new(config.max_clock_skew_ms),
-            arrivals: Arrivals::default(),
+            arrival_times: ArrivalTimes::default(),
             out: Outbox::new(&config.limits),
             peers: Peers::default(),
             membership,
             fences: Fences::load(BTreeMap::new(), Default::default(), &own),
-            group: Group::new(own.slot),
+            group: OpenBatch::new(own.slot),
             consensus: Consensus::load(BTreeMap::new(), 0, id, std::iter::empty()),
             schemas: Schemas::default(),
             conflicts: Conflicts::default(),
@@ -99,8 +99,10 @@ impl Fixture {
         let mut local = LocalWrites::new();
         let address = Address::parse(document).unwrap();
         let cx = &mut lend!(data, self, self.now);
-        let ops = local.plan(&[(address.clone(), Write::Put(fields))], &Drafts::inline(), cx).unwrap();
-        local.commit(&Vec::from_iter(ops.into_iter().map(|(_, op)| (&address, op))), Awaited::Here, cx).unwrap();
+        let ops = local.plan(&[(address.clone(), Write::Put(fields))], &EditDrafts::inline(), cx).unwrap();
+        local
+            .commit(&Vec::from_iter(ops.into_iter().map(|(_, op)| (&address, op))), AwaitedDurability::Here, cx)
+            .unwrap();
     }
 
     pub fn get(&self, document: &str) -> Json {

@@ -15,17 +15,17 @@ pub const ENABLED: bool = cfg!(debug_assertions);
 pub struct Hooks {
     mutant: Option<Mutant>,
     rare: u8,
-    dice: Dice,
+    rng: RarePathRng,
     indexes: &'static [(&'static str, &'static [&'static str])],
     levels_behind: u64,
 }
 
-/// The state of the random generator that decides when [`Hooks::rare`] takes a rare path. It is atomic only so that it
+/// The state of the random generator that decides when [`Hooks::takes_rare_path`] takes a rare path. It is atomic only so that it
 /// can advance behind a shared reference, because the parts of the engine cannot change their settings.
 #[derive(Debug, Default)]
-struct Dice(AtomicU64);
+struct RarePathRng(AtomicU64);
 
-impl Clone for Dice {
+impl Clone for RarePathRng {
     fn clone(&self) -> Self {
         Self(AtomicU64::new(self.0.load(Relaxed)))
     }
@@ -35,7 +35,7 @@ impl Hooks {
     /// Some code paths are always allowed but rarely needed. `rare / 256` is the probability of taking such a path. If
     /// `rare` is 0, the path is taken only when it is needed.
     pub fn new(mutant: Option<Mutant>, rare: u8, seed: u64) -> Self {
-        Self { mutant, rare, dice: Dice(AtomicU64::new(seed)), ..Self::default() }
+        Self { mutant, rare, rng: RarePathRng(AtomicU64::new(seed)), ..Self::default() }
     }
 
     /// Gives indexes to collections whose schemas declare none. This hook also works in a release build.
@@ -72,13 +72,13 @@ impl Hooks {
 
     /// True if a test wants the rare path to be taken this time.
     #[inline(always)]
-    pub fn rare(&self) -> bool {
+    pub fn takes_rare_path(&self) -> bool {
         if !ENABLED || self.rare == 0 {
             return false;
         }
         // A multiplier of Steele and Vigna for 64-bit congruential generators; the upper bits are good enough here.
-        let next = self.dice.0.load(Relaxed).wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
-        self.dice.0.store(next, Relaxed);
+        let next = self.rng.0.load(Relaxed).wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
+        self.rng.0.store(next, Relaxed);
         ((next >> 56) as u8) < self.rare
     }
 }

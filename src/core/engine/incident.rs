@@ -159,7 +159,7 @@ impl Incident {
     }
 
     /// True if this node keeps refusing the writes of a replica after the incident.
-    pub(super) fn lasts(&self) -> bool {
+    pub(super) fn is_persistent(&self) -> bool {
         matches!(self, Self::Fenced { .. } | Self::Discarded { .. } | Self::Forked { .. } | Self::Forged { .. })
     }
 }

@@ -13,14 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use super::conflicts::{Conflicts, Documents};
+use super::conflicts::{Conflicts, DocumentReader};
 use super::hooks::Hooks;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Mutant};
 use crate::document::address::collection_of;
 use crate::document::{Document, Schema};
-use crate::query::{Index, Key, Path, Reader, Source};
+use crate::query::{FieldPath, FieldReader, FieldReaderContext, SecondaryIndex, SortKey};
 
 /// Reading a contested field takes as long as reading this many plain fields.
 const CONTESTED_COST: usize = 32;
@@ -39,24 +39,24 @@ const BUDGET_PER_INDEXES: usize = 8;
 #[derive(Debug)]
 pub struct FieldIndex {
     /// The indexed field, or a part of it.
-    pub path: Path,
+    pub path: FieldPath,
     /// Finds documents by the value at one path.
-    pub index: Index,
+    pub index: SecondaryIndex,
 }
 
 /// The indexes of all collections.
 #[derive(Debug, Default)]
-pub struct Indexes {
-    tables: BTreeMap<Box<str>, Table>,
+pub struct SecondaryIndexes {
+    tables: BTreeMap<Box<str>, CollectionIndexes>,
     /// The position in the feed of changes. It matters only while there are tables.
     position: u64,
-    /// The changed documents that wait for [`Indexes::index_touched`], with their numbers.
+    /// The changed documents that wait for [`SecondaryIndexes::index_touched`], with their numbers.
     touched: Vec<(Arc<str>, u32)>,
     /// Their approximate size.
     group_bytes: usize,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
-    dropped: Vec<Dropped>,
+    dropped: Vec<DroppedIndex>,
     /// The collections whose indexes did not fit into the memory.
     given_up: BTreeSet<Box<str>>,
     /// Counts the steps that changed an index.
@@ -65,53 +65,54 @@ pub struct Indexes {
 
 /// The indexes of one collection.
 #[derive(Debug, Default)]
-struct Table {
+struct CollectionIndexes {
     /// `collection/`.
     prefix: String,
     schema: Arc<Schema>,
     indexes: Vec<FieldIndex>,
     /// While the indexes are built: the last name that is indexed, or "" at the start.
     built_to: Option<Arc<str>>,
-    pending: Pending,
-    /// The keys that [`Table::set_staged`] will set: for each document, one for each index. Empty between two portions.
-    staged: Vec<(u32, Option<Key>)>,
+    pending: DirtyDocumentNumbers,
+    /// The keys that [`CollectionIndexes::set_staged`] will set: for each document, one for each index. Empty between two portions.
+    staged: Vec<(u32, Option<SortKey>)>,
 }
 
 /// The dirty set of one collection: the changed documents that still need indexing, by their numbers in the state. The
 /// bitmap ensures that each document is listed only once.
 #[derive(Debug, Default)]
-struct Pending {
+struct DirtyDocumentNumbers {
     numbers: Vec<u32>,
     bits: Vec<u64>,
 }
 
 /// An index that is no longer used, and whose memory is freed in portions. Freeing a million keys at once would stop
 /// the node for too long.
-struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
+struct DroppedIndex(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
 /// The fields of the replica that the indexes borrow for one call. The state is mutable only so that they can read its
 /// feed of changes. Indexing changes no cell.
-pub(super) struct Context<'a> {
+pub(super) struct IndexingContext<'a> {
     pub config: &'a Config,
     pub schemas: &'a Schemas,
     pub conflicts: &'a Conflicts,
     pub state: &'a mut State,
 }
 
-impl Indexes {
+impl SecondaryIndexes {
     /// The indexes of a collection that a search may use. Empty while they are behind, so call
     /// [`Replica::index_recent`](super::Replica::index_recent) first.
-    pub fn of(&self, collection: &str, documents: Documents<'_>) -> &[FieldIndex] {
+    pub fn of(&self, collection: &str, documents: DocumentReader<'_>) -> &[FieldIndex] {
         let is_settled = self.unindexed(documents.state).next().is_none();
-        let is_ready =
-            |table: &&Table| is_settled && !table.has_work() && !documents.conflicts.is_behind_in(&table.prefix);
+        let is_ready = |table: &&CollectionIndexes| {
+            is_settled && !table.has_work() && !documents.conflicts.is_behind_in(&table.prefix)
+        };
         self.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
     }
 
     /// True if the indexes of a collection lack only recent writes. `Replica::index_recent` then has work to do.
-    pub fn lacks_recent(&self, collection: &str, documents: Documents<'_>) -> bool {
+    pub fn lacks_recent(&self, collection: &str, documents: DocumentReader<'_>) -> bool {
         let few = documents.config.limits.indexed_at_once;
-        let is_near = |table: &&Table| table.built_to.is_none() && table.pending.numbers.len() <= few;
+        let is_near = |table: &&CollectionIndexes| table.built_to.is_none() && table.pending.numbers.len() <= few;
         self.tables
             .get(collection)
             .filter(is_near)
@@ -124,11 +125,14 @@ impl Indexes {
     }
 
     /// Returns true if this document waits to be indexed, so its keys may be out of date.
-    pub fn awaits(&self, name: &str, number: u32, documents: Documents<'_>) -> bool {
-        let awaits =
-            |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
+    pub fn is_pending(&self, name: &str, number: u32, documents: DocumentReader<'_>) -> bool {
+        let awaits = |table: &CollectionIndexes| {
+            table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last)
+        };
         let is_touched = self.unindexed(documents.state).any(|touched| touched == number);
-        is_touched || documents.conflicts.may_wait(name) || self.tables.get(collection_of(name)).is_some_and(awaits)
+        is_touched
+            || documents.conflicts.may_need_check(name)
+            || self.tables.get(collection_of(name)).is_some_and(awaits)
     }
 
     /// The numbers of the documents that have changed since they were last indexed or became pending.
@@ -154,7 +158,7 @@ impl Indexes {
     }
 
     /// The collections whose indexes did not fit into the memory.
-    pub fn given_up(&self) -> impl Iterator<Item = &str> {
+    pub fn over_budget_collections(&self) -> impl Iterator<Item = &str> {
         self.given_up.iter().map(|collection| &**collection)
     }
 
@@ -164,7 +168,7 @@ impl Indexes {
     }
 
     /// Indexes one portion of the recent writes, for a search of this collection. Call this only between two steps.
-    pub(super) fn index_recent(&mut self, collection: &str, cx: &mut Context<'_>) {
+    pub(super) fn index_recent(&mut self, collection: &str, cx: &mut IndexingContext<'_>) {
         let mut left = self.index_touched(cx);
         if let Some(table) = self.tables.get_mut(collection) {
             self.version += 1;
@@ -174,14 +178,14 @@ impl Indexes {
     }
 
     /// Declares the indexes of all collections, after a start.
-    pub(super) fn declare_all(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn declare_all(&mut self, cx: &mut IndexingContext<'_>) {
         let with_schema = cx.schemas.active().map(|(collection, _)| collection);
         let collections: Vec<String> = with_schema.chain(cx.config.hooks.indexed()).map(str::to_owned).collect();
         collections.iter().for_each(|collection| self.declare(collection, cx));
     }
 
     /// Follows a change of a schema. All documents are read again, because a new type can change their values.
-    pub(super) fn declare(&mut self, collection: &str, cx: &mut Context<'_>) {
+    pub(super) fn declare(&mut self, collection: &str, cx: &mut IndexingContext<'_>) {
         let schema = cx.schemas.of(collection).0.clone();
         let names: Vec<&str> = match &schema.index[..] {
             [] => cx.config.hooks.indexes(collection, cx.schemas.hash(collection)).to_vec(),
@@ -192,17 +196,17 @@ impl Indexes {
             cx.state.read_changes(&mut self.position);
         }
         self.given_up.remove(collection);
-        let Table { indexes: mut old, pending, .. } = self.tables.remove(collection).unwrap_or_default();
-        let keep_or_create = |path: Path| match old.iter().position(|index| index.path == path) {
+        let CollectionIndexes { indexes: mut old, pending, .. } = self.tables.remove(collection).unwrap_or_default();
+        let keep_or_create = |path: FieldPath| match old.iter().position(|index| index.path == path) {
             Some(at) => old.swap_remove(at),
-            None => FieldIndex { path, index: Index::default() },
+            None => FieldIndex { path, index: SecondaryIndex::default() },
         };
-        let indexes: Vec<FieldIndex> = names.into_iter().map(Path::dotted).map(keep_or_create).collect();
-        self.dropped.extend(old.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
+        let indexes: Vec<FieldIndex> = names.into_iter().map(FieldPath::parse).map(keep_or_create).collect();
+        self.dropped.extend(old.into_iter().map(|old| DroppedIndex(Box::new(old.index.drop_incrementally()))));
         if !indexes.is_empty() {
             let prefix = format!("{collection}/");
             let built_to = Some("".into());
-            let table = Table { prefix, schema, indexes, built_to, pending, staged: Vec::new() };
+            let table = CollectionIndexes { prefix, schema, indexes, built_to, pending, staged: Vec::new() };
             self.tables.insert(collection.into(), table);
             self.has_new = true;
         } else if self.tables.is_empty() {
@@ -212,7 +216,7 @@ impl Indexes {
 
     /// Indexes one portion of the documents that changed since the last call. The others become pending. Returns the
     /// unused part of the portion.
-    fn index_touched(&mut self, cx: &mut Context<'_>) -> usize {
+    fn index_touched(&mut self, cx: &mut IndexingContext<'_>) -> usize {
         let mut left = cx.config.limits.indexed_at_once;
         if self.tables.is_empty() {
             return left;
@@ -236,12 +240,12 @@ impl Indexes {
     }
 
     /// Does the indexing that is due at the end of a step. Call this after the changed documents were checked.
-    pub(super) fn index_if_due(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn index_if_due(&mut self, cx: &mut IndexingContext<'_>) {
         if self.tables.is_empty() {
             return;
         }
         self.read_changes(cx.state);
-        let last = self.touched.last().and_then(|(_, number)| cx.state.numbered(*number));
+        let last = self.touched.last().and_then(|(_, number)| cx.state.visible_by_number(*number));
         self.group_bytes += last.map_or(0, |(_, document)| document.live_bytes());
         if self.touched.len() >= cx.config.limits.indexed_together || self.group_bytes >= GROUP_BYTES_MAX {
             self.index_touched(cx);
@@ -252,15 +256,15 @@ impl Indexes {
         }
     }
 
-    /// True if [`Indexes::index_backlog`] has work to do.
+    /// True if [`SecondaryIndexes::index_backlog`] has work to do.
     pub(super) fn has_backlog(&self, hooks: &Hooks) -> bool {
-        let is_due = |table: &Table| table.has_work() && !table.schema.index.is_empty();
+        let is_due = |table: &CollectionIndexes| table.has_work() && !table.schema.index.is_empty();
         let is_simulated = hooks.indexed().next().is_some();
         !is_simulated && !self.dropped.is_empty() || self.tables.values().any(is_due)
     }
 
     /// Does one portion of the remaining work.
-    pub(super) fn index_backlog(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn index_backlog(&mut self, cx: &mut IndexingContext<'_>) {
         let mut left = cx.config.limits.indexed_at_once;
         if self.dropped.last_mut().is_some_and(|dropped| dropped.0.nth(left).is_none()) {
             self.dropped.pop();
@@ -278,18 +282,18 @@ impl Indexes {
         }
     }
 
-    fn give_up_if_too_large(&mut self, collection: Box<str>, cx: &Context<'_>) {
+    fn give_up_if_too_large(&mut self, collection: Box<str>, cx: &IndexingContext<'_>) {
         let (used, max) = self.bytes(cx.config, cx.state);
         if used > max {
             let indexes = self.tables.remove(&collection).unwrap_or_default().indexes;
-            self.dropped.extend(indexes.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
+            self.dropped.extend(indexes.into_iter().map(|old| DroppedIndex(Box::new(old.index.drop_incrementally()))));
             self.given_up.insert(collection);
             self.touched.retain(|_| !self.tables.is_empty());
         }
     }
 }
 
-fn index_pending(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
+fn index_pending(table: &mut CollectionIndexes, left: &mut usize, cx: &IndexingContext<'_>) {
     while *left > 0
         && let Some(number) = table.pending.pop()
     {
@@ -297,10 +301,10 @@ fn index_pending(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
     }
 }
 
-fn build(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
+fn build(table: &mut CollectionIndexes, left: &mut usize, cx: &IndexingContext<'_>) {
     let Some(last) = table.built_to.take() else { return };
     let mut done = &last;
-    for (name, number) in cx.state.numbers(&table.prefix, Some(&last)) {
+    for (name, number) in cx.state.numbers_with_prefix(&table.prefix, Some(&last)) {
         if *left == 0 {
             table.built_to = Some(done.clone());
             return;
@@ -311,11 +315,12 @@ fn build(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
 }
 
 /// Stages the keys of one document, or its removal. Returns the cost, in plain fields.
-fn index_document(table: &mut Table, number: u32, cx: &Context<'_>) -> usize {
+fn index_document(table: &mut CollectionIndexes, number: u32, cx: &IndexingContext<'_>) -> usize {
     if table.staged.len() >= STAGED_MAX {
         table.set_staged();
     }
-    let Some((name, document)) = cx.state.numbered(number).filter(|(name, _)| name.starts_with(&table.prefix)) else {
+    let Some((name, document)) = cx.state.visible_by_number(number).filter(|(name, _)| name.starts_with(&table.prefix))
+    else {
         if !cx.config.planted(Mutant::IndexKeepsDeleted) {
             table.staged.extend(table.indexes.iter().map(|_| (number, None)));
         }
@@ -326,17 +331,18 @@ fn index_document(table: &mut Table, number: u32, cx: &Context<'_>) -> usize {
         return 1;
     }
     let resolve = |name: &str, document: &Document| {
-        Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: cx.conflicts }
-            .show(name, document)
+        DocumentReader { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: cx.conflicts }
+            .view_of(name, document)
     };
-    let source = Source { schema: &table.schema, replica_table: cx.state.replica_table(), resolve: &resolve };
-    let reader = Reader::new(source, name, document);
+    let source =
+        FieldReaderContext { schema: &table.schema, replica_table: cx.state.replica_table(), resolve: &resolve };
+    let reader = FieldReader::new(source, name, document);
     table.staged.extend(table.indexes.iter().map(|field| (number, Some(reader.index_key(&field.path)))));
     let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };
     table.indexes.len() + reader.decoded_bytes() / BYTES_PER_COST + resolving
 }
 
-impl Table {
+impl CollectionIndexes {
     fn set_staged(&mut self) {
         let count = self.indexes.len();
         for (at, field) in self.indexes.iter().enumerate() {
@@ -352,7 +358,7 @@ impl Table {
     }
 }
 
-impl Pending {
+impl DirtyDocumentNumbers {
     fn contains(&self, number: u32) -> bool {
         self.bits.get(number as usize / 64).is_some_and(|word| (word >> (number % 64)) & 1 == 1)
     }
@@ -372,7 +378,7 @@ impl Pending {
     }
 }
 
-impl fmt::Debug for Dropped {
+impl fmt::Debug for DroppedIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Dropped")
     }
@@ -390,13 +396,17 @@ mod tests {
     fn a_step_indexes_fewer_documents_if_their_fields_are_large() {
         for (list, is_built_at_once) in [(vec![0; 1], true), (vec![0; 1_900], false)] {
             let mut node = Fixture::new(1);
-            let mut indexes = Indexes::default();
+            let mut indexes = SecondaryIndexes::default();
             (0..40).for_each(|n| node.put(&format!("c/{n}"), json!({ "x": list })));
-            let index = ["x.a", "x.b"].map(|name| FieldIndex { path: Path::dotted(name), index: Index::default() });
+            let index = ["x.a", "x.b"]
+                .map(|name| FieldIndex { path: FieldPath::parse(name), index: SecondaryIndex::default() });
             let prefix = "c/".to_owned();
             let built_to = Some("".into());
             node.state.read_changes(&mut indexes.position);
-            indexes.tables.insert("c".into(), Table { prefix, built_to, indexes: index.into(), ..Default::default() });
+            indexes.tables.insert(
+                "c".into(),
+                CollectionIndexes { prefix, built_to, indexes: index.into(), ..Default::default() },
+            );
             indexes.index_backlog(&mut lend!(indexes, node));
             assert_eq!(!indexes.of("c", lend!(documents, node)).is_empty(), is_built_at_once);
         }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::Incident;
-use super::message::Refusal;
+use super::message::LinkRefusal;
 use super::paxos::lock::RequestId;
 use super::paxos::{QuorumRequestId, QuorumResult, Voters};
 use super::rows::persist::DiskWrite;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::conflict::Conflict;
-use crate::conflict::detect::{BrokenRules, RuleCheck};
+use crate::conflict::detect::{BrokenRules, CrossDocumentCheck};
 
 /// The current time. The caller passes it to the replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -34,7 +34,7 @@ pub struct LinkId(pub u64);
 /// The id of one disk write. The replica issues it in [`Output::Persist`], and the caller passes it back when the write
 /// is durable or has failed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Ticket(pub u64);
+pub struct DiskWriteId(pub u64);
 
 /// The status of a peer, as this node sees it. Failure detection never evicts a member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
@@ -52,7 +52,7 @@ pub enum Liveness {
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The node has seen routine events, such as an alert. The audit records them.
-    Observed(Vec<crate::history::audit::Entry>),
+    Observed(Vec<crate::history::audit::AuditEntry>),
     /// A link to a peer is open.
     LinkUp {
         /// The other node.
@@ -89,18 +89,18 @@ pub enum Input {
     /// This write is on the disk.
     Persisted {
         /// Identifies the write.
-        ticket: Ticket,
+        ticket: DiskWriteId,
     },
     /// The redo file of this flush is on the disk, so a start would finish the flush. [`Input::Persisted`] follows when
     /// the store has all rows.
     RedoSynced {
         /// Identifies the write.
-        ticket: Ticket,
+        ticket: DiskWriteId,
     },
     /// The write failed, and may be partly on the disk. The replica retries the write later.
     PersistFailed {
         /// Identifies the write.
-        ticket: Ticket,
+        ticket: DiskWriteId,
         /// The error of the disk.
         reason: String,
     },
@@ -141,7 +141,7 @@ pub enum Output {
     /// Make this write durable, then pass [`Input::Persisted`].
     Persist {
         /// Identifies the write in the answer.
-        ticket: Ticket,
+        ticket: DiskWriteId,
         /// What to store.
         write: DiskWrite,
     },
@@ -151,10 +151,10 @@ pub enum Output {
         at_us: u64,
     },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
-    Verify(Signed),
+    Verify(UnverifiedSignature),
     /// Run this check without the replica, then pass [`Input::Checked`]. The replica asks for the next check only after
     /// it has this result.
-    Check(Box<RuleCheck>),
+    Check(Box<CrossDocumentCheck>),
     /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
     Archive {
         /// The other node.
@@ -169,7 +169,7 @@ pub enum Output {
 /// The digest of a received batch, with a signature that is not verified yet. The caller verifies it later, outside the
 /// replica, see [`Output::Verify`]. The signer must be the node of `replica`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Signed {
+pub struct UnverifiedSignature {
     /// The claimed author of the batch.
     pub replica: ReplicaId,
     /// The last seq of the batch.
@@ -214,10 +214,10 @@ pub enum Event {
     /// These members cannot be reached now. The list is empty if all members are reachable.
     Partitioned(Vec<NodeId>),
     /// This node now needs links to different members, or different members suit as its relays.
-    Neighbours,
+    NeighboursChanged,
     /// An incarnation of a member has become live and able to write, or no longer is. See
-    /// [`is_at_work`](super::members::MembershipView::is_at_work).
-    AtWork,
+    /// [`is_live`](super::members::MembershipView::is_live).
+    LiveIncarnationChanged,
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),
     /// A peer refused this node.
@@ -225,7 +225,7 @@ pub enum Event {
         /// The other node.
         peer: NodeId,
         /// The reason that it gave.
-        refusal: Refusal,
+        refusal: LinkRefusal,
     },
     /// This node has begun to refuse a peer, for the reason [`CLOSED`](super::members::inquiry::CLOSED).
     ClosedGate {
@@ -250,7 +250,7 @@ pub enum Event {
     /// A new conflict.
     ConflictDetected(Arc<Conflict>),
     /// A known conflict began to wait for a decision, or was escalated, or its resolution changed.
-    ConflictTurned(Arc<Conflict>),
+    ConflictChanged(Arc<Conflict>),
     /// A conflict waited for too long and was escalated.
     ConflictEscalated(Arc<Conflict>),
     /// This node has written the note that escalates a conflict. No other node emits this event for the note, and this
@@ -276,7 +276,9 @@ impl Event {
     pub fn concerns_members(&self) -> bool {
         match self {
             Self::Changed(names) => names.iter().any(|name| name.starts_with("members/")),
-            Self::Liveness { .. } | Self::Partitioned(_) | Self::Neighbours | Self::AtWork => true,
+            Self::Liveness { .. } | Self::Partitioned(_) | Self::NeighboursChanged | Self::LiveIncarnationChanged => {
+                true
+            }
             Self::ClusterKnown(_) | Self::VotersChanged(_) => true,
             _ => false,
         }

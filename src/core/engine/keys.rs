@@ -1,4 +1,4 @@
-//! The keys with which a node signs its batches of ops, and verifies those of other nodes. [`Keys`] is a trait because
+//! The keys with which a node signs its batches of ops, and verifies those of other nodes. [`NodeKeys`] is a trait because
 //! a real node signs with its ed25519 key, while the simulator uses a cheaper method.
 
 use std::fmt;
@@ -10,16 +10,16 @@ use crate::clock::{NodeId, ReplicaId, Slot};
 
 /// The id and the keys of this replica.
 #[derive(Debug)]
-pub(super) struct Identity {
+pub(super) struct ReplicaIdentity {
     pub id: ReplicaId,
     pub slot: Slot,
-    pub keys: Arc<dyn Keys>,
+    pub keys: Arc<dyn NodeKeys>,
     /// The wall clock when this process started.
     pub started_ms: u64,
 }
 
 /// Signs this node's batches and checks those of others.
-pub trait Keys: fmt::Debug + Send + Sync {
+pub trait NodeKeys: fmt::Debug + Send + Sync {
     /// The id of the node that signs.
     fn node(&self) -> NodeId;
     /// Signs a digest with the key of this node.
@@ -46,7 +46,7 @@ impl fmt::Debug for Ed25519 {
     }
 }
 
-impl Keys for Ed25519 {
+impl NodeKeys for Ed25519 {
     fn node(&self) -> NodeId {
         NodeId(self.key.verifying_key().to_bytes())
     }

@@ -8,27 +8,28 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use self::references::{References, Role};
-use self::rows::{read_pairs, write_pairs};
-use super::fingerprint::{SHARDS, Shards};
-use super::paxos::{BallotMessage, DurabilityEvidence, Freed, StoreId};
+use self::clocks::{read_pairs, write_pairs};
+use self::references::{ClockRole, DeltaReferences};
+use super::fingerprint::{SHARDS, ShardSet};
+use super::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
 use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
-use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
-use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
+use crate::document::batch::{BATCH_BYTES_MAX, Batch, OPS_MAX, OwnSlots, PeerSlots, ReplicaNaming};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, FORMAT_VERSION, decode_serde, encode_serde};
 
 pub mod chunk;
+mod clocks;
 mod lane;
 mod presence;
 pub(super) mod references;
-mod rows;
 mod session;
 
+pub use self::clocks::{BaseRound, ClockEntry, ClockReport, RequestClock};
 pub use self::lane::Lane;
 pub use self::presence::{
-    Beat, HOST_METRICS_BYTES_MAX, HostMetrics, MemberAttributes, Overview, Pulse, Reachability, Timestamps,
+    HOST_METRICS_BYTES_MAX, HeartbeatKind, HeartbeatStatus, HostMetrics, MemberAttributes, Overview, Reachability,
+    Timestamps,
 };
-pub use self::rows::{AskedClock, ClockEntry, ClockReport, Round};
-pub use self::session::{Compared, Goal, Mode, Piece, SYMBOLS_MAX};
+pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMode};
 
 /// The newest version of the protocol. It has the messages of version 3, but its nodes need no
 /// [inquiry](super::members::inquiry).
@@ -46,7 +47,7 @@ pub struct Hello {
     pub replica: ReplicaId,
     /// `None` while the node has no cluster yet.
     pub cluster: Option<ClusterId>,
-    pub founding: Founding,
+    pub founding: FoundingReadiness,
     pub name: String,
     pub software: String,
     /// The store of the sender's acceptor. This store contains all ops that the sender reports as durable.
@@ -58,7 +59,7 @@ pub struct Hello {
 /// Whether a new node is ready to bootstrap a cluster together with the other hosts in its `--join` list. Each node
 /// sends this in its [`Hello`], and of the nodes that are ready, the one with the lowest id creates the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Founding {
+pub enum FoundingReadiness {
     /// The node must not create a cluster. It already has one, or may have had one before its store was damaged.
     #[default]
     Never,
@@ -78,7 +79,7 @@ pub struct Digests {
 
 /// Why a node refuses another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum LinkRefusal {
     OtherCluster {
         ours: ClusterId,
     },
@@ -97,12 +98,12 @@ pub enum Message<'a> {
     /// The first message on a link.
     Hello(Hello),
     /// The sender refuses the receiver.
-    Refuse(Refusal),
+    Refuse(LinkRefusal),
     /// Announces the replica ids for the sender's slots. Decoding does not translate these slots.
     Announce(Vec<(Slot, ReplicaId)>),
     /// One round of the handshake in which the two sides of a new link find a clock that both know, the
     /// [base](super::wire::base).
-    Base(Round),
+    Base(BaseRound),
     /// The next bytes of a large [`Message::SyncStart`].
     Part { last: bool, body: &'a [u8] },
     /// New ops. `prompt`: a client waits until this batch is durable.
@@ -118,7 +119,7 @@ pub enum Message<'a> {
         has_data: bool,
         times: Timestamps,
         attributes: MemberAttributes,
-        pulse: Pulse,
+        status: HeartbeatStatus,
     },
     /// These members have not answered the sender's probes.
     Suspicion(BTreeSet<NodeId>),
@@ -127,15 +128,15 @@ pub enum Message<'a> {
     /// The sender's own metrics, or the answer to [`Message::AskHostMetrics`].
     HostMetrics { answers: bool, hosts: Vec<HostMetrics> },
     /// Asks for a catch-up or a repair.
-    SyncRequest { session: u64, goal: Goal, clock: AskedClock },
+    SyncRequest { session: u64, goal: SyncGoal, clock: RequestClock },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
     /// collection floor. `latest`: the latest stamp of all its ops.
-    SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Clock, latest: HybridTime },
+    SyncStart { session: u64, mode: SyncMode, clock: Vec<ClockEntry>, floor: Clock, latest: HybridTime },
     /// Cells, as [`chunk`] writes them. `left_bytes` estimates the size of the later chunks. It
     /// is 0 only in the last chunk.
     SyncChunk { session: u64, index: u32, left_bytes: u64, body: &'a [u8] },
     /// A chunk with a piece of one large cell.
-    SyncPiece { session: u64, index: u32, left_bytes: u64, piece: Piece, body: &'a [u8] },
+    SyncPiece { session: u64, index: u32, left_bytes: u64, piece: PieceHeader, body: &'a [u8] },
     /// The receiver has kept the first `have` bytes of the large cell with this hash.
     SyncSkip { session: u64, cell: u128, have: usize },
     /// The receiver has all chunks before `next`.
@@ -146,11 +147,11 @@ pub enum Message<'a> {
     SyncCancel { session: u64 },
     /// Symbols that encode the sender's set of entries, see [`iblt`](super::sync::iblt). `start` is the index of the
     /// first symbol. `items` is the number of entries in the set.
-    SyncSymbols { session: u64, of: Compared, start: usize, items: usize, body: &'a [u8] },
+    SyncSymbols { session: u64, of: ComparedSet, start: usize, items: usize, body: &'a [u8] },
     /// Asks for more symbols.
     SyncMore { session: u64, have: usize },
     /// Ends the comparison. `wanted`: the entries to send. `whole`: the difference is too large, so send everything.
-    SyncFound { session: u64, of: Compared, whole: bool, wanted: Vec<u64> },
+    SyncFound { session: u64, of: ComparedSet, whole: bool, wanted: Vec<u64> },
     /// The clock of the sender at one time.
     ClockReport(ClockReport),
     /// A voter's view of all members.
@@ -163,15 +164,15 @@ pub enum Message<'a> {
     Copies { copies: usize, clock: Clock },
     /// The sender's freed clock, which covers the documents of all consensus registers that the voters have freed.
     /// After the clock has changed, this message precedes the next [`Message::Ballot`].
-    Freed(Freed),
+    Freed(FreedClock),
     /// A request for history, or a part of the reply.
     Archive(&'a [u8]),
     /// A consensus message to or from a voter.
-    Ballot(BallotMessage),
+    Ballot(ConsensusMessage),
     /// Asks for the digests of the peer's shards.
-    Check { session: u64, clock: AskedClock },
+    Check { session: u64, clock: RequestClock },
     /// The digests of the sender's shards, without the `touched` ones.
-    ShardDigests { session: u64, clock: Clock, floor: Clock, touched: Shards, shard_digests: Vec<u32> },
+    ShardDigests { session: u64, clock: Clock, floor: Clock, touched: ShardSet, shard_digests: Vec<u32> },
 }
 
 /// The maximum number of entries that one repair session requests.
@@ -256,17 +257,17 @@ impl Message<'_> {
 
     /// Encodes with this node's own slots, and with whole clocks.
     pub fn encode(&self) -> Vec<u8> {
-        self.encode_with(&mut References::default(), &mut Vec::new())
+        self.encode_with(&mut DeltaReferences::default(), &mut Vec::new())
     }
 
     /// Decodes a message with whole clocks.
     pub fn decode<'a>(bytes: &'a [u8], names: &PeerSlots) -> Result<Message<'a>, DecodeError> {
-        Message::decode_with(bytes, names, &mut References::default())
+        Message::decode_with(bytes, names, &mut DeltaReferences::default())
     }
 
     /// Encodes the clocks as differences, and adds the slots of these to `named`.
-    pub(super) fn encode_with(&self, references: &mut References, named: &mut Vec<Slot>) -> Vec<u8> {
-        let mut w = Writer::new();
+    pub(super) fn encode_with(&self, references: &mut DeltaReferences, named: &mut Vec<Slot>) -> Vec<u8> {
+        let mut w = ByteWriter::new();
         w.u8(FORMAT_VERSION);
         match self {
             Message::Hello(hello) => serde_body(&mut w, HELLO, hello),
@@ -298,7 +299,7 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, attributes, status } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
@@ -308,7 +309,7 @@ impl Message<'_> {
                 w.varint(times.sent_ms);
                 w.varint(times.echo_ms);
                 w.u8(attributes.to_byte());
-                pulse.write(&mut w);
+                status.write(&mut w);
             }
             Message::Suspicion(nodes) => {
                 w.u8(SUSPICION);
@@ -335,15 +336,15 @@ impl Message<'_> {
                     w.varint(entry.head_seq);
                     w.raw(&entry.head);
                 }
-                references.write(&mut w, Role::Floor, floor, named);
+                references.write(&mut w, ClockRole::Floor, floor, named);
                 w.u64(latest.0);
             }
             Message::ClockReport(report) => {
                 w.u8(CLOCK_REPORT);
-                w.u8(u8::from(report.asks));
+                w.u8(u8::from(report.wants_reply));
                 w.u64(report.at.0);
                 w.u64(report.final_until.0);
-                references.write(&mut w, Role::Present, &report.clock, named);
+                references.write(&mut w, ClockRole::Present, &report.clock, named);
                 w.varint(report.down.len() as u64);
                 for (node, heard) in &report.down {
                     w.raw(&node.0);
@@ -352,8 +353,8 @@ impl Message<'_> {
             }
             Message::Overview(Overview { stable, cleanup, reached, away, unwritable }) => {
                 w.u8(OVERVIEW);
-                references.write(&mut w, Role::Cleanup, cleanup, named);
-                references.write(&mut w, Role::Stable, stable, named);
+                references.write(&mut w, ClockRole::Cleanup, cleanup, named);
+                references.write(&mut w, ClockRole::Stable, stable, named);
                 references.write_reached(&mut w, reached);
                 write_nodes(&mut w, away);
                 if !unwritable.is_empty() {
@@ -366,17 +367,17 @@ impl Message<'_> {
             }
             Message::CountCopies(clock) => {
                 w.u8(COUNT_COPIES);
-                references.write(&mut w, Role::Counted, clock, named);
+                references.write(&mut w, ClockRole::Counted, clock, named);
             }
             Message::Copies { copies, clock } => {
                 w.u8(COPIES);
                 w.varint(*copies as u64);
-                references.write(&mut w, Role::Counted, clock, named);
+                references.write(&mut w, ClockRole::Counted, clock, named);
             }
-            Message::Freed(Freed { since, clock }) => {
+            Message::Freed(FreedClock { since, clock }) => {
                 w.u8(FREED);
                 w.varint(*since);
-                references.write(&mut w, Role::Freed, clock, named);
+                references.write(&mut w, ClockRole::Freed, clock, named);
             }
             Message::Archive(message) => {
                 w.u8(ARCHIVE);
@@ -430,8 +431,8 @@ impl Message<'_> {
             }
             Message::ShardDigests { session, clock, floor, touched, shard_digests } => {
                 begin(&mut w, SHARD_DIGESTS, *session);
-                references.write(&mut w, Role::Present, clock, named);
-                references.write(&mut w, Role::Floor, floor, named);
+                references.write(&mut w, ClockRole::Present, clock, named);
+                references.write(&mut w, ClockRole::Floor, floor, named);
                 w.raw(&touched.to_bytes());
                 write_shard_digests(&mut w, shard_digests);
             }
@@ -443,14 +444,14 @@ impl Message<'_> {
     pub(super) fn decode_with<'a>(
         bytes: &'a [u8],
         names: &PeerSlots,
-        references: &mut References,
+        references: &mut DeltaReferences,
     ) -> Result<Message<'a>, DecodeError> {
-        let mut r = Reader::new(bytes);
+        let mut r = ByteReader::new(bytes);
         r.version(FORMAT_VERSION)?;
         let message = match r.u8()? {
             HELLO => return Ok(Message::Hello(decode_serde(r.rest())?)),
             REFUSE => return Ok(Message::Refuse(decode_serde(r.rest())?)),
-            BASE => Message::Base(Round::read(&mut r)?),
+            BASE => Message::Base(BaseRound::read(&mut r)?),
             PART => return Ok(Message::Part { last: r.u8()? != 0, body: r.rest() }),
             ANNOUNCE => {
                 let mut ids = Vec::with_capacity(r.rest().len() / ReplicaId::LEN);
@@ -471,8 +472,8 @@ impl Message<'_> {
                 let has_data = r.u8()? != 0;
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
                 let attributes = MemberAttributes::from_byte(r.u8()?)?;
-                let pulse = Pulse::read(&mut r)?;
-                Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse }
+                let status = HeartbeatStatus::read(&mut r)?;
+                Message::Heartbeat { digests, report, voters, has_data, times, attributes, status }
             }
             SUSPICION => Message::Suspicion(read_nodes(&mut r)?),
             ASK_HOST_METRICS => Message::AskHostMetrics,
@@ -481,16 +482,16 @@ impl Message<'_> {
             }
             SYNC_REQUEST => {
                 let session = r.u64()?;
-                let goal = Goal::read(&mut r)?;
-                let clock = AskedClock::read(&mut r, references, names)?;
+                let goal = SyncGoal::read(&mut r)?;
+                let clock = RequestClock::read(&mut r, references, names)?;
                 Message::SyncRequest { session, goal, clock }
             }
             SYNC_START => {
                 let session = r.u64()?;
                 let mode = match r.u8()? {
-                    0 => Mode::Incremental,
-                    1 => Mode::Complete,
-                    2 => Mode::Compare,
+                    0 => SyncMode::Incremental,
+                    1 => SyncMode::Complete,
+                    2 => SyncMode::Compare,
                     _ => return Err(DecodeError::Bounds("a session's mode")),
                 };
                 let clock = read_all(&mut r, 35, |r| {
@@ -503,7 +504,7 @@ impl Message<'_> {
                     session,
                     mode,
                     clock,
-                    floor: references.read(&mut r, Role::Floor, names)?,
+                    floor: references.read(&mut r, ClockRole::Floor, names)?,
                     latest: HybridTime(r.u64()?),
                 }
             }
@@ -516,7 +517,7 @@ impl Message<'_> {
                 let session = r.u64()?;
                 let index = read_size(&mut r, u32::MAX as usize)? as u32;
                 let left_bytes = r.varint()?;
-                let piece = Piece::read(&mut r)?;
+                let piece = PieceHeader::read(&mut r)?;
                 return Ok(Message::SyncPiece { session, index, left_bytes, piece, body: r.rest() });
             }
             SYNC_SKIP => {
@@ -529,7 +530,7 @@ impl Message<'_> {
             SYNC_GONE => Message::SyncGone { session: r.u64()? },
             SYNC_SYMBOLS => {
                 let session = r.u64()?;
-                let of = Compared::read(&mut r)?;
+                let of = ComparedSet::read(&mut r)?;
                 let start = read_size(&mut r, SYMBOLS_MAX)?;
                 let items = read_size(&mut r, u32::MAX as usize)?;
                 return Ok(Message::SyncSymbols { session, of, start, items, body: r.rest() });
@@ -537,7 +538,7 @@ impl Message<'_> {
             SYNC_MORE => Message::SyncMore { session: r.u64()?, have: read_size(&mut r, SYMBOLS_MAX)? },
             SYNC_FOUND => {
                 let session = r.u64()?;
-                let of = Compared::read(&mut r)?;
+                let of = ComparedSet::read(&mut r)?;
                 let whole = r.u8()? != 0;
                 if r.rest().len() > SYMBOLS_MAX * 8 {
                     return Err(DecodeError::Bounds("the entries wanted"));
@@ -549,15 +550,15 @@ impl Message<'_> {
                 Message::SyncFound { session, of, whole, wanted }
             }
             CLOCK_REPORT => Message::ClockReport(ClockReport {
-                asks: r.u8()? != 0,
+                wants_reply: r.u8()? != 0,
                 at: HybridTime(r.u64()?),
                 final_until: HybridTime(r.u64()?),
-                clock: references.read(&mut r, Role::Present, names)?,
+                clock: references.read(&mut r, ClockRole::Present, names)?,
                 down: read_all(&mut r, 40, |r| Ok((NodeId(r.array()?), HybridTime(r.u64()?))))?.into_iter().collect(),
             }),
             OVERVIEW => {
-                let mut cleanup = references.read(&mut r, Role::Cleanup, names)?;
-                let stable = references.read(&mut r, Role::Stable, names)?;
+                let mut cleanup = references.read(&mut r, ClockRole::Cleanup, names)?;
+                let stable = references.read(&mut r, ClockRole::Stable, names)?;
                 cleanup.join(&stable);
                 let reached = references.read_reached(&mut r)?;
                 let away = read_nodes(&mut r)?;
@@ -565,20 +566,23 @@ impl Message<'_> {
                 Message::Overview(Overview { stable, cleanup, reached, away, unwritable })
             }
             REACH => Message::Reach(read_nodes(&mut r)?),
-            COUNT_COPIES => Message::CountCopies(references.read(&mut r, Role::Counted, names)?),
+            COUNT_COPIES => Message::CountCopies(references.read(&mut r, ClockRole::Counted, names)?),
             COPIES => Message::Copies {
                 copies: read_size(&mut r, u32::MAX as usize)?,
-                clock: references.read(&mut r, Role::Counted, names)?,
+                clock: references.read(&mut r, ClockRole::Counted, names)?,
             },
-            FREED => Message::Freed(Freed { since: r.varint()?, clock: references.read(&mut r, Role::Freed, names)? }),
+            FREED => Message::Freed(FreedClock {
+                since: r.varint()?,
+                clock: references.read(&mut r, ClockRole::Freed, names)?,
+            }),
             ARCHIVE => return Ok(Message::Archive(r.rest())),
             BALLOT => return Ok(Message::Ballot(decode_serde(r.rest())?)),
-            CHECK => Message::Check { session: r.u64()?, clock: AskedClock::read(&mut r, references, names)? },
+            CHECK => Message::Check { session: r.u64()?, clock: RequestClock::read(&mut r, references, names)? },
             SHARD_DIGESTS => {
                 let session = r.u64()?;
-                let clock = references.read(&mut r, Role::Present, names)?;
-                let floor = references.read(&mut r, Role::Floor, names)?;
-                let touched = Shards::from_bytes(&r.array()?);
+                let clock = references.read(&mut r, ClockRole::Present, names)?;
+                let floor = references.read(&mut r, ClockRole::Floor, names)?;
+                let touched = ShardSet::from_bytes(&r.array()?);
                 let shard_digests = read_shard_digests(&mut r, SHARDS - touched.iter().count())?;
                 Message::ShardDigests { session, clock, floor, touched, shard_digests }
             }
@@ -590,17 +594,17 @@ impl Message<'_> {
 }
 
 /// Every message of a session starts with its kind and the session's number.
-fn begin(w: &mut Writer, kind: u8, session: u64) {
+fn begin(w: &mut ByteWriter, kind: u8, session: u64) {
     w.u8(kind);
     w.u64(session);
 }
 
-fn serde_body<T: Serialize>(w: &mut Writer, kind: u8, body: &T) {
+fn serde_body<T: Serialize>(w: &mut ByteWriter, kind: u8, body: &T) {
     w.u8(kind);
     w.raw(&encode_serde(body));
 }
 
-fn read_batch<'a>(mut r: Reader<'a>, names: &PeerSlots) -> Result<Batch<'a>, DecodeError> {
+fn read_batch<'a>(mut r: ByteReader<'a>, names: &PeerSlots) -> Result<Batch<'a>, DecodeError> {
     let replica = names.read(&mut r)?;
     let first = read_seq(&mut r)?;
     let count = r.varint()?;
@@ -613,35 +617,35 @@ fn read_batch<'a>(mut r: Reader<'a>, names: &PeerSlots) -> Result<Batch<'a>, Dec
     Ok(Batch { replica, first, count: count as usize, signature, ops: r.rest() })
 }
 
-fn read_seq(r: &mut Reader<'_>) -> Result<u64, DecodeError> {
+fn read_seq(r: &mut ByteReader<'_>) -> Result<u64, DecodeError> {
     r.varint().and_then(|seq| if seq <= Dot::SEQ_MAX { Ok(seq) } else { Err(DecodeError::Bounds("a seq")) })
 }
 
-fn read_size(r: &mut Reader<'_>, max: usize) -> Result<usize, DecodeError> {
+fn read_size(r: &mut ByteReader<'_>, max: usize) -> Result<usize, DecodeError> {
     let size = r.varint()?;
     usize::try_from(size).ok().filter(|size| *size <= max).ok_or(DecodeError::Bounds("a size"))
 }
 
 /// Reads a count, then that many items. Each takes at least `bytes_each` bytes.
 pub(super) fn read_all<'a, T>(
-    r: &mut Reader<'a>,
+    r: &mut ByteReader<'a>,
     bytes_each: usize,
-    mut read: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
+    mut read: impl FnMut(&mut ByteReader<'a>) -> Result<T, DecodeError>,
 ) -> Result<Vec<T>, DecodeError> {
     (0..r.count(bytes_each)?).map(|_| read(r)).collect()
 }
 
-pub(super) fn write_nodes(w: &mut Writer, nodes: &BTreeSet<NodeId>) {
+pub(super) fn write_nodes(w: &mut ByteWriter, nodes: &BTreeSet<NodeId>) {
     w.varint(nodes.len() as u64);
     nodes.iter().for_each(|node| w.raw(&node.0));
 }
 
-pub(super) fn read_nodes(r: &mut Reader<'_>) -> Result<BTreeSet<NodeId>, DecodeError> {
+pub(super) fn read_nodes(r: &mut ByteReader<'_>) -> Result<BTreeSet<NodeId>, DecodeError> {
     read_all(r, 32, |r| r.array().map(NodeId)).map(BTreeSet::from_iter)
 }
 
 /// The digest of an empty shard is zero and takes one bit. In a small state, most shards are empty.
-fn write_shard_digests(w: &mut Writer, shard_digests: &[u32]) {
+fn write_shard_digests(w: &mut ByteWriter, shard_digests: &[u32]) {
     for eight in shard_digests.chunks(8) {
         let which = eight.iter().enumerate().fold(0, |bits, (at, sum)| bits | u8::from(*sum != 0) << at);
         w.u8(which);
@@ -649,7 +653,7 @@ fn write_shard_digests(w: &mut Writer, shard_digests: &[u32]) {
     }
 }
 
-fn read_shard_digests(r: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, DecodeError> {
+fn read_shard_digests(r: &mut ByteReader<'_>, count: usize) -> Result<Vec<u32>, DecodeError> {
     let mut shard_digests = Vec::with_capacity(count);
     while shard_digests.len() < count {
         let which = r.u8()?;

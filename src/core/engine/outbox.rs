@@ -12,7 +12,7 @@ use super::{Event, Incident, Limits, Now, Output};
 /// Counters of what the replica has done since the process started, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 #[allow(missing_docs, reason = "only our own crates use it")]
-pub struct Statistics {
+pub struct ReplicaStatistics {
     pub ops_written: u64,
     pub ops_applied: u64,
     pub batches_sent: u64,
@@ -55,14 +55,14 @@ pub struct Statistics {
 /// current incidents, the statistics, and the timer for the next commit.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    pub statistics: Statistics,
+    pub statistics: ReplicaStatistics,
     pub commit: CommitTimer,
     outputs: VecDeque<Output>,
     /// Oldest first, each with the wall-clock time in ms at which it last occurred.
     incidents: VecDeque<(u64, Incident)>,
     incidents_max: usize,
     /// The new incidents that the audit has not taken yet.
-    unrecorded: Vec<(u64, Incident)>,
+    unaudited_incidents: Vec<(u64, Incident)>,
 }
 
 impl Outbox {
@@ -101,18 +101,18 @@ impl Outbox {
             // first, and then the oldest incident of the most frequent kind, whose alert the others keep alive.
             let kinds = || self.incidents.iter().map(|(_, known)| known.kind());
             let frequency = |kind: &str| kinds().filter(|other| *other == kind).count();
-            let event = self.incidents.iter().position(|(_, known)| !known.lasts());
+            let event = self.incidents.iter().position(|(_, known)| !known.is_persistent());
             let common = || Some(kinds().enumerate().min_by_key(|(_, kind)| Reverse(frequency(kind)))?.0);
             let dropped = event.or_else(common).unwrap_or(0);
             self.incidents.remove(dropped);
         }
         self.incidents.push_back((now.wall_ms, incident.clone()));
-        self.unrecorded.push((now.wall_ms, incident.clone()));
+        self.unaudited_incidents.push((now.wall_ms, incident.clone()));
         self.emit(Event::Incident(incident));
     }
 
     /// Removes incidents whose cause is gone.
-    pub fn lift_incidents(&mut self, over: impl Fn(&Incident) -> bool) {
+    pub fn clear_incidents(&mut self, over: impl Fn(&Incident) -> bool) {
         self.incidents.retain(|(_, incident)| !over(incident));
     }
 
@@ -121,11 +121,11 @@ impl Outbox {
         self.incidents.iter().any(|(_, incident)| same(incident))
     }
 
-    pub fn has_unrecorded(&self) -> bool {
-        !self.unrecorded.is_empty()
+    pub fn has_unaudited_incidents(&self) -> bool {
+        !self.unaudited_incidents.is_empty()
     }
 
-    pub fn take_unrecorded(&mut self) -> Vec<(u64, Incident)> {
-        std::mem::take(&mut self.unrecorded)
+    pub fn take_unaudited_incidents(&mut self) -> Vec<(u64, Incident)> {
+        std::mem::take(&mut self.unaudited_incidents)
     }
 }

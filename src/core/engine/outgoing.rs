@@ -12,15 +12,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::keys::Identity;
+use super::keys::ReplicaIdentity;
 use super::members::peer::Peers;
-use super::members::tree::Tree;
+use super::members::tree::RelayTree;
 use super::message::Message;
 use super::outbox::Outbox;
 use super::state::State;
 use super::{Config, Limits, Now};
 use crate::clock::{Dot, NodeId, Slot};
-use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
+use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain_hash};
 
 /// The limits for the batches that an ephemeral node keeps. Signing this many takes 10 ms, and this size takes 4 s at
 /// 128 kbit/s.
@@ -30,7 +30,7 @@ const RECENT_BYTES_MAX: usize = 64 << 10;
 /// The next outgoing batch of this node: local ops that are already applied here, but not yet signed and sent. Ops that
 /// follow each other closely are collected here, so that they share one signature and one message.
 #[derive(Debug)]
-pub struct Group {
+pub struct OpenBatch {
     first: u64,
     count: usize,
     ops: OpWriter<OwnSlots>,
@@ -38,16 +38,16 @@ pub struct Group {
     prompt: bool,
     sent_us: u64,
     /// The previous group, if it is not sent yet.
-    sealed: Option<Sealed>,
+    sealed: Option<SealedBatch>,
     /// The latest batches that were sent, oldest first. Only an ephemeral node keeps any.
-    recent: VecDeque<Sealed>,
+    recent: VecDeque<SealedBatch>,
     recent_bytes: usize,
 }
 
 /// A finished batch of this node's ops. It takes no further ops and is in the journal, but it is signed only when it is
 /// sent.
 #[derive(Debug)]
-struct Sealed {
+struct SealedBatch {
     first: u64,
     count: usize,
     ops: Vec<u8>,
@@ -55,7 +55,7 @@ struct Sealed {
     prompt: bool,
 }
 
-impl Group {
+impl OpenBatch {
     pub fn new(slot: Slot) -> Self {
         let ops = OpWriter::new(slot, OwnSlots);
         let recent = VecDeque::new();
@@ -86,7 +86,7 @@ impl Group {
     }
 
     /// Asks the receivers of the group to report as soon as it is on their disks.
-    pub fn ask_for_reports(&mut self) {
+    pub fn request_prompt_reports(&mut self) {
         self.prompt = true;
     }
 
@@ -107,7 +107,7 @@ impl Group {
     pub(in crate::engine) fn seal(
         &mut self,
         last: Option<&OpRef<'_>>,
-        own: &Identity,
+        own: &ReplicaIdentity,
         state: &mut State,
         out: &mut Outbox,
         now: Now,
@@ -124,7 +124,7 @@ impl Group {
             full.push(seq, &op);
         }
         let full = full.into_bytes();
-        let head = chain(&state.head(own.slot).1, &own.id, batch.first, batch.count, &full);
+        let head = chain_hash(&state.head(own.slot).1, &own.id, batch.first, batch.count, &full);
         state.extend_chain(&batch, &full, head);
         let (first, count, ops) = match last {
             Some(last) => {
@@ -133,17 +133,17 @@ impl Group {
             }
             None => (first, count, ops),
         };
-        self.sealed = Some(Sealed { first, count, ops, head, prompt });
+        self.sealed = Some(SealedBatch { first, count, ops, head, prompt });
         self.sent_us = now.mono_us;
-        out.commit.touch();
+        out.commit.request();
         out.statistics.batches_sent += 1;
     }
 
     /// Signs and sends the sealed batch. A signature takes about 40 µs, so the commit starts before this call.
     pub(in crate::engine) fn send_sealed(
         &mut self,
-        own: &Identity,
-        tree: Option<&Tree>,
+        own: &ReplicaIdentity,
+        tree: Option<&RelayTree>,
         state: &State,
         peers: &mut Peers,
         config: &Config,
@@ -151,8 +151,8 @@ impl Group {
     ) {
         let Some(sealed) = self.sealed.take() else { return };
         // Neighbours that this node does not know as members yet get its own batches too.
-        let mut to = tree.map(|tree| tree.passes_on(None, &own.id.node)).unwrap_or_default();
-        to.extend(peers.neighbours().filter(|id| tree.is_none_or(|tree| !tree.knows(id))));
+        let mut to = tree.map(|tree| tree.next_hops(None, &own.id.node)).unwrap_or_default();
+        to.extend(peers.established_ids().filter(|id| tree.is_none_or(|tree| !tree.contains(id))));
         if !to.is_empty() {
             send_live(sealed.signed(own), sealed.prompt, &to, state, peers, config, out);
         }
@@ -161,7 +161,7 @@ impl Group {
         }
     }
 
-    fn keep(&mut self, sealed: Sealed) {
+    fn keep(&mut self, sealed: SealedBatch) {
         self.recent_bytes += sealed.ops.len();
         self.recent.push_back(sealed);
         while (self.recent.len() > RECENT_MAX || self.recent_bytes > RECENT_BYTES_MAX)
@@ -172,7 +172,7 @@ impl Group {
     }
 
     /// The kept batches that a peer can apply if it has this node's ops up to `seq`.
-    pub(in crate::engine) fn recent_after(&self, seq: u64, own: &Identity) -> impl Iterator<Item = Batch<'_>> {
+    pub(in crate::engine) fn recent_after(&self, seq: u64, own: &ReplicaIdentity) -> impl Iterator<Item = Batch<'_>> {
         let lacked = self.recent.iter().skip_while(move |sealed| sealed.first <= seq);
         lacked.scan(seq + 1, |next, sealed| {
             (std::mem::replace(next, sealed.first + sealed.count as u64) == sealed.first).then(|| sealed.signed(own))
@@ -180,8 +180,8 @@ impl Group {
     }
 }
 
-impl Sealed {
-    fn signed(&self, own: &Identity) -> Batch<'_> {
+impl SealedBatch {
+    fn signed(&self, own: &ReplicaIdentity) -> Batch<'_> {
         let Self { first, count, ref ops, ref head, .. } = *self;
         Batch { replica: own.slot, first, count, signature: own.keys.sign(head), ops }
     }
@@ -203,10 +203,10 @@ pub(super) fn send_live(
     let message = Arc::<[u8]>::from(message.encode());
     let mut sent = 0;
     for peer in to {
-        let shed = config.hooks.rare();
+        let shed = config.hooks.takes_rare_path();
         let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
         if let Some(link) = link.filter(|_| !shed) {
-            link.sent(last, message.len());
+            link.on_batch_sent(last, message.len());
             if prompt {
                 link.probing.expect_answer();
             }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::audit::Audit;
-use super::conflicts::Finding;
-use super::disk::persistence::{FlushInfo, Waiting};
+use super::conflicts::DetectionFinding;
+use super::disk::persistence::{AfterCommit, FlushInfo};
 use super::fixture::Fixture;
-use super::gossip::live::Parked;
+use super::gossip::live::ParkedBatches;
 use super::members::fence::{Fence, FenceState};
-use super::message::{Beat, Message};
-use super::partition::Cuts;
+use super::message::{HeartbeatKind, Message};
+use super::partition::PartitionTracker;
 use super::past::ClockReports;
 use super::paxos::StoreId;
 use super::replica::lend;
 use super::rows::persist::WriteBatch;
 use super::sync::Synchronizer;
-use super::sync::pull::Finished;
-use super::wire::base::Step;
-use super::wire::messages::{Wire, on_announce};
+use super::sync::pull::FinishedPull;
+use super::wire::base::BaseHandshakeStep;
+use super::wire::messages::{LinkCodec, on_announce};
 use super::write::{WriteError, check_fences};
 use super::{Event, Incident, LinkId, Liveness, Output};
 use crate::clock::Clock;
@@ -44,18 +44,18 @@ fn receive(to: &mut Fixture, sent: &[Arc<[u8]>], mut handle: impl FnMut(&mut Fix
             Message::Announce(replicas) => on_announce(&replicas, &mut slots, &mut to.state).unwrap(),
             message => handle(to, message, &slots),
         }
-        to.peers.wire(&peer, LinkId(1)).unwrap().finish(slots, false);
+        to.peers.wire(&peer, LinkId(1)).unwrap().finish_receive(slots, false);
     }
 }
 
 /// Writes one batch, and returns its messages.
 fn batch(at: &mut Fixture, document: &str, fields: serde_json::Value) -> Vec<Arc<[u8]>> {
     at.put(document, fields);
-    lend!(links, at, at.now).flush_group();
+    lend!(links, at, at.now).flush_open_batch();
     at.sent()
 }
 
-fn gossip(to: &mut Fixture, parked: &mut Parked, sent: &[Arc<[u8]>]) {
+fn gossip(to: &mut Fixture, parked: &mut ParkedBatches, sent: &[Arc<[u8]>]) {
     let from = to.peers.linked()[0];
     let mut sync = Synchronizer::new(&to.config.incarnation, to.now);
     receive(to, sent, |to, message, slots| {
@@ -67,7 +67,7 @@ fn gossip(to: &mut Fixture, parked: &mut Parked, sent: &[Arc<[u8]>]) {
 #[test]
 fn a_batch_after_a_gap_waits_for_the_missing_batch() {
     let (mut a, mut b) = pair();
-    let mut parked = Parked::default();
+    let mut parked = ParkedBatches::default();
     let [first, second, third] = ["c/1", "c/2", "c/3"].map(|name| batch(&mut a, name, json!({ "n": 1 })));
     gossip(&mut b, &mut parked, &[first, third].concat());
     assert_eq!((parked.len(), b.get("c/1"), b.get("c/3")), (1, json!({ "n": 1 }), json!(null)));
@@ -85,7 +85,7 @@ fn a_catch_up_brings_the_documents_in_one_step() {
     let a_id = a.own.id.node;
     let b_id = b.own.id.node;
     let mut finished = Vec::new();
-    puller.want_pull(a_id, &mut lend!(links, b, b.now));
+    puller.queue_pull(a_id, &mut lend!(links, b, b.now));
     receive(&mut a, &b.sent(), |a, message, slots| {
         server.handle_message(b_id, message, slots, &mut lend!(links, a, a.now)).unwrap();
         assert!(server.finish_if_complete(&mut lend!(data, a, a.now)).is_none());
@@ -95,14 +95,14 @@ fn a_catch_up_brings_the_documents_in_one_step() {
         assert_eq!(b.state.counts().documents, 0);
         finished.extend(puller.finish_if_complete(&mut lend!(data, b, b.now)));
     });
-    assert!(matches!(finished[..], [Finished::CatchUp { has_data: false, .. }]));
+    assert!(matches!(finished[..], [FinishedPull::CatchUp { has_data: false, .. }]));
     assert_eq!(b.state.digests(), a.state.digests());
 }
 
 #[test]
 fn a_fence_quarantines_later_batches_until_it_is_released() {
     let (mut a, mut b) = pair();
-    let mut parked = Parked::default();
+    let mut parked = ParkedBatches::default();
     let replica = a.own.id.to_string();
     let by = "ada".into();
     let reason = String::new();
@@ -111,12 +111,12 @@ fn a_fence_quarantines_later_batches_until_it_is_released() {
     gossip(&mut b, &mut parked, &batch(&mut a, "c/1", json!({ "n": 1 })));
     assert_eq!((b.get("c/1"), b.out.statistics.batches_quarantined), (json!(null), 1));
 
-    Parked::default().on_fence(a.own.id, fence.clone(), &mut lend!(data, a, a.now));
+    ParkedBatches::default().on_fence(a.own.id, fence.clone(), &mut lend!(data, a, a.now));
     assert!(matches!(check_fences(1, &a.fences, &a.state), Err(WriteError::Fenced { seq: 0, .. })));
 
     let released = Fence { version: 2, state: FenceState::Released, ..fence };
     parked.on_fence(a.own.id, released, &mut lend!(data, b, b.now));
-    parked.take_in_released(&mut Synchronizer::new(&b.config.incarnation, b.now), &mut lend!(data, b, b.now));
+    parked.apply_released(&mut Synchronizer::new(&b.config.incarnation, b.now), &mut lend!(data, b, b.now));
     assert_eq!(b.get("c/1"), json!({ "n": 1 }));
 }
 
@@ -128,17 +128,19 @@ fn concurrent_values_become_a_conflict_and_a_finding() {
     [&mut a, &mut b].into_iter().for_each(|node| node.schemas.declare("c", schema.clone()));
     let sent = batch(&mut a, "c/1", json!({ "owner": "ada" }));
     b.put("c/1", json!({ "owner": "bob" }));
-    gossip(&mut b, &mut Parked::default(), &sent);
+    gossip(&mut b, &mut ParkedBatches::default(), &sent);
     b.conflicts.read_changes(&mut b.state);
     b.conflicts.detect_in_changed(&["c/1".into()], &mut lend!(conflicts, b, b.now));
     assert!(matches!(&b.events()[..], [Event::ConflictDetected(conflict)] if conflict.siblings.len() == 2));
-    assert!(matches!(b.conflicts.next_finding(), Some(Finding::Within(difference)) if difference.found.len() == 1));
+    assert!(
+        matches!(b.conflicts.next_finding(), Some(DetectionFinding::Within(difference)) if difference.found.len() == 1)
+    );
 }
 
 #[test]
 fn a_silent_member_is_lost_and_its_return_is_reported() {
     let (mut a, b) = pair();
-    let mut cuts = Cuts::default();
+    let mut cuts = PartitionTracker::default();
     let peer = b.own.id.node;
     a.add_member(a.own.id.node);
     assert_eq!(a.membership.update_liveness(&mut lend!(members, a, a.now)), []);
@@ -149,9 +151,9 @@ fn a_silent_member_is_lost_and_its_return_is_reported() {
 
     cuts.on_lost(peer, &lend!(cuts, a, a.now));
     a.pass(5_000);
-    cuts.on_heard(peer, true, &lend!(cuts, a, a.now));
+    cuts.on_heartbeat(peer, true, &lend!(cuts, a, a.now));
     assert_eq!(cuts.observation_due(&lend!(cuts, a, a.now)), None, "the link may fail again");
-    a.pass(super::partition::cuts::SETTLE_MS);
+    a.pass(super::partition::tracker::SETTLE_MS);
     assert!(cuts.observation_due(&lend!(cuts, a, a.now)).is_some());
 }
 
@@ -162,7 +164,7 @@ fn ops_are_durable_only_after_the_disk_has_answered() {
     batch(&mut a, "c/1", json!({ "n": 1 }));
     assert!(a.disk.is_commit_due(false, &mut lend!(disk, a, a.now)));
     let info = FlushInfo { stable: &|_, _| Clock::new(), acceptor: StoreId([1; 16]) };
-    let waiting = Waiting { audit: Some(7), ..Waiting::default() };
+    let waiting = AfterCommit { audit: Some(7), ..AfterCommit::default() };
     a.disk.start_commit(WriteBatch::default(), waiting, &info, &mut lend!(disk, a, a.now));
     let Some(Output::Persist { ticket, .. }) = a.out.take_disk_write() else { panic!("no write") };
     assert!(a.disk.durable().is_empty());
@@ -174,7 +176,7 @@ fn ops_are_durable_only_after_the_disk_has_answered() {
 fn the_audit_records_a_repeated_incident_once() {
     let mut a = Fixture::new(1);
     let mut audit = Audit::load(a.own.keys.clone(), BTreeMap::new(), &a.config.limits);
-    audit.wake(None, 0, &mut lend!(audit, a, a.now));
+    audit.start_recording(None, 0, &mut lend!(audit, a, a.now));
     let before = audit.records().len();
     (0..2).for_each(|_| a.out.raise(Incident::Diverged { peer: a.own.id.node.into() }, a.now));
     audit.record_incidents(&mut lend!(audit, a, a.now));
@@ -190,7 +192,7 @@ fn a_clock_report_counts_once_its_ops_are_durable() {
     let from = a.own.id.node;
     ClockReports::default().send_if_due(
         b.own.id.node,
-        Beat::Steady,
+        HeartbeatKind::Steady,
         a.consensus.electorate(),
         &mut lend!(links, a, a.now),
     );
@@ -201,14 +203,14 @@ fn a_clock_report_counts_once_its_ops_are_durable() {
             reports.on_report(from, report, b.consensus.electorate(), &Clock::new(), &mut lend!(links, b, b.now));
         }
     });
-    assert_eq!(reports.heard_until(&from).ms(), 0);
-    reports.note_covered(&reported, b.membership.members());
-    assert_eq!(reports.heard_until(&from).ms(), a.now.wall_ms);
+    assert_eq!(reports.reported_until(&from).ms(), 0);
+    reports.apply_covered_reports(&reported, b.membership.members());
+    assert_eq!(reports.reported_until(&from).ms(), a.now.wall_ms);
 }
 
 #[test]
 fn a_node_with_a_small_clock_takes_the_empty_base_at_once() {
     let a = Fixture::new(1);
-    let Step { rounds, base } = Wire::default().search_base(None, &lend!(base, a));
+    let BaseHandshakeStep { rounds, base } = LinkCodec::default().negotiate_base(None, &lend!(base, a));
     assert_eq!((rounds.len(), base), (1, Some(Clock::new())));
 }

@@ -15,15 +15,15 @@ use super::Event;
 use super::context::LinkContext;
 use super::members::Electorate;
 use super::members::member::Members;
-use super::message::{Beat, ClockReport, Message};
-use super::rows::journal::Change;
+use super::message::{ClockReport, HeartbeatKind, Message};
+use super::rows::journal::JournalChange;
 use crate::clock::{Clock, HybridTime, NodeId};
 use crate::history::archive::Archive;
 
 /// The least time between two regular clock reports on a link, in ms.
 const REPORT_EVERY_MS: u64 = 4_800;
 /// A voter asks the members at most this often, in ms.
-const ASK_EVERY_MS: u64 = 1_000;
+const REQUEST_EVERY_MS: u64 = 1_000;
 /// A voter gives up on a request after this time, in ms.
 const REQUEST_MS: u64 = 10_000;
 
@@ -34,24 +34,24 @@ pub struct ClockReports {
     /// The last clock report of each member, until the durable clock covers it.
     waiting: BTreeMap<NodeId, ClockReport>,
     /// The time of each member's last covered clock report, whether it went to this node or to a voter.
-    heard: BTreeMap<NodeId, HybridTime>,
+    reported: BTreeMap<NodeId, HybridTime>,
     /// The latest final time that a member has reported in a covered clock report.
     final_until: HybridTime,
     /// The time by which each member's last clock report was ahead of this host's clock, in ms.
     ahead_ms: BTreeMap<NodeId, u64>,
     /// What this node tells others about the members, and when it must be computed again, in ms.
-    summary: (Summary, u64),
+    summary: (FinalitySummary, u64),
     /// The members that wait until this voter has heard from all, each with the time that it asked for, and with the
     /// end of its request, in ms.
     requests: BTreeMap<NodeId, (HybridTime, u64)>,
-    next_ask_ms: u64,
+    next_request_ms: u64,
 }
 
 /// What this node's clock reports say about the other members: the time up to which it has heard from all of them, and
 /// the unreachable members that are exceptions. It is cached, because computing it visits all members. See the fields
 /// of the same names in [`ClockReport`].
 #[derive(Debug, Default)]
-struct Summary {
+struct FinalitySummary {
     final_until: HybridTime,
     down: BTreeMap<NodeId, HybridTime>,
 }
@@ -59,9 +59,9 @@ struct Summary {
 /// Passes the batches of a committed record to the archive. Returns true if a catch-up in it has left a gap.
 pub fn archive_record(archive: &Archive, record: &[u8]) -> bool {
     let mut has_gap = false;
-    for change in Change::read_all(record).flatten() {
-        has_gap |= matches!(change, Change::Joined { .. });
-        if let Change::Batch { replica, batch, .. } = change {
+    for change in JournalChange::read_all(record).flatten() {
+        has_gap |= matches!(change, JournalChange::Joined { .. });
+        if let JournalChange::Batch { replica, batch, .. } = change {
             archive.add_batch(replica, batch.first, batch.last(), batch.ops);
         }
     }
@@ -70,17 +70,22 @@ pub fn archive_record(archive: &Archive, record: &[u8]) -> bool {
 
 impl ClockReports {
     /// The other members that may still have unknown ops with stamps up to `at`.
-    pub(super) fn unheard(&self, at: HybridTime, members: &Members, own: NodeId) -> impl Iterator<Item = NodeId> {
-        self.heard(members, own).filter(move |(_, heard)| *heard < at).map(|(node, _)| node)
+    pub(super) fn unreported_members(
+        &self,
+        at: HybridTime,
+        members: &Members,
+        own: NodeId,
+    ) -> impl Iterator<Item = NodeId> {
+        self.reported_times(members, own).filter(move |(_, heard)| *heard < at).map(|(node, _)| node)
     }
 
-    fn heard(&self, members: &Members, own: NodeId) -> impl Iterator<Item = (NodeId, HybridTime)> {
-        members.present().filter(move |node| *node != own).map(|node| (node, self.heard_until(&node)))
+    fn reported_times(&self, members: &Members, own: NodeId) -> impl Iterator<Item = (NodeId, HybridTime)> {
+        members.present().filter(move |node| *node != own).map(|node| (node, self.reported_until(&node)))
     }
 
     /// The time up to which this node has heard from a member, directly or through the voters. 0 if it never has.
-    pub fn heard_until(&self, member: &NodeId) -> HybridTime {
-        self.heard.get(member).copied().unwrap_or_default().max(self.final_until)
+    pub fn reported_until(&self, member: &NodeId) -> HybridTime {
+        self.reported.get(member).copied().unwrap_or_default().max(self.final_until)
     }
 
     /// The time by which a member's timestamps were ahead of this host's clock at its last clock report. A delay of the
@@ -93,22 +98,23 @@ impl ClockReports {
     pub(super) fn send_if_due(
         &mut self,
         peer: NodeId,
-        beat: Beat,
+        beat: HeartbeatKind,
         electorate: Electorate<'_>,
         cx: &mut LinkContext<'_>,
     ) {
         let Some(link) = cx.peers.established(&peer) else { return };
         let is_due = link.clock_reported_ms.is_none_or(|at_ms| cx.now.mono_ms() >= at_ms + REPORT_EVERY_MS);
-        if is_due && (beat == Beat::Steady || electorate.votes_here() || votes(&peer, electorate)) {
+        if is_due && (beat == HeartbeatKind::Steady || electorate.is_local_voter() || is_voter_node(&peer, electorate))
+        {
             self.send(&[peer], false, electorate, cx);
         } else if is_due && self.clock_ahead_ms(&peer) > cx.config.max_clock_skew_ms {
             // Otherwise this node would never learn that the peer's clock was corrected.
-            self.ask(&[peer], electorate, cx);
+            self.request_reports(&[peer], electorate, cx);
         }
     }
 
     /// Sends clock reports that these peers must answer.
-    pub(super) fn ask(&mut self, peers: &[NodeId], electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
+    pub(super) fn request_reports(&mut self, peers: &[NodeId], electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         self.send(peers, true, electorate, cx);
     }
 
@@ -122,17 +128,18 @@ impl ClockReports {
         let done = self.requests.extract_if(.., |_, (at, until_ms)| final_until >= *at || now_ms >= *until_ms);
         let done = Vec::from_iter(done.map(|(node, _)| node));
         self.send(&done, false, electorate, cx);
-        if !self.requests.is_empty() && now_ms >= self.next_ask_ms {
-            self.next_ask_ms = now_ms + ASK_EVERY_MS;
-            let unheard = Vec::from_iter(cx.peers.neighbours().filter(|node| self.heard_until(node) < latest));
-            self.ask(&unheard, electorate, cx);
+        if !self.requests.is_empty() && now_ms >= self.next_request_ms {
+            self.next_request_ms = now_ms + REQUEST_EVERY_MS;
+            let unheard = Vec::from_iter(cx.peers.established_ids().filter(|node| self.reported_until(node) < latest));
+            self.request_reports(&unheard, electorate, cx);
         }
     }
 
     fn summarize(&mut self, electorate: Electorate<'_>, cx: &LinkContext<'_>) {
         // A node that has not caught up may not know all members.
-        let heard = self.heard(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
-        let is_voter = electorate.votes_here();
+        let heard =
+            self.reported_times(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
+        let is_voter = electorate.is_local_voter();
         let mut down = BTreeMap::new();
         let mut until = None::<HybridTime>;
         for (node, at) in heard {
@@ -141,7 +148,8 @@ impl ClockReports {
                 false => until = Some(until.map_or(at, |until| until.min(at))),
             }
         }
-        self.summary = (Summary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
+        self.summary =
+            (FinalitySummary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
     }
 
     fn send(&mut self, to: &[NodeId], asks: bool, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
@@ -150,13 +158,13 @@ impl ClockReports {
         if cx.membership.tree().is_none() || cx.now.mono_ms() >= self.summary.1 {
             self.summarize(electorate, cx);
         }
-        cx.flush_group();
+        cx.flush_open_batch();
         let at = cx.hybrid.stamp(cx.now.wall_ms);
-        let Summary { final_until, down } = &self.summary.0;
+        let FinalitySummary { final_until, down } = &self.summary.0;
         let final_until = at.min(*final_until);
         let clock = cx.state.clock().clone();
         let down = down.clone();
-        let message = Message::ClockReport(ClockReport { asks, at, final_until, clock, down });
+        let message = Message::ClockReport(ClockReport { wants_reply: asks, at, final_until, clock, down });
         for peer in to {
             cx.peers.link_mut(peer).into_iter().for_each(|link| link.clock_reported_ms = Some(cx.now.mono_ms()));
             cx.send(*peer, &message);
@@ -176,23 +184,23 @@ impl ClockReports {
         if !cx.hybrid.observe(report.at, cx.now.wall_ms) {
             report.at = HybridTime::end_of_ms(cx.now.wall_ms);
         }
-        if report.asks {
+        if report.wants_reply {
             self.send(&[peer], false, electorate, cx);
             // A voter has links to all members itself.
-            if electorate.votes_here() && cx.membership.tree().is_some() && !votes(&peer, electorate) {
+            if electorate.is_local_voter() && cx.membership.tree().is_some() && !is_voter_node(&peer, electorate) {
                 self.requests.entry(peer).or_insert((report.at, cx.now.mono_ms() + REQUEST_MS));
             }
         }
         if cx.membership.members().get(&peer).is_some() {
             self.ahead_ms.insert(peer, ahead_ms);
             self.waiting.insert(peer, report);
-            self.note_covered(durable, cx.membership.members());
+            self.apply_covered_reports(durable, cx.membership.members());
             cx.out.emit(Event::Reported { peer });
         }
     }
 
-    pub(super) fn note_covered(&mut self, durable: &Clock, members: &Members) {
-        let ClockReports { waiting, heard, final_until, .. } = self;
+    pub(super) fn apply_covered_reports(&mut self, durable: &Clock, members: &Members) {
+        let ClockReports { waiting, reported: heard, final_until, .. } = self;
         waiting.retain(|node, report| {
             let is_covered = durable.covers_all(&report.clock);
             if is_covered {
@@ -210,11 +218,11 @@ impl ClockReports {
 
     pub(super) fn forget(&mut self, is_gone: impl Fn(&NodeId) -> bool) {
         self.waiting.retain(|node, _| !is_gone(node));
-        self.heard.retain(|node, _| !is_gone(node));
+        self.reported.retain(|node, _| !is_gone(node));
         self.ahead_ms.retain(|node, _| !is_gone(node));
     }
 }
 
-fn votes(node: &NodeId, electorate: Electorate<'_>) -> bool {
-    electorate.voters.is_some_and(|voters| voters.at(node).next().is_some())
+fn is_voter_node(node: &NodeId, electorate: Electorate<'_>) -> bool {
+    electorate.voters.is_some_and(|voters| voters.with_node(node).next().is_some())
 }

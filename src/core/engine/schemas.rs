@@ -7,13 +7,13 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::conflict::advisor::TrainedModel;
-use crate::conflict::detect::across;
+use crate::conflict::detect::cross_document;
 use crate::conflict::{ConflictDetector, Policies, parse_policy};
 use crate::document::address::collection_of;
-use crate::document::builtin::{builtins, in_force};
-use crate::document::collections::Property;
+use crate::document::builtin::{builtins, effective_schema};
+use crate::document::collections::CollectionProperty;
 use crate::document::{CellKey, DocumentView, Schema};
-use crate::history::archive::Omitted;
+use crate::history::archive::OmittedFields;
 
 /// The collection that holds the declared schemas.
 pub const COLLECTION: &str = "schemas";
@@ -41,18 +41,18 @@ pub enum Origin {
 /// The documents that must be checked for conflicts again after a change that affects how conflicts are detected or
 /// resolved, such as a new schema or policy.
 #[derive(Debug)]
-pub(super) enum ToCheck {
+pub(super) enum RecheckScope {
     Nothing,
     Collection(String),
     Everything,
 }
 
-impl ToCheck {
-    pub fn and(self, other: Self) -> Self {
+impl RecheckScope {
+    pub fn union(self, other: Self) -> Self {
         match (self, other) {
-            (ToCheck::Nothing, other) | (other, ToCheck::Nothing) => other,
-            (ToCheck::Collection(a), ToCheck::Collection(b)) if a == b => ToCheck::Collection(a),
-            _ => ToCheck::Everything,
+            (RecheckScope::Nothing, other) | (other, RecheckScope::Nothing) => other,
+            (RecheckScope::Collection(a), RecheckScope::Collection(b)) if a == b => RecheckScope::Collection(a),
+            _ => RecheckScope::Everything,
         }
     }
 }
@@ -87,7 +87,8 @@ impl Default for Schemas {
     fn default() -> Self {
         let builtin: BTreeMap<_, _> =
             builtins().iter().map(|(name, schema)| (name.as_str(), Arc::new(schema.clone()))).collect();
-        let detector = |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(ConflictDetector::of(schema)));
+        let detector =
+            |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(ConflictDetector::new(schema)));
         let detectors: BTreeMap<Box<str>, Arc<ConflictDetector>> = builtin.iter().map(detector).collect();
         let with_rules = collections_with_rules(&detectors);
         Self {
@@ -140,7 +141,9 @@ impl Schemas {
 
     /// The collections with a rule that adds up values from `collection`.
     pub(super) fn collections_that_sum(&self, collection: &str) -> Vec<Box<str>> {
-        let looks = |detector: &ConflictDetector| across::looks_at(detector).any(|other| other == collection);
+        let looks = |detector: &ConflictDetector| {
+            cross_document::referenced_collections(detector).any(|other| other == collection)
+        };
         self.detectors.iter().filter(|(_, detector)| looks(detector)).map(|(name, _)| name.clone()).collect()
     }
 
@@ -174,8 +177,8 @@ impl Schemas {
     }
 
     /// The fields that today's schemas declare with `history = false`.
-    pub fn omitted_fields(&self) -> Omitted {
-        let mut omitted = Omitted::default();
+    pub fn omitted_fields(&self) -> OmittedFields {
+        let mut omitted = OmittedFields::default();
         for (collection, schema) in self.active() {
             let fields = schema.fields.iter().filter(|(_, field)| !field.has_history);
             fields.flat_map(|(field, _)| schema.names(field)).for_each(|field| omitted.insert(collection, field));
@@ -184,7 +187,7 @@ impl Schemas {
     }
 
     /// True if the collection has rules, or if the rules of another collection read it.
-    pub(super) fn is_under_rules(&self, collection: &str) -> bool {
+    pub(super) fn is_read_by_rules(&self, collection: &str) -> bool {
         self.with_rules.contains(collection)
     }
 
@@ -218,20 +221,20 @@ impl Schemas {
     }
 
     /// Policies may depend on the number of members.
-    pub(super) fn set_members(&mut self, members: usize) -> ToCheck {
+    pub(super) fn set_members(&mut self, members: usize) -> RecheckScope {
         let has_changed = std::mem::replace(&mut self.policies.members, members) != members;
-        if has_changed && !self.policies.is_empty() { ToCheck::Everything } else { ToCheck::Nothing }
+        if has_changed && !self.policies.is_empty() { RecheckScope::Everything } else { RecheckScope::Nothing }
     }
 
     /// Follows a change of the document `schemas/<collection>`.
     pub(super) fn declare(&mut self, collection: &str, view: Option<DocumentView>) {
         // The types of the system's own collections are fixed, even if somebody wrote a schema for them.
-        let schema = view.filter(|_| !Property::System.holds_for(collection)).and_then(|it| declared(&it));
+        let schema = view.filter(|_| !CollectionProperty::System.holds_for(collection)).and_then(|it| declared(&it));
         let before = self.of(collection).0.clone();
         match schema {
             Some((schema, hash)) => {
                 self.hashes.insert(collection.into(), hash);
-                self.declared.insert(collection.into(), Arc::new(in_force(collection, schema)));
+                self.declared.insert(collection.into(), Arc::new(effective_schema(collection, schema)));
             }
             None => {
                 self.hashes.remove(collection);
@@ -245,7 +248,7 @@ impl Schemas {
         if *schema == Schema::default() {
             self.detectors.remove(collection);
         } else {
-            self.detectors.insert(collection.into(), Arc::new(ConflictDetector::of(&schema)));
+            self.detectors.insert(collection.into(), Arc::new(ConflictDetector::new(&schema)));
         }
         self.with_rules = collections_with_rules(&self.detectors);
     }
@@ -258,14 +261,18 @@ fn declared(view: &DocumentView) -> Option<(Schema, u64)> {
     let winner = Schema::from_json(&text).ok()?;
     let mut schema = winner.clone();
     let siblings = view.siblings.get(DEFINITION).into_iter().flatten();
-    siblings.filter_map(|it| Schema::from_json(&it.value.to_string()).ok()).for_each(|it| schema.absorb(&it));
+    siblings.filter_map(|it| Schema::from_json(&it.value.to_string()).ok()).for_each(|it| schema.merge_concurrent(&it));
     let text = if schema == winner { text } else { schema.to_json().to_string() };
     Some((schema, xxh3_64(text.as_bytes())))
 }
 
 fn collections_with_rules(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>) -> BTreeSet<Box<str>> {
     let with_rules = detectors.iter().filter(|(_, detector)| !detector.rules().is_empty());
-    with_rules.flat_map(|(name, detector)| across::looks_at(detector).map(Box::from).chain([name.clone()])).collect()
+    with_rules
+        .flat_map(|(name, detector)| {
+            cross_document::referenced_collections(detector).map(Box::from).chain([name.clone()])
+        })
+        .collect()
 }
 
 fn definition(view: Option<DocumentView>) -> Option<String> {

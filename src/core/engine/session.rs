@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use folkmoot_base::session::Entry;
 pub use folkmoot_base::session::{Dropped, SessionToken};
 
-use super::arrivals::Arrivals;
+use super::arrivals::ArrivalTimes;
 use super::limits::TOKEN_REPLICAS_MAX;
 use super::members::MembershipView;
 use super::paxos::Handover;
@@ -27,7 +27,7 @@ pub fn token_of_document(document: &Document, replica_table: &ReplicaTable, stab
 
 /// The last write of each replica in the token. `None` for a replica that is not in the table.
 pub fn dots(token: &SessionToken, replica_table: &ReplicaTable) -> impl Iterator<Item = Option<Dot>> {
-    token.entries.iter().map(|entry| replica_table.dot_of(entry))
+    token.entries.iter().map(|entry| replica_table.dot_of_session_entry(entry))
 }
 
 fn of_read(seen: &Clock, replica_table: &ReplicaTable, stable: &Clock) -> SessionToken {
@@ -44,13 +44,13 @@ fn unstable_in(document: &Document, stable: &Clock) -> Clock {
 }
 
 /// A view of the replica that makes and checks session tokens, with which a client reads its own writes on any node. In
-/// its methods, `stable` is a recent result of [`MembershipView::stable`]: the ops that every member has on its disk.
+/// its methods, `stable` is a recent result of [`MembershipView::stable_clock`]: the ops that every member has on its disk.
 #[derive(Clone, Copy, Debug)]
 pub struct Sessions<'a> {
     pub(super) membership: MembershipView<'a>,
     pub(super) config: &'a Config,
     pub(super) state: &'a State,
-    pub(super) arrivals: &'a Arrivals,
+    pub(super) arrivals: &'a ArrivalTimes,
 }
 
 impl Sessions<'_> {
@@ -58,7 +58,7 @@ impl Sessions<'_> {
     /// removals whose tombstones are gone. An absent member may still lack these removals.
     pub fn token_of(&self, document: Option<&Document>, stable: &Clock) -> SessionToken {
         // A read must not visit all tombstones of a busy set.
-        if document.is_some_and(Document::has_removed_pages) {
+        if document.is_some_and(Document::has_tombstone_only_pages) {
             return self.token_of_all(stable);
         }
         let mut seen = document.map(|document| unstable_in(document, stable)).unwrap_or_default();
@@ -70,7 +70,7 @@ impl Sessions<'_> {
 
     /// The ops that a write to these documents relies on. A write makes no op for a value that is already there, but its
     /// client must find that value on the next node too.
-    pub fn relied_on<'a>(&self, names: impl Iterator<Item = &'a str>, stable: &Clock) -> Clock {
+    pub fn write_dependencies<'a>(&self, names: impl Iterator<Item = &'a str>, stable: &Clock) -> Clock {
         let mut seen = Clock::new();
         for name in names {
             match self.state.document(name) {
@@ -116,7 +116,9 @@ impl Sessions<'_> {
     }
 
     fn remove_covered(&self, token: &mut SessionToken, clock: &Clock) {
-        token.entries.retain(|entry| !self.state.replica_table().dot_of(entry).is_some_and(|dot| clock.covers(dot)));
+        token.entries.retain(|entry| {
+            !self.state.replica_table().dot_of_session_entry(entry).is_some_and(|dot| clock.covers(dot))
+        });
     }
 
     fn cut(&self, token: &mut SessionToken, limit: usize) {
@@ -132,7 +134,7 @@ impl Sessions<'_> {
         // disk, those of the replica that became known last count as newer.
         let arrival = |dot: Dot| Some(Reverse((self.arrivals.at_us(dot)?, dot.slot())));
         let own = token.entries.partition_point(|entry| entry.is_own);
-        token.entries[own..].sort_by_cached_key(|entry| replica_table.dot_of(entry).and_then(arrival));
+        token.entries[own..].sort_by_cached_key(|entry| replica_table.dot_of_session_entry(entry).and_then(arrival));
         token.dropped = token.dropped_at(limit);
         token.entries.truncate(limit);
     }
@@ -146,7 +148,7 @@ impl Sessions<'_> {
     }
 
     /// The number of replicas in the token of which this node lacks writes.
-    pub fn missing_of(&self, token: &SessionToken) -> usize {
+    pub fn missing_replica_count(&self, token: &SessionToken) -> usize {
         dots(token, self.state.replica_table())
             .filter(|dot| !dot.is_some_and(|dot| self.state.clock().covers(dot)))
             .count()
@@ -155,7 +157,7 @@ impl Sessions<'_> {
     /// True if this node may answer a client with this token. A token leaves out what every member has. So a node that
     /// returns with an old disk cannot tell by the token that it is behind, and must catch up first.
     pub fn satisfies(&self, token: &SessionToken) -> bool {
-        self.membership.has_caught_up() && self.missing_of(token) == 0
+        self.membership.has_caught_up() && self.missing_replica_count(token) == 0
     }
 
     /// The part of a token that this node has.
@@ -170,7 +172,7 @@ impl Sessions<'_> {
     /// Adds the writes of a holder to those of the `earlier` holders. A holder without a session may have seen all
     /// that this node has. The writes at this node always count, because a holder may have children.
     pub fn hand_over(&self, earlier: &SessionToken, session: Option<&SessionToken>) -> Handover {
-        let stable = self.membership.recent_stable();
+        let stable = self.membership.recent_stable_clock();
         let own = self.membership.own;
         // A client can invent entries, so nobody must wait for one that this node cannot confirm.
         let seen = session.map_or_else(|| self.token_of_all(stable), |session| self.present_part(session));
@@ -197,9 +199,10 @@ impl Sessions<'_> {
     pub fn has_handover(&self, writes: &SessionToken, now: Now) -> bool {
         let MembershipView { electorate, .. } = self.membership;
         // The only voter is never away, and may have nobody to catch up with.
-        let decides_alone = electorate.votes_here() && electorate.voters.is_some_and(|voters| voters.set.len() == 1);
+        let decides_alone =
+            electorate.is_local_voter() && electorate.voters.is_some_and(|voters| voters.set.len() == 1);
         let is_current = || writes.dropped.is_none() || self.membership.is_up_to_date(now);
-        self.missing_of(writes) == 0 && (decides_alone || self.membership.has_caught_up() && is_current())
+        self.missing_replica_count(writes) == 0 && (decides_alone || self.membership.has_caught_up() && is_current())
     }
 }
 
@@ -240,7 +243,10 @@ mod tests {
         let replica = world.replica(0);
         assert!(replica.state().document("notes/1").is_none());
         assert_eq!(
-            world.replica(1).sessions().missing_of(&replica.sessions().token_of(None, &replica.membership().stable())),
+            world
+                .replica(1)
+                .sessions()
+                .missing_replica_count(&replica.sessions().token_of(None, &replica.membership().stable_clock())),
             1
         );
     }

@@ -9,20 +9,23 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 
 use super::hooks::Hooks;
-use super::keys::{Ed25519, Keys};
+use super::keys::{Ed25519, NodeKeys};
 use super::members::gate::FEATURE_LEVEL;
 use super::members::inquiry;
 use super::members::probes::SILENT;
 use super::message::{PROTOCOL, PROTOCOL_OF_0_4};
-use super::rows::persist::{DiskWrite, Tree};
-use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
+use super::rows::persist::{DiskWrite, StoreTree};
+use super::{
+    AwaitedDurability, Config, DiskWriteId, Event, Input, Limits, LinkId, LoadedStore, Now, Output, Replica,
+    StoreLoader,
+};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};
 
 /// The messages in transit on a link, in order.
-type Wire = VecDeque<(LinkId, Vec<u8>)>;
+type InFlightMessages = VecDeque<(LinkId, Vec<u8>)>;
 /// The contents of a simulated store: the value of each key in each tree.
-type Rows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
+type TestStoreRows = BTreeMap<(StoreTree, Vec<u8>), Vec<u8>>;
 /// The files of a simulated write-ahead log, by the number at which each file begins.
 pub type LogFiles = BTreeMap<u64, Vec<u8>>;
 
@@ -30,16 +33,16 @@ pub type LogFiles = BTreeMap<u64, Vec<u8>>;
 pub struct TestCluster {
     limits: Limits,
     pub now: Now,
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<TestReplicaNode>,
     pub cut: BTreeSet<(usize, usize)>,
     links: BTreeMap<(usize, usize), LinkId>,
-    pub wires: BTreeMap<(usize, usize), Wire>,
+    pub wires: BTreeMap<(usize, usize), InFlightMessages>,
     next: u64,
     /// If true, disks complete their writes only in `TestCluster::sync`. If false, they complete every write at once.
     pub slow_disks: bool,
     pub sent_bytes: usize,
     /// If set, the next node that starts uses this state instead of the rows on its disk.
-    pub damaged: Option<Loaded>,
+    pub damaged: Option<LoadedStore>,
     /// The number of the last request to a quorum.
     pub next_request: u128,
     /// When one of these nodes starts, it has a lower feature level.
@@ -53,11 +56,11 @@ pub struct TestCluster {
 }
 
 /// One node of a [`TestCluster`]: its replica, its simulated disk, and the events that it has emitted.
-pub struct Node {
+pub struct TestReplicaNode {
     pub replica: Replica,
-    pub disk: Rows,
+    pub disk: TestStoreRows,
     pub log: LogFiles,
-    pub pending: VecDeque<(Ticket, DiskWrite)>,
+    pub pending: VecDeque<(DiskWriteId, DiskWrite)>,
     pub events: Vec<Event>,
 }
 
@@ -88,7 +91,7 @@ impl TestCluster {
     fn create(self, n: usize) -> Self {
         let mut world = Self { creates_cluster: true, ..self };
         for node in 0..n {
-            world.start(node, Rows::new());
+            world.start(node, TestStoreRows::new());
         }
         world.settle();
         for node in 0..n {
@@ -102,7 +105,7 @@ impl TestCluster {
     pub fn without_cluster(n: usize) -> Self {
         let mut world = Self::empty();
         for node in 0..n {
-            world.start(node, Rows::new());
+            world.start(node, TestStoreRows::new());
         }
         world.settle();
         world
@@ -140,7 +143,7 @@ impl TestCluster {
     /// Adds a node with this name.
     pub fn join_as(&mut self, name: &str) -> usize {
         let node = self.nodes.len();
-        self.start_as(node, Rows::new(), name.to_owned());
+        self.start_as(node, TestStoreRows::new(), name.to_owned());
         self.announce(node);
         node
     }
@@ -158,11 +161,11 @@ impl TestCluster {
         self.carry_out(node);
     }
 
-    fn start(&mut self, node: usize, disk: Rows) {
+    fn start(&mut self, node: usize, disk: TestStoreRows) {
         self.start_as(node, disk, format!("n{node}"));
     }
 
-    fn start_as(&mut self, node: usize, disk: Rows, name: String) {
+    fn start_as(&mut self, node: usize, disk: TestStoreRows, name: String) {
         self.next += 1;
         let mut incarnation = [0; 16];
         incarnation[..8].copy_from_slice(&self.next.to_le_bytes());
@@ -170,7 +173,7 @@ impl TestCluster {
         let config = Config {
             name,
             incarnation: Incarnation(incarnation),
-            found: (self.creates_cluster && node == 0).then_some(ClusterId([9; 16])),
+            cluster_to_create: (self.creates_cluster && node == 0).then_some(ClusterId([9; 16])),
             joins: !self.creates_cluster || node > 0,
             rebuilt: self.damaged.is_some(),
             disk_id: 0,
@@ -183,11 +186,11 @@ impl TestCluster {
             hooks: Hooks::default().with_levels_behind(levels_behind),
             custom_resolvers: crate::conflict::CustomResolvers::default(),
         };
-        let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[node as u8 + 1; 32]));
+        let keys: Arc<dyn NodeKeys> = Arc::new(Ed25519::from_seed(&[node as u8 + 1; 32]));
         let log = self.nodes.get(node).map(|earlier| earlier.log.clone()).unwrap_or_default();
         let loaded = self.damaged.take().unwrap_or_else(|| load_with(&disk, &log).unwrap());
         let replica = Replica::new(config, keys, loaded, self.now);
-        let started = Node { replica, disk, log, pending: VecDeque::new(), events: Vec::new() };
+        let started = TestReplicaNode { replica, disk, log, pending: VecDeque::new(), events: Vec::new() };
         match self.nodes.get_mut(node) {
             Some(earlier) => *earlier = started,
             None => self.nodes.push(started),
@@ -200,7 +203,7 @@ impl TestCluster {
 
     /// Kills the node and starts it again. All writes that were not durable are lost. If `disk` is given, it replaces
     /// the node's own disk.
-    pub fn restart(&mut self, node: usize, disk: Option<Rows>) {
+    pub fn restart(&mut self, node: usize, disk: Option<TestStoreRows>) {
         for other in 0..self.nodes.len() {
             self.unlink(node, other);
         }
@@ -268,7 +271,7 @@ impl TestCluster {
     pub fn write(&mut self, node: usize, document: &str, write: Write) {
         let now = self.now;
         let address = Address::parse(document).unwrap();
-        self.nodes[node].replica.write(&[(address, write)], Awaited::Here, now).unwrap();
+        self.nodes[node].replica.write(&[(address, write)], AwaitedDurability::Here, now).unwrap();
         self.carry_out(node);
     }
 
@@ -339,8 +342,8 @@ impl TestCluster {
         }
     }
 
-    pub fn complete(&mut self, node: usize, ticket: Ticket, write: DiskWrite) {
-        let Node { disk, log, .. } = &mut self.nodes[node];
+    pub fn complete(&mut self, node: usize, ticket: DiskWriteId, write: DiskWrite) {
+        let TestReplicaNode { disk, log, .. } = &mut self.nodes[node];
         match write {
             DiskWrite::Append(append) => log.entry(append.file.first).or_default().extend(append.sectors()),
             DiskWrite::Flush(flush) => {
@@ -359,7 +362,7 @@ impl TestCluster {
         true
     }
 
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance_time(&mut self, ms: u64) {
         self.now.wall_ms += ms;
         self.now.mono_us += ms * 1_000;
         for node in 0..self.nodes.len() {
@@ -385,7 +388,7 @@ impl TestCluster {
             (0..self.nodes.len()).for_each(|node| self.sync(node));
             self.dial();
             self.drain_wires();
-            self.pass(100);
+            self.advance_time(100);
         }
     }
 
@@ -393,35 +396,35 @@ impl TestCluster {
     fn dial(&mut self) {
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
-                if self.replica(a).membership().in_tree() && self.replica(a).membership().wants_link(&self.id(b)) {
+                if self.replica(a).membership().uses_tree() && self.replica(a).membership().wants_link(&self.id(b)) {
                     self.link(a, b);
                 }
             }
         }
     }
 
-    pub fn agree(&self) -> bool {
+    pub fn has_converged(&self) -> bool {
         let digests = self.nodes[0].replica.state().digests();
         self.nodes.iter().all(|node| node.replica.state().digests() == digests)
     }
 
-    pub fn disk(&self, node: usize) -> Rows {
+    pub fn disk(&self, node: usize) -> TestStoreRows {
         self.nodes[node].disk.clone()
     }
 }
 
-pub fn load(disk: &Rows) -> Result<Loaded, super::LoadError> {
+pub fn load(disk: &TestStoreRows) -> Result<LoadedStore, super::LoadError> {
     load_with(disk, &LogFiles::new())
 }
 
-pub fn load_with(disk: &Rows, log: &LogFiles) -> Result<Loaded, super::LoadError> {
-    let mut loader = Loader::default();
-    for tree in Tree::LOADED {
+pub fn load_with(disk: &TestStoreRows, log: &LogFiles) -> Result<LoadedStore, super::LoadError> {
+    let mut loader = StoreLoader::default();
+    for tree in StoreTree::LOADED {
         for ((_, key), value) in disk.iter().filter(|((of, _), _)| *of == tree) {
-            loader.row(tree, key, value)?;
+            loader.load_row(tree, key, value)?;
         }
     }
-    let mut replay = loader.replay(Hooks::default())?;
-    log.iter().try_for_each(|(first, file)| replay.file(*first, file))?;
+    let mut replay = loader.into_replay(Hooks::default())?;
+    log.iter().try_for_each(|(first, file)| replay.apply_file(*first, file))?;
     replay.finish(0)
 }

@@ -26,13 +26,13 @@ pub const BOUNDS_US: [u64; 16] = [
 
 /// A histogram of durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Timing {
+pub struct DurationHistogram {
     /// The number of durations in each range. The last range is for durations above all bounds.
     counts: [u64; BOUNDS_US.len() + 1],
     sum_us: u64,
 }
 
-impl Timing {
+impl DurationHistogram {
     /// Adds a duration in microseconds.
     pub fn record(&mut self, took_us: u64) {
         let range = BOUNDS_US.partition_point(|bound| *bound < took_us);
@@ -51,7 +51,7 @@ impl Timing {
     }
 
     /// Returns the upper bound of each range in microseconds, with the range's count. The last range has no bound.
-    pub fn ranges(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
+    pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         BOUNDS_US.iter().copied().map(Some).chain([None]).zip(self.counts)
     }
 }
@@ -62,11 +62,11 @@ mod tests {
 
     #[test]
     fn a_time_is_counted_in_the_first_range_that_holds_it() {
-        let mut timing = Timing::default();
+        let mut timing = DurationHistogram::default();
         for took_us in [0, 250, 251, 1_000, 600_000_000, u64::MAX] {
             timing.record(took_us);
         }
-        let counted: Vec<_> = timing.ranges().filter(|(_, count)| *count > 0).collect();
+        let counted: Vec<_> = timing.buckets().filter(|(_, count)| *count > 0).collect();
         assert_eq!(counted, [(Some(250), 2), (Some(500), 1), (Some(1_000), 1), (Some(600_000_000), 1), (None, 1)]);
         assert_eq!((timing.count(), timing.sum_us()), (6, u64::MAX));
         assert!(BOUNDS_US.is_sorted());

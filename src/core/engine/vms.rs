@@ -27,7 +27,7 @@ pub struct VmIndex {
 
 /// A change of a VM's host from one worker to another. The index detects it, and the audit records it.
 #[derive(Debug)]
-pub(super) struct Move {
+pub(super) struct VmMove {
     pub from: Arc<str>,
     pub to: Arc<str>,
     /// False if the old host still reports that it runs the VM.
@@ -36,7 +36,7 @@ pub(super) struct Move {
 
 impl VmIndex {
     /// The names of the documents of the VMs that may run on this worker.
-    pub fn on(&self, worker: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub fn vms_on(&self, worker: &str) -> impl Iterator<Item = &Arc<str>> {
         self.by_worker.get(worker).into_iter().flatten()
     }
 
@@ -63,7 +63,7 @@ impl VmIndex {
     }
 
     /// Call this after the document of a VM has changed.
-    pub(super) fn reread(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) -> Option<Move> {
+    pub(super) fn update(&mut self, vm: &Arc<str>, state: &State, schemas: &Schemas) -> Option<VmMove> {
         let schema = schemas.of(COLLECTION).0;
         let is_wanted = |field: &str| FIELDS.contains(&field);
         let mut view =
@@ -96,7 +96,7 @@ impl VmIndex {
         moved
     }
 
-    fn follow_host(&mut self, vm: &Arc<str>, view: Option<&DocumentView>) -> Option<Move> {
+    fn follow_host(&mut self, vm: &Arc<str>, view: Option<&DocumentView>) -> Option<VmMove> {
         let Some(DocumentView { fields, .. }) = view else { return self.last_hosts.remove(vm).and(None) };
         let mut running_on = fields.get("running_on").and_then(Json::as_array).into_iter().flatten();
         let last = self.last_hosts.get(vm);
@@ -105,7 +105,7 @@ impl VmIndex {
         let to = host.or_else(|| running_on.clone().next().filter(|_| last.is_none())?.as_str());
         let to: Arc<str> = to.filter(|to| last.is_none_or(|last| **last != **to))?.into();
         let from = self.last_hosts.insert(vm.clone(), to.clone())?;
-        Some(Move { is_stop_confirmed: !running_on.any(|worker| worker.as_str() == Some(&from)), from, to })
+        Some(VmMove { is_stop_confirmed: !running_on.any(|worker| worker.as_str() == Some(&from)), from, to })
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
     fn the_index_follows_moves_deletions_catch_ups_and_restarts() {
         let mut world = TestCluster::new(2);
         let on = |world: &TestCluster, node, worker| {
-            Vec::from_iter(world.replica(node).vms().on(worker).map(ToString::to_string)).join(" ")
+            Vec::from_iter(world.replica(node).vms().vms_on(worker).map(ToString::to_string)).join(" ")
         };
         world.partition(&[0], &[1]);
         for (vm, workers) in [("a", json!(["ash"])), ("b", json!(["ash", "oak"])), ("c", json!(["elm"]))] {

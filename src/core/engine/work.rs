@@ -1,6 +1,6 @@
 //! Keeps each step of the replica (the handling of one input) short, because the whole node waits while a step runs.
 //!
-//! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`Budget`], and
+//! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`WorkBudget`], and
 //! asks for a tick until it is done. Or the replica returns it as [`Deferred`], and the caller does it later.
 
 use std::fmt;
@@ -14,9 +14,9 @@ const BYTES_PER_COST: usize = 512;
 /// The amount of work that a long task may still do in the current step of the replica. When the budget is spent, the
 /// task pauses until the next tick. The unit is the cost of visiting one small document.
 #[derive(Debug)]
-pub(super) struct Budget(usize);
+pub(super) struct WorkBudget(usize);
 
-impl Budget {
+impl WorkBudget {
     pub fn unlimited() -> Self {
         Self(usize::MAX)
     }
@@ -25,7 +25,7 @@ impl Budget {
         Self(limits.visited_at_once.max(1))
     }
 
-    pub fn is_left(&self) -> bool {
+    pub fn has_remaining(&self) -> bool {
         self.0 > 0
     }
 

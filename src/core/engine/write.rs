@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use self::inheritance::Inheritance;
+use self::inheritance::ShareInheritance;
 use super::context::DataContext;
 use super::members::Membership;
 use super::members::fence::{Fence, FenceState, Fences};
@@ -17,11 +17,11 @@ use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Incident, Mutant};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
-use crate::crdt::based::{self, Tips, Versioning};
+use crate::crdt::ancestry::{self, ChainTips, Versioning};
 use crate::crdt::cell::CellKey;
 use crate::crdt::{counter, register};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
-use crate::document::draft::Drafts;
+use crate::document::draft::EditDrafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write, reading};
@@ -53,7 +53,7 @@ pub enum WriteError {
     /// See [`Replica::limit_growth`](super::Replica::limit_growth).
     #[error("this node has reached its memory budget, and the write would add data")]
     MemoryFull,
-    /// See [`Replica::stop_counting`](super::Replica::stop_counting).
+    /// See [`Replica::close_counters`](super::Replica::close_counters).
     #[error("this node is stopping: send the write to another node")]
     Stopping,
     /// The transaction exceeds the limits of a batch.
@@ -71,7 +71,7 @@ pub enum WriteError {
 
 /// Fails if a write of `more` ops would go beyond a fence of this node.
 pub(super) fn check_fences(more: usize, fences: &Fences, state: &State) -> Result<(), WriteError> {
-    let Some(Fence { replica, seq, state, .. }) = fences.bars_write(more, state) else { return Ok(()) };
+    let Some(Fence { replica, seq, state, .. }) = fences.fence_barring_write(more, state) else { return Ok(()) };
     Err(WriteError::Fenced { replica: replica.clone(), seq: *seq, state: *state })
 }
 
@@ -100,7 +100,7 @@ pub struct WriteSnapshot {
     replica_table: ReplicaTable,
     me: Slot,
     stable: Clock,
-    tips: Arc<Tips>,
+    tips: Arc<ChainTips>,
     next_seq: u64,
     awaits_creation: bool,
     may_have_leftovers: bool,
@@ -111,21 +111,21 @@ pub struct WriteSnapshot {
 /// The ops of a write, computed from a [`WriteSnapshot`] without the replica's lock and not applied yet. They can be
 /// applied only if their documents, schemas and policies have not changed since the snapshot.
 #[derive(Debug)]
-pub struct Planned {
+pub struct PlannedWrite {
     snapshot: WriteSnapshot,
     /// The ops, each with the index of its write.
     ops: Vec<(usize, PlannedOp)>,
-    drafts: Drafts,
+    drafts: EditDrafts,
 }
 
 impl WriteSnapshot {
     /// Plans all writes. They must have the addresses of the snapshot, in the same order. Pass the result to
     /// [`Replica::write_planned`](super::Replica::write_planned).
-    pub fn plan(self, writes: &[(Address, Write)]) -> Result<Planned, WriteError> {
+    pub fn plan(self, writes: &[(Address, Write)]) -> Result<PlannedWrite, WriteError> {
         let addresses = self.targets.iter().map(|(address, ..)| address);
         assert!(addresses.eq(writes.iter().map(|(address, _)| address)), "the snapshot is for other writes");
-        let drafts = Drafts::recording();
-        let basis = Basis {
+        let drafts = EditDrafts::recording();
+        let basis = PlanningInputs {
             target: &|n| (self.targets[n].1.as_ref(), &*self.targets[n].2),
             replica_table: &self.replica_table,
             me: self.me,
@@ -136,24 +136,24 @@ impl WriteSnapshot {
             may_have_leftovers: self.may_have_leftovers,
         };
         let ops = basis.plan_all(writes, &drafts)?;
-        Ok(Planned { snapshot: self, ops, drafts: drafts.recorded() })
+        Ok(PlannedWrite { snapshot: self, ops, drafts: drafts.into_replay() })
     }
 }
 
-impl Planned {
+impl PlannedWrite {
     /// True if the ops can be applied as planned, because the documents, schemas and policies have not changed.
     pub(super) fn is_current(&self, state: &State, schemas: &Schemas) -> bool {
         let WriteSnapshot { targets, rule_changes, .. } = &self.snapshot;
         *rule_changes == schemas.rule_changes()
             && targets.iter().all(|(address, then, _)| match (then, state.document(address.as_str())) {
-                (Some(then), Some(now)) => then.is_same(now),
+                (Some(then), Some(now)) => then.ptr_eq(now),
                 (then, now) => then.is_none() && now.is_none(),
             })
     }
 
     /// Returns the ops, adjusted so that the first op can have the seq `next_seq`. An op can name the dots of earlier
     /// ops in the same batch, so these dots are shifted.
-    pub(super) fn ops_from(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
+    pub(super) fn into_rebased_ops(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
         let me = self.snapshot.me;
         let first = self.snapshot.next_seq;
         let dots = self.ops.iter_mut().flat_map(|(_, op)| &mut op.supersedes);
@@ -164,30 +164,34 @@ impl Planned {
     }
 
     /// Returns the results of the slow edits, so that another plan can reuse them.
-    pub fn into_drafts(self) -> Drafts {
+    pub fn into_drafts(self) -> EditDrafts {
         self.drafts
     }
 }
 
 /// Everything that is needed to turn writes into ops: the target documents, their schemas, and some state of the
 /// replica. It is borrowed from the live state or from a [`WriteSnapshot`], so both are planned by the same code.
-struct Basis<'a> {
+struct PlanningInputs<'a> {
     /// The stored document and the schema of the write with this index.
     target: &'a dyn Fn(usize) -> (Option<&'a Document>, &'a Schema),
     replica_table: &'a ReplicaTable,
     me: Slot,
     stable: &'a Clock,
-    tips: &'a Tips,
+    tips: &'a ChainTips,
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
     may_have_leftovers: bool,
 }
 
-impl Basis<'_> {
+impl PlanningInputs<'_> {
     /// Plans every write before any is applied. A write sees earlier writes to the same document. Returns each op with
     /// the index of its write.
-    fn plan_all(&self, writes: &[(Address, Write)], drafts: &Drafts) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
+    fn plan_all(
+        &self,
+        writes: &[(Address, Write)],
+        drafts: &EditDrafts,
+    ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let ops = self.plan_each(writes, drafts, false)?;
         match check_size(ops.iter().map(|(n, op)| (&writes[*n].0, op))) {
             Err(_) if (0..writes.len()).any(|n| (self.target)(n).0.is_some()) => self.plan_each(writes, drafts, true),
@@ -198,7 +202,7 @@ impl Basis<'_> {
     fn plan_each(
         &self,
         writes: &[(Address, Write)],
-        drafts: &Drafts,
+        drafts: &EditDrafts,
         saves_room: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let Self { replica_table, me, may_have_leftovers, .. } = *self;
@@ -211,14 +215,22 @@ impl Basis<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner = Planner { schema, replica_table, me, versioning, drafts, saves_room, may_have_leftovers };
+            let planner = Planner {
+                schema,
+                replica_table,
+                me,
+                versioning,
+                drafts,
+                is_size_limited: saves_room,
+                may_have_leftovers,
+            };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
             if let (Some(first), Some(document)) = (ops.first_mut(), document)
                 && self.awaits_creation
             {
-                build_on_existence(document, self.me, self.stable, &mut first.supersedes);
+                depend_on_creation(document, self.me, self.stable, &mut first.supersedes);
             }
             if last.get(address).is_some_and(|last| *last > n) {
                 let next = self.next_seq + all.len() as u64;
@@ -234,14 +246,14 @@ impl Basis<'_> {
     /// For the planted bug `CounterSetByDifference`: the increment that replaces an assignment in the write `n`.
     fn by_difference(&self, n: usize, op: &PlannedOp) -> Option<PlannedOp> {
         let seen = reading::cells((self.target)(n).0?, CellKey::decode(&op.key)?.field, self.replica_table);
-        counter::by_difference(op, &seen, *self.replica_table.id(self.me), self.next_seq)
+        counter::assignment_as_increment(op, &seen, *self.replica_table.id(self.me), self.next_seq)
     }
 }
 
 /// The durability that a writer waits for: none, this node's disk, or also the disks of other members. It decides how
 /// soon the write is committed, and whether peers acknowledge it at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Awaited {
+pub enum AwaitedDurability {
     /// The writer does not wait. In a burst of such writes, the commit starts only when their group is sent.
     No,
     /// The disk of this node. The commit starts at once.
@@ -254,7 +266,7 @@ pub enum Awaited {
 #[derive(Debug)]
 pub(super) struct LocalWrites {
     /// Write snapshots share it.
-    tips: Arc<Tips>,
+    tips: Arc<ChainTips>,
     /// Local writes must not grow the state beyond this size, see [`growth`].
     state_bytes_max: usize,
 }
@@ -303,10 +315,10 @@ impl LocalWrites {
     pub fn plan(
         &self,
         writes: &[(Address, Write)],
-        drafts: &Drafts,
+        drafts: &EditDrafts,
         cx: &DataContext<'_>,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let basis = Basis {
+        let basis = PlanningInputs {
             target: &|n| (cx.state.document(writes[n].0.as_str()), &**cx.schemas.of(writes[n].0.collection()).0),
             replica_table: cx.state.replica_table(),
             me: cx.own.slot,
@@ -344,8 +356,8 @@ impl LocalWrites {
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
-        inheritance: &mut Inheritance,
-        awaited: Awaited,
+        inheritance: &mut ShareInheritance,
+        awaited: AwaitedDurability,
         cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
         let mut planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
@@ -363,7 +375,7 @@ impl LocalWrites {
     pub fn commit(
         &mut self,
         planned: &[(&Address, PlannedOp)],
-        awaited: Awaited,
+        awaited: AwaitedDurability,
         cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
         let ops = || planned.iter().map(|(address, op)| (*address, op));
@@ -376,16 +388,16 @@ impl LocalWrites {
         let replaced = latest_replaced(planned, cx);
         let at = cx.hybrid.stamp_after(replaced, cx.now.wall_ms);
         check_own_clock(cx);
-        if is_large || !cx.group.has_room_for(planned.len(), &cx.config.limits) {
-            cx.links().flush_group();
+        if is_large || !cx.open_batch.has_room_for(planned.len(), &cx.config.limits) {
+            cx.link_context().flush_open_batch();
         }
-        let is_burst = cx.group.is_burst(&cx.config.limits, cx.now);
+        let is_burst = cx.open_batch.is_burst(&cx.config.limits, cx.now);
         let seq = self.apply_own(planned, is_large, at, cx);
-        if awaited == Awaited::Members {
-            cx.group.ask_for_reports();
+        if awaited == AwaitedDurability::Members {
+            cx.open_batch.request_prompt_reports();
         }
-        if awaited != Awaited::No || !is_burst {
-            cx.out.commit.touch();
+        if awaited != AwaitedDurability::No || !is_burst {
+            cx.out.commit.request();
         }
         Ok(seq)
     }
@@ -408,36 +420,37 @@ impl LocalWrites {
                 at,
                 supersedes: Dots::from_slice(&op.supersedes),
             };
-            if let Some(value) = op.value.filter(|value| based::has_ancestry(value)) {
-                Arc::make_mut(&mut self.tips).note(value);
+            if let Some(value) = op.value.filter(|value| ancestry::has_ancestry(value)) {
+                Arc::make_mut(&mut self.tips).record(value);
             }
             cx.state.apply(dot, &op);
-            cx.group.push(dot, &op);
+            cx.open_batch.push(dot, &op);
             if is_large && n + 1 == planned.len() {
-                cx.links().seal_group(Some(&op));
+                cx.link_context().seal_open_batch(Some(&op));
             }
             if cx.config.planted(Mutant::TornTransaction) {
                 cx.state.advance_clock(cx.own.slot, seq);
-                cx.links().flush_group();
+                cx.link_context().flush_open_batch();
             }
         }
         cx.state.advance_clock(cx.own.slot, seq);
-        cx.arrivals.note(cx.own.slot, seq, true, cx.now);
+        cx.arrivals.record(cx.own.slot, seq, true, cx.now);
         cx.out.statistics.ops_written += planned.len() as u64;
         seq
     }
 }
 
 fn with_stable_base(address: &Address, op: &PlannedOp, cx: &DataContext<'_>) -> Option<Vec<u8>> {
-    let state = crate::crdt::State::of(cx.state.document(address.as_str())?.cell(&op.key)?, cx.state.replica_table());
+    let state =
+        crate::crdt::CellState::of(cx.state.document(address.as_str())?.cell(&op.key)?, cx.state.replica_table());
     let replaced = register::latest(&state.live)?;
-    based::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
+    ancestry::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
 }
 
 /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
 fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &DataContext<'_>) -> HybridTime {
     // Usually the clock has seen every stamp, so no cell must be read.
-    if cx.hybrid.has_seen(cx.state.latest()) || cx.config.planted(Mutant::StampBelowReplaced) {
+    if cx.hybrid.has_seen(cx.state.latest_stamp()) || cx.config.planted(Mutant::StampBelowReplaced) {
         return HybridTime(0);
     }
     let of_op = |(address, op): &(&Address, PlannedOp)| {
@@ -450,7 +463,7 @@ fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &DataContext<'_>) -> H
 /// Keeps an incident raised while the host's clock is behind the timestamps that this node gives its writes.
 fn check_own_clock(cx: &mut DataContext<'_>) {
     let is_behind = |incident: &Incident| matches!(incident, Incident::ClockBehind { .. });
-    let Some(behind_ms) = cx.hybrid.behind_ms(cx.now.wall_ms) else { return cx.out.lift_incidents(is_behind) };
+    let Some(behind_ms) = cx.hybrid.behind_ms(cx.now.wall_ms) else { return cx.out.clear_incidents(is_behind) };
     if !cx.out.has_incident(is_behind) {
         cx.out.raise(Incident::ClockBehind { host: cx.config.name.clone(), behind_ms }, cx.now);
     }
@@ -472,8 +485,8 @@ fn check_size<'a>(ops: impl Iterator<Item = (&'a Address, &'a PlannedOp)>) -> Re
 /// `supersedes`. So no node applies the write before the creation (rule R1). The write does not remove the creation,
 /// which is in another cell. Without these dots, a node could apply an increment before the document exists there. If
 /// the document were then created on that node, the increment would be lost.
-pub(super) fn build_on_existence(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
-    let creation = document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+pub(super) fn depend_on_creation(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
+    let creation = document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot);
     // Skip stable dots, because every member has them. Skip this replica's own dots, because its ops apply in order.
     let unstable = creation.filter(|dot| dot.slot() != me && !stable.covers(*dot));
     for dot in unstable {
@@ -485,6 +498,6 @@ pub(super) fn build_on_existence(document: &Document, me: Slot, stable: &Clock, 
 
 /// Applies `ops` to the document and returns it. The ops get dots of the replica `me`, starting at the seq `next`.
 fn document_after(mut document: Document, ops: &[PlannedOp], me: Slot, next: u64) -> Document {
-    ops.iter().zip(next..).for_each(|(op, seq)| op.try_on(&mut document, Dot::new(me, seq)));
+    ops.iter().zip(next..).for_each(|(op, seq)| op.apply_to_copy(&mut document, Dot::new(me, seq)));
     document
 }

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::crdt::named::named;
 use crate::crdt::{FieldKind, Resolver};
-use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, FORMAT_VERSION, decode_serde, encode_serde};
 
 /// The maximum number of entries. At 1 KB each, they take 64 MB, both in memory and on disk. See also [`BYTES_MAX`].
 pub const ENTRIES_MAX: usize = 65_536;
@@ -32,7 +32,7 @@ const PACKED_BYTES_MAX: usize = 256 << 10;
 /// An entry of the ledger: a value that was written concurrently with other values of the same field, with the winner
 /// among them and the rule that chose it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct LedgerEntry {
     /// `collection/id`.
     pub document: String,
     /// The [path](crate::document::path) of the register.
@@ -70,7 +70,7 @@ named! {
     }
 }
 
-impl Entry {
+impl LedgerEntry {
     /// Returns the outcome for the value, and a description of the outcome. Other entries are not considered.
     fn outcome(&self) -> (LedgerOutcome, String) {
         let (outcome, explanation) = match (&self.winner, self.rule.parse()) {
@@ -96,7 +96,7 @@ impl Entry {
 
 /// The changes of the ledger that the caller must write to the store: rows to put, and keys to remove.
 #[derive(Debug, Default)]
-pub struct Rows {
+pub struct LedgerRowChanges {
     /// The keys and values to store.
     pub put: Vec<(Vec<u8>, Vec<u8>)>,
     /// The keys to delete.
@@ -106,7 +106,7 @@ pub struct Rows {
 /// A bounded record of concurrent values, and of what became of them.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    entries: VecDeque<(u64, Entry)>,
+    entries: VecDeque<(u64, LedgerEntry)>,
     next: u64,
     bytes: usize,
     /// The numbers of the entries, by their [`hash`]. They prevent duplicate entries.
@@ -137,13 +137,13 @@ impl Ledger {
     }
 
     /// True if this write to this field is recorded.
-    pub fn knows(&self, dot: &str, field: &str) -> bool {
+    pub fn contains(&self, dot: &str, field: &str) -> bool {
         self.known.contains_key(&hash(dot, field))
     }
 
     /// Adds an entry, unless the ledger already has it.
-    pub fn enter(&mut self, entry: Entry) {
-        if !self.knows(&entry.dot, &entry.field) {
+    pub fn insert(&mut self, entry: LedgerEntry) {
+        if !self.contains(&entry.dot, &entry.field) {
             self.keep(self.next, entry);
             self.unsaved += 1;
             self.uncounted += 1;
@@ -156,8 +156,8 @@ impl Ledger {
     }
 
     /// The changes of the rows since the last call.
-    pub fn take_rows(&mut self) -> Rows {
-        let mut rows = Rows::default();
+    pub fn take_rows(&mut self) -> LedgerRowChanges {
+        let mut rows = LedgerRowChanges::default();
         if !self.has_unsaved() {
             return rows;
         }
@@ -183,22 +183,22 @@ impl Ledger {
     }
 
     /// Counts the new entries. Call it after all values of a register are entered, because they may be equal.
-    pub fn count_overruled(&mut self) {
+    pub fn update_overruled_count(&mut self) {
         let new = std::mem::take(&mut self.uncounted);
-        let is_overruled = |(_, entry): &(u64, &Entry)| self.outcome(entry).0 == LedgerOutcome::Overruled;
+        let is_overruled = |(_, entry): &(u64, &LedgerEntry)| self.outcome(entry).0 == LedgerOutcome::Overruled;
         self.overruled += self.iter().take(new).filter(is_overruled).count() as u64;
     }
 
     /// The number of overruled values that were entered since the start.
-    pub fn overruled(&self) -> u64 {
+    pub fn overruled_count(&self) -> u64 {
         self.overruled
     }
 
     /// Loads a row. Call this in the order of the keys.
-    pub fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
+    pub fn load_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
         let number = key.strip_prefix(PREFIX).and_then(|number| number.try_into().ok()).map(u64::from_be_bytes);
         let number = number.ok_or(DecodeError::Bounds("a key of the ledger"))?;
-        let entries: Vec<Entry> = match row.split_first() {
+        let entries: Vec<LedgerEntry> = match row.split_first() {
             Some((&FORMAT_VERSION, entry)) => vec![decode_serde(entry)?],
             Some((&PACKED, entries)) => unpack(entries)?,
             Some((version, _)) => return Err(DecodeError::Version(*version)),
@@ -212,12 +212,12 @@ impl Ledger {
     }
 
     /// The entries, the newest first.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Entry)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, &LedgerEntry)> {
         self.entries.iter().rev().map(|(number, entry)| (*number, entry))
     }
 
     /// Returns the outcome for a value, and a description of the outcome.
-    pub fn outcome(&self, entry: &Entry) -> (LedgerOutcome, String) {
+    pub fn outcome(&self, entry: &LedgerEntry) -> (LedgerOutcome, String) {
         let of_winner = |winner: &String| self.get(*self.known.get(&hash(winner, &entry.field))?);
         match (entry.outcome(), entry.winner.as_ref()) {
             ((LedgerOutcome::Overruled, _), Some(winner))
@@ -230,12 +230,12 @@ impl Ledger {
     }
 
     /// The entry with this number.
-    pub fn get(&self, number: u64) -> Option<&Entry> {
+    pub fn get(&self, number: u64) -> Option<&LedgerEntry> {
         let at = self.entries.binary_search_by_key(&number, |(number, _)| *number).ok()?;
         self.entries.get(at).map(|(_, entry)| entry)
     }
 
-    fn keep(&mut self, number: u64, entry: Entry) {
+    fn keep(&mut self, number: u64, entry: LedgerEntry) {
         self.next = number + 1;
         self.bytes += entry.value.len();
         self.known.insert(hash(&entry.dot, &entry.field), number);
@@ -257,17 +257,17 @@ fn key(number: u64) -> Vec<u8> {
     [PREFIX, &number.to_be_bytes()].concat()
 }
 
-fn encode(entry: &Entry) -> Vec<u8> {
+fn encode(entry: &LedgerEntry) -> Vec<u8> {
     let mut row = vec![FORMAT_VERSION];
     row.extend(encode_serde(entry));
     row
 }
 
 /// One row for all entries. `None` if they are too large.
-fn pack(entries: &[(u64, &Entry)]) -> Option<Vec<u8>> {
+fn pack(entries: &[(u64, &LedgerEntry)]) -> Option<Vec<u8>> {
     let raw = encode_serde(&Vec::from_iter(entries.iter().map(|(_, entry)| *entry)));
     (raw.len() <= PACKED_BYTES_MAX).then(|| {
-        let mut row = Writer::new();
+        let mut row = ByteWriter::new();
         row.u8(PACKED);
         row.varint(raw.len() as u64);
         row.raw(&lz4_flex::block::compress(&raw));
@@ -275,8 +275,8 @@ fn pack(entries: &[(u64, &Entry)]) -> Option<Vec<u8>> {
     })
 }
 
-fn unpack(bytes: &[u8]) -> Result<Vec<Entry>, DecodeError> {
-    let mut reader = Reader::new(bytes);
+fn unpack(bytes: &[u8]) -> Result<Vec<LedgerEntry>, DecodeError> {
+    let mut reader = ByteReader::new(bytes);
     let damaged = || DecodeError::Bounds("a row of the ledger");
     let len = usize::try_from(reader.varint()?).ok().filter(|len| *len <= PACKED_BYTES_MAX).ok_or_else(damaged)?;
     decode_serde(&lz4_flex::block::decompress(reader.rest(), len).map_err(|_| damaged())?)
@@ -291,8 +291,8 @@ fn hash(dot: &str, field: &str) -> u128 {
 mod tests {
     use super::*;
 
-    fn entry(n: u64, value: &str) -> Entry {
-        Entry {
+    fn entry(n: u64, value: &str) -> LedgerEntry {
+        LedgerEntry {
             document: "vms/1".into(),
             field: "state".into(),
             dot: format!("r:{n}"),
@@ -308,28 +308,28 @@ mod tests {
     #[test]
     fn a_value_is_entered_once_and_read_back_as_it_was() {
         let mut ledger = Ledger::default();
-        ledger.enter(entry(1, "\"a\""));
-        ledger.enter(entry(1, "\"a\""));
+        ledger.insert(entry(1, "\"a\""));
+        ledger.insert(entry(1, "\"a\""));
         let mut rows = ledger.take_rows();
-        ledger.enter(entry(7, "\"b\""));
+        ledger.insert(entry(7, "\"b\""));
         rows.put.extend(ledger.take_rows().put);
         assert_eq!((ledger.len(), rows.put.len()), (2, 2));
         let mut read = Ledger::default();
-        rows.put.iter().for_each(|(key, row)| read.load(key, row).unwrap());
+        rows.put.iter().for_each(|(key, row)| read.load_row(key, row).unwrap());
         assert_eq!(read.iter().collect::<Vec<_>>(), ledger.iter().collect::<Vec<_>>());
         assert_eq!(read.get(0), Some(&entry(1, "\"a\"")));
         assert_eq!(
             (read.get(0).map(|entry| entry.outcome().0), read.get(1).map(|entry| entry.outcome().0)),
             (Some(LedgerOutcome::Overruled), Some(LedgerOutcome::Stood))
         );
-        assert!(read.load(b"ledger/x", &rows.put[0].1).is_err());
-        assert!(read.load(&rows.put[0].0, &rows.put[0].1[..9]).is_err());
+        assert!(read.load_row(b"ledger/x", &rows.put[0].1).is_err());
+        assert!(read.load_row(&rows.put[0].0, &rows.put[0].1[..9]).is_err());
     }
 
     #[test]
     fn kept_and_merged_values_do_not_count_as_overruled() {
         let explanation = |rule: &str, winner: Option<&str>| {
-            Entry { rule: rule.into(), winner: winner.map(str::to_owned), ..entry(1, "1") }.outcome().1
+            LedgerEntry { rule: rule.into(), winner: winner.map(str::to_owned), ..entry(1, "1") }.outcome().1
         };
         for (rule, winner, words) in [
             ("keep_all", None, "kept with the other values"),
@@ -351,23 +351,23 @@ mod tests {
     fn a_value_equal_to_the_winner_does_not_count_as_overruled() {
         let mut ledger = Ledger::default();
         for (n, value) in [(1, "\"a\""), (2, "\"b\""), (7, "\"a\"")] {
-            ledger.enter(entry(n, value));
+            ledger.insert(entry(n, value));
         }
         let outcome = |number| ledger.get(number).map(|entry| ledger.outcome(entry));
         assert_eq!(outcome(0), Some((LedgerOutcome::Stood, "stood: r:7 has the same value".to_owned())));
         assert_eq!(outcome(1), Some((LedgerOutcome::Overruled, "overruled by r:7".to_owned())));
         assert_eq!(outcome(2), Some((LedgerOutcome::Stood, "stood".to_owned())));
-        (0..2).for_each(|_| ledger.count_overruled());
-        assert_eq!(ledger.overruled(), 1);
+        (0..2).for_each(|_| ledger.update_overruled_count());
+        assert_eq!(ledger.overruled_count(), 1);
     }
 
     #[test]
     fn a_full_ledger_removes_its_oldest_entries_and_their_rows() {
         let mut ledger = Ledger::default();
         let long = "x".repeat(BYTES_MAX / 4);
-        (1..=2).for_each(|n| ledger.enter(entry(n, &long)));
+        (1..=2).for_each(|n| ledger.insert(entry(n, &long)));
         assert_eq!(ledger.take_rows().put.len(), 2, "large entries share no row");
-        (3..=6).for_each(|n| ledger.enter(entry(n, &long)));
+        (3..=6).for_each(|n| ledger.insert(entry(n, &long)));
         assert_eq!(ledger.len(), 4);
         assert_eq!(ledger.take_rows().remove, [key(0), key(1)]);
         assert!(ledger.bytes() <= BYTES_MAX);
@@ -380,8 +380,8 @@ mod tests {
         let mut ledger = Ledger::default();
         let mut disk = BTreeMap::<Vec<u8>, Vec<u8>>::new();
         let mut save = |ledger: &mut Ledger, numbers: std::ops::Range<usize>| {
-            numbers.for_each(|n| ledger.enter(entry(n as u64, "1")));
-            let Rows { put, remove } = ledger.take_rows();
+            numbers.for_each(|n| ledger.insert(entry(n as u64, "1")));
+            let LedgerRowChanges { put, remove } = ledger.take_rows();
             disk.extend(put);
             remove.iter().for_each(|key| assert!(disk.remove(key).is_some()));
             disk.clone()
@@ -389,15 +389,15 @@ mod tests {
         let full = save(&mut ledger, 0..ENTRIES_MAX);
         assert_eq!(full.len(), ENTRIES_MAX / PACKED_ENTRIES_MAX);
         let (first, row) = full.first_key_value().unwrap();
-        assert!(Ledger::default().load(first, &row[..row.len() / 2]).is_err());
-        assert!(Ledger::default().load(&key(0), row).is_err());
+        assert!(Ledger::default().load_row(first, &row[..row.len() / 2]).is_err());
+        assert!(Ledger::default().load_row(&key(0), row).is_err());
 
         let last = ENTRIES_MAX + PACKED_ENTRIES_MAX - 1;
         let rows = save(&mut ledger, ENTRIES_MAX..last);
         assert!(rows.contains_key(first));
         let mut read = Ledger::default();
-        rows.iter().for_each(|(key, row)| read.load(key, row).unwrap());
-        assert!(read.iter().eq(ledger.iter()) && !read.knows("r:0", "state"));
+        rows.iter().for_each(|(key, row)| read.load_row(key, row).unwrap());
+        assert!(read.iter().eq(ledger.iter()) && !read.contains("r:0", "state"));
         assert!(!save(&mut read, last..last + 1).contains_key(first));
     }
 }

@@ -8,17 +8,17 @@ use cel::common::ast::{CallExpr, Expr, LiteralValue, operators};
 use serde_json::{Number, Value as Json};
 use smallvec::SmallVec;
 
-use super::{Fields, Path, Ranges};
+use super::{FieldPath, FieldSource, KeyRanges};
 use crate::conflict::Expression;
-use crate::conflict::expression::parts;
-use crate::conflict::variables::{Spent, Variables};
+use crate::conflict::expression::subexpressions;
+use crate::conflict::variables::{StepBudget, Variables};
 
 /// The names of the variables that stand for paths start with this character. No filter can contain such a name.
 const VARIABLE: char = '@';
 
 /// The reason why a filter is neither true nor false for a document. Such a document does not match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Undecided {
+pub enum UndecidedReason {
     /// The filter needs a value that is missing or null. This is normal.
     Null,
     /// A value has the wrong type, or the evaluation failed or costs too much. The user should see the cause.
@@ -31,20 +31,20 @@ pub(super) enum Condition {
     And(Box<[Condition; 2]>),
     Or(Box<[Condition; 2]>),
     Not(Box<Condition>),
-    IsTrue(Path),
+    IsTrue(FieldPath),
     /// The value equals one of the literals: `a == 1`, `a in [1, 2]`.
-    OneOf(Path, Vec<Json>),
+    OneOf(FieldPath, Vec<Json>),
     /// The value is on this `side` of the literal: `a < 1`.
     Compare {
-        path: Path,
+        path: FieldPath,
         side: Ordering,
         or_equal: bool,
         literal: Json,
     },
     /// The list has this element, or the object has this key: `"gpu" in tags`.
-    Contains(Path, String),
+    Contains(FieldPath, String),
     /// The expression, and the name and the path of each value that it reads.
-    Cel(Box<Expression>, Vec<(String, Path)>),
+    Cel(Box<Expression>, Vec<(String, FieldPath)>),
 }
 
 /// The expression that stands for the path with this number.
@@ -53,7 +53,7 @@ pub(super) fn variable(number: usize) -> IdedExpr {
 }
 
 impl Condition {
-    pub fn of(text: &str, node: &IdedExpr, paths: &[Path]) -> Self {
+    pub fn of(text: &str, node: &IdedExpr, paths: &[FieldPath]) -> Self {
         let native = match &node.expr {
             Expr::Call(call) => Self::of_call(text, call, paths),
             _ => path_of(node, paths).map(|(_, path)| Self::IsTrue(path)),
@@ -61,19 +61,19 @@ impl Condition {
         native.unwrap_or_else(|| Self::interpreted(text, node, paths))
     }
 
-    pub fn interpreted(text: &str, node: &IdedExpr, paths: &[Path]) -> Self {
+    pub fn interpreted(text: &str, node: &IdedExpr, paths: &[FieldPath]) -> Self {
         let mut read = Vec::new();
         let mut open = vec![node];
         while let Some(node) = open.pop() {
             read.extend(path_of(node, paths).filter(|path| !read.contains(path)));
-            open.extend(parts(node));
+            open.extend(subexpressions(node));
         }
         // `Variables::add` is fastest if the names come in sorted order.
         read.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        Self::Cel(Box::new(Expression::of_tree(text, node.clone())), read)
+        Self::Cel(Box::new(Expression::from_tree(text, node.clone())), read)
     }
 
-    fn of_call(text: &str, call: &CallExpr, paths: &[Path]) -> Option<Self> {
+    fn of_call(text: &str, call: &CallExpr, paths: &[FieldPath]) -> Option<Self> {
         let part = |node| Self::of(text, node, paths);
         let path = |node| path_of(node, paths).map(|(_, path)| path);
         match (call.func_name.as_str(), &call.args[..]) {
@@ -93,7 +93,7 @@ impl Condition {
     }
 
     /// `less` is the side that the operator `<` means. It is `Greater` if the literal comes first.
-    fn comparison(operator: &str, path: Path, literal: Json, less: Ordering) -> Option<Self> {
+    fn comparison(operator: &str, path: FieldPath, literal: Json, less: Ordering) -> Option<Self> {
         let (side, or_equal) = match operator {
             operators::EQUALS => return Some(Self::OneOf(path, vec![literal])),
             operators::NOT_EQUALS => return Some(Self::Not(Box::new(Self::OneOf(path, vec![literal])))),
@@ -106,7 +106,7 @@ impl Condition {
         Some(Self::Compare { path, side, or_equal, literal })
     }
 
-    pub fn test(&self, document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
+    pub fn test(&self, document: &dyn FieldSource, spent: &StepBudget) -> Result<bool, UndecidedReason> {
         match self {
             Self::And(both) => either_is(false, both, document, spent),
             Self::Or(both) => either_is(true, both, document, spent),
@@ -143,16 +143,16 @@ impl Condition {
     }
 
     /// The keys that the value at `indexed` can have if the condition is true. `None` means any key.
-    pub fn ranges(&self, indexed: &Path) -> Option<Ranges> {
+    pub fn ranges(&self, indexed: &FieldPath) -> Option<KeyRanges> {
         match self {
             Self::And(both) => both.iter().filter_map(|part| part.ranges(indexed)).reduce(|a, b| a.intersection(&b)),
             Self::Or(both) => Some(both[0].ranges(indexed)?.union(both[1].ranges(indexed)?)),
-            Self::IsTrue(path) if path == indexed => Some(Ranges::equal(&Json::Bool(true))),
+            Self::IsTrue(path) if path == indexed => Some(KeyRanges::equal(&Json::Bool(true))),
             Self::OneOf(path, literals) if path == indexed => {
-                Some(literals.iter().map(Ranges::equal).fold(Ranges::default(), Ranges::union))
+                Some(literals.iter().map(KeyRanges::equal).fold(KeyRanges::default(), KeyRanges::union))
             }
             Self::Compare { path, side, or_equal, literal } if path == indexed => {
-                Some(Ranges::beside(literal, *side, *or_equal))
+                Some(KeyRanges::one_sided(literal, *side, *or_equal))
             }
             _ => None,
         }
@@ -161,7 +161,12 @@ impl Condition {
 
 /// Evaluates `&&` or `||`. One operand that equals `decisive` decides the result, even if the other is undecided.
 /// `decisive` is false for `&&`, and true for `||`.
-fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
+fn either_is(
+    decisive: bool,
+    [a, b]: &[Condition; 2],
+    document: &dyn FieldSource,
+    spent: &StepBudget,
+) -> Result<bool, UndecidedReason> {
     let first = a.test(document, spent);
     if first == Ok(decisive) {
         return first;
@@ -172,18 +177,18 @@ fn either_is(decisive: bool, [a, b]: &[Condition; 2], document: &dyn Fields, spe
 
 fn interpret(
     expression: &Expression,
-    paths: &[(String, Path)],
-    document: &dyn Fields,
-    spent: &Spent,
-) -> Result<bool, Undecided> {
+    paths: &[(String, FieldPath)],
+    document: &dyn FieldSource,
+    spent: &StepBudget,
+) -> Result<bool, UndecidedReason> {
     let values: SmallVec<[_; 4]> = paths.iter().map(|(_, path)| path.read(document)).collect();
     let mut variables = Variables::new(spent);
     paths.iter().zip(&values).for_each(|((name, _), value)| variables.add(name, &**value));
-    let before = spent.steps();
+    let before = spent.used_steps();
     expression.holds(&variables).map_err(|cause| {
         // An evaluation that costs too much does not start, and so it takes no steps.
-        let lacks_value = spent.steps() > before && values.iter().any(|value| value.is_null());
-        if lacks_value { Undecided::Null } else { Undecided::Failed(cause) }
+        let lacks_value = spent.used_steps() > before && values.iter().any(|value| value.is_null());
+        if lacks_value { UndecidedReason::Null } else { UndecidedReason::Failed(cause) }
     })
 }
 
@@ -200,10 +205,10 @@ fn compare(a: &Json, b: &Json) -> Option<Ordering> {
     }
 }
 
-fn wrong_type(path: &Path, value: &Json, needed: &str) -> Undecided {
+fn wrong_type(path: &FieldPath, value: &Json, needed: &str) -> UndecidedReason {
     match value {
-        Json::Null => Undecided::Null,
-        value => Undecided::Failed(format!("`{path}` is {}, but the filter needs {needed}", type_of(value))),
+        Json::Null => UndecidedReason::Null,
+        value => UndecidedReason::Failed(format!("`{path}` is {}, but the filter needs {needed}", type_of(value))),
     }
 }
 
@@ -220,7 +225,7 @@ pub fn type_of(value: &Json) -> &'static str {
 }
 
 /// The name and the path of a node that [`variable`] made.
-fn path_of(node: &IdedExpr, paths: &[Path]) -> Option<(String, Path)> {
+fn path_of(node: &IdedExpr, paths: &[FieldPath]) -> Option<(String, FieldPath)> {
     let Expr::Ident(name) = &node.expr else { return None };
     let path = paths.get(name.strip_prefix(VARIABLE)?.parse::<usize>().ok()?)?;
     Some((name.clone(), path.clone()))

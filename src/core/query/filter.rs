@@ -1,5 +1,5 @@
 //! Parses the filter of a search, which is an expression in CEL (the Common Expression Language). Each field name in it
-//! is replaced with a [`Path`] that reads the value from a document.
+//! is replaced with a [`FieldPath`] that reads the value from a document.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use cel::IdedExpr;
 use cel::common::ast::{CallExpr, EntryExpr, Expr, LiteralValue, SelectExpr, SourceInfo, operators};
 use serde_json::{Map, Value as Json};
 
-use super::condition::{Condition, Undecided, variable};
-use super::{Fields, Mention, Path, QueryError, Ranges, TypeCheck, hints};
+use super::condition::{Condition, UndecidedReason, variable};
+use super::{FieldMention, FieldPath, FieldSource, KeyRanges, QueryError, TypeCheck, hints};
 use crate::conflict::expression::{ExpressionError, parse_untrusted};
-use crate::conflict::variables::Spent;
+use crate::conflict::variables::StepBudget;
 use crate::document::settings::EXPRESSION_BYTES_MAX;
 
 /// The maximum length of a filter. The parser and the evaluator recurse, so the length also limits their stack.
@@ -34,7 +34,7 @@ pub struct Filter {
     condition: Condition,
     /// The fields to decode first. See [`REREADS_MAX`].
     read_first: Option<BTreeSet<String>>,
-    mentions: Vec<Mention>,
+    mentions: Vec<FieldMention>,
 }
 
 impl Filter {
@@ -46,7 +46,7 @@ impl Filter {
     /// `compile` gets the text, the syntax tree with variables in place of fields, and the path of each variable.
     pub(super) fn parse_with(
         text: &str,
-        compile: fn(&str, &IdedExpr, &[Path]) -> Condition,
+        compile: fn(&str, &IdedExpr, &[FieldPath]) -> Condition,
     ) -> Result<Self, QueryError> {
         if text.len() > FILTER_BYTES_MAX {
             let cause = format!("the filter has {} bytes: use at most {FILTER_BYTES_MAX}", text.len());
@@ -56,10 +56,16 @@ impl Filter {
             return Err(QueryError::at(text, 0, "the filter is empty: write a condition such as host == \"ash\""));
         }
         let (mut tree, source) = parse_untrusted(text).map_err(|error| syntax_error(text, &error))?;
-        let mut names =
-            Names { text, source, loop_variables: Vec::new(), paths: Vec::new(), reads: 0, mentions: Vec::new() };
+        let mut names = PathRewriter {
+            text,
+            source,
+            loop_variables: Vec::new(),
+            paths: Vec::new(),
+            reads: 0,
+            mentions: Vec::new(),
+        };
         names.replace(&mut tree)?;
-        let fields: BTreeSet<String> = names.paths.iter().filter_map(Path::field).map(str::to_owned).collect();
+        let fields: BTreeSet<String> = names.paths.iter().filter_map(FieldPath::field).map(str::to_owned).collect();
         let read_first = (names.reads > fields.len() + REREADS_MAX).then_some(fields);
         Ok(Self {
             text: text.to_owned(),
@@ -76,17 +82,17 @@ impl Filter {
 
     /// Returns true if a document matches. `fields` are its resolved values, and `id` is its id without the collection.
     pub fn matches(&self, id: &str, fields: &Map<String, Json>) -> bool {
-        self.condition.test(&(id, fields), &Spent::default()) == Ok(true)
+        self.condition.test(&(id, fields), &StepBudget::default()) == Ok(true)
     }
 
     /// Like [`Filter::matches`], but reads only the fields that it needs, and says why a result is undecided. A filter
     /// can take up to 50 ms for one document.
-    pub fn test(&self, document: &dyn Fields) -> Result<bool, Undecided> {
-        self.test_within(document, &Spent::default())
+    pub fn test(&self, document: &dyn FieldSource) -> Result<bool, UndecidedReason> {
+        self.test_within(document, &StepBudget::default())
     }
 
     /// Like [`Filter::test`]. All parts of the filter share the budget in `spent`, and add their cost to it.
-    pub fn test_within(&self, document: &dyn Fields, spent: &Spent) -> Result<bool, Undecided> {
+    pub fn test_within(&self, document: &dyn FieldSource, spent: &StepBudget) -> Result<bool, UndecidedReason> {
         let Some(names) = &self.read_first else { return self.condition.test(document, spent) };
         let fields = names.iter().filter_map(|name| Some((name.clone(), document.field(name)?.into_owned())));
         self.condition.test(&(document.id(), &fields.collect::<Map<_, _>>()), spent)
@@ -98,12 +104,12 @@ impl Filter {
     }
 
     /// The bare field names in the filter.
-    pub fn mentions(&self) -> &[Mention] {
+    pub fn mentions(&self) -> &[FieldMention] {
         &self.mentions
     }
 
     /// The keys that a matching document can have at `path`. `None` if the filter does not restrict them.
-    pub fn ranges(&self, path: &Path) -> Option<Ranges> {
+    pub fn ranges(&self, path: &FieldPath) -> Option<KeyRanges> {
         self.condition.ranges(path)
     }
 
@@ -113,7 +119,7 @@ impl Filter {
     }
 
     /// The path, if the filter consists of nothing else.
-    pub(super) fn into_path(self) -> Option<Path> {
+    pub(super) fn into_path(self) -> Option<FieldPath> {
         if let Condition::IsTrue(path) = self.condition { Some(path) } else { None }
     }
 }
@@ -147,17 +153,17 @@ fn syntax_error(text: &str, error: &ExpressionError) -> QueryError {
 
 /// Walks the syntax tree of a filter, and replaces each reference to a field, such as `labels.env`, with a numbered
 /// variable. It collects the path that each variable stands for.
-struct Names<'t> {
+struct PathRewriter<'t> {
     text: &'t str,
     source: SourceInfo,
     loop_variables: Vec<String>,
-    paths: Vec<Path>,
+    paths: Vec<FieldPath>,
     /// The number of replaced paths, with repetitions.
     reads: usize,
-    mentions: Vec<Mention>,
+    mentions: Vec<FieldMention>,
 }
 
-impl Names<'_> {
+impl PathRewriter<'_> {
     fn replace(&mut self, node: &mut IdedExpr) -> Result<(), QueryError> {
         if let Some((root, names)) = segments(node).filter(|(_, names)| !self.loop_variables.contains(&names[0])) {
             let is_has = matches!(&node.expr, Expr::Select(select) if select.test);
@@ -194,7 +200,7 @@ impl Names<'_> {
     }
 
     /// `root` is the id of the syntax node that has the first name.
-    fn path(&mut self, root: u64, mut names: Vec<String>) -> Result<Path, QueryError> {
+    fn path(&mut self, root: u64, mut names: Vec<String>) -> Result<FieldPath, QueryError> {
         let offset = self.offset(root);
         match (names[0].as_str(), names.len()) {
             ("id", 1) => names.clear(),
@@ -203,9 +209,9 @@ impl Names<'_> {
             }
             ("doc", 1) => return Err(QueryError::at(self.text, offset, "`doc` needs a field: write doc[\"name\"]")),
             ("doc", _) => drop(names.remove(0)),
-            (field, _) => self.mentions.push(Mention { field: field.to_owned(), offset }),
+            (field, _) => self.mentions.push(FieldMention { field: field.to_owned(), offset }),
         }
-        Ok(Path(names))
+        Ok(FieldPath(names))
     }
 
     fn offset(&self, id: u64) -> usize {

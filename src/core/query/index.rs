@@ -1,5 +1,5 @@
 //! An in-memory secondary index. It maps the value of one field, or of a member inside it, to the documents that have
-//! this value. Values are encoded as sortable [`Key`]s, and the caller gives each document a small number.
+//! this value. Values are encoded as sortable [`SortKey`]s, and the caller gives each document a small number.
 //!
 //! The documents with the same key share a *bucket*, in no order. The index stores each document's place in its bucket.
 //! So a write costs one lookup among the distinct keys, however many documents there are.
@@ -9,7 +9,7 @@ use std::hint::black_box;
 
 use smallvec::SmallVec;
 
-use super::{Key, Ranges};
+use super::{KeyRanges, SortKey};
 
 /// The places of this many documents share one allocation. The numbers of a small collection can be far apart, and then
 /// each document needs its own block of 512 bytes.
@@ -22,15 +22,15 @@ const KEY_OVERHEAD_BYTES: usize = 56;
 
 /// A secondary index, which finds documents by the value of one field, or of a member inside it.
 #[derive(Debug, Default)]
-pub struct Index {
-    by_key: BTreeMap<Key, u32>,
+pub struct SecondaryIndex {
+    by_key: BTreeMap<SortKey, u32>,
     buckets: Buckets,
     /// The bucket that was last used for each hash of a key. It is only a guess, but much faster than `by_key`. A full
     /// hash table would stop the node each time it grows.
     shortcuts: Vec<u32>,
     /// The numbers of the empty buckets.
     free: Vec<u32>,
-    places: Vec<Option<Box<[Place; BLOCK]>>>,
+    places: Vec<Option<Box<[BucketPosition; BLOCK]>>>,
     key_bytes: usize,
 }
 
@@ -67,21 +67,21 @@ impl Buckets {
 
 #[derive(Debug, Default)]
 struct Bucket {
-    key: Key,
+    key: SortKey,
     documents: SmallVec<[u32; 2]>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct BucketPosition {
     bucket: u32,
     position: u32,
 }
 
-const NOWHERE: Place = Place { bucket: u32::MAX, position: 0 };
+const NOWHERE: BucketPosition = BucketPosition { bucket: u32::MAX, position: 0 };
 
-impl Index {
+impl SecondaryIndex {
     /// Sets the key of a document. `None` removes the document.
-    pub fn set(&mut self, document: u32, key: Option<Key>) {
+    pub fn set(&mut self, document: u32, key: Option<SortKey>) {
         if self.key_of(document) == key.as_ref() {
             return;
         }
@@ -91,12 +91,12 @@ impl Index {
         let documents = &mut self.buckets.at(bucket).documents;
         let position = documents.len() as u32;
         documents.push(document);
-        *self.place_mut(document) = Place { bucket, position };
+        *self.place_mut(document) = BucketPosition { bucket, position };
     }
 
-    /// Loads the memory that [`Index::set`] needs for these changes into the CPU's cache. In these loops, the CPU waits
+    /// Loads the memory that [`SecondaryIndex::set`] needs for these changes into the CPU's cache. In these loops, the CPU waits
     /// for many cache misses at once. Without the loops, it would wait for one miss after another.
-    pub fn prefetch<'a>(&self, changes: impl Iterator<Item = &'a (u32, Option<Key>)> + Clone) {
+    pub fn prefetch<'a>(&self, changes: impl Iterator<Item = &'a (u32, Option<SortKey>)> + Clone) {
         let bucket = |number: u32| self.buckets.documents(number);
         for (document, _) in changes.clone() {
             black_box(self.place(*document));
@@ -113,23 +113,23 @@ impl Index {
 
     /// The approximate memory of the index, in bytes.
     pub fn bytes(&self) -> usize {
-        self.key_bytes + self.places.len() * BLOCK * (size_of::<Place>() + size_of::<u32>())
+        self.key_bytes + self.places.len() * BLOCK * (size_of::<BucketPosition>() + size_of::<u32>())
     }
 
     /// The key under which the document with this number is indexed.
-    pub fn key_of(&self, document: u32) -> Option<&Key> {
+    pub fn key_of(&self, document: u32) -> Option<&SortKey> {
         self.buckets.get(self.place(document)?.bucket).map(|bucket| &bucket.key)
     }
 
-    /// Returns true if [`Index::lookup`] would return the document.
-    pub fn may_match(&self, document: u32, ranges: &Ranges) -> bool {
+    /// Returns true if [`SecondaryIndex::lookup`] would return the document.
+    pub fn may_match(&self, document: u32, ranges: &KeyRanges) -> bool {
         self.key_of(document).is_some_and(|key| ranges.contains(key) || key.is_unread())
     }
 
     /// The documents with a key in `ranges`, and those with an unread value. `None` if there are more than `most`.
-    pub fn lookup(&self, ranges: &Ranges, most: usize) -> Option<Vec<u32>> {
-        let in_ranges = ranges.iter().flat_map(|range| self.by_key.range::<Key, _>(&range.start..&range.end));
-        let buckets = in_ranges.map(|(_, bucket)| bucket).chain(self.by_key.get(&Key::unread()));
+    pub fn lookup(&self, ranges: &KeyRanges, most: usize) -> Option<Vec<u32>> {
+        let in_ranges = ranges.iter().flat_map(|range| self.by_key.range::<SortKey, _>(&range.start..&range.end));
+        let buckets = in_ranges.map(|(_, bucket)| bucket).chain(self.by_key.get(&SortKey::unread()));
         let mut found = Vec::new();
         for documents in buckets.map(|bucket| self.buckets.documents(*bucket)) {
             if found.len() + documents.len() > most {
@@ -142,8 +142,8 @@ impl Index {
 
     /// The smallest or the largest keys that together have at least `documents` documents. The flag is true if that is
     /// a single key. `None` if the index has fewer documents, or if it has an unread value, whose order is unknown.
-    pub fn first_keys(&self, documents: usize, descending: bool) -> Option<(Ranges, bool)> {
-        if self.by_key.contains_key(&Key::unread()) {
+    pub fn first_keys(&self, documents: usize, descending: bool) -> Option<(KeyRanges, bool)> {
+        if self.by_key.contains_key(&SortKey::unread()) {
             return None;
         }
         let mut groups = self.groups();
@@ -156,16 +156,16 @@ impl Index {
             last = key;
             count = count + found.len();
         }
-        Some((Ranges::between(first.min(last), first.max(last)), first == last))
+        Some((KeyRanges::between(first.min(last), first.max(last)), first == last))
     }
 
     /// Each key with its documents, sorted by key.
-    pub fn groups(&self) -> impl DoubleEndedIterator<Item = (&Key, &[u32])> + ExactSizeIterator {
+    pub fn groups(&self) -> impl DoubleEndedIterator<Item = (&SortKey, &[u32])> + ExactSizeIterator {
         self.by_key.iter().map(|(key, bucket)| (key, self.buckets.documents(*bucket)))
     }
 
     /// Frees the memory a little at a time: each item frees one key or one block.
-    pub fn dismantle(self) -> impl Iterator<Item = ()> + Send + Sync {
+    pub fn drop_incrementally(self) -> impl Iterator<Item = ()> + Send + Sync {
         let keys = self.by_key.into_keys().map(drop);
         keys.chain(self.buckets.0.into_iter().flatten().map(drop)).chain(self.places.into_iter().map(drop))
     }
@@ -186,7 +186,7 @@ impl Index {
         }
     }
 
-    fn bucket_for(&mut self, key: Key) -> u32 {
+    fn bucket_for(&mut self, key: SortKey) -> u32 {
         if self.shortcuts.is_empty() {
             self.shortcuts = vec![0; SHORTCUTS];
         }
@@ -198,7 +198,7 @@ impl Index {
         self.shortcuts[slot]
     }
 
-    fn add_bucket(&mut self, key: Key) -> u32 {
+    fn add_bucket(&mut self, key: SortKey) -> u32 {
         let bucket = self.free.pop().unwrap_or_else(|| self.buckets.grow());
         self.buckets.at(bucket).key = key.clone();
         self.key_bytes += bytes_of(&key);
@@ -206,11 +206,11 @@ impl Index {
         bucket
     }
 
-    fn place(&self, document: u32) -> Option<Place> {
+    fn place(&self, document: u32) -> Option<BucketPosition> {
         Some(self.places.get(document as usize / BLOCK)?.as_ref()?[document as usize % BLOCK])
     }
 
-    fn place_mut(&mut self, document: u32) -> &mut Place {
+    fn place_mut(&mut self, document: u32) -> &mut BucketPosition {
         let block = document as usize / BLOCK;
         if self.places.len() <= block {
             self.places.resize_with(block + 1, || None);
@@ -219,10 +219,10 @@ impl Index {
     }
 }
 
-fn bytes_of(key: &Key) -> usize {
+fn bytes_of(key: &SortKey) -> usize {
     2 * key.bytes() + KEY_OVERHEAD_BYTES
 }
 
-fn slot_of(key: &Key) -> usize {
+fn slot_of(key: &SortKey) -> usize {
     key.hashed() as usize % SHORTCUTS
 }

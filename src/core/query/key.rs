@@ -37,9 +37,9 @@ const BIAS: i128 = 1 << 15;
 
 /// A value, encoded so that its bytes sort in the order of the values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Key(SmallVec<[u8; INLINE]>);
+pub struct SortKey(SmallVec<[u8; INLINE]>);
 
-impl Key {
+impl SortKey {
     /// Encodes a value for sorting.
     pub fn of(value: &Json) -> Self {
         match value {
@@ -62,7 +62,7 @@ impl Key {
     }
 
     /// Appends the key of the next sort field.
-    pub fn push(&mut self, key: &Key, descending: bool) {
+    pub fn push(&mut self, key: &SortKey, descending: bool) {
         self.0.extend(key.0.iter().map(|byte| if descending { !byte } else { *byte }));
     }
 
@@ -132,13 +132,13 @@ impl Key {
     }
 }
 
-impl Ord for Key {
+impl Ord for SortKey {
     fn cmp(&self, other: &Self) -> Ordering {
         self.0[..].cmp(&other.0[..])
     }
 }
 
-impl PartialOrd for Key {
+impl PartialOrd for SortKey {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
@@ -147,11 +147,11 @@ impl PartialOrd for Key {
 /// The ranges of index keys in which a search must look for the documents that match its filter. The ranges are sorted,
 /// and do not overlap. They may include keys of values that do not match, so the caller tests each document.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranges(Vec<Range<Key>>);
+pub struct KeyRanges(Vec<Range<SortKey>>);
 
-impl Ranges {
+impl KeyRanges {
     /// All keys from `low` to `high`, including both.
-    pub(super) fn between(low: &Key, high: &Key) -> Self {
+    pub(super) fn between(low: &SortKey, high: &SortKey) -> Self {
         Self::of(low.clone()..high.successor())
     }
 
@@ -160,11 +160,11 @@ impl Ranges {
     }
 
     /// The keys of the literal's type on one side of it.
-    pub(super) fn beside(literal: &Json, side: Ordering, or_equal: bool) -> Self {
+    pub(super) fn one_sided(literal: &Json, side: Ordering, or_equal: bool) -> Self {
         let (equal, is_exact) = equal_keys(literal);
         let tag = equal.start.0[0];
         let (start, end) = if or_equal || !is_exact { (equal.start, equal.end) } else { (equal.end, equal.start) };
-        Self::of(if side.is_lt() { Key(smallvec![tag])..end } else { start..Key(smallvec![tag + 1]) })
+        Self::of(if side.is_lt() { SortKey(smallvec![tag])..end } else { start..SortKey(smallvec![tag + 1]) })
     }
 
     pub(super) fn union(mut self, other: Self) -> Self {
@@ -181,28 +181,29 @@ impl Ranges {
     }
 
     pub(super) fn intersection(&self, other: &Self) -> Self {
-        let common = |a: &Range<Key>, b: &Range<Key>| (&a.start).max(&b.start).clone()..(&a.end).min(&b.end).clone();
+        let common =
+            |a: &Range<SortKey>, b: &Range<SortKey>| (&a.start).max(&b.start).clone()..(&a.end).min(&b.end).clone();
         let all = self.0.iter().flat_map(|a| other.0.iter().map(move |b| common(a, b)));
         Self(all.filter(|range| !range.is_empty()).collect())
     }
 
     /// True if the key is in one of the ranges.
-    pub fn contains(&self, key: &Key) -> bool {
+    pub fn contains(&self, key: &SortKey) -> bool {
         self.0.get(self.0.partition_point(|range| range.end <= *key)).is_some_and(|range| range.start <= *key)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Range<Key>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Range<SortKey>> {
         self.0.iter()
     }
 
-    fn of(range: Range<Key>) -> Self {
+    fn of(range: Range<SortKey>) -> Self {
         Self(Some(range).filter(|range| !range.is_empty()).into_iter().collect())
     }
 }
 
 /// The keys of the values that may equal a literal. The flag is true if all of these values equal it.
-fn equal_keys(literal: &Json) -> (Range<Key>, bool) {
-    let mut key = Key::of(literal);
+fn equal_keys(literal: &Json) -> (Range<SortKey>, bool) {
+    let mut key = SortKey::of(literal);
     let is_exact = match literal {
         Json::Number(number) => {
             // CEL rounds an integer to compare it with a float. So ignore the distance to the float.

@@ -1,10 +1,10 @@
 //! Layer 4: finds documents by their values.
 //!
-//! Start with [`Filter`]. It parses a CEL expression, and tests one document at a time. A [`Path`] names a value in a
-//! document. A [`Key`] encodes a value for sorting. An [`Index`] maps keys to documents.
+//! Start with [`Filter`]. It parses a CEL expression, and tests one document at a time. A [`FieldPath`] names a value in a
+//! document. A [`SortKey`] encodes a value for sorting. An [`SecondaryIndex`] maps keys to documents.
 //!
-//! Nothing here knows where documents are stored. The caller supplies their values through [`Fields`], for
-//! example with a [`Reader`].
+//! Nothing here knows where documents are stored. The caller supplies their values through [`FieldSource`], for
+//! example with a [`FieldReader`].
 
 mod condition;
 mod error;
@@ -18,11 +18,11 @@ mod reader;
 mod tests;
 mod types;
 
-pub use condition::{Undecided, type_of};
+pub use condition::{UndecidedReason, type_of};
 pub use error::QueryError;
 pub use filter::{FILTER_BYTES_MAX, Filter};
-pub use index::Index;
-pub use key::{KEY_TEXT_BYTES_MAX, Key, Ranges};
-pub use path::{Column, Fields, Mention, Path, shorthands};
-pub use reader::{Reader, Resolve, Source};
+pub use index::SecondaryIndex;
+pub use key::{KEY_TEXT_BYTES_MAX, KeyRanges, SortKey};
+pub use path::{Column, FieldMention, FieldPath, FieldSource, shorthands};
+pub use reader::{FieldReader, FieldReaderContext, ResolveFn};
 pub use types::TypeCheck;

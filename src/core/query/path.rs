@@ -11,7 +11,7 @@ use super::{Filter, QueryError, hints};
 const COLUMNS_MAX: usize = 32;
 
 /// Gives a query access to one document: its id, and the values of its fields as clients read them.
-pub trait Fields {
+pub trait FieldSource {
     /// The collection decides which [`shorthands`] apply. Empty if it is unknown.
     fn collection(&self) -> &str {
         ""
@@ -24,7 +24,7 @@ pub trait Fields {
 }
 
 /// An id, and all fields of the document.
-impl Fields for (&str, &Map<String, Json>) {
+impl FieldSource for (&str, &Map<String, Json>) {
     fn id(&self) -> &str {
         self.0
     }
@@ -35,7 +35,7 @@ impl Fields for (&str, &Map<String, Json>) {
 }
 
 /// A collection, an id, and all fields of the document.
-impl Fields for (&str, &str, &Map<String, Json>) {
+impl FieldSource for (&str, &str, &Map<String, Json>) {
     fn collection(&self) -> &str {
         self.0
     }
@@ -57,12 +57,12 @@ pub fn shorthands(collection: &str) -> &'static [(&'static str, &'static str)] {
 
 /// The name of a field, followed by the keys of members inside it. The empty path is the id of the document.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Path(pub(super) Vec<String>);
+pub struct FieldPath(pub(super) Vec<String>);
 
-impl Path {
+impl FieldPath {
     /// Parses the name of a field or a member: `labels.env`, `labels["a.b"]` or `doc.host`. Any other text is split at
     /// its dots.
-    pub fn dotted(name: &str) -> Self {
+    pub fn parse(name: &str) -> Self {
         let is_expression = name.contains('[') || name.starts_with("doc.");
         let parsed = is_expression.then(|| Filter::parse(name).ok()?.into_path()).flatten();
         parsed.unwrap_or_else(|| Self(name.split('.').map(str::to_owned).collect()))
@@ -79,24 +79,24 @@ impl Path {
     }
 
     /// The field that has the value, if this path starts with one of the [`shorthands`].
-    pub fn container(&self, collection: &str) -> Option<&'static str> {
+    pub fn shorthand_field(&self, collection: &str) -> Option<&'static str> {
         shorthands(collection).iter().find(|(name, _)| self.field() == Some(*name)).map(|(_, container)| *container)
     }
 
     /// The value in a document. A missing field or member is null.
-    pub fn read<'a>(&self, document: &'a dyn Fields) -> Cow<'a, Json> {
+    pub fn read<'a>(&self, document: &'a dyn FieldSource) -> Cow<'a, Json> {
         let Some((field, keys)) = self.0.split_first() else { return Cow::Owned(document.id().into()) };
         let member = |value: Cow<'a, Json>, key: &String| match value {
             Cow::Borrowed(value) => value.get(key).map(Cow::Borrowed),
             Cow::Owned(mut value) => value.get_mut(key).map(|member| Cow::Owned(member.take())),
         };
-        let contained = || member(document.field(self.container(document.collection())?)?, field);
+        let contained = || member(document.field(self.shorthand_field(document.collection())?)?, field);
         let value = document.field(field).or_else(contained).and_then(|value| keys.iter().try_fold(value, member));
         value.unwrap_or(Cow::Owned(Json::Null))
     }
 }
 
-impl fmt::Display for Path {
+impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() { f.write_str("id") } else { f.write_str(&self.0.join(".")) }
     }
@@ -105,15 +105,15 @@ impl fmt::Display for Path {
 /// A bare field name in a query. It may be a typo, so the caller checks that the field exists. A name that starts with
 /// `doc` is not a mention: it may name a field that no document has yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mention {
+pub struct FieldMention {
     /// The name of the field.
     pub field: String,
     pub(super) offset: usize,
 }
 
-impl Mention {
+impl FieldMention {
     /// The error for a field that does not exist. `text` is the query that contains the mention.
-    pub fn unknown(&self, text: &str) -> QueryError {
+    pub fn unknown_field_error(&self, text: &str) -> QueryError {
         let field = &self.field;
         let quoted = Json::from(self.field.as_str());
         let advice = hints::for_name(text.get(..self.offset).unwrap_or_default(), field)
@@ -129,11 +129,11 @@ pub struct Column {
     /// The name as the user wrote it, without the minus.
     pub name: String,
     /// The field, or the part of it, to read.
-    pub path: Path,
+    pub path: FieldPath,
     /// True if a minus comes before the name.
     pub descending: bool,
     /// Where the query names the field.
-    pub mention: Option<Mention>,
+    pub mention: Option<FieldMention>,
 }
 
 impl Column {
@@ -161,16 +161,16 @@ impl Column {
     fn parse(item: &str, offset: usize) -> Result<Self, &'static str> {
         let name = item.strip_prefix('-').unwrap_or(item);
         let (path, mention) = if name == "id" {
-            (Path::default(), None)
+            (FieldPath::default(), None)
         } else if name.starts_with("doc.") || name.starts_with("doc[") {
             let path = Filter::parse(name).ok().and_then(Filter::into_path);
             (path.ok_or("this is not the name of a field: write it like doc[\"name\"]")?, None)
         } else if name.split('.').any(str::is_empty) {
             return Err("the name of a field is missing: write a list like host,memory_mb");
         } else {
-            let path = Path::dotted(name);
+            let path = FieldPath::parse(name);
             let offset = offset + item.len() - name.len();
-            let mention = path.field().map(|field| Mention { field: field.to_owned(), offset });
+            let mention = path.field().map(|field| FieldMention { field: field.to_owned(), offset });
             (path, mention)
         };
         Ok(Self { name: name.to_owned(), path, descending: name.len() < item.len(), mention })

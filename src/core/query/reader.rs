@@ -5,50 +5,50 @@ use std::cell::{Cell, OnceCell};
 
 use serde_json::Value as Json;
 
-use super::{Fields, Key, Path};
+use super::{FieldPath, FieldSource, SortKey};
 use crate::clock::ReplicaTable;
 use crate::conflict::detector::id_of;
 use crate::crdt::collaborative::WHOLE_BYTES_MAX;
 use crate::document::address::collection_of;
-use crate::document::{CellRef, Document, DocumentView, FieldValue, Schema};
+use crate::document::{CellRef, Document, DocumentView, FieldReadResult, Schema};
 
 /// A string of up to this many bytes is as fast to read as a number.
 const SHORT_MAX: usize = 64;
 
 /// A callback that returns a document with its conflicts resolved. The first argument is the document's name.
-pub type Resolve<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
+pub type ResolveFn<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
 
-/// What a [`Reader`] needs to decode the stored documents of one collection: the schema, the ids of the replicas, and a
+/// What a [`FieldReader`] needs to decode the stored documents of one collection: the schema, the ids of the replicas, and a
 /// way to resolve conflicts.
 #[derive(Clone, Copy)]
-pub struct Source<'a> {
+pub struct FieldReaderContext<'a> {
     /// The schema of the collection.
     pub schema: &'a Schema,
     /// Gives the ids of the replicas that wrote the values.
     pub replica_table: &'a ReplicaTable,
     /// Chooses among concurrent values.
-    pub resolve: Resolve<'a>,
+    pub resolve: ResolveFn<'a>,
 }
 
 /// Reads single fields of one stored document for a query, and decodes each only on demand. The document must exist.
 /// Resolving its conflicts is expensive, so that happens only if a contested field is read.
-pub struct Reader<'a> {
-    source: Source<'a>,
+pub struct FieldReader<'a> {
+    context: FieldReaderContext<'a>,
     name: &'a str,
     document: &'a Document,
     resolved: OnceCell<Option<DocumentView>>,
     decoded: Cell<usize>,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> FieldReader<'a> {
     /// Prepares to read a document. Fields are decoded on demand.
-    pub fn new(source: Source<'a>, name: &'a str, document: &'a Document) -> Self {
-        Self { source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
+    pub fn new(source: FieldReaderContext<'a>, name: &'a str, document: &'a Document) -> Self {
+        Self { context: source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
     }
 
     /// The cells of a field that have a value.
     pub fn cells_of<'s>(&'s self, field: &'s str) -> impl Iterator<Item = CellRef<'s>> {
-        self.source.schema.cells_of(self.document, field)
+        self.context.schema.cells_of(self.document, field)
     }
 
     /// True if a read needed the whole document.
@@ -62,12 +62,14 @@ impl<'a> Reader<'a> {
     }
 
     /// The key of the document in an index. A large field is not read, because every write would have to wait for it.
-    pub fn index_key(&self, path: &Path) -> Key {
+    pub fn index_key(&self, path: &FieldPath) -> SortKey {
         let is_small = matches!(self.document.pages(), [page] if page.bytes().len() <= WHOLE_BYTES_MAX);
-        if !is_small && path.field().into_iter().chain(path.container(self.collection())).any(|it| self.is_large(it)) {
-            return Key::unread();
+        if !is_small
+            && path.field().into_iter().chain(path.shorthand_field(self.collection())).any(|it| self.is_large(it))
+        {
+            return SortKey::unread();
         }
-        Key::of(&path.read(self))
+        SortKey::of(&path.read(self))
     }
 
     fn is_large(&self, field: &str) -> bool {
@@ -79,7 +81,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-impl Fields for Reader<'_> {
+impl FieldSource for FieldReader<'_> {
     fn collection(&self) -> &str {
         collection_of(self.name)
     }
@@ -89,30 +91,30 @@ impl Fields for Reader<'_> {
     }
 
     fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
-        match FieldValue::of(self.document, name, self.source.schema, self.source.replica_table) {
-            FieldValue::Missing => None,
-            FieldValue::Plain(value) => {
+        match FieldReadResult::of(self.document, name, self.context.schema, self.context.replica_table) {
+            FieldReadResult::Missing => None,
+            FieldReadResult::Plain(value) => {
                 if value.is_array() || value.is_object() || value.as_str().is_some_and(|text| text.len() > SHORT_MAX) {
                     let cells = self.cells_of(name).map(|cell| cell.key.len() + cell.packed.len());
                     self.decoded.set(self.decoded.get() + cells.sum::<usize>());
                 }
                 Some(Cow::Owned(value))
             }
-            FieldValue::Contested => {
-                let view = self.resolved.get_or_init(|| (self.source.resolve)(self.name, self.document));
-                view.as_ref()?.fields.get(self.source.schema.current_name(name)).map(Cow::Borrowed)
+            FieldReadResult::Contested => {
+                let view = self.resolved.get_or_init(|| (self.context.resolve)(self.name, self.document));
+                view.as_ref()?.fields.get(self.context.schema.current_name(name)).map(Cow::Borrowed)
             }
         }
     }
 }
 
-impl std::fmt::Debug for Source<'_> {
+impl std::fmt::Debug for FieldReaderContext<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Source").finish_non_exhaustive()
     }
 }
 
-impl std::fmt::Debug for Reader<'_> {
+impl std::fmt::Debug for FieldReader<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Reader").field(&self.name).finish()
     }

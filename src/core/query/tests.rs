@@ -6,7 +6,7 @@ use serde_json::{Map, Value as Json, json};
 use super::condition::Condition;
 use super::*;
 
-fn test(filter: &str, document: &Json) -> Result<bool, Undecided> {
+fn test(filter: &str, document: &Json) -> Result<bool, UndecidedReason> {
     Filter::parse(filter).unwrap().test(&("vm-1", document.as_object().unwrap()))
 }
 
@@ -25,13 +25,13 @@ fn missing_fields_types_and_names_mean_what_the_manual_says() {
         assert_eq!(test(filter, &vm), Ok(true), "{filter}");
     }
     for filter in ["gone > 1", "!(gone > 1)", "!gone", "gone.startsWith('a')", "'a' in gone"] {
-        assert_eq!(test(filter, &vm), Err(Undecided::Null), "{filter}");
+        assert_eq!(test(filter, &vm), Err(UndecidedReason::Null), "{filter}");
     }
     for filter in ["host > 1", "!(host > 1)", "cpu", "cpu / 0 == 1", "cpu + 1"] {
-        assert!(matches!(test(filter, &vm), Err(Undecided::Failed(_))), "{filter}");
+        assert!(matches!(test(filter, &vm), Err(UndecidedReason::Failed(_))), "{filter}");
     }
     let costly = test("l.all(a, l.all(b, a != gone))", &json!({"l": vec![0; 2_000]}));
-    assert!(matches!(&costly, Err(Undecided::Failed(cause)) if cause.contains("could take")), "{costly:?}");
+    assert!(matches!(&costly, Err(UndecidedReason::Failed(cause)) if cause.contains("could take")), "{costly:?}");
 }
 
 #[test]
@@ -50,7 +50,8 @@ fn an_error_names_its_place() {
     }
     let filter = Filter::parse("doc.a == 'é' && hots.x == 1 && l.all(v, v > 1)").unwrap();
     assert_eq!(filter.mentions().iter().map(|mention| &mention.field).collect::<Vec<_>>(), ["hots", "l"]);
-    let error = filter.mentions()[0].unknown(filter.text()).with_fields(["l".into(), "host".into()]).to_string();
+    let error =
+        filter.mentions()[0].unknown_field_error(filter.text()).with_fields(["l".into(), "host".into()]).to_string();
     assert!(error.starts_with("column 17: no document has the field `hots`"), "{error}");
     assert!(error.ends_with(&format!("\n  {}^\nfields: host, l", " ".repeat(16))), "{error}");
 }
@@ -58,7 +59,7 @@ fn an_error_names_its_place() {
 #[test]
 fn a_long_filter_gets_no_more_time_and_reads_each_field_once() {
     struct Counted(std::cell::Cell<usize>);
-    impl Fields for Counted {
+    impl FieldSource for Counted {
         fn id(&self) -> &str {
             "a"
         }
@@ -73,7 +74,7 @@ fn a_long_filter_gets_no_more_time_and_reads_each_field_once() {
         (filter.test(&document), document.0.get())
     };
     assert_eq!(test(1), (Ok(true), 1));
-    assert!(matches!(test(30), (Err(Undecided::Failed(cause)), 1) if cause.contains("could take")));
+    assert!(matches!(test(30), (Err(UndecidedReason::Failed(cause)), 1) if cause.contains("could take")));
 }
 
 #[test]
@@ -101,11 +102,11 @@ fn a_habit_of_another_language_gets_its_translation() {
         assert!(error.cause.contains(words), "{filter}: {error}");
     }
     for (text, words) in [("a == ash", "in quotes"), ("a in [ash]", "in quotes"), ("a == None", "`null`")] {
-        let error = Filter::parse(text).unwrap().mentions()[1].unknown(text);
+        let error = Filter::parse(text).unwrap().mentions()[1].unknown_field_error(text);
         assert!(error.cause.contains(words), "{error}");
     }
     for (text, words) in [("a DESC", "minus"), ("a:desc", "minus"), ("*", "all fields")] {
-        let error = Column::parse_list(text).unwrap()[0].mention.as_ref().unwrap().unknown(text);
+        let error = Column::parse_list(text).unwrap()[0].mention.as_ref().unwrap().unknown_field_error(text);
         assert!(error.cause.contains(words), "{error}");
     }
 }
@@ -116,8 +117,8 @@ fn a_comparison_is_a_mistake_if_its_field_only_has_other_types() {
     let mistake = |text: &str| {
         let filter = Filter::parse(text).unwrap();
         let mut check = filter.type_check();
-        documents.iter().for_each(|fields| check.see(&("a", fields.as_object().unwrap())));
-        check.mistake()
+        documents.iter().for_each(|fields| check.observe(&("a", fields.as_object().unwrap())));
+        check.into_mismatch()
     };
     for (text, words) in [
         ("s == 'b' && n == '1'", "`n` is a number, but the filter compares it with a string: remove the quotes"),
@@ -144,7 +145,7 @@ fn a_list_of_columns_has_directions_and_any_names() {
 #[test]
 fn an_unknown_name_in_the_place_of_a_value_may_lack_quotes() {
     let filter = Filter::parse("host == ash-1").unwrap();
-    let errors = filter.mentions().iter().map(|mention| mention.unknown(filter.text()).to_string());
+    let errors = filter.mentions().iter().map(|mention| mention.unknown_field_error(filter.text()).to_string());
     assert_eq!(Vec::from_iter(errors.map(|error| error.contains("in quotes"))), [false, true]);
 }
 
@@ -224,12 +225,12 @@ proptest! {
     ) {
         let native = Filter::parse(&text).unwrap();
         let cel = Filter::parse_with(&text, Condition::interpreted).unwrap();
-        let path = Path::dotted("a");
+        let path = FieldPath::parse("a");
         for fields in documents.into_iter().map(Map::from_iter) {
             let document = ("a", &fields);
             let result = cel.test(&document).ok();
             prop_assert_eq!(native.test(&document).ok(), result, "{:?}", fields);
-            let is_found = native.ranges(&path).is_none_or(|ranges| ranges.contains(&Key::of(&path.read(&document))));
+            let is_found = native.ranges(&path).is_none_or(|ranges| ranges.contains(&SortKey::of(&path.read(&document))));
             prop_assert!(is_found || result != Some(true), "an index misses {:?}", fields);
         }
     }
@@ -238,8 +239,8 @@ proptest! {
     #[ignore = "slow"]
     fn keys_sort_like_their_values_and_decode_to_them(pairs in prop::collection::vec((scalar(), scalar()), 20)) {
         for (a, b) in pairs {
-            let low = Key::of(&a);
-            let high = Key::of(&b);
+            let low = SortKey::of(&a);
+            let high = SortKey::of(&b);
             let holds = |filter| test(filter, &json!({"a": a, "b": b})) == Ok(true);
             prop_assert!(!holds("a < b") || low < high || low.value().is_none() && low == high, "{} {}", a, b);
             let is_equal = |back: Json| test("a == b", &json!({"a": a, "b": back})) == Ok(true);
@@ -251,13 +252,13 @@ proptest! {
     fn an_index_is_a_map_from_documents_to_keys(
         writes in prop::collection::vec((0u32..20, prop::option::of(0i64..6)), 0..100),
     ) {
-        let mut index = Index::default();
+        let mut index = SecondaryIndex::default();
         let mut model = BTreeMap::new();
         for (document, value) in writes {
-            index.set(document * 9, value.map(|value| Key::of(&json!(value))));
+            index.set(document * 9, value.map(|value| SortKey::of(&json!(value))));
             model.insert(document * 9, value);
         }
-        let ranges = Filter::parse("a > 1 && a <= 3 || a in [5, 3]").unwrap().ranges(&Path::dotted("a")).unwrap();
+        let ranges = Filter::parse("a > 1 && a <= 3 || a in [5, 3]").unwrap().ranges(&FieldPath::parse("a")).unwrap();
         let mut found = index.lookup(&ranges, 20).unwrap();
         found.sort_unstable();
         let expected = model.iter().filter(|(_, value)| matches!(value, Some(2 | 3 | 5))).map(|(document, _)| *document);

@@ -5,7 +5,7 @@
 use serde_json::Value as Json;
 
 use super::condition::{Condition, type_of};
-use super::{Fields, Path};
+use super::{FieldPath, FieldSource};
 
 /// Finds the comparisons in a filter that can never be true, because the field has another type than the literal. It
 /// looks at a sample of documents, and suspects each comparison until a document has the right type for it.
@@ -14,7 +14,7 @@ pub struct TypeCheck<'f>(Vec<Comparison<'f>>);
 
 #[derive(Debug)]
 struct Comparison<'f> {
-    path: &'f Path,
+    path: &'f FieldPath,
     /// The types of the literals.
     wanted: Vec<&'static str>,
     /// Describes the first value of another type.
@@ -43,16 +43,16 @@ impl<'f> TypeCheck<'f> {
     }
 
     /// Clears the comparisons whose types fit this document.
-    pub fn see(&mut self, document: &dyn Fields) {
+    pub fn observe(&mut self, document: &dyn FieldSource) {
         self.0.retain_mut(|comparison| !comparison.fits(document));
     }
 
     /// Describes a comparison whose field had only values of other types.
-    pub fn mistake(self) -> Option<String> {
+    pub fn into_mismatch(self) -> Option<String> {
         self.0.into_iter().find_map(|comparison| comparison.mistake)
     }
 
-    fn add(&mut self, path: &'f Path, literals: &[Json]) {
+    fn add(&mut self, path: &'f FieldPath, literals: &[Json]) {
         let wanted: Vec<_> = literals.iter().filter(|literal| !literal.is_null()).map(type_of).collect();
         if !wanted.is_empty() {
             self.0.push(Comparison { path, wanted, mistake: None });
@@ -61,7 +61,7 @@ impl<'f> TypeCheck<'f> {
 }
 
 impl Comparison<'_> {
-    fn fits(&mut self, document: &dyn Fields) -> bool {
+    fn fits(&mut self, document: &dyn FieldSource) -> bool {
         let value = self.path.read(document);
         let fits = self.wanted.contains(&type_of(&value));
         if !fits && self.mistake.is_none() {
@@ -84,9 +84,9 @@ impl Comparison<'_> {
     }
 
     /// Describes a path that asks a list or a string for a member, such as `tags.length`.
-    fn no_object(&self, document: &dyn Fields) -> Option<String> {
+    fn no_object(&self, document: &dyn FieldSource) -> Option<String> {
         let (member, parent) = self.path.0.split_last().filter(|(_, parent)| !parent.is_empty())?;
-        let parent = Path(parent.to_vec());
+        let parent = FieldPath(parent.to_vec());
         let value = parent.read(document);
         (value.is_array() || value.is_string()).then(|| {
             format!("`{parent}` is {}, so it has no member `{member}`: write size(…) for its length", type_of(&value))

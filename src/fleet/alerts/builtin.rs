@@ -9,7 +9,7 @@ const EVENT_KEEP_MS: u64 = 15 * 60_000;
 /// The definition of a built-in alert, which every node has without any configuration: its name, its texts, and the
 /// default settings that a user can override.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct BuiltIn {
+pub struct BuiltInAlert {
     /// The name of the alert. Other programs depend on it, so never change it.
     pub kind: &'static str,
     /// How urgent the alert is.
@@ -29,7 +29,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 42] = [
+pub static BUILT_INS: [BuiltInAlert; 42] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -164,15 +164,15 @@ pub static BUILT_INS: [BuiltIn; 42] = [
         .advise("Lower the use, or raise the limit"),
 ];
 
-const fn state(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltIn {
-    BuiltIn { kind, severity, area, summary, advice: "", for_ms: 0, keep_ms: 0, above: None, is_event: false }
+const fn state(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltInAlert {
+    BuiltInAlert { kind, severity, area, summary, advice: "", for_ms: 0, keep_ms: 0, above: None, is_event: false }
 }
 
-const fn event(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltIn {
-    BuiltIn { keep_ms: EVENT_KEEP_MS, is_event: true, ..state(kind, severity, area, summary) }
+const fn event(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltInAlert {
+    BuiltInAlert { keep_ms: EVENT_KEEP_MS, is_event: true, ..state(kind, severity, area, summary) }
 }
 
-impl BuiltIn {
+impl BuiltInAlert {
     const fn advise(self, advice: &'static str) -> Self {
         Self { advice, ..self }
     }

@@ -12,8 +12,8 @@ use folkmoot_core::engine::Now;
 use serde_json::{Map, Value as Json};
 
 use super::health::Area;
-use super::rules::{AlertSeverity, Check, MetricRule, Rule, Rules};
-use super::window::{Reading, Window};
+use super::rules::{AlertRule, AlertSeverity, MetricRule, MetricTest, Rules};
+use super::window::{MetricStatus, MetricWindow};
 
 /// The maximum number of alerts of one kind, which leaves room for the about 32 members that a node links to. One
 /// further alert says how many were left out.
@@ -68,7 +68,7 @@ pub struct Alert {
 
 /// A pending or firing alert, with the times that decide when it fires or resolves.
 #[derive(Debug)]
-struct Active {
+struct ActiveAlert {
     alert: Alert,
     /// The monotonic times in ms of the first and the last sample with the condition.
     first_ms: u64,
@@ -82,11 +82,11 @@ struct Active {
 pub struct Evaluator {
     rules: Rules,
     /// The pending and firing alerts, by kind and then by subject.
-    active: BTreeMap<String, BTreeMap<String, Active>>,
+    active: BTreeMap<String, BTreeMap<String, ActiveAlert>>,
     /// The latest resolved alerts, the newest first.
     resolved: VecDeque<Alert>,
     /// The recent samples of each rule over a metric, by kind and then by subject.
-    windows: BTreeMap<String, BTreeMap<String, Window>>,
+    windows: BTreeMap<String, BTreeMap<String, MetricWindow>>,
     /// The latest conditions of each inspection, with their monotonic time in ms.
     findings: BTreeMap<&'static str, (u64, Vec<Condition>)>,
 }
@@ -116,7 +116,7 @@ impl Evaluator {
     /// Adds a sample to each rule over a metric. Call it at most once in [`Rules::sample_every`], because this interval
     /// bounds the windows. `values_of` returns the value of each subject. Without `by`, the only subject is empty.
     pub fn sample_metrics(&mut self, values_of: impl Fn(&MetricRule) -> BTreeMap<String, f64>, now: Now) {
-        for (kind, _, metric) in self.rules.over_metrics() {
+        for (kind, _, metric) in self.rules.metric_rules() {
             let windows = self.windows.entry(kind.clone()).or_default();
             let values = values_of(metric);
             if metric.by.is_none() {
@@ -131,17 +131,17 @@ impl Evaluator {
     }
 
     /// The latest result of a rule over a metric. Among several subjects, the worst one counts.
-    pub fn reading(&self, kind: &str) -> Reading {
-        let Some(windows) = self.windows.get(kind) else { return Reading::WarmingUp };
+    pub fn metric_status(&self, kind: &str) -> MetricStatus {
+        let Some(windows) = self.windows.get(kind) else { return MetricStatus::WarmingUp };
         let check = self.rules.get(kind).and_then(|rule| Some(rule.metric.as_ref()?.check));
-        let sign = if matches!(check, Some(Check::Below(_))) { -1.0 } else { 1.0 };
-        let rank = |reading: &Reading| match reading {
-            Reading::Broken(value, _) => (2, sign * value),
-            Reading::Normal(value) => (1, sign * value),
-            Reading::WarmingUp | Reading::NoData => (0, 0.0),
+        let sign = if matches!(check, Some(MetricTest::Below(_))) { -1.0 } else { 1.0 };
+        let rank = |reading: &MetricStatus| match reading {
+            MetricStatus::Breached(value, _) => (2, sign * value),
+            MetricStatus::Normal(value) => (1, sign * value),
+            MetricStatus::WarmingUp | MetricStatus::NoData => (0, 0.0),
         };
-        let readings = windows.values().map(|window| &window.reading);
-        readings.reduce(|a, b| if rank(b) > rank(a) { b } else { a }).cloned().unwrap_or(Reading::NoData)
+        let readings = windows.values().map(|window| &window.status);
+        readings.reduce(|a, b| if rank(b) > rank(a) { b } else { a }).cloned().unwrap_or(MetricStatus::NoData)
     }
 
     /// Takes conditions that cost too much to find for each evaluation. They hold until the next call for the same
@@ -157,14 +157,14 @@ impl Evaluator {
     /// Takes all conditions of the built-in alerts that hold now. Returns the alerts that began to fire or were
     /// resolved.
     pub fn evaluate(&mut self, mut conditions: Vec<Condition>, now: Now) -> Vec<Alert> {
-        conditions.extend(self.broken_rules());
+        conditions.extend(self.metric_conditions());
         self.active.values_mut().flat_map(|of_kind| of_kind.values_mut()).for_each(|active| active.holds = false);
-        self.note_all(&conditions, now);
+        self.record_conditions(&conditions, now);
         let mut changes = Vec::new();
         for (kind, of_kind) in self.active.iter_mut() {
             let rule = self.rules.get(kind).filter(|rule| rule.enabled);
             let (for_ms, keep_ms) = rule.map_or((0, 0), |rule| (rule.for_ms, rule.keep_ms));
-            of_kind.retain(|_, Active { alert, first_ms, last_ms, holds }| {
+            of_kind.retain(|_, ActiveAlert { alert, first_ms, last_ms, holds }| {
                 if alert.state == State::Pending && *holds && last_ms.saturating_sub(*first_ms) >= for_ms {
                     alert.state = State::Firing;
                     changes.push(alert.clone());
@@ -197,11 +197,11 @@ impl Evaluator {
         self.resolved.iter()
     }
 
-    fn broken_rules(&self) -> Vec<Condition> {
+    fn metric_conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
-        for (kind, rule, metric) in self.rules.over_metrics() {
+        for (kind, rule, metric) in self.rules.metric_rules() {
             for (subject, window) in self.windows.get(kind).into_iter().flatten() {
-                let Reading::Broken(value, text) = &window.reading else { continue };
+                let MetricStatus::Breached(value, text) = &window.status else { continue };
                 let summary = if rule.summary.is_empty() { String::new() } else { format!("{}: ", rule.summary) };
                 let of = metric.by.as_ref().map(|label| format!("for {label} {subject}, ")).unwrap_or_default();
                 let condition = Condition::new(kind, format!("{summary}{of}{text}"));
@@ -211,26 +211,30 @@ impl Evaluator {
         conditions
     }
 
-    fn note_all(&mut self, sampled: &[Condition], now: Now) {
+    fn record_conditions(&mut self, sampled: &[Condition], now: Now) {
         let findings = std::mem::take(&mut self.findings);
         let found = findings.values().map(|(seen_ms, conditions)| (*seen_ms, conditions.as_slice()));
         for (seen_ms, conditions) in found.chain([(now.mono_ms(), sampled)]) {
             let mut left_out = BTreeMap::<&str, usize>::new();
             for condition in conditions {
-                if !self.note(condition, seen_ms, now) {
+                if !self.record_condition(condition, seen_ms, now) {
                     *left_out.entry(&condition.kind).or_default() += 1;
                 }
             }
             for (kind, count) in left_out {
                 let text = format!("a node lists {SUBJECTS_MAX} alerts of one kind, and has at least {count} more");
-                self.note(&Condition { subject: MORE.to_owned(), ..Condition::new(kind, text) }, seen_ms, now);
+                self.record_condition(
+                    &Condition { subject: MORE.to_owned(), ..Condition::new(kind, text) },
+                    seen_ms,
+                    now,
+                );
             }
         }
         self.findings = findings;
     }
 
     /// Returns false if there is no room for the alert.
-    fn note(&mut self, condition: &Condition, seen_ms: u64, now: Now) -> bool {
+    fn record_condition(&mut self, condition: &Condition, seen_ms: u64, now: Now) -> bool {
         let Some(rule) = rule_of(&self.rules, condition) else { return true };
         let of_kind = self.active.entry(condition.kind.clone()).or_default();
         if let Some(active) = of_kind.get_mut(&condition.subject) {
@@ -249,14 +253,14 @@ impl Evaluator {
             let state = State::Pending;
             let at_ms = now.wall_ms;
             let alert = Alert { condition: condition.clone(), state, severity, area, at_ms, resolved_ms: None };
-            of_kind.insert(subject, Active { alert, first_ms: seen_ms, last_ms: seen_ms, holds: true });
+            of_kind.insert(subject, ActiveAlert { alert, first_ms: seen_ms, last_ms: seen_ms, holds: true });
         }
         has_room
     }
 }
 
 /// The rule that applies to a condition. `None` if the rule is off, or if the condition is within its threshold.
-fn rule_of<'r>(rules: &'r Rules, condition: &Condition) -> Option<&'r Rule> {
+fn rule_of<'r>(rules: &'r Rules, condition: &Condition) -> Option<&'r AlertRule> {
     let rule = rules.get(&condition.kind).filter(|rule| rule.enabled)?;
     rule.above.zip(condition.value).is_none_or(|(above, value)| value > above).then_some(rule)
 }

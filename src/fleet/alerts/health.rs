@@ -35,7 +35,7 @@ named! {
 
 impl Area {
     /// The points of a healthy area. All areas together have 100.
-    pub fn points(self) -> u32 {
+    pub fn points_max(self) -> u32 {
         match self {
             Self::Quorum => 20,
             Self::Replication | Self::Storage | Self::Work => 14,
@@ -48,7 +48,7 @@ impl Area {
 
 /// One area's share of the health score.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct AreaScore {
     /// The area that is rated.
     pub area: Area,
     /// The points that the area has now.
@@ -59,19 +59,19 @@ pub struct Part {
 
 /// Rates each area. The worst firing alert of an area decides: a warning costs half of the points, and a critical alert
 /// costs all.
-pub fn parts(alerts: &[Alert]) -> Vec<Part> {
+pub fn area_scores(alerts: &[Alert]) -> Vec<AreaScore> {
     let part = |area: Area| {
         let costs =
             |alert: &&Alert| alert.area == area && alert.state == State::Firing && alert.severity > AlertSeverity::Info;
         let points = match alerts.iter().filter(costs).map(|alert| alert.severity).max() {
-            None => area.points(),
+            None => area.points_max(),
             Some(AlertSeverity::Critical) => 0,
-            Some(_) => area.points() / 2,
+            Some(_) => area.points_max() / 2,
         };
         let mut causes: Vec<String> = alerts.iter().filter(costs).map(|alert| alert.condition.kind.clone()).collect();
         causes.sort();
         causes.dedup();
-        Part { area, points, causes }
+        AreaScore { area, points, causes }
     };
     Area::ALL.into_iter().map(part).collect()
 }

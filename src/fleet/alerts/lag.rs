@@ -16,9 +16,9 @@ const MARKS_MAX: usize = 64;
 /// member is the age of the oldest mark that its clock does not cover. A mark stays until all members cover it. Times
 /// are in ms, and the oldest mark comes first.
 #[derive(Debug, Default)]
-pub(super) struct Marks(VecDeque<(u64, Clock)>);
+pub(super) struct LagTracker(VecDeque<(u64, Clock)>);
 
-impl Marks {
+impl LagTracker {
     /// Drops the marks that all `members` cover, and marks the `own` clock.
     pub fn advance<'a>(&mut self, own: &Clock, members: impl Iterator<Item = &'a Clock> + Clone, now_ms: u64) {
         while self.0.front().is_some_and(|(_, mark)| members.clone().all(|member| member.covers_all(mark))) {
@@ -50,7 +50,7 @@ mod tests {
     fn a_steady_delay_is_measured_steadily_in_bounded_memory() {
         let clock = |seq: u64| [(Slot(0), seq)].into_iter().collect::<Clock>();
         for (delay_s, least_s) in [(0, 0), (45, 44), (600, 560)] {
-            let mut marks = Marks::default();
+            let mut marks = LagTracker::default();
             for second in 1..3_000_u64 {
                 let member = clock(second.saturating_sub(delay_s));
                 marks.advance(&clock(second), [&member].into_iter(), second * 1_000);

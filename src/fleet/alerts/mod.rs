@@ -25,10 +25,10 @@ mod sampler;
 mod tests;
 mod window;
 
-pub use builtin::{BUILT_INS, BuiltIn};
+pub use builtin::{BUILT_INS, BuiltInAlert};
 pub use evaluator::{Alert, Condition, Evaluator, RESOLVED_MAX, SUBJECTS_MAX, State};
-pub use health::{Area, Part, parts};
-pub use recurrence::Recurrences;
-pub use rules::{AlertSeverity, Check, MetricRule, Rule, RuleError, RuleSpec, Rules};
-pub use sampler::{CheckpointAge, HostFacts, Sample, Sampler};
-pub use window::Reading;
+pub use health::{Area, AreaScore, area_scores};
+pub use recurrence::RecurringConflicts;
+pub use rules::{AlertRule, AlertSeverity, MetricRule, MetricTest, RuleError, RuleSpec, Rules};
+pub use sampler::{AlertSample, CheckpointAge, HostFacts, Sampler};
+pub use window::MetricStatus;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::engine::Now;
 
 use super::evaluator::Condition;
@@ -20,24 +20,29 @@ const PERIODS: u64 = 60;
 /// Above this number, the half of the documents with the fewest conflicts is forgotten.
 const DOCUMENTS_MAX: usize = 4_096;
 /// The nodes write collections with these properties themselves, and expect concurrent values there.
-const OWN: [Property; 4] = [Property::System, Property::Internal, Property::PerNode, Property::SelfReconciled];
+const OWN: [CollectionProperty; 4] = [
+    CollectionProperty::System,
+    CollectionProperty::Internal,
+    CollectionProperty::PerNode,
+    CollectionProperty::SelfReconciled,
+];
 
 /// Counts how often each document had conflicts in the last ten minutes, for the alert `conflict_recurring`.
 #[derive(Debug, Default)]
-pub struct Recurrences {
-    by_document: BTreeMap<String, Periods>,
+pub struct RecurringConflicts {
+    by_document: BTreeMap<String, PeriodBitmap>,
 }
 
 /// The recent periods in which one document had a conflict, as a sliding bitmap.
 #[derive(Clone, Copy, Debug, Default)]
-struct Periods {
+struct PeriodBitmap {
     /// The number of the latest period with a conflict.
     latest: u64,
     /// The bit `n` is set if the period `latest - n` had a conflict.
     bits: u64,
 }
 
-impl Recurrences {
+impl RecurringConflicts {
     /// Call it for each new conflict.
     pub fn on_detected(&mut self, conflict: &Conflict, now: Now) {
         if !is_trouble(conflict) {
@@ -45,7 +50,7 @@ impl Recurrences {
         }
         let period = now.mono_ms() / PERIOD_MS;
         let periods = self.by_document.entry(conflict.document.clone()).or_default();
-        *periods = Periods { latest: period, bits: periods.at(period) | 1 };
+        *periods = PeriodBitmap { latest: period, bits: periods.at(period) | 1 };
         if self.by_document.len() > DOCUMENTS_MAX {
             let mut all = Vec::from_iter(std::mem::take(&mut self.by_document));
             all.sort_by_key(|(_, periods)| Reverse((periods.at(period).count_ones(), periods.latest)));
@@ -57,7 +62,7 @@ impl Recurrences {
     pub fn conditions(&mut self, now: Now) -> Vec<Condition> {
         let period = now.mono_ms() / PERIOD_MS;
         self.by_document.retain(|_, periods| periods.at(period) != 0);
-        let condition = |(document, periods): (&String, &Periods)| {
+        let condition = |(document, periods): (&String, &PeriodBitmap)| {
             let count = periods.at(period).count_ones();
             let text = format!("{document} keeps getting conflicts: at least {count} in the last ten minutes");
             let condition = Condition::new("conflict_recurring", text);
@@ -67,7 +72,7 @@ impl Recurrences {
     }
 }
 
-impl Periods {
+impl PeriodBitmap {
     /// The bits as seen from a later period.
     fn at(self, period: u64) -> u64 {
         (self.bits << period.saturating_sub(self.latest).min(PERIODS)) & ((1 << PERIODS) - 1)
@@ -99,14 +104,14 @@ mod tests {
     }
 
     /// The subjects of the alerts that fire under the default rules.
-    fn firing(recurrences: &mut Recurrences, second: u64) -> Vec<String> {
+    fn firing(recurrences: &mut RecurringConflicts, second: u64) -> Vec<String> {
         let alerts = Evaluator::default().evaluate(recurrences.conditions(at(second)), at(second));
         alerts.into_iter().map(|alert| alert.condition.subject).collect()
     }
 
     #[test]
     fn the_sixth_conflict_in_ten_minutes_fires_the_alert_until_the_first_is_older() {
-        let mut recurrences = Recurrences::default();
+        let mut recurrences = RecurringConflicts::default();
         for minute in 0..6 {
             assert!(firing(&mut recurrences, minute * 60).is_empty());
             recurrences.on_detected(&conflict("notes/1", "last_writer"), at(minute * 60));
@@ -118,7 +123,7 @@ mod tests {
 
     #[test]
     fn bursts_complete_merges_broken_rules_and_bookkeeping_fire_nothing() {
-        let mut recurrences = Recurrences::default();
+        let mut recurrences = RecurringConflicts::default();
         for second in 0..100 {
             let conflicts = [
                 conflict("notes/merged", "three_way"),
@@ -134,7 +139,7 @@ mod tests {
 
     #[test]
     fn many_single_conflicts_do_not_displace_a_recurring_one() {
-        let mut recurrences = Recurrences::default();
+        let mut recurrences = RecurringConflicts::default();
         (0..6).for_each(|n| recurrences.on_detected(&conflict("z/1", "manual"), at(n * 10)));
         (0..2 * DOCUMENTS_MAX).for_each(|n| recurrences.on_detected(&conflict(&format!("a/{n}"), "manual"), at(60)));
         assert!(recurrences.by_document.len() <= DOCUMENTS_MAX);

@@ -7,7 +7,7 @@ pub use folkmoot_base::alerts::AlertSeverity;
 use folkmoot_core::clock::Millis;
 use serde::Deserialize;
 
-use super::builtin::{BUILT_INS, BuiltIn};
+use super::builtin::{BUILT_INS, BuiltInAlert};
 use super::health::Area;
 use crate::name::shortened;
 
@@ -71,7 +71,7 @@ pub struct RuleSpec {
 
 /// The validated settings of one alert.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Rule {
+pub struct AlertRule {
     /// False turns the alert off.
     pub enabled: bool,
     /// How urgent the alert is.
@@ -108,13 +108,13 @@ pub struct MetricRule {
     /// How far the rule looks back, in milliseconds.
     pub window_ms: u64,
     /// The test that is applied to the samples.
-    pub check: Check,
+    pub check: MetricTest,
 }
 
 /// The test by which an alert rule judges the recent samples of a metric: against a fixed threshold, or against the
 /// metric's own mean.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Check {
+pub enum MetricTest {
     /// The mean of the window is above a threshold.
     Above(f64),
     /// The mean of the window is below a threshold.
@@ -132,7 +132,7 @@ pub enum Check {
 /// All alert rules of a node, by the name (*kind*) of their alert. The default has only the built-in alerts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rules {
-    by_kind: BTreeMap<String, Rule>,
+    by_kind: BTreeMap<String, AlertRule>,
     sample_every: Millis,
 }
 
@@ -158,7 +158,7 @@ pub enum RuleError {
 
 impl Default for Rules {
     fn default() -> Self {
-        let by_kind = BUILT_INS.iter().map(|built_in| (built_in.kind.to_owned(), Rule::of(built_in))).collect();
+        let by_kind = BUILT_INS.iter().map(|built_in| (built_in.kind.to_owned(), AlertRule::of(built_in))).collect();
         Self { by_kind, sample_every: SAMPLE_EVERY }
     }
 }
@@ -182,17 +182,17 @@ impl Rules {
     }
 
     /// The rule of the alert with this name.
-    pub fn get(&self, kind: &str) -> Option<&Rule> {
+    pub fn get(&self, kind: &str) -> Option<&AlertRule> {
         self.by_kind.get(kind)
     }
 
     /// All rules, in the order of their names.
-    pub fn iter(&self) -> impl Iterator<Item = (&String, &Rule)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &AlertRule)> {
         self.by_kind.iter()
     }
 
     /// The enabled rules over metrics.
-    pub fn over_metrics(&self) -> impl Iterator<Item = (&String, &Rule, &MetricRule)> {
+    pub fn metric_rules(&self) -> impl Iterator<Item = (&String, &AlertRule, &MetricRule)> {
         let enabled = self.iter().filter(|(_, rule)| rule.enabled);
         enabled.filter_map(|(kind, rule)| Some((kind, rule, rule.metric.as_ref()?)))
     }
@@ -203,9 +203,9 @@ impl Rules {
     }
 }
 
-impl Rule {
-    fn of(built_in: &BuiltIn) -> Self {
-        let BuiltIn { severity, area, for_ms, keep_ms, above, .. } = *built_in;
+impl AlertRule {
+    fn of(built_in: &BuiltInAlert) -> Self {
+        let BuiltInAlert { severity, area, for_ms, keep_ms, above, .. } = *built_in;
         let summary = built_in.summary.to_owned();
         let advice = built_in.advice.to_owned();
         Self { enabled: true, severity, area, summary, advice, runbook: None, for_ms, keep_ms, above, metric: None }
@@ -213,7 +213,7 @@ impl Rule {
 }
 
 impl RuleSpec {
-    fn tune(&self, built_in: &BuiltIn) -> Result<Rule, String> {
+    fn tune(&self, built_in: &BuiltInAlert) -> Result<AlertRule, String> {
         let refused = [
             ("metric", self.metric.is_some()),
             ("labels", self.labels.is_some()),
@@ -234,10 +234,10 @@ impl RuleSpec {
         if self.above.is_some_and(|above| above < 0.0) {
             return Err("`above` must not be negative".to_owned());
         }
-        self.apply(Rule { above: self.above.or(built_in.above), ..Rule::of(built_in) })
+        self.apply(AlertRule { above: self.above.or(built_in.above), ..AlertRule::of(built_in) })
     }
 
-    fn define(&self, kind: &str, every: Millis) -> Result<Rule, String> {
+    fn define(&self, kind: &str, every: Millis) -> Result<AlertRule, String> {
         let Some(name) = &self.metric else {
             return Err("no built-in alert has this name. Correct the name, or add `metric` for your own rule".into());
         };
@@ -251,14 +251,14 @@ impl RuleSpec {
             return Err("`by` must be the name of one label, like `worker`".into());
         }
         let check = match (self.above, self.below, self.deviation, self.min_change) {
-            (Some(above), None, None, None) => Check::Above(above),
-            (None, Some(below), None, None) => Check::Below(below),
-            (None, None, Some(sigmas), min_change) => Check::Deviation { sigmas, min_change },
+            (Some(above), None, None, None) => MetricTest::Above(above),
+            (None, Some(below), None, None) => MetricTest::Below(below),
+            (None, None, Some(sigmas), min_change) => MetricTest::Deviation { sigmas, min_change },
             (_, _, None, Some(_)) => return Err("`min_change` needs `deviation`".into()),
             _ => return Err("set exactly one of `above`, `below` and `deviation`".into()),
         };
         let (window_ms, for_ms) = match check {
-            Check::Deviation { .. } => (DEVIATION_WINDOW.0, DEVIATION_FOR_SAMPLES.saturating_mul(every.0)),
+            MetricTest::Deviation { .. } => (DEVIATION_WINDOW.0, DEVIATION_FOR_SAMPLES.saturating_mul(every.0)),
             _ => (0, 0),
         };
         let window_ms = millis("window", &self.window)?.unwrap_or(window_ms);
@@ -271,7 +271,7 @@ impl RuleSpec {
         }
         let labels = self.labels.clone().unwrap_or_default();
         let rate = self.rate.unwrap_or(false);
-        let rule = self.apply(Rule {
+        let rule = self.apply(AlertRule {
             enabled: true,
             severity: AlertSeverity::default(),
             area: Area::Custom,
@@ -283,14 +283,14 @@ impl RuleSpec {
             above: None,
             metric: Some(MetricRule { name: name.clone(), labels, by: self.by.clone(), rate, window_ms, check }),
         })?;
-        if let Check::Deviation { sigmas, min_change } = check {
+        if let MetricTest::Deviation { sigmas, min_change } = check {
             check_deviation(sigmas, min_change.unwrap_or_default(), window_ms, rule.for_ms, every)?;
         }
         Ok(rule)
     }
 
     /// Applies the keys that all alerts have.
-    fn apply(&self, rule: Rule) -> Result<Rule, String> {
+    fn apply(&self, rule: AlertRule) -> Result<AlertRule, String> {
         if [self.above, self.below, self.deviation, self.min_change].iter().flatten().any(|n| !n.is_finite()) {
             return Err("a threshold must be a finite number".into());
         }
@@ -300,7 +300,7 @@ impl RuleSpec {
                 "`summary`, `advice` and `runbook` must be one line of at most {TEXT_BYTES_MAX} bytes"
             ));
         }
-        Ok(Rule {
+        Ok(AlertRule {
             enabled: self.enabled.unwrap_or(true),
             severity: self.severity.unwrap_or(rule.severity),
             for_ms: millis("for", &self.wait)?.unwrap_or(rule.for_ms),

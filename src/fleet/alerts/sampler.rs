@@ -12,7 +12,7 @@ use folkmoot_core::engine::{Liveness, Now, Replica};
 use serde_json::{Value as Json, json};
 
 use super::evaluator::Condition;
-use super::lag::Marks;
+use super::lag::LagTracker;
 
 /// The lag of a member still counts for this long after its link has ended, in ms. A slow member loses its link again
 /// and again, and that must not hide its lag. After a longer gap, `partition` fires.
@@ -49,7 +49,7 @@ pub struct CheckpointAge {
 /// The result of one inspection of a node by the [`Sampler`]: the problems that it has now, and the worst replication
 /// lag and clock skew among its peers.
 #[derive(Clone, Debug, Default)]
-pub struct Sample {
+pub struct AlertSample {
     /// What is wrong at this moment.
     pub conditions: Vec<Condition>,
     /// The highest lag of a connected member.
@@ -62,7 +62,7 @@ pub struct Sample {
 /// It remembers enough between two samples to measure replication lag, and to tell new incidents from old ones.
 #[derive(Debug, Default)]
 pub struct Sampler {
-    marks: Marks,
+    lag_tracker: LagTracker,
     /// The times of the first and the last sample in which each member was connected, in ms.
     connected_ms: BTreeMap<NodeId, (u64, u64)>,
     /// The replica's incidents at the last sample.
@@ -71,8 +71,8 @@ pub struct Sampler {
 
 impl Sampler {
     /// Call it about once a second, and pass all conditions to the evaluator. An event is in only one sample.
-    pub fn sample(&mut self, replica: &Replica, host: &HostFacts, now: Now) -> Sample {
-        let mut sample = Sample { conditions: self.incidents(replica), ..Sample::default() };
+    pub fn sample(&mut self, replica: &Replica, host: &HostFacts, now: Now) -> AlertSample {
+        let mut sample = AlertSample { conditions: self.incidents(replica), ..AlertSample::default() };
         // A node with an old key reaches nobody. The advice for lost voters would make it split the cluster.
         if !host.is_locked_out {
             let conditions = [partition(replica), quorum(replica), not_joined(replica)].into_iter().flatten();
@@ -131,16 +131,20 @@ impl Sampler {
         replica.incidents().filter_map(condition).collect()
     }
 
-    fn measure_lag(&mut self, replica: &Replica, sample: &mut Sample, now: Now) {
+    fn measure_lag(&mut self, replica: &Replica, sample: &mut AlertSample, now: Now) {
         for (node, _) in connected(replica) {
             self.connected_ms.entry(*node).or_insert((now.mono_ms(), 0)).1 = now.mono_ms();
         }
         self.connected_ms.retain(|_, (_, at_ms)| now.mono_ms().saturating_sub(*at_ms) < LINK_GAP_MS);
         let members: Vec<_> =
             self.connected_ms.keys().filter_map(|node| Some((node, replica.peers().get(node)?))).collect();
-        self.marks.advance(replica.disk().durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
+        self.lag_tracker.advance(
+            replica.disk().durable(),
+            members.iter().map(|(_, peer)| &peer.durable),
+            now.mono_ms(),
+        );
         for (node, peer) in members {
-            let lag_ms = self.marks.lag_ms(&peer.durable, peer.durable_at_ms(now));
+            let lag_ms = self.lag_tracker.lag_ms(&peer.durable, peer.durable_at_ms(now));
             sample.lag_ms = sample.lag_ms.max(lag_ms);
             // A member that has just connected does not count as slow. On a quiet link, which has only occasional
             // probes, the clock that the member reported during its catch-up stays unchanged for a long time.
@@ -202,7 +206,7 @@ fn not_joined(replica: &Replica) -> Option<Condition> {
 
 fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Condition> {
     let (reached, voters) = replica.membership().voters_reached();
-    replica.ballots().gone().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(move |node| {
+    replica.consensus().down_voters().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(move |node| {
         let host = name_of(replica, node);
         let needed = voters / 2 + 1;
         let advice = if replica.membership().has_quorum() { REPLACE } else { RECOVER };
@@ -235,7 +239,7 @@ fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
     })
 }
 
-fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
+fn measure_clocks(replica: &Replica, sample: &mut AlertSample, now: Now) {
     for (node, peer) in connected(replica) {
         let ahead_ms = replica.clock_reports().clock_ahead_ms(node);
         sample.clock_ahead_ms = sample.clock_ahead_ms.max(ahead_ms);
@@ -262,7 +266,7 @@ fn backlog(replica: &Replica) -> Option<Condition> {
 }
 
 fn storage(replica: &Replica, host: &HostFacts) -> Option<Condition> {
-    let failed = replica.disk().storage_failed().then_some("a write to the disk failed");
+    let failed = replica.disk().has_storage_failed().then_some("a write to the disk failed");
     let cause = host.storage_trouble.as_deref().or(failed)?;
     Some(Condition::new("storage_failed", format!("this node cannot store writes: {cause}")))
 }

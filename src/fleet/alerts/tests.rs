@@ -135,14 +135,14 @@ fn a_new_threshold_does_not_resolve_an_alert_that_is_still_true() {
 
 #[test]
 fn the_score_loses_points_only_for_firing_alerts() {
-    let score = |evaluator: &Evaluator| parts(&evaluator.active()).iter().map(|part| part.points).sum::<u32>();
+    let score = |evaluator: &Evaluator| area_scores(&evaluator.active()).iter().map(|part| part.points).sum::<u32>();
     let mut evaluator = Evaluator::default();
     let conditions = || ["no_quorum", "voter_lost", "mended"].map(|kind| Condition::new(kind, "")).to_vec();
     for (second, expected) in [(0, 100), (2, 90), (5, 80)] {
         evaluator.evaluate(conditions(), at(second));
         assert_eq!(score(&evaluator), expected);
     }
-    assert_eq!(parts(&evaluator.active())[0].causes, ["no_quorum", "voter_lost"]);
+    assert_eq!(area_scores(&evaluator.active())[0].causes, ["no_quorum", "voter_lost"]);
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_running_older_member_is_named_once_the_gate_is_open() {
     world.upgrade(1);
     world.settle();
     assert_eq!(named(&world), [""; 0]);
-    world.edit(0, &format!("members/{}", world.id(0)), gate::opening(gate::FEATURE_LEVEL));
+    world.edit(0, &format!("members/{}", world.id(0)), gate::opening_edit(gate::FEATURE_LEVEL));
     assert_eq!(BTreeSet::from_iter(named(&world)), ["n2", "n3"].map(String::from).into());
     world.partition(&[3], &[0, 1, 2]);
     world.settle();

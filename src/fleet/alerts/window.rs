@@ -5,7 +5,7 @@ use std::fmt;
 
 use folkmoot_core::clock::Millis;
 
-use super::rules::{BASELINE_SAMPLES_MIN, Check, MetricRule};
+use super::rules::{BASELINE_SAMPLES_MIN, MetricRule, MetricTest};
 
 /// By default, a deviation must exceed this share of the mean. Without it, the smallest change of a constant metric
 /// would be a deviation, because its σ is 0.
@@ -14,7 +14,7 @@ const MIN_CHANGE_SHARE: f64 = 0.1;
 /// What an alert rule over a metric concluded from the latest sample: the value is normal, it breaks the rule, or there
 /// is not enough data.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub enum Reading {
+pub enum MetricStatus {
     /// The rule has too few samples. It cannot fire yet.
     #[default]
     WarmingUp,
@@ -23,33 +23,33 @@ pub enum Reading {
     /// The condition does not hold at this value.
     Normal(f64),
     /// This value breaks the rule. The text compares the value with the limit.
-    Broken(f64, String),
+    Breached(f64, String),
 }
 
 /// The sliding window of samples that one alert rule keeps for one subject, and its latest result.
 #[derive(Debug, Default)]
-pub(super) struct Window {
+pub(super) struct MetricWindow {
     /// Pairs of the monotonic time in ms and the value, the oldest first.
     samples: VecDeque<(u64, f64)>,
     /// The time of the first sample since the last gap.
     since_ms: u64,
     /// The last raw sample of a rule with `rate`.
     previous: Option<(u64, f64)>,
-    pub reading: Reading,
+    pub status: MetricStatus,
 }
 
-impl Window {
+impl MetricWindow {
     /// `raw` is `None` if no series matches the rule.
     pub fn add(&mut self, rule: &MetricRule, raw: Option<f64>, now_ms: u64) {
         let raw = raw.filter(|raw| raw.is_finite());
         // A counter with labels appears with its first event. Until then, it is 0.
         let value = if rule.rate { self.rate(raw.unwrap_or(0.0), now_ms) } else { raw };
-        self.reading = value.map_or(Reading::WarmingUp, |value| self.check(rule, value, now_ms));
+        self.status = value.map_or(MetricStatus::WarmingUp, |value| self.check(rule, value, now_ms));
         if value.is_none() {
             self.samples.clear();
         }
-        if raw.is_none() && !matches!(self.reading, Reading::Broken(..)) {
-            self.reading = Reading::NoData;
+        if raw.is_none() && !matches!(self.status, MetricStatus::Breached(..)) {
+            self.status = MetricStatus::NoData;
         }
     }
 
@@ -58,7 +58,7 @@ impl Window {
         (now_ms > then_ms).then(|| (raw - before) * 1e3 / (now_ms - then_ms) as f64)
     }
 
-    fn check(&mut self, rule: &MetricRule, value: f64, now_ms: u64) -> Reading {
+    fn check(&mut self, rule: &MetricRule, value: f64, now_ms: u64) -> MetricStatus {
         while self.samples.front().is_some_and(|(at_ms, _)| now_ms.saturating_sub(*at_ms) > rule.window_ms) {
             self.samples.pop_front();
         }
@@ -76,22 +76,24 @@ impl Window {
             0 => String::new(),
             window_ms => format!(" on average over {}", Millis(window_ms)),
         };
-        let broken = |value: f64, rest: String| Reading::Broken(value, format!("{rule} is {}{rest}", Short(value)));
+        let broken = |value: f64, rest: String| {
+            MetricStatus::Breached(value, format!("{rule} is {}{rest}", RoundedNumber(value)))
+        };
         let reading = match rule.check {
-            _ if !is_complete => Reading::WarmingUp,
-            Check::Above(limit) if mean > limit => broken(mean, format!("{over}, which is above {limit}")),
-            Check::Below(limit) if mean < limit => broken(mean, format!("{over}, which is below {limit}")),
-            Check::Above(_) | Check::Below(_) => Reading::Normal(mean),
+            _ if !is_complete => MetricStatus::WarmingUp,
+            MetricTest::Above(limit) if mean > limit => broken(mean, format!("{over}, which is above {limit}")),
+            MetricTest::Below(limit) if mean < limit => broken(mean, format!("{over}, which is below {limit}")),
+            MetricTest::Above(_) | MetricTest::Below(_) => MetricStatus::Normal(mean),
             // Samples can be late, so half of the expected number is enough.
-            Check::Deviation { .. } if count < BASELINE_SAMPLES_MIN / 2 => Reading::WarmingUp,
-            Check::Deviation { sigmas, min_change } => {
+            MetricTest::Deviation { .. } if count < BASELINE_SAMPLES_MIN / 2 => MetricStatus::WarmingUp,
+            MetricTest::Deviation { sigmas, min_change } => {
                 let sigma = (squares() / count as f64).sqrt();
                 let allowed = (sigmas * sigma).max(min_change.unwrap_or(baseline.abs() * MIN_CHANGE_SHARE));
                 let window = Millis(rule.window_ms);
-                let range = format!("{} ± {}", Short(baseline), Short(allowed));
+                let range = format!("{} ± {}", RoundedNumber(baseline), RoundedNumber(allowed));
                 match (value - baseline).abs() > allowed {
                     true => broken(value, format!(", which is outside {range}, its usual range over {window}")),
-                    false => Reading::Normal(value),
+                    false => MetricStatus::Normal(value),
                 }
             }
         };
@@ -116,9 +118,9 @@ impl fmt::Display for MetricRule {
 }
 
 /// Shows a number with about four digits.
-struct Short(f64);
+struct RoundedNumber(f64);
 
-impl fmt::Display for Short {
+impl fmt::Display for RoundedNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps = [1_000.0, 100.0, 10.0, 1.0, 0.1, 0.01, 0.001, 0.000_1];
         let decimals = steps.iter().filter(|step| self.0.abs() < **step).count();

@@ -5,14 +5,14 @@
 //! another. The field `ttl_ms` repeats the time to live, so that the cleanup does not have to decode the values.
 
 use folkmoot_core::clock::Clock;
-use folkmoot_core::document::{Address, Document, FieldValue, Write, etag, exists};
+use folkmoot_core::document::{Address, Document, FieldReadResult, Write, etag, exists};
 use folkmoot_core::engine::{Now, Replica};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::entries::Entry;
+use super::entries::CachedValue;
 use super::request::Key;
 use super::{COLLECTION, COPIES_BYTES_MAX, COPIES_MAX, TAGS_MAX, TTL_MAX};
 
@@ -21,7 +21,7 @@ const TTL: &str = "ttl_ms";
 
 /// A replicated cache entry in its stored form: the JSON in the field `entry` of its document.
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct StoredCopy {
     key: String,
     /// The value, as the text of its JSON.
     json: String,
@@ -56,20 +56,20 @@ pub(super) fn version(replica: &Replica, name: &str) -> u64 {
 }
 
 /// True if this node has a copy of the entry that `known` does not cover.
-pub(super) fn has_arrived(replica: &Replica, key: &Key, known: &Clock) -> bool {
+pub(super) fn has_arrived_since(replica: &Replica, key: &Key, known: &Clock) -> bool {
     let Some(document) = replica.state().document(&key.document()) else { return false };
-    document.cells_of(ENTRY).flat_map(|cell| cell.valued()).any(|entry| !known.covers(entry.dot))
+    document.cells_of(ENTRY).flat_map(|cell| cell.live_entries()).any(|entry| !known.covers(entry.dot))
 }
 
 /// Reads the copy of an entry. It may be expired or invalidated. A document with other content counts as no copy.
-pub(super) fn read(replica: &Replica, key: &Key, now: Now) -> Option<Entry> {
+pub(super) fn read(replica: &Replica, key: &Key, now: Now) -> Option<CachedValue> {
     let document = replica.state().document(&key.document()).filter(|document| exists(document))?;
-    let written: Written = serde_json::from_value(field(replica, document, ENTRY)?).ok()?;
+    let written: StoredCopy = serde_json::from_value(field(replica, document, ENTRY)?).ok()?;
     let is_json = || serde_json::from_str::<IgnoredAny>(&written.json).is_ok();
     if written.key != key.text() || written.tags.len() > TAGS_MAX || !is_json() {
         return None;
     }
-    Some(Entry {
+    Some(CachedValue {
         json: written.json.into(),
         tags: written.tags.into(),
         digest: u64::from_str_radix(&written.digest, 16).ok()?,
@@ -81,8 +81,8 @@ pub(super) fn read(replica: &Replica, key: &Key, now: Now) -> Option<Entry> {
 }
 
 /// The write that creates or replaces the copy of an entry.
-pub(super) fn write(key: &Key, entry: &Entry, id: u128) -> Write {
-    let written = Written {
+pub(super) fn write(key: &Key, entry: &CachedValue, id: u128) -> Write {
+    let written = StoredCopy {
         key: key.text().to_owned(),
         json: entry.json.to_string(),
         tags: entry.tags.to_vec(),
@@ -95,12 +95,13 @@ pub(super) fn write(key: &Key, entry: &Entry, id: u128) -> Write {
 
 /// Selects the copies that expired more than `delay_ms` ago, and the copies beyond the limits. Returns each with its
 /// version. The result always fits into one transaction.
-pub(super) fn cleanup(replica: &Replica, delay_ms: u64, now: Now) -> Vec<(Address, u64)> {
+pub(super) fn select_for_cleanup(replica: &Replica, delay_ms: u64, now: Now) -> Vec<(Address, u64)> {
     // A newer value may be on its way to this node.
-    let behind_ms = replica.membership().synced(now).map_or(u64::MAX, |synced| now.mono_ms() - synced.mono_ms());
-    let is_over = |copy: &Listed<'_>| copy.age_ms >= copy.ttl_ms.saturating_add(delay_ms).saturating_add(behind_ms);
-    let (over, others): (Vec<_>, Vec<_>) = listed(replica, now).partition(is_over);
-    let names = over.iter().map(|copy| copy.name).chain(beyond(others, COPIES_MAX, COPIES_BYTES_MAX));
+    let behind_ms = replica.membership().synced_until(now).map_or(u64::MAX, |synced| now.mono_ms() - synced.mono_ms());
+    let is_over =
+        |copy: &CleanupCandidate<'_>| copy.age_ms >= copy.ttl_ms.saturating_add(delay_ms).saturating_add(behind_ms);
+    let (over, others): (Vec<_>, Vec<_>) = cleanup_candidates(replica, now).partition(is_over);
+    let names = over.iter().map(|copy| copy.name).chain(beyond_limits(others, COPIES_MAX, COPIES_BYTES_MAX));
     names.filter_map(|name| Some((Address::parse(name).ok()?, version(replica, name)))).take(COPIES_MAX).collect()
 }
 
@@ -110,7 +111,7 @@ pub(super) fn count(replica: &Replica) -> usize {
 }
 
 /// The name, age and size of a replicated entry, from which the cleanup chooses the copies to delete.
-pub(super) struct Listed<'a> {
+pub(super) struct CleanupCandidate<'a> {
     pub name: &'a str,
     pub age_ms: u64,
     pub ttl_ms: u64,
@@ -118,7 +119,7 @@ pub(super) struct Listed<'a> {
 }
 
 /// The names of the copies beyond the limits. Expired copies are dropped first, then the oldest ones.
-pub(super) fn beyond(mut copies: Vec<Listed<'_>>, count_max: usize, bytes_max: usize) -> Vec<&str> {
+pub(super) fn beyond_limits(mut copies: Vec<CleanupCandidate<'_>>, count_max: usize, bytes_max: usize) -> Vec<&str> {
     copies.sort_by_key(|copy| (copy.age_ms >= copy.ttl_ms, copy.age_ms));
     let mut bytes = 0;
     let fitting = copies.iter().take(count_max).take_while(|copy| {
@@ -129,8 +130,8 @@ pub(super) fn beyond(mut copies: Vec<Listed<'_>>, count_max: usize, bytes_max: u
     copies[kept..].iter().map(|copy| copy.name).collect()
 }
 
-fn listed(replica: &Replica, now: Now) -> impl Iterator<Item = Listed<'_>> {
-    documents(replica).map(move |(name, document)| Listed {
+fn cleanup_candidates(replica: &Replica, now: Now) -> impl Iterator<Item = CleanupCandidate<'_>> {
+    documents(replica).map(move |(name, document)| CleanupCandidate {
         name,
         age_ms: age_ms(replica, document, now).unwrap_or(u64::MAX),
         // A concurrent deletion can remove this field alone. The copy then counts as expired.
@@ -146,12 +147,12 @@ fn documents(replica: &Replica) -> impl Iterator<Item = (&str, &Document)> {
 }
 
 fn age_ms(replica: &Replica, document: &Document, now: Now) -> Option<u64> {
-    document.cells_of(ENTRY).filter_map(|cell| replica.arrivals().cell_age_ms(cell, now)).max()
+    document.cells_of(ENTRY).filter_map(|cell| replica.arrival_times().cell_age_ms(cell, now)).max()
 }
 
 fn field(replica: &Replica, document: &Document, name: &str) -> Option<Json> {
-    match FieldValue::of(document, name, replica.schemas().of(COLLECTION).0, replica.state().replica_table()) {
-        FieldValue::Plain(value) => Some(value),
-        FieldValue::Missing | FieldValue::Contested => None,
+    match FieldReadResult::of(document, name, replica.schemas().of(COLLECTION).0, replica.state().replica_table()) {
+        FieldReadResult::Plain(value) => Some(value),
+        FieldReadResult::Missing | FieldReadResult::Contested => None,
     }
 }

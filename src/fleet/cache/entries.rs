@@ -12,7 +12,7 @@ const ENTRY_BYTES: usize = 256;
 
 /// A cached value, with what is needed to tell whether it has expired or was invalidated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct CachedValue {
     pub json: Arc<str>,
     pub tags: Arc<[String]>,
     /// The digest of the invalidations that the value takes into account. See [`super::invalidation::digest`].
@@ -25,7 +25,7 @@ pub(super) struct Entry {
     pub ttl_ms: u64,
 }
 
-impl Entry {
+impl CachedValue {
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.age_at(now_ms) >= self.ttl_ms
     }
@@ -52,20 +52,20 @@ impl Entry {
 
 /// The LRU list of a node's cache entries, which also tracks their total size.
 #[derive(Debug)]
-pub(super) struct Entries {
+pub(super) struct LruEntries {
     /// The hasher has no random seed. Iteration and eviction follow the order of use, and never depend on the hashes.
-    lru: LruCache<Key, Entry, BuildHasherDefault<DefaultHasher>>,
+    lru: LruCache<Key, CachedValue, BuildHasherDefault<DefaultHasher>>,
     bytes: usize,
 }
 
-impl Default for Entries {
+impl Default for LruEntries {
     fn default() -> Self {
         // `insert` applies the limits, because the library cannot count bytes.
         Self { lru: LruCache::unbounded_with_hasher(BuildHasherDefault::new()), bytes: 0 }
     }
 }
 
-impl Entries {
+impl LruEntries {
     pub fn len(&self) -> usize {
         self.lru.len()
     }
@@ -75,18 +75,18 @@ impl Entries {
     }
 
     /// True if another value has replaced `entry`.
-    pub fn has_replaced(&self, key: &Key, entry: &Entry) -> bool {
+    pub fn has_replaced(&self, key: &Key, entry: &CachedValue) -> bool {
         self.lru.peek(key).is_some_and(|present| !Arc::ptr_eq(&present.json, &entry.json))
     }
 
     /// Returns an entry, and makes it the most recently used one.
-    pub fn touch(&mut self, key: &Key) -> Option<&mut Entry> {
+    pub fn touch(&mut self, key: &Key) -> Option<&mut CachedValue> {
         self.lru.get_mut(key)
     }
 
     /// Adds or replaces an entry. Returns the number of entries that were evicted to make room. An entry above the
     /// limit is not added, because it would evict all others.
-    pub fn insert(&mut self, key: &Key, entry: Entry, limits: &CacheLimits) -> u64 {
+    pub fn insert(&mut self, key: &Key, entry: CachedValue, limits: &CacheLimits) -> u64 {
         self.remove(key);
         if entry.bytes(key) > limits.bytes {
             return 0;
@@ -110,14 +110,14 @@ impl Entries {
     }
 
     /// Removes the entries that `is_selected` selects, and returns their number.
-    pub fn remove_all(&mut self, is_selected: impl Fn(&Key, &Entry) -> bool) -> u64 {
+    pub fn remove_matching(&mut self, is_selected: impl Fn(&Key, &CachedValue) -> bool) -> u64 {
         let selected = self.lru.iter().filter(|(key, entry)| is_selected(key, entry));
         let keys: Vec<Key> = selected.map(|(key, _)| key.clone()).collect();
         keys.iter().map(|key| u64::from(self.remove(key))).sum()
     }
 
     /// The entries, with the most recently used one first.
-    pub fn recent(&self) -> impl Iterator<Item = (&Key, &Entry)> {
+    pub fn most_recent_first(&self) -> impl Iterator<Item = (&Key, &CachedValue)> {
         self.lru.iter()
     }
 }

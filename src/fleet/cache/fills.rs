@@ -30,7 +30,7 @@ pub(super) struct Fills(BTreeMap<Key, Fill>);
 
 impl Fills {
     /// The number of leases that have not run out.
-    pub fn running(&self, now_ms: u64) -> usize {
+    pub fn running_count(&self, now_ms: u64) -> usize {
         self.0.values().filter(|fill| fill.until_ms > now_ms).count()
     }
 
@@ -55,7 +55,7 @@ impl Fills {
         has_room
     }
 
-    pub fn held(&mut self, key: &Key, lease: FillLease) -> Option<&mut Fill> {
+    pub fn get_if_held(&mut self, key: &Key, lease: FillLease) -> Option<&mut Fill> {
         self.0.get_mut(key).filter(|fill| fill.lease == lease)
     }
 
@@ -68,7 +68,7 @@ impl Fills {
 
     /// Like [`Fills::end`], but only for the holder of the lease.
     pub fn release(&mut self, key: &Key, lease: FillLease) -> Option<Clock> {
-        self.held(key, lease)?;
+        self.get_if_held(key, lease)?;
         self.end(key)
     }
 }

@@ -90,8 +90,8 @@ pub(super) fn digest(replica: &Replica, key: &Key, tags: &[String]) -> u64 {
 }
 
 /// True if this node has an invalidation of the entry that `known` does not cover.
-pub(super) fn has_arrived(replica: &Replica, key: &Key, tags: &[String], known: &Clock) -> bool {
-    let mut entries = documents(replica, key, tags).flat_map(Document::cells).flat_map(|cell| cell.valued());
+pub(super) fn has_arrived_since(replica: &Replica, key: &Key, tags: &[String], known: &Clock) -> bool {
+    let mut entries = documents(replica, key, tags).flat_map(Document::cells).flat_map(|cell| cell.live_entries());
     entries.any(|entry| !known.covers(entry.dot))
 }
 

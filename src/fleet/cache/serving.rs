@@ -11,11 +11,11 @@ use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::entries::Entry;
-use super::memory::{CacheMemory, CacheStatistics, Memory, is_invalidated};
+use super::entries::CachedValue;
+use super::memory::{CacheMemory, CacheState, CacheStatistics, is_invalidated};
 use super::request::{CacheError, EntryOptions, FillLease, Hit, Key, Lookup, Stored};
 use super::{COPY_BYTES_MAX, Invalidation, LEASE_MAX, copies};
-use crate::host::{Host, by, locked};
+use crate::host::{Host, locked, timeout_at};
 
 /// A handle to a node's cache of tool results, with which callers look up, store and invalidate values.
 #[derive(Clone, Debug)]
@@ -69,17 +69,17 @@ impl<H: Host> Cache<H> {
 
     /// Returns the cached value. Does not wait for a running computation.
     pub fn get(&self, key: &Key) -> Option<Hit> {
-        self.step(|memory, replica, now| {
+        self.with_state(|memory, replica, now| {
             let hit = self.find(memory, replica, key, now);
-            memory.counted.hits += u64::from(hit.is_some());
-            memory.counted.misses += u64::from(hit.is_none());
+            memory.counters.hits += u64::from(hit.is_some());
+            memory.counters.misses += u64::from(hit.is_none());
             hit
         })
     }
 
     /// Like [`Cache::lookup`], but returns `None` if another caller has the lease. That does not count as a miss.
     pub fn try_lookup(&self, key: &Key, lease: Duration) -> Option<Lookup> {
-        self.look_once(None, key, lease).ok()
+        self.lookup_once(None, key, lease).ok()
     }
 
     /// Returns the cached value, or a lease of the length `lease` to compute it. If another caller has the lease, this
@@ -109,7 +109,11 @@ impl<H: Host> Cache<H> {
     /// Extends a lease by its length, counted from now. Returns false if the caller has lost the lease.
     pub fn renew(&self, key: &Key, lease: FillLease) -> bool {
         let now_ms = self.host.now().mono_ms();
-        locked(&self.memory.0).fills.held(key, lease).map(|fill| fill.until_ms = now_ms + fill.length_ms).is_some()
+        locked(&self.memory.0)
+            .fills
+            .get_if_held(key, lease)
+            .map(|fill| fill.until_ms = now_ms + fill.length_ms)
+            .is_some()
     }
 
     /// Releases a lease without storing a value, so that a waiting caller takes over at once.
@@ -121,29 +125,29 @@ impl<H: Host> Cache<H> {
     /// is on this node's disk. The result is the number of entries that were in this node's memory.
     pub async fn invalidate(&self, invalidation: &Invalidation) -> Result<u64, CacheError> {
         let removed = self.begin_invalidation(invalidation)?;
-        self.host.durable().await?;
+        self.host.wait_durable().await?;
         Ok(removed)
     }
 
     /// Like [`Cache::invalidate`], but does not wait for the disk.
     pub fn begin_invalidation(&self, invalidation: &Invalidation) -> Result<u64, CacheError> {
         invalidation.check()?;
-        let writes = invalidation.writes(self.host.draw().0);
-        self.host.write_by(|_| writes)?;
+        let writes = invalidation.writes(self.host.new_request_id().0);
+        self.host.write_with(|_| writes)?;
         // The write has made the entries invalid. This step only frees their memory.
         let mut memory = locked(&self.memory.0);
         let removed = match invalidation {
             Invalidation::Key(key) => u64::from(memory.entries.remove(key)),
-            _ => memory.entries.remove_all(|key, entry| invalidation.selects(key, &entry.tags)),
+            _ => memory.entries.remove_matching(|key, entry| invalidation.selects(key, &entry.tags)),
         };
-        memory.counted.invalidated += removed;
+        memory.counters.invalidated += removed;
         Ok(removed)
     }
 
     /// Lists the valid entries of a tool in this node's memory, the most recently used one first.
     pub fn list(&self, tool: &str, limit: usize) -> Vec<(Key, Hit)> {
-        self.step(|memory, replica, now| {
-            let valid = memory.entries.recent().filter(|(key, entry)| {
+        self.with_state(|memory, replica, now| {
+            let valid = memory.entries.most_recent_first().filter(|(key, entry)| {
                 key.tool() == tool && !entry.is_expired(now.mono_ms()) && !is_invalidated(replica, key, entry)
             });
             valid.take(limit).map(|(key, entry)| (key.clone(), entry.hit(now.mono_ms()))).collect()
@@ -152,7 +156,7 @@ impl<H: Host> Cache<H> {
 
     /// The size and the counters of the cache on this node.
     pub fn statistics(&self) -> CacheStatistics {
-        self.step(|memory, replica, now| memory.statistics(replica, now))
+        self.with_state(|memory, replica, now| memory.statistics(replica, now))
     }
 
     /// Frees expired entries, and deletes the copies that expired more than `delay` ago. Call it every few seconds.
@@ -161,46 +165,46 @@ impl<H: Host> Cache<H> {
         let now = self.host.now();
         {
             let mut memory = locked(&self.memory.0);
-            let expired = memory.entries.remove_all(|_, entry| entry.is_expired(now.mono_ms()));
-            memory.counted.expired += expired;
+            let expired = memory.entries.remove_matching(|_, entry| entry.is_expired(now.mono_ms()));
+            memory.counters.expired += expired;
         }
         self.clean_up(delay.as_millis() as u64)
     }
 
     /// Like [`Cache::lookup`], but the value `unusable` counts as missing.
     async fn lookup_except(&self, unusable: Option<&Arc<str>>, key: &Key, lease: Duration, wait: Duration) -> Lookup {
-        let deadline = self.host.clock() + wait.min(LEASE_MAX);
+        let deadline = self.host.monotonic_now() + wait.min(LEASE_MAX);
         let mut has_waited = false;
         loop {
-            let (other, left) = match self.look_once(unusable, key, lease) {
+            let (other, left) = match self.lookup_once(unusable, key, lease) {
                 Ok(lookup @ Lookup::Hit(_)) if has_waited => {
-                    locked(&self.memory.0).counted.hits_after_wait += 1;
+                    locked(&self.memory.0).counters.hits_after_wait += 1;
                     return lookup;
                 }
                 Ok(lookup) => return lookup,
                 Err(running) => running,
             };
-            let now = self.host.clock();
+            let now = self.host.monotonic_now();
             if now >= deadline {
-                locked(&self.memory.0).counted.misses += 1;
+                locked(&self.memory.0).counters.misses += 1;
                 return Lookup::Busy;
             }
-            by(&self.host, deadline.min(now + left), self.ended(key, other)).await;
+            timeout_at(&self.host, deadline.min(now + left), self.wait_for_fill(key, other)).await;
             has_waited = true;
         }
     }
 
     /// If another caller computes the value, the error has its lease, and the time that this lease has left.
-    fn look_once(
+    fn lookup_once(
         &self,
         unusable: Option<&Arc<str>>,
         key: &Key,
         lease: Duration,
     ) -> Result<Lookup, (FillLease, Duration)> {
         let length_ms = lease.min(LEASE_MAX).as_millis() as u64;
-        self.step(|memory, replica, now| {
+        self.with_state(|memory, replica, now| {
             if let Some(hit) = self.find(memory, replica, key, now).filter(|hit| unusable != Some(&hit.json)) {
-                memory.counted.hits += 1;
+                memory.counters.hits += 1;
                 return Ok(Lookup::Hit(hit));
             }
             if let Some(fill) = memory.fills.current(key, now.mono_ms())
@@ -208,8 +212,8 @@ impl<H: Host> Cache<H> {
             {
                 return Err((fill.lease, Duration::from_millis(fill.until_ms - now.mono_ms())));
             }
-            memory.counted.misses += 1;
-            let lease = FillLease(self.host.draw().0);
+            memory.counters.misses += 1;
+            let lease = FillLease(self.host.new_request_id().0);
             let began = memory.fills.begin(key, lease, length_ms, replica.state().clock(), now.mono_ms());
             Ok(if began { Lookup::Fill(lease) } else { Lookup::Full })
         })
@@ -218,9 +222,9 @@ impl<H: Host> Cache<H> {
     /// Deletes the copies that expired more than `delay_ms` ago, and those beyond the limits. The search does not block
     /// readers. A copy that changes meanwhile is not deleted.
     fn clean_up(&self, delay_ms: u64) -> Result<(), CacheError> {
-        let selected = self.host.look(|replica| copies::cleanup(replica, delay_ms, self.host.now()));
+        let selected = self.host.read_replica(|replica| copies::select_for_cleanup(replica, delay_ms, self.host.now()));
         if !selected.is_empty() {
-            self.host.write_by(|replica| {
+            self.host.write_with(|replica| {
                 let is_same = |(copy, version): &(Address, u64)| copies::version(replica, copy.as_str()) == *version;
                 selected.into_iter().filter(is_same).map(|(copy, _)| (copy, Write::Delete)).collect()
             })?;
@@ -236,11 +240,11 @@ impl<H: Host> Cache<H> {
         options: &EntryOptions,
     ) -> Result<Stored, CacheError> {
         let json = serde_json::to_string(value).map_err(|error| CacheError::NotJson(error.to_string()));
-        let stored = self.step(|memory, replica, now| {
+        let stored = self.with_state(|memory, replica, now| {
             let stored = json.and_then(|json| memory.store(replica, key, lease, &json, options, now));
             match stored {
-                Ok(Ok(_)) => memory.counted.stored += 1,
-                _ => memory.counted.refused += 1,
+                Ok(Ok(_)) => memory.counters.stored += 1,
+                _ => memory.counters.refused += 1,
             }
             stored
         });
@@ -256,7 +260,7 @@ impl<H: Host> Cache<H> {
             Err(dropped) => return Ok(dropped),
         };
         // An invalidation may arrive before this write. The copy has the older digest, so it is invalid at once.
-        if !self.write_copy(key, &entry, copies::write(key, &entry, self.host.draw().0)) {
+        if !self.write_copy(key, &entry, copies::write(key, &entry, self.host.new_request_id().0)) {
             return Ok(Stored::Local);
         }
         let is_due = locked(&self.memory.0).on_copy_written(entry.bytes(key));
@@ -268,21 +272,21 @@ impl<H: Host> Cache<H> {
     }
 
     /// Changes the copy of `entry`, unless a newer value has replaced `entry`. Returns false if the node cannot write.
-    fn write_copy(&self, key: &Key, entry: &Entry, write: Write) -> bool {
+    fn write_copy(&self, key: &Key, entry: &CachedValue, write: Write) -> bool {
         let Ok(address) = Address::parse(&key.document()) else { return false };
         let is_overtaken = || locked(&self.memory.0).entries.has_replaced(key, entry);
-        self.host.write_by(|_| if is_overtaken() { Vec::new() } else { vec![(address, write)] }).is_ok()
+        self.host.write_with(|_| if is_overtaken() { Vec::new() } else { vec![(address, write)] }).is_ok()
     }
 
     /// Waits until the computation with this lease ends.
-    async fn ended(&self, key: &Key, lease: FillLease) {
-        let waiter = self.host.draw().0;
+    async fn wait_for_fill(&self, key: &Key, lease: FillLease) {
+        let waiter = self.host.new_request_id().0;
         let _leave = OnDrop(|| {
-            if let Some(fill) = locked(&self.memory.0).fills.held(key, lease) {
+            if let Some(fill) = locked(&self.memory.0).fills.get_if_held(key, lease) {
                 fill.waiters.remove(&waiter);
             }
         });
-        poll_fn(|context| match locked(&self.memory.0).fills.held(key, lease) {
+        poll_fn(|context| match locked(&self.memory.0).fills.get_if_held(key, lease) {
             Some(fill) => {
                 fill.waiters.insert(waiter, context.waker().clone());
                 Poll::Pending
@@ -293,13 +297,13 @@ impl<H: Host> Cache<H> {
     }
 
     /// A broken node gets no invalidations, so it has no hits.
-    fn find(&self, memory: &mut Memory, replica: &Replica, key: &Key, now: Now) -> Option<Hit> {
+    fn find(&self, memory: &mut CacheState, replica: &Replica, key: &Key, now: Now) -> Option<Hit> {
         self.host.check_intact().ok().and_then(|()| memory.find(replica, key, now))
     }
 
     /// Locks the replica, and then the memory. No code takes these locks in the other order.
-    fn step<R>(&self, step: impl FnOnce(&mut Memory, &Replica, Now) -> R) -> R {
-        self.host.look(|replica| step(&mut locked(&self.memory.0), replica, self.host.now()))
+    fn with_state<R>(&self, step: impl FnOnce(&mut CacheState, &Replica, Now) -> R) -> R {
+        self.host.read_replica(|replica| step(&mut locked(&self.memory.0), replica, self.host.now()))
     }
 }
 

@@ -20,7 +20,7 @@ use super::{
 /// One replica's local record of its share (*right*) of a worker's capacity, and of the reservations (*placements*)
 /// that it has made within that share. It tells whether a new reservation fits without asking the quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Account {
+pub struct EscrowAccount {
     pub(super) replica: String,
     pub(super) right: Amounts,
     /// The right before this replica asked to reduce it. It is `Some` while the outcome of that request is unknown.
@@ -36,7 +36,7 @@ pub struct Account {
     enforced: bool,
 }
 
-impl Account {
+impl EscrowAccount {
     /// `enforced` is false only if the simulator planted the bug that ignores the right.
     pub fn new(replica: String, enforced: bool) -> Self {
         Self {
@@ -68,7 +68,7 @@ impl Account {
     }
 
     /// Returns how much the right must grow before the thing can be placed. The result is empty if the thing fits.
-    pub fn lacks(&self, thing: &str, amounts: &Amounts) -> Result<Amounts, CapacityError> {
+    pub fn shortfall(&self, thing: &str, amounts: &Amounts) -> Result<Amounts, CapacityError> {
         check_thing(thing)?;
         check_amounts(amounts)?;
         if amounts.is_nothing() {
@@ -82,7 +82,7 @@ impl Account {
         Ok(if self.enforced { amounts.minus(&self.unspent().plus(&freed)) } else { Amounts::default() })
     }
 
-    /// Returns the edits that place a thing. The thing must fit into the right. Call [`Account::note_placed`] after the
+    /// Returns the edits that place a thing. The thing must fit into the right. Call [`EscrowAccount::record_placed`] after the
     /// write.
     pub fn place(&self, thing: &str, amounts: &Amounts) -> Vec<Edit> {
         let value = json!(Placement { n: self.next, amounts: amounts.clone() });
@@ -90,26 +90,26 @@ impl Account {
     }
 
     /// Records a placement, and returns its number.
-    pub fn note_placed(&mut self, thing: &str, amounts: &Amounts) -> u64 {
+    pub fn record_placed(&mut self, thing: &str, amounts: &Amounts) -> u64 {
         let n = self.next;
         self.next += 1;
         self.placed.insert(thing.to_owned(), Placement { n, amounts: amounts.clone() });
         n
     }
 
-    /// Returns the edits that release a thing, if this replica placed it. Call [`Account::note_released`] after the
+    /// Returns the edits that release a thing, if this replica placed it. Call [`EscrowAccount::record_released`] after the
     /// write.
     pub fn release(&self, thing: &str, freed: &BTreeSet<Freed>) -> Option<Vec<Edit>> {
         self.placed.contains_key(thing).then(|| {
             let mut edits = vec![Edit::UnsetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica) }];
             let asked = freed.iter().filter(|freed| freed.replica == self.replica && freed.thing == thing);
-            edits.extend(asked.map(Freed::taken_back));
+            edits.extend(asked.map(Freed::remove_edit));
             edits
         })
     }
 
     /// Forgets a placement, which frees its amounts.
-    pub fn note_released(&mut self, thing: &str) {
+    pub fn record_released(&mut self, thing: &str) {
         self.placed.remove(thing);
     }
 
@@ -123,14 +123,14 @@ impl Account {
 
     /// Forgets placements that are no longer in the document. Other replicas remove a placement if they consider it
     /// void.
-    pub fn miss(&mut self, read: &Capacity) {
+    pub fn forget_missing(&mut self, read: &Capacity) {
         let replica = &self.replica;
         self.placed.retain(|thing, placement| read.n_of(replica, thing) == Some(placement.n));
     }
 
     /// Applies an answer of the quorum. This replica sends one request at a time. Answers older than the last known
     /// decision are ignored.
-    pub fn learn(&mut self, version: u64, escrow: &Escrow) {
+    pub fn on_quorum_reply(&mut self, version: u64, escrow: &Escrow) {
         if version < self.version {
             return;
         }
@@ -138,22 +138,22 @@ impl Account {
         self.lowered = None;
         match escrow.rights.get(&self.replica).filter(|right| right.from == self.from) {
             Some(right) => self.right = right.amounts.clone(),
-            None => self.lose(),
+            None => self.lose_right(),
         }
     }
 
     /// Applies a decision that was read from the document. Such a decision may be outdated. So it can end the right of
     /// this replica, but cannot increase the right.
-    pub fn hear(&mut self, version: u64, escrow: &Escrow) {
+    pub fn on_replicated_decision(&mut self, version: u64, escrow: &Escrow) {
         let has_some = !self.right.is_nothing() || self.lowered.is_some();
         if version > self.version && has_some && !escrow.rights.contains_key(&self.replica) {
             self.version = version;
-            self.lose();
+            self.lose_right();
         }
     }
 
     /// Removes the right and all placements from this account. Placements that the quorum has recorded stay valid.
-    fn lose(&mut self) {
+    fn lose_right(&mut self) {
         self.right = Amounts::default();
         self.lowered = None;
         self.from = self.next;
@@ -161,7 +161,7 @@ impl Account {
     }
 
     /// Reduces the right to the amount in use, before the quorum is asked to do the same. Returns the difference.
-    pub fn lower(&mut self) -> Amounts {
+    pub fn lower_right(&mut self) -> Amounts {
         let used = self.used();
         let had = std::mem::replace(&mut self.right, used);
         let less = had.minus(&self.right);
@@ -169,9 +169,9 @@ impl Account {
         less
     }
 
-    /// Undoes [`Account::lower`]. Call it only if the quorum certainly did not reduce the right. A right that was lost
+    /// Undoes [`EscrowAccount::lower_right`]. Call it only if the quorum certainly did not reduce the right. A right that was lost
     /// in the meantime is not restored.
-    pub fn raise_again(&mut self) {
+    pub fn restore_right(&mut self) {
         if let Some(had) = self.lowered.take() {
             self.right = had;
         }
@@ -183,31 +183,31 @@ mod tests {
     use super::*;
     use crate::capacity::mb;
 
-    fn granted(account: &Account, escrow: &Escrow, needed: u64) -> Escrow {
+    fn granted(account: &EscrowAccount, escrow: &Escrow, needed: u64) -> Escrow {
         escrow.grant(&account.replica, account.from, &mb(needed), 50, &mb(0)).unwrap()
     }
 
     /// An account with a right to 40 of 100.
-    fn account() -> (Account, Escrow) {
+    fn account() -> (EscrowAccount, Escrow) {
         let escrow = Escrow::default().set_limits(&mb(100)).unwrap();
-        let mut account = Account::new("a/1".into(), true);
+        let mut account = EscrowAccount::new("a/1".into(), true);
         let escrow = granted(&account, &escrow, 40);
-        account.learn(1, &escrow);
+        account.on_quorum_reply(1, &escrow);
         (account, escrow)
     }
 
     /// Places a thing if it fits, and returns the missing amount.
-    fn place(account: &mut Account, thing: &str, amount: u64) -> Amounts {
-        let lacks = account.lacks(thing, &mb(amount)).unwrap();
+    fn place(account: &mut EscrowAccount, thing: &str, amount: u64) -> Amounts {
+        let lacks = account.shortfall(thing, &mb(amount)).unwrap();
         if lacks.is_nothing() {
-            account.note_placed(thing, &mb(amount));
+            account.record_placed(thing, &mb(amount));
         }
         lacks
     }
 
     #[test]
     fn a_placement_must_fit_into_the_right() {
-        let mut fresh = Account::new("a/1".into(), true);
+        let mut fresh = EscrowAccount::new("a/1".into(), true);
         assert_eq!(place(&mut fresh, "x", 1), mb(1), "a new process has no right");
         let (mut account, _) = account();
         assert_eq!(place(&mut account, "x", 30), Amounts::default());
@@ -216,9 +216,9 @@ mod tests {
         assert_eq!(place(&mut account, "x", 10), Amounts::default(), "`x` becomes smaller");
         assert_eq!(place(&mut account, "y", 30), Amounts::default());
         assert_eq!(account.unspent(), Amounts::default());
-        account.note_released("x");
+        account.record_released("x");
         assert_eq!(account.unspent(), mb(10));
-        assert_eq!(account.lacks("z", &mb(0)), Err(CapacityError::Nothing));
+        assert_eq!(account.shortfall("z", &mb(0)), Err(CapacityError::Nothing));
     }
 
     #[test]
@@ -226,14 +226,14 @@ mod tests {
         let (mut account, escrow) = account();
         place(&mut account, "x", 30);
         let gone = escrow.settle("a/1", BTreeMap::new()).unwrap();
-        account.hear(1, &gone);
+        account.on_replicated_decision(1, &gone);
         assert_eq!(account.unspent(), mb(10), "a known version changes nothing");
-        account.hear(2, &gone);
+        account.on_replicated_decision(2, &gone);
         assert_eq!((account.unspent(), account.placed.len(), account.from), (Amounts::default(), 0, 2));
         let again = granted(&account, &gone, 20);
-        account.hear(3, &again);
+        account.on_replicated_decision(3, &again);
         assert_eq!(account.right, Amounts::default(), "a decision from the document never increases the right");
-        account.learn(3, &again);
+        account.on_quorum_reply(3, &again);
         assert_eq!((&account.right, again.rights["a/1"].from), (&mb(20), 2));
     }
 
@@ -241,21 +241,21 @@ mod tests {
     fn a_right_shrinks_before_the_request_and_grows_only_after_the_decision() {
         let (mut account, escrow) = account();
         place(&mut account, "x", 30);
-        assert_eq!((account.lower(), account.right.clone()), (mb(10), mb(30)));
+        assert_eq!((account.lower_right(), account.right.clone()), (mb(10), mb(30)));
         // The outcome is unknown until a later answer.
-        account.learn(2, &escrow);
+        account.on_quorum_reply(2, &escrow);
         assert_eq!(account.right, mb(40));
-        account.lower();
-        account.learn(3, &escrow.give_back("a/1", 1, &account.right));
+        account.lower_right();
+        account.on_quorum_reply(3, &escrow.give_back("a/1", 1, &account.right));
         assert_eq!(account.right, mb(30));
-        account.learn(2, &escrow);
+        account.on_quorum_reply(2, &escrow);
         assert_eq!(account.right, mb(30), "an older answer is ignored");
-        account.lower();
-        account.raise_again();
+        account.lower_right();
+        account.restore_right();
         assert_eq!(account.right, mb(30));
-        account.lower();
-        account.hear(4, &Escrow::default());
-        account.raise_again();
+        account.lower_right();
+        account.on_replicated_decision(4, &Escrow::default());
+        account.restore_right();
         assert_eq!(account.right, Amounts::default(), "the right was reclaimed meanwhile");
     }
 
@@ -278,7 +278,7 @@ mod tests {
         place(&mut account, "y", 20);
         let placed = json!({ "a/1/x": { "n": 1, "amounts": { "memory_mb": 10 } } });
         let fields = json!({ "escrow": escrow, "placed": placed });
-        account.miss(&Capacity::of("ash", fields.as_object().unwrap(), false).unwrap());
+        account.forget_missing(&Capacity::of("ash", fields.as_object().unwrap(), false).unwrap());
         assert_eq!(account.placed.keys().collect::<Vec<_>>(), ["x"]);
     }
 

@@ -10,9 +10,9 @@ use folkmoot_core::engine::paxos::{Decision, QuorumError};
 use folkmoot_core::engine::{Liveness, Replica};
 use serde_json::json;
 
-use super::accounts::WorkerAccount;
+use super::accounts::SharedAccount;
 use super::placing::{Capacities, Reclaimed, address};
-use super::unreserved::unreserved;
+use super::unreserved::unreserved_usage;
 use super::{Amounts, CapacityError, ESCROW, Escrow};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, locked};
@@ -46,7 +46,7 @@ impl<H: Host> Capacities<H> {
                 set: vec![(ESCROW.to_owned(), (next != Escrow::default()).then(|| json!(next)))],
                 ..Decision::default()
             };
-            match decide(&self.host, self.host.draw(), &address, &decision).await {
+            match decide(&self.host, self.host.new_request_id(), &address, &decision).await {
                 Err(DecideError::Differs { .. }) => {}
                 decided => {
                     let decided = decided?;
@@ -58,19 +58,19 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Requests the right to place a thing, unless the right is large enough by now.
-    pub(super) async fn ask_for_right(
+    pub(super) async fn request_right(
         &self,
         worker: &str,
-        held: &WorkerAccount<H::Time>,
+        held: &SharedAccount<H::Time>,
         thing: &str,
         amounts: &Amounts,
     ) -> Result<(), CapacityError> {
-        let _one_at_a_time = held.asking.take().await;
+        let _one_at_a_time = held.proposal_lock.lock().await;
         let decided = self
             .decide(worker, |version, escrow| {
                 let mut account = locked(&held.account);
-                account.learn(version, escrow);
-                let needed = account.lacks(thing, amounts)?;
+                account.on_quorum_reply(version, escrow);
+                let needed = account.shortfall(thing, amounts)?;
                 if needed.is_nothing() {
                     return Ok(escrow.clone());
                 }
@@ -80,7 +80,7 @@ impl<H: Host> Capacities<H> {
                 *locked(&held.recalls) = read.recalls;
                 let unspent = read.unspent_by_others(&account.replica);
                 // Two nodes can use their rights at the same time, so no right may cover what these VMs use.
-                let occupied = self.host.look(|replica| unreserved(replica, &read, thing));
+                let occupied = self.host.read_replica(|replica| unreserved_usage(replica, &read, thing));
                 let left = escrow.limits.iter().map(|(name, limit)| (name, limit.saturating_sub(occupied.get(name))));
                 let lowered = Escrow { limits: left.collect(), ..escrow.clone() };
                 let granted = lowered.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)?;
@@ -88,44 +88,44 @@ impl<H: Host> Capacities<H> {
             })
             .await;
         let (version, escrow) = decided?;
-        locked(&held.account).learn(version, &escrow);
+        locked(&held.account).on_quorum_reply(version, &escrow);
         Ok(())
     }
 
     fn sharers(&self) -> usize {
-        self.host.look(|replica| replica.members().present().count())
+        self.host.read_replica(|replica| replica.members().present().count())
     }
 
     /// Gives back the unused part of this node's right. Returns the size of that part.
     pub async fn give_back(&self, worker: &str) -> Result<Amounts, CapacityError> {
         self.read(worker)?;
-        let Some(held) = self.host.accounts().get(worker) else { return Ok(Amounts::default()) };
-        let _one_at_a_time = held.asking.take().await;
+        let Some(held) = self.host.escrow_accounts().get(worker) else { return Ok(Amounts::default()) };
+        let _one_at_a_time = held.proposal_lock.lock().await;
         let (replica, from, given, keep) = {
             let mut account = locked(&held.account);
-            let given = account.lower();
+            let given = account.lower_right();
             if given.is_nothing() {
-                account.raise_again();
+                account.restore_right();
                 return Ok(given);
             }
             (account.replica.clone(), account.from, given, account.right.clone())
         };
         // Wait until releases are on the disk. Otherwise a crash could undo them, and the same capacity would be used
         // twice.
-        let asked = match self.host.durable().await {
+        let asked = match self.host.wait_durable().await {
             Err(error) => Err(error.into()),
             Ok(()) => self.decide(worker, |_, escrow| Ok(escrow.give_back(&replica, from, &keep))).await,
         };
         let mut account = locked(&held.account);
         match asked {
             Ok((version, escrow)) => {
-                account.learn(version, &escrow);
+                account.on_quorum_reply(version, &escrow);
                 Ok(given)
             }
             // The request may have been decided. The quorum's next answer shows the outcome.
             Err(error @ CapacityError::Decide(DecideError::Quorum(QuorumError::Unknown))) => Err(error),
             Err(error) => {
-                account.raise_again();
+                account.restore_right();
                 Err(error)
             }
         }
@@ -137,7 +137,7 @@ impl<H: Host> Capacities<H> {
     /// placements of the dead replica are also void.**
     pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, CapacityError> {
         address(worker)?;
-        if !self.host.look(|replica| is_gone(replica, &gone)) {
+        if !self.host.read_replica(|replica| is_gone(replica, &gone)) {
             return Err(CapacityError::NotGone(gone));
         }
         let name = gone.to_string();

@@ -17,7 +17,7 @@
 //! | `recalls` | `lww` | a number that changes when a replica needs the unused rights of the others |
 //!
 //! The three parts of `escrow` are **one value**, so a reader always sees them from the same moment. **The invariant**:
-//! in every such value, the rights and the settled placements together are within the limits. [`reading`] uses this
+//! in every such value, the rights and the settled placements together are within the limits. [`usage`] uses this
 //! value to select the valid placements from `placed`. So the valid placements never exceed the limits, even if this
 //! node has not received all writes.
 //!
@@ -25,7 +25,7 @@
 //! `accounts` holds the rights of this process, and `deciding` sends the requests to the quorum.
 //!
 //! [`amounts`] defines amounts of resources. [`escrow`] defines the decided value. [`account`] tracks a replica's own
-//! right. [`reading`] computes a worker's capacity from the data of one node. `unreserved` counts the VMs that run
+//! right. [`usage`] computes a worker's capacity from the data of one node. `unreserved` counts the VMs that run
 //! without a reservation.
 
 pub(crate) mod account;
@@ -34,17 +34,17 @@ pub(crate) mod amounts;
 mod deciding;
 pub(crate) mod escrow;
 pub(crate) mod placing;
-pub(crate) mod reading;
 mod unreserved;
+pub(crate) mod usage;
 
-pub use account::Account;
-pub use accounts::Accounts;
+pub use account::EscrowAccount;
+pub use accounts::EscrowAccounts;
 pub use amounts::{Amounts, check_amounts};
 pub use escrow::{Escrow, Placement, Right};
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::AddressError;
 pub use placing::{Capacities, Reclaimed, Released};
-pub use reading::{Capacity, Freed, Placed};
+pub use usage::{Capacity, Freed, Placed};
 
 use super::name::{NameError, check_name};
 use crate::broken_as_write_error;

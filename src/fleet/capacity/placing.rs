@@ -7,15 +7,15 @@ use std::time::Duration;
 
 pub use folkmoot_base::capacity::{Reclaimed, Released};
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::document::decided::published;
+use folkmoot_core::document::decided::latest_decision;
 use folkmoot_core::document::{Address, AddressError, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 
-use super::accounts::WorkerAccount;
+use super::accounts::SharedAccount;
 use super::unreserved::check_room;
 use super::{
-    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, RECALLS, RESOURCES_MAX,
+    Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, EscrowAccount, Placed, RECALLS, RESOURCES_MAX,
     check_amounts, check_thing,
 };
 use crate::deciding::DecideError;
@@ -32,7 +32,7 @@ const DROPPED_AT_ONCE: usize = 64;
 const IDLE: Duration = Duration::from_secs(60);
 /// A placement waits this long for the rights that it has recalled. The other nodes look twice a second.
 const RECALL_WAIT: Duration = Duration::from_secs(3);
-const RECALL_LOOK: Duration = Duration::from_millis(100);
+const RECALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A handle to the capacity of the cluster's workers. It sets their limits, and reserves and releases resources for
 /// things such as VMs.
@@ -50,18 +50,18 @@ impl<H: Host> Capacities<H> {
 
     /// The capacity as this node knows it.
     pub fn read(&self, worker: &str) -> Result<Capacity, CapacityError> {
-        self.host.if_intact(|| self.local(worker)).map_err(WriteError::from)?.map(|(capacity, _)| capacity)
+        self.host.if_intact(|| self.read_with_version(worker)).map_err(WriteError::from)?.map(|(capacity, _)| capacity)
     }
 
     /// Like [`Capacities::read`], and also returns the version of the decision.
-    pub(super) fn local(&self, worker: &str) -> Result<(Capacity, u64), CapacityError> {
+    pub(super) fn read_with_version(&self, worker: &str) -> Result<(Capacity, u64), CapacityError> {
         let address = address(worker)?;
-        self.host.look(|replica| capacity_in(replica, worker, &address))
+        self.host.read_replica(|replica| capacity_in(replica, worker, &address))
     }
 
     /// Asks a quorum to set the limits of a worker. The document must exist, and the limits must cover the amounts
     /// already allotted.
-    pub async fn limit(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
+    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         check_amounts(limits)?;
         let (_, escrow) = self.decide(worker, |_, escrow| escrow.set_limits(limits)).await?;
         Ok(escrow)
@@ -77,7 +77,7 @@ impl<H: Host> Capacities<H> {
     pub async fn read_enforced(&self, worker: &str) -> Result<Capacity, CapacityError> {
         let read = self.read(worker);
         let address = address(worker)?;
-        let declared = self.host.look(|replica| declared_capacity(replica, worker));
+        let declared = self.host.read_replica(|replica| declared_capacity(replica, worker));
         // A document from version 0.2 can declare more kinds of resources. Those of VMs come first.
         let (of_vms, others): (Vec<_>, Vec<_>) =
             declared.0.into_iter().partition(|(resource, _)| ["cpus", "memory_mb"].contains(&resource.as_str()));
@@ -86,12 +86,13 @@ impl<H: Host> Capacities<H> {
         if limits.iter().next().is_none() || read.as_ref().is_ok_and(|read| has_limits(&read.escrow)) {
             return read;
         }
-        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
+        self.host.read_replica(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
         if read.is_err() {
-            self.host.write_by(|_| vec![(address, Write::Upsert(Vec::new()))])?;
+            self.host.write_with(|_| vec![(address, Write::Upsert(Vec::new()))])?;
         }
         // The voters may know limits that this node lacks. Without a document, they are those of a deleted capacity.
-        let is_new = read.is_err() && self.host.look(|replica| replica.membership().is_up_to_date(self.host.now()));
+        let is_new =
+            read.is_err() && self.host.read_replica(|replica| replica.membership().is_up_to_date(self.host.now()));
         let next = |_, escrow: &Escrow| match has_limits(escrow) && !(is_new && escrow.allotted().is_nothing()) {
             true => Ok(escrow.clone()),
             false => escrow.set_limits(&limits),
@@ -119,16 +120,16 @@ impl<H: Host> Capacities<H> {
         if let Some(settled) = self.find_settled(worker, thing, amounts).await? {
             return Ok(settled);
         }
-        let held = self.held(worker)?;
-        let deadline = self.host.clock() + RECALL_WAIT;
+        let held = self.shared_account(worker)?;
+        let deadline = self.host.monotonic_now() + RECALL_WAIT;
         for _ in 0..TRIES_MAX {
             match self.try_place(worker, &held, thing, amounts)? {
                 Some(placed) => {
-                    self.host.durable().await?;
+                    self.host.wait_durable().await?;
                     return Ok(placed);
                 }
                 None => {
-                    let asked = self.ask_for_right(worker, &held, thing, amounts).await;
+                    let asked = self.request_right(worker, &held, thing, amounts).await;
                     if let Err(CapacityError::NoRoom { resource, needed, free, .. }) = &asked
                         && self.recall(worker, &held, resource, needed.saturating_sub(*free), deadline).await?
                     {
@@ -146,7 +147,7 @@ impl<H: Host> Capacities<H> {
     async fn recall(
         &self,
         worker: &str,
-        held: &WorkerAccount<H::Time>,
+        held: &SharedAccount<H::Time>,
         resource: &str,
         missing: u64,
         deadline: H::Time,
@@ -154,17 +155,17 @@ impl<H: Host> Capacities<H> {
         let read = self.read(worker)?;
         let me = self.me();
         let can_answer = |by: &str| {
-            by.parse().is_ok_and(|by: ReplicaId| by != me && self.host.look(|it| it.membership().is_at_work(&by)))
+            by.parse().is_ok_and(|by: ReplicaId| by != me && self.host.read_replica(|it| it.membership().is_live(&by)))
         };
-        if read.unspent_by(can_answer).get(resource) < missing || self.host.clock() >= deadline {
+        if read.unspent_by(can_answer).get(resource) < missing || self.host.monotonic_now() >= deadline {
             return Ok(false);
         }
         let recalls = read.recalls.wrapping_add(1);
         *locked(&held.recalls) = recalls;
         self.host.edit(&address(worker)?, vec![Edit::Set { field: RECALLS.into(), value: recalls.into() }])?;
         let wanted = read.escrow.free().get(resource) + missing;
-        while self.host.clock() < deadline {
-            self.host.sleep(RECALL_LOOK).await;
+        while self.host.monotonic_now() < deadline {
+            self.host.sleep(RECALL_POLL_INTERVAL).await;
             if self.read(worker)?.escrow.free().get(resource) >= wanted {
                 return Ok(true);
             }
@@ -197,7 +198,7 @@ impl<H: Host> Capacities<H> {
             capacity.placements().0.into_iter().find(is_so)
         };
         let mut capacity = self.read(worker)?;
-        if find(&capacity).is_none() || !self.host.look(|replica| replica.membership().has_quorum()) {
+        if find(&capacity).is_none() || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
             return Ok(None);
         }
         let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.clone())).await?;
@@ -209,22 +210,22 @@ impl<H: Host> Capacities<H> {
     fn try_place(
         &self,
         worker: &str,
-        held: &WorkerAccount<H::Time>,
+        held: &SharedAccount<H::Time>,
         thing: &str,
         amounts: &Amounts,
     ) -> Result<Option<Placed>, CapacityError> {
         let mut account = locked(&held.account);
-        let (capacity, version) = self.local(worker)?;
-        account.hear(version, &capacity.escrow);
-        account.miss(&capacity);
-        self.host.look(|replica| check_room(replica, &capacity, thing, amounts))?;
-        if !account.lacks(thing, amounts)?.is_nothing() {
+        let (capacity, version) = self.read_with_version(worker)?;
+        account.on_replicated_decision(version, &capacity.escrow);
+        account.forget_missing(&capacity);
+        self.host.read_replica(|replica| check_room(replica, &capacity, thing, amounts))?;
+        if !account.shortfall(thing, amounts)?.is_nothing() {
             return Ok(None);
         }
         // A thing that is placed again gets a new number, because an unreachable node may have asked to drop the old
         // placement.
         self.host.edit(&address(worker)?, account.place(thing, amounts))?;
-        let n = account.note_placed(thing, amounts);
+        let n = account.record_placed(thing, amounts);
         let by = account.replica.clone();
         Ok(Some(Placed { thing: thing.to_owned(), amounts: amounts.clone(), by, n, settled: false }))
     }
@@ -236,13 +237,13 @@ impl<H: Host> Capacities<H> {
         let address = address(worker)?;
         let me = self.me().to_string();
         check_thing(thing)?;
-        let (mut capacity, _) = self.local(worker)?;
+        let (mut capacity, _) = self.read_with_version(worker)?;
         let mut released = Released::Nothing;
-        if let Some(held) = self.host.accounts().get(worker) {
+        if let Some(held) = self.host.escrow_accounts().get(worker) {
             let mut account = locked(&held.account);
             if let Some(edits) = account.release(thing, &capacity.freed) {
                 self.host.edit(&address, edits)?;
-                account.note_released(thing);
+                account.record_released(thing);
                 released = Released::Freed;
             }
         }
@@ -260,19 +261,19 @@ impl<H: Host> Capacities<H> {
                 let forget = |escrow: Escrow, gone: &String| escrow.forget(gone, thing);
                 self.decide(worker, |_, escrow| Ok(release.settled.iter().fold(escrow.clone(), forget))).await?;
             }
-            if release.asks {
+            if release.needs_other_replica {
                 released = Released::Asked;
             }
             if !release.edits.is_empty() {
                 self.edit_after(&capacity, release.edits)?;
             }
         }
-        self.host.durable().await?;
+        self.host.wait_durable().await?;
         Ok(released)
     }
 
     /// Returns this process's own placement of `thing`, unless the placement is void.
-    pub fn own(&self, worker: &str, thing: &str) -> Result<Option<Placed>, CapacityError> {
+    pub fn own_placement(&self, worker: &str, thing: &str) -> Result<Option<Placed>, CapacityError> {
         let capacity = self.read(worker)?;
         let me = self.me().to_string();
         Ok(capacity
@@ -283,36 +284,36 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Releases a placement of this process. Other replicas' placements of the same thing stay.
-    pub async fn withdraw(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
-        if let Some(held) = self.host.accounts().get(worker) {
+    pub async fn release_own(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
+        if let Some(held) = self.host.escrow_accounts().get(worker) {
             let mut account = locked(&held.account);
             let is_there = account.placed.get(&placed.thing).is_some_and(|now| now.n == placed.n);
             if let Some(edits) = account.release(&placed.thing, &self.read(worker)?.freed).filter(|_| is_there) {
                 self.host.edit(&address(worker)?, edits)?;
-                account.note_released(&placed.thing);
+                account.record_released(&placed.thing);
             }
         }
-        Ok(self.host.durable().await?)
+        Ok(self.host.wait_durable().await?)
     }
 
     /// Releases a placement of an earlier process of this node.
-    pub async fn forget(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
+    pub async fn release_settled(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
         self.decide(worker, |_, escrow| Ok(escrow.forget(&placed.by, &placed.thing))).await.map(drop)
     }
 
     /// True if an earlier process of this host made the placement.
     pub fn is_left_behind(&self, placed: &Placed) -> bool {
         let by = placed.by.parse::<ReplicaId>();
-        placed.settled && by.is_ok_and(|by| self.host.look(|replica| replica.membership().is_predecessor(&by)))
+        placed.settled && by.is_ok_and(|by| self.host.read_replica(|replica| replica.membership().is_predecessor(&by)))
     }
 
-    fn held(&self, worker: &str) -> Result<Arc<WorkerAccount<H::Time>>, CapacityError> {
-        let fresh = Account::new(self.me().to_string(), !self.host.planted(Mutant::RightNotHeeded));
-        self.host.accounts().of(worker, fresh).ok_or(CapacityError::TooManyWorkers)
+    fn shared_account(&self, worker: &str) -> Result<Arc<SharedAccount<H::Time>>, CapacityError> {
+        let fresh = EscrowAccount::new(self.me().to_string(), !self.host.planted(Mutant::RightNotHeeded));
+        self.host.escrow_accounts().get_or_insert(worker, fresh).ok_or(CapacityError::TooManyWorkers)
     }
 
     fn me(&self) -> ReplicaId {
-        self.host.look(Replica::id)
+        self.host.read_replica(Replica::id)
     }
 
     /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes, and those of
@@ -323,7 +324,7 @@ impl<H: Host> Capacities<H> {
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
         // that this node does not know yet.
         let now = self.host.now();
-        if !self.host.look(|replica| {
+        if !self.host.read_replica(|replica| {
             replica.membership().has_quorum()
                 && replica.membership().has_caught_up()
                 && replica.membership().is_up_to_date(now)
@@ -331,10 +332,10 @@ impl<H: Host> Capacities<H> {
             return Ok(());
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
-        let earlier = self.host.look(|replica| {
+        let earlier = self.host.read_replica(|replica| {
             let members = replica.members();
             let membership = replica.membership();
-            let has_ended = |node| members.is_ephemeral(&node) && !members.is_present(&node) && membership.leads();
+            let has_ended = |node| members.is_ephemeral(&node) && !members.is_present(&node) && membership.is_leader();
             Vec::from_iter(replicas().filter(|it| membership.is_predecessor(it) || has_ended(it.node)))
         });
         for gone in earlier {
@@ -346,16 +347,16 @@ impl<H: Host> Capacities<H> {
 
     /// Drops each placement of this replica that another replica has released.
     fn drop_released(&self, read: &Capacity) -> Result<(), CapacityError> {
-        let Some(held) = self.host.accounts().get(&read.worker) else { return Ok(()) };
+        let Some(held) = self.host.escrow_accounts().get(&read.worker) else { return Ok(()) };
         let mut account = locked(&held.account);
-        let (capacity, version) = self.local(&read.worker)?;
-        account.hear(version, &capacity.escrow);
-        account.miss(&capacity);
+        let (capacity, version) = self.read_with_version(&read.worker)?;
+        account.on_replicated_decision(version, &capacity.escrow);
+        account.forget_missing(&capacity);
         let due: Vec<String> = account.to_drop(&capacity.freed).take(DROPPED_AT_ONCE).map(str::to_owned).collect();
         for thing in due {
             if let Some(edits) = account.release(&thing, &capacity.freed) {
                 self.host.edit(&address(&read.worker)?, edits)?;
-                account.note_released(&thing);
+                account.record_released(&thing);
             }
         }
         Ok(())
@@ -368,7 +369,7 @@ impl<H: Host> Capacities<H> {
             Ok((now, _)) => read.still_valid(edits, &now),
             Err(_) => Vec::new(),
         };
-        Ok(self.host.edit_by(&address, still_valid)?)
+        Ok(self.host.edit_with(&address, still_valid)?)
     }
 
     /// Finds placements that are marked as freed, but whose replica is dead. Asks a quorum to release them.
@@ -390,11 +391,11 @@ impl<H: Host> Capacities<H> {
     }
 
     async fn give_back_if_due(&self, Capacity { worker, recalls, .. }: &Capacity) -> Result<(), CapacityError> {
-        let Some(held) = self.host.accounts().get(worker) else { return Ok(()) };
+        let Some(held) = self.host.escrow_accounts().get(worker) else { return Ok(()) };
         let is_idle = locked(&held.account).is_idle();
         let is_due = {
             let mut since = locked(&held.idle_since);
-            let now = self.host.clock();
+            let now = self.host.monotonic_now();
             *since = is_idle.then(|| since.unwrap_or(now));
             since.is_some_and(|since| now >= since + IDLE)
         };
@@ -411,8 +412,9 @@ impl<H: Host> Capacities<H> {
 fn capacity_in(replica: &Replica, worker: &str, address: &Address) -> Result<(Capacity, u64), CapacityError> {
     let missing = || CapacityError::NoWorker(worker.to_owned());
     let document = replica.state().document(address.as_str()).ok_or_else(missing)?;
-    let view = replica.documents().show(address.as_str(), document).ok_or_else(missing)?;
-    let version = published(document, replica.state().replica_table(), ESCROW).map_or(0, |decided| decided.version);
+    let view = replica.documents().view_of(address.as_str(), document).ok_or_else(missing)?;
+    let version =
+        latest_decision(document, replica.state().replica_table(), ESCROW).map_or(0, |decided| decided.version);
     Ok((Capacity::of(worker, &view.fields, !replica.membership().has_quorum())?, version))
 }
 

@@ -10,10 +10,10 @@ use super::{Amounts, Capacity, CapacityError};
 use crate::vms::Vm;
 
 /// The limited resources that running VMs use without a reservation. The VM `thing` is left out.
-pub(super) fn unreserved(replica: &Replica, capacity: &Capacity, thing: &str) -> Amounts {
+pub(super) fn unreserved_usage(replica: &Replica, capacity: &Capacity, thing: &str) -> Amounts {
     let placements = capacity.placements().0;
     let mut sum = Amounts::default();
-    for name in replica.vms().on(&capacity.worker).filter(|name| ***name != *thing) {
+    for name in replica.vms().vms_on(&capacity.worker).filter(|name| ***name != *thing) {
         let vm = replica.view(name).map(|view| Vm::of(name, &view.fields, Vec::new()));
         let Some(size) = vm.filter(|vm| vm.running_on.contains(&capacity.worker)).and_then(|vm| vm.size) else {
             continue;
@@ -33,7 +33,7 @@ pub(super) fn check_room(
     thing: &str,
     amounts: &Amounts,
 ) -> Result<(), CapacityError> {
-    let occupied = unreserved(replica, capacity, thing);
+    let occupied = unreserved_usage(replica, capacity, thing);
     if occupied.is_nothing() {
         return Ok(());
     }

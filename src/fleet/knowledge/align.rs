@@ -3,13 +3,13 @@
 //! and the terms that only one clause has.
 
 use super::lexicon::{are_opposite, lexicon};
-use super::text::{Part, Term};
+use super::text::{ClausePart, Term};
 
 type Pairs<'a> = Vec<(&'a Term, &'a Term)>;
 
 /// The terms of two clauses, sorted into equal pairs, opposed pairs, and terms without a partner.
 #[derive(Debug)]
-pub struct Alignment<'a> {
+pub struct ClauseAlignment<'a> {
     pub same: Pairs<'a>,
     /// Pairs that exclude each other: antonyms, different values, different names, or a word and its negation.
     pub differ: Pairs<'a>,
@@ -17,7 +17,7 @@ pub struct Alignment<'a> {
     pub only_other: Vec<&'a Term>,
 }
 
-impl<'a> Alignment<'a> {
+impl<'a> ClauseAlignment<'a> {
     /// Puts the terms into pairs. Each term is in at most one pair. Equal terms are paired first. Among several
     /// possible pairs, the one with the lowest sum of positions wins. Two pairs that share a term never have the same
     /// sum, so the order of the clauses does not matter.
@@ -51,13 +51,13 @@ impl<'a> Alignment<'a> {
     }
 
     /// The similarity of the clauses, from 0 to 1 (Dice's coefficient).
-    pub fn likeness(&self) -> f64 {
+    pub fn similarity(&self) -> f64 {
         self.share(self.same.len())
     }
 
     /// The share of the terms that are in a pair, from 0 to 1. The two terms of a pair are the same, or exclude each
     /// other.
-    pub fn aligned(&self) -> f64 {
+    pub fn paired_share(&self) -> f64 {
         self.share(self.same.len() + self.differ.len())
     }
 
@@ -67,18 +67,18 @@ impl<'a> Alignment<'a> {
     }
 
     /// The share of the shorter clause that the other clause repeats.
-    pub fn contained(&self) -> f64 {
+    pub fn containment(&self) -> f64 {
         let shorter = self.same.len() + self.differ.len() + self.only_one.len().min(self.only_other.len());
         self.same.len() as f64 / shorter.max(1) as f64
     }
 
     /// True if one clause says everything that the other says, and more.
-    pub fn extends(&self) -> bool {
+    pub fn is_extension(&self) -> bool {
         self.only_one.is_empty() != self.only_other.is_empty()
     }
 
     /// The number of terms by which one text is longer.
-    pub fn surplus(&self) -> usize {
+    pub fn length_difference(&self) -> usize {
         self.only_one.len().abs_diff(self.only_other.len())
     }
 
@@ -88,7 +88,7 @@ impl<'a> Alignment<'a> {
         let rest = || self.only_one.iter().chain(&self.only_other);
         let fits = match (&self.only_one[..], &self.only_other[..]) {
             ([], []) => true,
-            ([added], []) | ([], [added]) => added.opposite.is_empty() && !added.is_name,
+            ([added], []) | ([], [added]) => added.antonym_groups.is_empty() && !added.is_name,
             ([_], [_]) | ([], _) | (_, []) => false,
             _ => true,
         };
@@ -102,7 +102,7 @@ impl<'a> Alignment<'a> {
 
     /// The two terms of `A before B` and `B before A`, if nothing else differs. With a negation, both can be true.
     pub fn reversed_order(&self) -> Option<(&'a Term, &'a Term)> {
-        let is_plain = self.likeness() >= 1.0 && self.same.iter().all(|(a, b)| !a.negated && !b.negated);
+        let is_plain = self.similarity() >= 1.0 && self.same.iter().all(|(a, b)| !a.negated && !b.negated);
         is_plain.then(|| self.swaps().find(|(_, second)| lexicon().is_order(second.role)))?
     }
 
@@ -114,12 +114,12 @@ impl<'a> Alignment<'a> {
     }
 
     /// True if the clauses are about different things.
-    pub fn is_apart(&self) -> bool {
-        let subject = |terms: &[&Term]| terms.iter().any(|term| term.part == Part::Subject);
+    pub fn is_about_different_things(&self) -> bool {
+        let subject = |terms: &[&Term]| terms.iter().any(|term| term.part == ClausePart::Subject);
         let other_thing = |(a, b): &(&Term, &Term)| {
-            let in_subject = a.part == Part::Subject && b.part == Part::Subject && a.negated == b.negated;
+            let in_subject = a.part == ClausePart::Subject && b.part == ClausePart::Subject && a.negated == b.negated;
             // Different objects do not exclude each other: somebody can send mail to both Anna and Tom.
-            in_subject || (a.is_name && b.is_name && a.part != Part::State && b.part != Part::State)
+            in_subject || (a.is_name && b.is_name && a.part != ClausePart::State && b.part != ClausePart::State)
         };
         let other_subjects = subject(&self.only_one) && subject(&self.only_other);
         other_subjects || self.differ.iter().any(other_thing)

@@ -4,9 +4,9 @@
 
 pub use folkmoot_base::knowledge::{Class, Why};
 
-use super::align::Alignment;
+use super::align::ClauseAlignment;
 use super::contradiction::contradict;
-use super::text::{Reading, Term};
+use super::text::{ParsedText, Term};
 
 /// The thresholds at which two statements count as duplicates or as overlapping, and the limits on how many are
 /// compared.
@@ -36,7 +36,7 @@ impl Default for Options {
 /// The result of comparing two related statements: whether they are duplicates, contradict each other or overlap, with
 /// a score and the evidence.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Verdict {
+pub struct TextRelation {
     /// How the two items are related.
     pub class: Class,
     /// A number from 0 to 1. For a duplicate, it is the similarity. For a contradiction, it is the share of terms that
@@ -52,7 +52,7 @@ pub struct Verdict {
 const OVERLAPPING: usize = 3;
 
 /// Similar vectors alone never make a duplicate. The texts must also share this part of their terms.
-const LIKENESS_MIN: f64 = 0.3;
+const SIMILARITY_MIN: f64 = 0.3;
 /// A longer text usually says more. So each additional term raises the threshold of the cosine by this value.
 const COSINE_PER_TERM: f64 = 0.02;
 
@@ -60,61 +60,64 @@ const COSINE_PER_TERM: f64 = 0.02;
 const SHOWN_MAX: usize = 16;
 
 /// Returns `None` if the texts are unrelated. `cosine` is the similarity of their embeddings.
-pub fn compare(one: &str, other: &str, cosine: Option<f64>, options: &Options) -> Option<Verdict> {
-    read_and_compare(&Reading::of(one), &Reading::of(other), one == other, cosine, options)
+pub fn compare(one: &str, other: &str, cosine: Option<f64>, options: &Options) -> Option<TextRelation> {
+    compare_parsed(&ParsedText::parse(one), &ParsedText::parse(other), one == other, cosine, options)
 }
 
-pub(super) fn read_and_compare(
-    one: &Reading,
-    other: &Reading,
+pub(super) fn compare_parsed(
+    one: &ParsedText,
+    other: &ParsedText,
     equal: bool,
     cosine: Option<f64>,
     options: &Options,
-) -> Option<Verdict> {
-    let verdict = |class, score, alignment: &Alignment<'_>| {
-        let shared = alignment.same.iter().map(|(term, _)| term.shown.clone()).take(SHOWN_MAX).collect();
-        let opposed = alignment.differ.iter().map(|(a, b)| format!("`{}` / `{}`", a.shown, b.shown)).collect();
-        Some(Verdict { class, score, why: Why { shared, opposed, cosine } })
+) -> Option<TextRelation> {
+    let verdict = |class, score, alignment: &ClauseAlignment<'_>| {
+        let shared = alignment.same.iter().map(|(term, _)| term.spelling.clone()).take(SHOWN_MAX).collect();
+        let opposed = alignment.differ.iter().map(|(a, b)| format!("`{}` / `{}`", a.spelling, b.spelling)).collect();
+        Some(TextRelation { class, score, why: Why { shared, opposed, cosine } })
     };
-    let mut whole = Alignment::of(one.terms(), other.terms());
+    let mut whole = ClauseAlignment::of(one.terms(), other.terms());
     if equal {
         return verdict(Class::Duplicate, 1.0, &whole);
     }
-    let clauses = || one.clauses.iter().flat_map(|a| other.clauses.iter().map(move |b| Alignment::of(a, b)));
+    let clauses = || one.clauses.iter().flat_map(|a| other.clauses.iter().map(move |b| ClauseAlignment::of(a, b)));
     // Items of a list are steps or alternatives, and symbols such as `<` and `$` change a value.
     if one.number == other.number && one.symbols == other.symbols {
-        if let Some(found) = contradicting(one, other).max_by(|a, b| a.aligned().total_cmp(&b.aligned())) {
-            return verdict(Class::Contradiction, found.aligned(), &found);
+        if let Some(found) = contradicting(one, other).max_by(|a, b| a.paired_share().total_cmp(&b.paired_share())) {
+            return verdict(Class::Contradiction, found.paired_share(), &found);
         }
         if let Some(terms) = whole.reversed_order() {
             whole.differ.push(terms);
             return verdict(Class::Contradiction, 1.0, &whole);
         }
     }
-    let adds_a_fact = whole.extends() && one.conjunctions != other.conjunctions;
-    let cosine_min = options.cosine + COSINE_PER_TERM * whole.surplus() as f64;
-    let near = cosine.filter(|cosine| *cosine >= cosine_min && whole.likeness() >= LIKENESS_MIN && !adds_a_fact);
-    let agree = whole.differ.is_empty() && !whole.is_apart() && whole.may_be_reworded() && one.symbols == other.symbols;
-    let alike = whole.likeness() >= options.duplicate && !whole.extends();
+    let adds_a_fact = whole.is_extension() && one.conjunctions != other.conjunctions;
+    let cosine_min = options.cosine + COSINE_PER_TERM * whole.length_difference() as f64;
+    let near = cosine.filter(|cosine| *cosine >= cosine_min && whole.similarity() >= SIMILARITY_MIN && !adds_a_fact);
+    let agree = whole.differ.is_empty()
+        && !whole.is_about_different_things()
+        && whole.may_be_reworded()
+        && one.symbols == other.symbols;
+    let alike = whole.similarity() >= options.duplicate && !whole.is_extension();
     if (alike || near.is_some()) && agree && !one.clipped && !other.clipped && !whole.changes_roles() {
-        return verdict(Class::Duplicate, whole.likeness().max(near.unwrap_or_default()), &whole);
+        return verdict(Class::Duplicate, whole.similarity().max(near.unwrap_or_default()), &whole);
     }
-    let overlaps = |part: &Alignment<'_>| {
-        let least = if part.contained() < 1.0 { OVERLAPPING } else { OVERLAPPING - 1 };
-        part.same.len() >= least && part.contained() >= options.overlap && !part.is_apart()
+    let overlaps = |part: &ClauseAlignment<'_>| {
+        let least = if part.containment() < 1.0 { OVERLAPPING } else { OVERLAPPING - 1 };
+        part.same.len() >= least && part.containment() >= options.overlap && !part.is_about_different_things()
     };
-    let best = clauses().filter(overlaps).max_by(|a, b| a.contained().total_cmp(&b.contained()))?;
-    verdict(Class::Overlap, best.contained(), &best)
+    let best = clauses().filter(overlaps).max_by(|a, b| a.containment().total_cmp(&b.containment()))?;
+    verdict(Class::Overlap, best.containment(), &best)
 }
 
 /// The pairs of clauses that contradict each other.
-fn contradicting<'a>(one: &'a Reading, other: &'a Reading) -> impl Iterator<Item = Alignment<'a>> {
+fn contradicting<'a>(one: &'a ParsedText, other: &'a ParsedText) -> impl Iterator<Item = ClauseAlignment<'a>> {
     let keys = |clauses: &[Vec<Term>]| clauses.iter().flatten().map(|term| term.key).collect::<Vec<_>>();
     let pairs = (0..one.clauses.len()).flat_map(|i| (0..other.clauses.len()).map(move |j| (i, j)));
     pairs.filter_map(move |(i, j)| {
         let a = &one.clauses[i];
         let b = &other.clauses[j];
-        let alignment = Alignment::of(a, b);
+        let alignment = ClauseAlignment::of(a, b);
         // An earlier sentence can say what a clause is about: `Tried the patch. The build fails`.
         let has_same_topic = || {
             let stands_alone = |clause: &[Term]| clause.first().is_some_and(|it| it.grammar.is_definite);

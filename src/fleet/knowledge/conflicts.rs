@@ -6,11 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::conflict::knowledge::{self, Decision, Pair, Statement, statements};
+use folkmoot_core::conflict::knowledge::{self, KnowledgeDecision, Statement, StatementPair, statements};
 use folkmoot_core::document::DocumentView;
 use serde_json::json;
 
-use super::statement::{REPLACEMENTS, hash, replacement_name, replacement_prefix, texts};
+use super::statement::{REPLACEMENTS, hash, replacement_name, replacement_prefix, strings_in};
 
 /// Two statements that contradict, repeat or overlap each other, and the decision about them, as read from a document
 /// of the collection `disputes`.
@@ -44,14 +44,14 @@ impl KnowledgeConflict {
 
     /// `None` if the document is malformed.
     pub fn of(name: &str, view: &DocumentView) -> Option<Self> {
-        let Pair { class, siblings, .. } = Pair::of(&view.fields)?;
+        let StatementPair { class, siblings, .. } = StatementPair::from_fields(&view.fields)?;
         let pair = statements(&siblings)?;
-        let (successor, text) = match Decision::of(view.fields.get(&class)?, &siblings) {
-            Ok(Decision::Keep(index)) => (Some(pair[index].name().to_owned()), None),
-            Ok(Decision::Replace(text)) => (Some(replacement_name(name, &pair, &text)), Some(text)),
-            Ok(Decision::KeepBoth) | Err(_) => (None, None),
+        let (successor, text) = match KnowledgeDecision::from_value(view.fields.get(&class)?, &siblings) {
+            Ok(KnowledgeDecision::Keep(index)) => (Some(pair[index].name().to_owned()), None),
+            Ok(KnowledgeDecision::Replace(text)) => (Some(replacement_name(name, &pair, &text)), Some(text)),
+            Ok(KnowledgeDecision::KeepBoth) | Err(_) => (None, None),
         };
-        let mut replacements = texts(view.fields.get(REPLACEMENTS));
+        let mut replacements = strings_in(view.fields.get(REPLACEMENTS));
         replacements.retain(|name| name.starts_with(&replacement_prefix(&pair)));
         let is_decided = !view.siblings.contains_key(&class);
         let is_reopened = knowledge::is_reopened(name, view);
@@ -59,7 +59,7 @@ impl KnowledgeConflict {
     }
 
     /// The statements on which the conflict depends: the pair, its replacements and the successor. A name can repeat.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub fn statement_names(&self) -> impl Iterator<Item = &str> {
         let others = self.replacements.iter().chain(&self.successor);
         self.pair.iter().map(Statement::name).chain(others.map(String::as_str))
     }
@@ -91,18 +91,21 @@ pub struct KnowledgeConflicts {
 
 impl KnowledgeConflicts {
     /// The conflicts that name a statement.
-    pub fn of<'a>(&'a self, statement: &str) -> impl Iterator<Item = (&'a String, &'a KnowledgeConflict)> + use<'a> {
+    pub fn involving<'a>(
+        &'a self,
+        statement: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a KnowledgeConflict)> + use<'a> {
         self.by_statement.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get_key_value(name))
     }
 
     /// The conflicts that can supersede a statement.
-    pub fn against<'a>(&'a self, statement: &str) -> impl Iterator<Item = &'a KnowledgeConflict> + use<'a> {
+    pub fn superseding<'a>(&'a self, statement: &str) -> impl Iterator<Item = &'a KnowledgeConflict> + use<'a> {
         self.against.get(statement).into_iter().flatten().filter_map(|name| self.by_name.get(name))
     }
 
     /// Adds a conflict. Remove its earlier version first.
     pub fn insert(&mut self, name: &str, conflict: KnowledgeConflict) {
-        for statement in conflict.names() {
+        for statement in conflict.statement_names() {
             self.by_statement.entry(statement.to_owned()).or_default().insert(name.to_owned());
             if conflict.successor_of(statement).is_some() || conflict.replacements.iter().any(|it| it == statement) {
                 self.against.entry(statement.to_owned()).or_default().insert(name.to_owned());
@@ -121,7 +124,7 @@ impl KnowledgeConflicts {
     /// Takes a conflict out, and returns it.
     pub fn remove(&mut self, name: &str) -> Option<KnowledgeConflict> {
         let conflict = self.by_name.remove(name)?;
-        for statement in conflict.names() {
+        for statement in conflict.statement_names() {
             if self.against.get_mut(statement).is_some_and(|all| all.remove(name) && all.is_empty()) {
                 self.against.remove(statement);
             }
@@ -145,7 +148,9 @@ impl KnowledgeConflicts {
         let mut reached = BTreeSet::new();
         let mut open = vec![start];
         while let Some(name) = open.pop() {
-            open.extend(self.against(name).filter_map(|it| it.successor_of(name)).filter(|next| reached.insert(*next)));
+            open.extend(
+                self.superseding(name).filter_map(|it| it.successor_of(name)).filter(|next| reached.insert(*next)),
+            );
         }
         reached
     }
@@ -155,7 +160,7 @@ impl KnowledgeConflicts {
 /// the removals, and the node that compares the statements carries out the writes. A *replacement* is a new statement
 /// that supersedes both statements of the conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate<'a> {
+pub enum DisputeAction<'a> {
     /// The decision for the replacement with this name no longer holds, so the replacement must go.
     Withdraw(&'a str),
     /// The conflict has no effect any more, and must go.
@@ -170,7 +175,7 @@ pub enum Fate<'a> {
 
 /// Access to an in-memory copy of the knowledge conflicts, and of at least the statements that they name. The provided
 /// methods work out from this copy which statements are superseded, and what each conflict needs next.
-pub trait Statements {
+pub trait KnowledgeView {
     /// Finds a statement by its name.
     fn statement(&self, name: &str) -> Option<&Statement>;
 
@@ -178,7 +183,7 @@ pub trait Statements {
     fn conflicts(&self) -> &KnowledgeConflicts;
 
     /// True if the statement still exists with this text.
-    fn has(&self, then: &Statement) -> bool {
+    fn has_unchanged(&self, then: &Statement) -> bool {
         self.statement(then.name()).is_some_and(|now| (&now.kind, &now.content) == (&then.kind, &then.content))
     }
 
@@ -186,13 +191,13 @@ pub trait Statements {
     /// of the winner brings the loser back.
     fn successor(&self, name: &str, counts: impl Fn(&KnowledgeConflict) -> bool) -> Option<&Statement> {
         let conflicts = self.conflicts();
-        conflicts.against(name).filter(|conflict| counts(conflict)).find_map(|conflict| {
+        conflicts.superseding(name).filter(|conflict| counts(conflict)).find_map(|conflict| {
             if conflict.replacements.iter().any(|it| it == name && self.is_withdrawn(conflict, it)) {
                 return self.statement(conflict.pair[0].name());
             }
             let next = conflict.successor_of(name).filter(|next| !conflicts.is_in_cycle(name, next))?;
             let mut involved = conflict.pair.iter().filter(|it| [name, next].contains(&it.name()));
-            self.statement(next).filter(|_| involved.all(|it| self.has(it)))
+            self.statement(next).filter(|_| involved.all(|it| self.has_unchanged(it)))
         })
     }
 
@@ -203,7 +208,7 @@ pub trait Statements {
 
     /// True if both statements of the pair are current, and unchanged.
     fn are_current(&self, conflict: &KnowledgeConflict) -> bool {
-        conflict.pair.iter().all(|it| self.has(it) && self.is_current(it.name()))
+        conflict.pair.iter().all(|it| self.has_unchanged(it) && self.is_current(it.name()))
     }
 
     /// True if the decision for a replacement no longer holds. If one of the pair is gone, the replacement stays,
@@ -211,26 +216,26 @@ pub trait Statements {
     fn is_withdrawn(&self, conflict: &KnowledgeConflict, replacement: &str) -> bool {
         conflict.successor.as_deref() != Some(replacement)
             // The pair may have lost against this very replacement, in another conflict.
-            && conflict.pair.iter().all(|it| self.has(it) && !self.conflicts().leads_to(it.name(), replacement))
+            && conflict.pair.iter().all(|it| self.has_unchanged(it) && !self.conflicts().leads_to(it.name(), replacement))
     }
 
     /// Decides what a conflict needs next, by comparing it with the current statements.
-    fn fate<'a>(&self, conflict: &'a KnowledgeConflict) -> Fate<'a> {
+    fn next_action<'a>(&self, conflict: &'a KnowledgeConflict) -> DisputeAction<'a> {
         if let Some(old) = conflict.replacements.iter().find(|it| self.is_withdrawn(conflict, it)) {
-            return Fate::Withdraw(old);
+            return DisputeAction::Withdraw(old);
         }
-        let left = conflict.pair.iter().filter(|it| self.has(it)).count();
+        let left = conflict.pair.iter().filter(|it| self.has_unchanged(it)).count();
         if left == 0 || left == 1 && !conflict.is_replaced() {
-            return Fate::Delete;
+            return DisputeAction::Delete;
         }
         let has_effect = conflict.successor.is_some() && conflict.text.is_none();
         match &conflict.text {
-            _ if conflict.is_replaced() => Fate::Done,
-            Some(text) if self.are_current(conflict) => Fate::Replace(text),
-            _ if conflict.is_decided => Fate::Done,
-            _ if has_effect || self.are_current(conflict) => Fate::Undecided,
+            _ if conflict.is_replaced() => DisputeAction::Done,
+            Some(text) if self.are_current(conflict) => DisputeAction::Replace(text),
+            _ if conflict.is_decided => DisputeAction::Done,
+            _ if has_effect || self.are_current(conflict) => DisputeAction::Undecided,
             // Another decision has superseded one of the pair. If that is undone, the pair is found again.
-            _ => Fate::Delete,
+            _ => DisputeAction::Delete,
         }
     }
 }
@@ -255,7 +260,7 @@ mod tests {
                 conflicts.insert(&name, KnowledgeConflict { pair, successor, ..KnowledgeConflict::default() });
             }
             let stays = |name: &str| {
-                let mut successors = conflicts.of(name).filter_map(|(_, it)| it.successor_of(name));
+                let mut successors = conflicts.involving(name).filter_map(|(_, it)| it.successor_of(name));
                 successors.all(|next| conflicts.is_in_cycle(name, next))
             };
             for name in conflicts.by_statement.keys() {

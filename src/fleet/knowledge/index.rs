@@ -14,10 +14,10 @@ pub use folkmoot_base::knowledge::Finding;
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compare::{Options, Verdict, read_and_compare};
+use super::compare::{Options, TextRelation, compare_parsed};
 use super::item::{Invalid, Item};
-use super::text::Reading;
-use crate::vector::{Compressed, Embedding, Probe, Unit};
+use super::text::ParsedText;
+use crate::vector::{Embedding, QuantizedVectors, QueryVector, UnitVector};
 
 /// The maximum number of items in an index. Without embeddings, an item takes about a kilobyte. At that size, a full
 /// index takes 1 GB.
@@ -41,21 +41,21 @@ const COMPARED_MIN: usize = 4;
 /// The maximum number of indexed words for one item. The first words of a text are enough to show its topic.
 const KEYS_MAX: usize = 512;
 
-/// The reason why the [`Index`] refused an item: the item is invalid, or the index is full. Nothing was changed.
+/// The reason why the [`SimilarityIndex`] refused an item: the item is invalid, or the index is full. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-pub enum Full {
+pub enum IndexInsertError {
     /// The item is malformed.
     #[error("the item is invalid: {0}")]
     Invalid(#[from] Invalid),
     /// The index has reached its limit of items.
     #[error("the index is full ({ITEMS_MAX} items): remove old items first")]
-    Items,
+    Full,
 }
 
 /// An in-memory index of statements, by their words and their embeddings. It finds the items that repeat, overlap or
 /// contradict a given one.
 #[derive(Debug, Default)]
-pub struct Index {
+pub struct SimilarityIndex {
     by_kind: BTreeMap<String, KindIndex>,
     /// The kind of each item, and its slot in the index of that kind.
     places: BTreeMap<String, (String, u32)>,
@@ -65,29 +65,29 @@ pub struct Index {
 /// kind are compared.
 #[derive(Debug, Default)]
 struct KindIndex {
-    slots: Vec<Option<Entry>>,
+    slots: Vec<Option<IndexedItem>>,
     /// The ranking data of each slot. It is stored compactly, because one check may read all of it.
-    marks: Vec<Mark>,
+    ranking_keys: Vec<RankingKey>,
     free: Vec<u32>,
     /// Maps each word to the slots that contain it. Use this map only for lookups. Never iterate over it.
-    lists: FxHashMap<u64, Vec<u32>>,
+    postings: FxHashMap<u64, Vec<u32>>,
 }
 
 /// What a check needs to filter and rank an item without reading it: a hash of its id, and its time.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct RankingKey {
     /// A hash of the id. It breaks ties the same way on every node, whatever the order of the slots.
     id: u64,
     at_ms: u64,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct IndexedItem {
     item: Item,
-    compressed: Option<Compressed>,
+    compressed: Option<QuantizedVectors>,
 }
 
-impl Index {
+impl SimilarityIndex {
     /// An index without items.
     pub fn new() -> Self {
         Self::default()
@@ -110,10 +110,10 @@ impl Index {
     }
 
     /// Adds an item. Returns the previous item with the same id, if any.
-    pub fn insert(&mut self, item: Item) -> Result<Option<Item>, Full> {
+    pub fn insert(&mut self, item: Item) -> Result<Option<Item>, IndexInsertError> {
         item.check()?;
         if self.places.len() >= ITEMS_MAX && !self.places.contains_key(&item.id) {
-            return Err(Full::Items);
+            return Err(IndexInsertError::Full);
         }
         let before = self.remove(&item.id);
         let id = item.id.clone();
@@ -143,8 +143,8 @@ impl Index {
     /// Compares two indexed items with the default options.
     pub fn compare(&self, id: &str, other: &str) -> Option<Finding> {
         let item = self.get(id)?;
-        let probe = item.unit().map(Probe::of);
-        evaluate(item, &Reading::of(&item.content), probe.as_ref(), self.get(other)?, &Options::default())
+        let probe = item.unit_vector().map(QueryVector::of);
+        evaluate(item, &ParsedText::parse(&item.content), probe.as_ref(), self.get(other)?, &Options::default())
     }
 
     /// The items of all kinds that reach a cosine, each with its cosine. Apart from rounding, the best comes first.
@@ -154,29 +154,30 @@ impl Index {
         model: Option<&str>,
         cosine_min: f64,
     ) -> impl Iterator<Item = (f64, &'a Item)> + use<'a> {
-        let probe = Unit::of(to).ok().map(Probe::of);
+        let probe = UnitVector::of(to).ok().map(QueryVector::of);
         let entries = self.by_kind.values().flat_map(|it| it.slots.iter().flatten());
         let entries = entries.filter(|entry| entry.item.model.as_deref() == model);
-        let bounds =
-            entries.filter_map(|entry| Some((probe.as_ref()?.bound(entry.compressed.as_ref()?)?, &entry.item)));
+        let bounds = entries
+            .filter_map(|entry| Some((probe.as_ref()?.cosine_upper_bound(entry.compressed.as_ref()?)?, &entry.item)));
         let mut near: Vec<_> = bounds.filter(|(bound, _)| *bound >= cosine_min).collect();
         near.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
-        let exact =
-            near.into_iter().filter_map(move |(_, item)| Some((probe.as_ref()?.unit.cosine(&item.unit()?)?, item)));
+        let exact = near
+            .into_iter()
+            .filter_map(move |(_, item)| Some((probe.as_ref()?.unit.cosine(&item.unit_vector()?)?, item)));
         exact.filter(move |(cosine, _)| *cosine >= cosine_min)
     }
 
-    /// Like [`Index::similar`], among the ids that `is_wanted` accepts. Other items do not count against the limit of
+    /// Like [`SimilarityIndex::similar`], among the ids that `is_wanted` accepts. Other items do not count against the limit of
     /// candidates.
     pub fn similar_among(&self, item: &Item, options: &Options, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Finding> {
         let Some(kind_index) = self.by_kind.get(&item.kind) else { return Vec::new() };
-        let reading = Reading::of(&item.content);
+        let reading = ParsedText::parse(&item.content);
         let long = (TERMS_COMPARED / reading.terms().count().max(1)).max(COMPARED_MIN);
         let options = &Options { candidates: options.candidates.min(long), ..*options };
         let is_wanted = |slot: &u32| kind_index.entry(*slot).is_some_and(|entry| is_wanted(&entry.item.id));
         let by_words = kind_index.by_words(item, &reading, options);
         let mut slots: Vec<u32> = by_words.filter(is_wanted).take(options.candidates).collect();
-        let probe = item.unit().map(Probe::of);
+        let probe = item.unit_vector().map(QueryVector::of);
         let near = probe.iter().flat_map(|probe| kind_index.by_embedding(item, probe, options));
         slots.extend(near.filter(is_wanted).take(NEAR_MAX.min(options.candidates)));
         slots.sort_unstable();
@@ -189,11 +190,17 @@ impl Index {
     }
 }
 
-fn evaluate(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item, options: &Options) -> Option<Finding> {
-    let cosine = probe.filter(|_| item.model == other.model).and_then(|probe| probe.unit.cosine(&other.unit()?));
+fn evaluate(
+    item: &Item,
+    reading: &ParsedText,
+    probe: Option<&QueryVector>,
+    other: &Item,
+    options: &Options,
+) -> Option<Finding> {
+    let cosine = probe.filter(|_| item.model == other.model).and_then(|probe| probe.unit.cosine(&other.unit_vector()?));
     let equal = item.content == other.content;
-    let verdict = read_and_compare(reading, &Reading::of(&other.content), equal, cosine, options)?;
-    let Verdict { class, score, why } = verdict;
+    let verdict = compare_parsed(reading, &ParsedText::parse(&other.content), equal, cosine, options)?;
+    let TextRelation { class, score, why } = verdict;
     let id = other.id.clone();
     let content = other.content.clone();
     let source = other.source.clone();
@@ -201,42 +208,42 @@ fn evaluate(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item,
 }
 
 impl KindIndex {
-    fn entry(&self, slot: u32) -> Option<&Entry> {
+    fn entry(&self, slot: u32) -> Option<&IndexedItem> {
         self.slots.get(slot as usize)?.as_ref()
     }
 
     fn insert(&mut self, item: Item) -> u32 {
-        let keys = keys(&Reading::of(&item.content));
-        let compressed = Compressed::of(item.unit().as_slice());
-        let mark = Mark::of(&item);
-        let entry = Some(Entry { item, compressed });
+        let keys = keys(&ParsedText::parse(&item.content));
+        let compressed = QuantizedVectors::of(item.unit_vector().as_slice());
+        let mark = RankingKey::of(&item);
+        let entry = Some(IndexedItem { item, compressed });
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.slots[slot as usize] = entry;
-                self.marks[slot as usize] = mark;
+                self.ranking_keys[slot as usize] = mark;
                 slot
             }
             None => {
                 self.slots.push(entry);
-                self.marks.push(mark);
+                self.ranking_keys.push(mark);
                 self.slots.len() as u32 - 1
             }
         };
         for key in keys {
-            self.lists.entry(key).or_default().push(slot);
+            self.postings.entry(key).or_default().push(slot);
         }
         slot
     }
 
     fn remove(&mut self, slot: u32) -> Option<Item> {
         let entry = self.slots.get_mut(slot as usize)?.take()?;
-        for key in keys(&Reading::of(&entry.item.content)) {
-            let Some(list) = self.lists.get_mut(&key) else { continue };
+        for key in keys(&ParsedText::parse(&entry.item.content)) {
+            let Some(list) = self.postings.get_mut(&key) else { continue };
             if let Some(at) = list.iter().position(|listed| *listed == slot) {
                 list.swap_remove(at);
             }
             if list.is_empty() {
-                self.lists.remove(&key);
+                self.postings.remove(&key);
             }
         }
         self.free.push(slot);
@@ -244,16 +251,16 @@ impl KindIndex {
     }
 
     /// True if the slot holds another item from within the time window.
-    fn is_compared(&self, item: &Mark, slot: u32, options: &Options) -> bool {
-        let mark = &self.marks[slot as usize];
+    fn is_compared(&self, item: &RankingKey, slot: u32, options: &Options) -> bool {
+        let mark = &self.ranking_keys[slot as usize];
         mark.id != item.id && mark.at_ms.abs_diff(item.at_ms) <= options.window_ms
     }
 
     /// Ranks the items by the total weight of the words that they share with `item`, the best first. A word
     /// that occurs in one of every 2ⁿ items has the weight n + 1.
-    fn by_words(&self, item: &Item, reading: &Reading, options: &Options) -> impl Iterator<Item = u32> {
+    fn by_words(&self, item: &Item, reading: &ParsedText, options: &Options) -> impl Iterator<Item = u32> {
         let mut found: Vec<(u64, &Vec<u32>)> =
-            keys(reading).into_iter().filter_map(|key| Some((key, self.lists.get(&key)?))).collect();
+            keys(reading).into_iter().filter_map(|key| Some((key, self.postings.get(&key)?))).collect();
         found.sort_by_key(|(key, list)| (list.len(), *key));
         // Count items, not slots: earlier removals must not change the result.
         let held = self.slots.len() - self.free.len();
@@ -274,33 +281,34 @@ impl KindIndex {
                 *sum += information;
             }
         }
-        let mark = Mark::of(item);
+        let mark = RankingKey::of(item);
         touched.retain(|slot| self.is_compared(&mark, *slot, options));
-        let rank = |slot: u32| (sums[slot as usize], Reverse(self.marks[slot as usize].id), slot);
+        let rank = |slot: u32| (sums[slot as usize], Reverse(self.ranking_keys[slot as usize].id), slot);
         let mut ranked: BinaryHeap<_> = touched.into_iter().map(rank).collect();
         std::iter::from_fn(move || ranked.pop().map(|(_, _, slot)| slot))
     }
 
     /// The items whose embeddings may reach the threshold, the best first.
-    fn by_embedding(&self, item: &Item, probe: &Probe, options: &Options) -> Vec<u32> {
-        let mark = Mark::of(item);
+    fn by_embedding(&self, item: &Item, probe: &QueryVector, options: &Options) -> Vec<u32> {
+        let mark = RankingKey::of(item);
         let compared = (0..self.slots.len() as u32).filter(|slot| self.is_compared(&mark, *slot, options));
-        let bounds = compared.filter_map(|slot| Some((probe.bound(self.entry(slot)?.compressed.as_ref()?)?, slot)));
+        let bounds =
+            compared.filter_map(|slot| Some((probe.cosine_upper_bound(self.entry(slot)?.compressed.as_ref()?)?, slot)));
         let mut near: Vec<_> = bounds.filter(|(bound, _)| *bound >= options.cosine).collect();
-        let id = |slot: u32| self.marks[slot as usize].id;
+        let id = |slot: u32| self.ranking_keys[slot as usize].id;
         near.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| id(a.1).cmp(&id(b.1))));
         near.into_iter().map(|(_, slot)| slot).collect()
     }
 }
 
-impl Mark {
+impl RankingKey {
     fn of(item: &Item) -> Self {
         Self { id: xxh3_64(item.id.as_bytes()), at_ms: item.at_ms }
     }
 }
 
 /// The keys of the words of a text, without duplicates.
-fn keys(reading: &Reading) -> Vec<u64> {
+fn keys(reading: &ParsedText) -> Vec<u64> {
     let mut keys: Vec<u64> = reading.terms().map(|term| term.key).take(KEYS_MAX).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -329,15 +337,15 @@ mod tests {
         }
     }
 
-    fn index(items: impl IntoIterator<Item = Item>) -> Index {
-        let mut index = Index::new();
+    fn index(items: impl IntoIterator<Item = Item>) -> SimilarityIndex {
+        let mut index = SimilarityIndex::new();
         for item in items {
             index.insert(item).unwrap();
         }
         index
     }
 
-    fn found(index: &Index, item: &Item, options: &Options) -> Vec<(String, Class)> {
+    fn found(index: &SimilarityIndex, item: &Item, options: &Options) -> Vec<(String, Class)> {
         index.similar(item, options).into_iter().map(|finding| (finding.id, finding.class)).collect()
     }
 
@@ -426,7 +434,7 @@ mod tests {
         #[test]
         fn no_text_makes_it_panic(texts in proptest::collection::vec("\\PC{1,60}", 1..6)) {
             let items = texts.iter().enumerate().map(|(n, text)| item(&format!("k{n}"), text));
-            let mut index = Index::new();
+            let mut index = SimilarityIndex::new();
             for item in items {
                 let _ = index.insert(item);
             }

@@ -5,7 +5,7 @@ pub use folkmoot_core::conflict::knowledge::CONTENT_BYTES_MAX;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use crate::vector::{Embedding, Unit, VectorError};
+use crate::vector::{Embedding, UnitVector, VectorError};
 
 /// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -134,12 +134,12 @@ impl Item {
             return Err(Invalid::Confidence(self.confidence));
         }
         let Some(embedding) = &self.embedding else { return Ok(()) };
-        Unit::of(embedding).map(drop).map_err(Invalid::Embedding)
+        UnitVector::of(embedding).map(drop).map_err(Invalid::Embedding)
     }
 
     /// The direction of the embedding, if the item has a valid one.
-    pub(super) fn unit(&self) -> Option<Unit> {
-        Unit::of(self.embedding.as_ref()?).ok()
+    pub(super) fn unit_vector(&self) -> Option<UnitVector> {
+        UnitVector::of(self.embedding.as_ref()?).ok()
     }
 }
 

@@ -9,7 +9,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use serde::Deserialize;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::text::{Part, Term};
+use super::text::{ClausePart, Term};
 
 static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
     // A test checks that this embedded file parses. If parsing fails anyway, texts are still compared by their stems.
@@ -18,7 +18,7 @@ static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
 
 /// The content of `lexicon.toml`, which explains each list.
 #[derive(Deserialize)]
-struct File {
+struct LexiconFile {
     stop: String,
     fillers: String,
     contrasts: Vec<(String, String)>,
@@ -32,7 +32,7 @@ struct File {
     same: Vec<String>,
     opposite: Vec<String>,
     choices: Vec<String>,
-    traits: BTreeMap<Trait, String>,
+    traits: BTreeMap<WordClass, String>,
     units: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
@@ -41,7 +41,7 @@ struct File {
 /// trait, and the later traits apply to all words with the same stem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Trait {
+pub enum WordClass {
     Copula,
     Past,
     Future,
@@ -86,11 +86,11 @@ pub struct Lexicon {
     phrases: Vec<(Vec<String>, Vec<String>)>,
     /// The keys of `same`, `verbs` and `opposites` are stems.
     same: FxHashMap<String, String>,
-    verbs: FxHashMap<String, Part>,
+    verbs: FxHashMap<String, ClausePart>,
     opposites: FxHashMap<String, Vec<usize>>,
     /// From this index on, the lines in `opposites` are those of `choices`.
     first_choice: usize,
-    traits: FxHashMap<String, Vec<Trait>>,
+    word_classes: FxHashMap<String, Vec<WordClass>>,
 }
 
 pub fn lexicon() -> &'static Lexicon {
@@ -111,7 +111,7 @@ pub fn stem(word: &str) -> String {
 }
 
 impl Lexicon {
-    fn of(file: File) -> Self {
+    fn of(file: LexiconFile) -> Self {
         let mut lexicon = Self {
             stop: words(&file.stop),
             fillers: words(&file.fillers),
@@ -126,7 +126,7 @@ impl Lexicon {
             let head = stems.next().unwrap_or_default();
             lexicon.same.extend(stems.filter(|stem| *stem != head).map(|stem| (stem, head.clone())));
         }
-        for (verbs, part) in [(&file.verbs, Part::Action), (&file.states, Part::State)] {
+        for (verbs, part) in [(&file.verbs, ClausePart::Action), (&file.states, ClausePart::State)] {
             let stems: Vec<String> = verbs.split_whitespace().map(|word| lexicon.stem(word)).collect();
             lexicon.verbs.extend(stems.into_iter().map(|stem| (stem, part)));
         }
@@ -137,8 +137,8 @@ impl Lexicon {
         }
         for (of, line) in &file.traits {
             for word in line.split_whitespace() {
-                let word = if *of <= Trait::Harmless { word.to_owned() } else { lexicon.stem(word) };
-                lexicon.traits.entry(word).or_default().push(*of);
+                let word = if *of <= WordClass::Harmless { word.to_owned() } else { lexicon.stem(word) };
+                lexicon.word_classes.entry(word).or_default().push(*of);
             }
         }
         for (kind, units) in &file.units {
@@ -169,14 +169,14 @@ impl Lexicon {
         self.places.contains(&role)
     }
 
-    /// `word` is in lower case, or a stem: see [`Trait`].
-    pub fn has(&self, word: &str, wanted: Trait) -> bool {
-        self.traits.get(word).is_some_and(|traits| traits.contains(&wanted))
+    /// `word` is in lower case, or a stem: see [`WordClass`].
+    pub fn is_in_class(&self, word: &str, wanted: WordClass) -> bool {
+        self.word_classes.get(word).is_some_and(|traits| traits.contains(&wanted))
     }
 
     /// True if the term is only in the list `choices`, and has no opposite.
     pub fn is_choice(&self, term: &Term) -> bool {
-        term.opposite.first().is_some_and(|line| *line >= self.first_choice)
+        term.antonym_groups.first().is_some_and(|line| *line >= self.first_choice)
     }
 
     /// The form in which a word is compared: its stem, or the stem of its synonym.
@@ -185,7 +185,7 @@ impl Lexicon {
         self.same.get(&stem).cloned().unwrap_or(stem)
     }
 
-    pub fn is_stop(&self, word: &str) -> bool {
+    pub fn is_stop_word(&self, word: &str) -> bool {
         self.stop.contains(word)
     }
 
@@ -197,13 +197,13 @@ impl Lexicon {
         self.negators.contains(word) || word.ends_with("n't")
     }
 
-    /// If `word` is a known verb, returns the `Part` for the terms after the verb.
-    pub fn verb(&self, word: &str) -> Option<Part> {
+    /// If `word` is a known verb, returns the `ClausePart` for the terms after the verb.
+    pub fn part_after_verb(&self, word: &str) -> Option<ClausePart> {
         self.verbs.get(&self.stem(word)).copied()
     }
 
     /// Returns the indexes of the lines in the list `opposite` that contain this stem.
-    pub fn opposite(&self, stem: &str) -> &[usize] {
+    pub fn antonym_groups(&self, stem: &str) -> &[usize] {
         self.opposites.get(stem).map_or(&[], Vec::as_slice)
     }
 
@@ -237,18 +237,18 @@ pub fn are_opposite(one: &Term, other: &Term) -> bool {
         let prefix = long.strip_suffix(short).filter(|_| short.len() >= 4);
         prefix.is_some_and(|prefix| ["un", "in", "im", "ir", "non", "dis", "a"].contains(&prefix))
     };
-    let in_one_line = one.opposite.iter().any(|line| other.opposite.contains(line));
+    let in_one_line = one.antonym_groups.iter().any(|line| other.antonym_groups.contains(line));
     one.key != other.key && (in_one_line || negates(&one.stem, &other.stem) || negates(&other.stem, &one.stem))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::text::Reading;
+    use super::super::text::ParsedText;
     use super::*;
 
     #[test]
     fn the_file_parses_and_forms_of_a_word_share_a_stem() {
-        toml::from_str::<File>(include_str!("lexicon.toml")).unwrap();
+        toml::from_str::<LexiconFile>(include_str!("lexicon.toml")).unwrap();
         let same = |a: &str, b: &str| lexicon().stem(a) == lexicon().stem(b);
         assert!(same("restarting", "reboots") && same("servers", "host") && same("queues", "queue"));
         assert!(!same("queue", "host") && !same("universal", "host"));
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn opposites_come_from_the_table_and_from_prefixes() {
         let opposed = |a: &str, b: &str| {
-            let reading = Reading::of(&format!("{a} {b}"));
+            let reading = ParsedText::parse(&format!("{a} {b}"));
             are_opposite(&reading.clauses[0][0], &reading.clauses[0][1])
         };
         assert!(opposed("enabled", "disabling") && opposed("increases", "decrease") && opposed("monday", "friday"));

@@ -1,6 +1,6 @@
 //! Knowledge: statements shared by agents, and the search for duplicates and contradictions among them.
 //!
-//! An [`Item`] is one document `knowledge/<id>`. An [`Index`] holds items. For a given item it finds *duplicates*,
+//! An [`Item`] is one document `knowledge/<id>`. An [`SimilarityIndex`] holds items. For a given item it finds *duplicates*,
 //! *contradictions* and *overlaps*. `docs/fleet/knowledge.md` defines these classes, and lists the limits of the
 //! detection.
 //!
@@ -18,8 +18,8 @@
 //! | `compare` | compares two texts and returns a verdict |
 //! | [`index`] | stores items, and selects the pairs to compare |
 //!
-//! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`]. `words` finds the words of a text, and
-//! `endings` relates their forms. Neither takes part in a comparison.
+//! `ranking` serves searches: a [`TextQuery`] ranks texts by their [`TermFrequencies`]. `tokenizer` finds the words of a text, and
+//! `stemming` relates their forms. Neither takes part in a comparison.
 //!
 //! [`statement`] reads items from their documents, and also the *observations* in the memories of agents. [`conflicts`]
 //! knows which of these statements are superseded. A node and its upkeep both use the two modules to follow the
@@ -32,7 +32,6 @@ mod align;
 mod compare;
 pub mod conflicts;
 mod contradiction;
-mod endings;
 mod grammar;
 pub(crate) mod index;
 pub mod item;
@@ -41,11 +40,12 @@ mod quantity;
 mod ranking;
 pub mod schedule;
 pub mod statement;
+mod stemming;
 mod text;
-mod words;
+mod tokenizer;
 
-pub use compare::{Class, Options, Verdict, Why, compare};
-pub use grammar::split_number;
-pub use index::{Finding, Full, Index};
+pub use compare::{Class, Options, TextRelation, Why, compare};
+pub use grammar::split_list_number;
+pub use index::{Finding, IndexInsertError, SimilarityIndex};
 pub use item::{Invalid, Item};
-pub use ranking::{Hit, Query, Words};
+pub use ranking::{SearchHit, TermFrequencies, TextQuery};

@@ -14,13 +14,13 @@ const SPELLED: [&str; 13] =
 
 /// The meaning of a word such as `over` or `about` before a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bound {
+pub enum QuantityBound {
     AtLeast,
     AtMost,
     About,
 }
 
-impl Bound {
+impl QuantityBound {
     pub fn of(word: &str) -> Option<Self> {
         match word {
             "at_least" | "over" | "above" | "exceeded" => Some(Self::AtLeast),
@@ -44,7 +44,7 @@ pub struct Quantity {
 impl Quantity {
     /// Parses the quantity in `word`. Also returns the number of extra words used: 1 if `next` is the unit, or else 0.
     /// If `proper` is true, a single letter counts as a name, such as the B of `rack B`.
-    pub fn read(word: &str, next: Option<&str>, proper: bool) -> Option<(Self, usize)> {
+    pub fn parse(word: &str, next: Option<&str>, proper: bool) -> Option<(Self, usize)> {
         let of = |kind: &str, value: f64| Self { kind: kind.to_owned(), low: value, high: value };
         let measured = |value: f64, unit: &str| lexicon().unit(unit).map(|(kind, size)| of(kind, value * size));
         let unsigned = word.strip_prefix('-').unwrap_or(word);
@@ -84,11 +84,11 @@ impl Quantity {
         format!("{} {} {}", self.kind, self.low, self.high)
     }
 
-    pub fn bounded(mut self, bound: Option<Bound>) -> Self {
+    pub fn bounded(mut self, bound: Option<QuantityBound>) -> Self {
         match bound {
-            Some(Bound::AtLeast) => self.high = f64::INFINITY,
-            Some(Bound::AtMost) => self.low = f64::NEG_INFINITY,
-            Some(Bound::About) => {
+            Some(QuantityBound::AtLeast) => self.high = f64::INFINITY,
+            Some(QuantityBound::AtMost) => self.low = f64::NEG_INFINITY,
+            Some(QuantityBound::About) => {
                 self.low -= self.low.abs() * ABOUT;
                 self.high += self.high.abs() * ABOUT;
             }
@@ -129,7 +129,7 @@ mod tests {
 
     fn of(text: &str) -> Quantity {
         let mut words = text.split(' ');
-        Quantity::read(words.next().unwrap(), words.next(), true).unwrap_or_else(|| panic!("{text} is no quantity")).0
+        Quantity::parse(words.next().unwrap(), words.next(), true).unwrap_or_else(|| panic!("{text} is no quantity")).0
     }
 
     #[test]
@@ -145,18 +145,18 @@ mod tests {
 
     #[test]
     fn bounds_are_intervals() {
-        let at_least = |text: &str| of(text).bounded(Some(Bound::AtLeast));
+        let at_least = |text: &str| of(text).bounded(Some(QuantityBound::AtLeast));
         assert_eq!(at_least("16 gb").agrees(&of("4 gb")), Some(false));
         assert_eq!(at_least("16 gb").agrees(&of("32 gb")), None);
-        assert_eq!(of("2 gb").bounded(Some(Bound::AtMost)).agrees(&at_least("2 gb")), Some(false));
-        assert_eq!(of("40 ms").bounded(Some(Bound::About)).agrees(&of("42 ms")), Some(true));
-        assert_eq!(of("40 ms").bounded(Some(Bound::About)).agrees(&of("50 ms")), Some(false));
+        assert_eq!(of("2 gb").bounded(Some(QuantityBound::AtMost)).agrees(&at_least("2 gb")), Some(false));
+        assert_eq!(of("40 ms").bounded(Some(QuantityBound::About)).agrees(&of("42 ms")), Some(true));
+        assert_eq!(of("40 ms").bounded(Some(QuantityBound::About)).agrees(&of("50 ms")), Some(false));
     }
 
     proptest! {
         #[test]
         fn no_text_makes_it_panic(word in "\\PC{0,20}", next in "\\PC{0,8}") {
-            let _ = Quantity::read(&word, Some(&next), true);
+            let _ = Quantity::parse(&word, Some(&next), true);
         }
     }
 }

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::conflict::knowledge::Statement;
 
-use super::endings::{forms, is_english, likeness};
 use super::lexicon::lexicon;
-use super::words::each_word;
+use super::stemming::{forms, is_english, match_weight};
+use super::tokenizer::for_each_word;
 
 /// How much a repeated word counts, and how much a long text is penalized. These are the defaults of Anserini.
 const K1: f64 = 0.9;
@@ -23,32 +23,32 @@ const NEIGHBOURS_MAX: usize = 8;
 /// A query counts only this many different words.
 const QUERY_WORDS_MAX: usize = 128;
 
-/// The word forms of one text with their frequencies, prepared so that a [`Query`] can rank the text.
+/// The word forms of one text with their frequencies, prepared so that a [`TextQuery`] can rank the text.
 #[derive(Clone, Debug, Default)]
-pub struct Words {
+pub struct TermFrequencies {
     /// The different forms of all words, one after the other. One string needs far less memory than one for each form.
     forms: Box<str>,
     /// Sorted by their forms.
-    entries: Box<[Entry]>,
+    entries: Box<[FormCount]>,
     len: usize,
     is_english: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
-    /// The place of the form in [`Words::forms`].
+struct FormCount {
+    /// The place of the form in [`TermFrequencies::forms`].
     start: u32,
     end: u32,
     /// The sum of the weights with which the form occurs.
     count: f32,
 }
 
-impl Words {
+impl TermFrequencies {
     /// Reads a text.
     pub fn of(text: &str) -> Self {
         let mut counts = BTreeMap::<String, f32>::new();
         let mut words = Self::default();
-        each_word(text, |word| {
+        for_each_word(text, |word| {
             let bare = word.strip_prefix('.').map(|bare| (bare.to_owned(), BARE_WEIGHT));
             forms(word).into_iter().chain(bare).for_each(|(form, weight)| *counts.entry(form).or_default() += weight);
             words.len += 1;
@@ -58,7 +58,7 @@ impl Words {
         let entry = |(form, count): (String, f32)| {
             let start = u32::try_from(forms.len()).ok()?;
             forms.push_str(&form);
-            Some(Entry { start, end: u32::try_from(forms.len()).ok()?, count })
+            Some(FormCount { start, end: u32::try_from(forms.len()).ok()?, count })
         };
         let entries = counts.into_iter().map_while(entry).collect();
         Self { forms: forms.into(), entries, ..words }
@@ -71,13 +71,13 @@ impl Words {
 
     /// How often the text has this form. If it has only a similar one, the result is below 1.
     fn frequency(&self, wanted: &str, is_english: bool) -> f32 {
-        let form = |entry: &Entry| &self.forms[entry.start as usize..entry.end as usize];
+        let form = |entry: &FormCount| &self.forms[entry.start as usize..entry.end as usize];
         let (earlier, later) = self.entries.split_at(self.entries.partition_point(|entry| form(entry) < wanted));
         if let Some(same) = later.first().filter(|entry| form(entry) == wanted) {
             return same.count;
         }
-        let like = |entry: &Entry| {
-            likeness(wanted, form(entry), is_english || self.is_english).map(|weight| weight * entry.count.min(1.0))
+        let like = |entry: &FormCount| {
+            match_weight(wanted, form(entry), is_english || self.is_english).map(|weight| weight * entry.count.min(1.0))
         };
         let earlier = earlier.iter().rev().take(NEIGHBOURS_MAX).map_while(like);
         earlier.chain(later.iter().take(NEIGHBOURS_MAX).map_while(like)).fold(0.0, f32::max)
@@ -86,14 +86,14 @@ impl Words {
 
 /// A parsed full-text query: the words to search for, each with its forms. It ranks texts with BM25.
 #[derive(Clone, Debug)]
-pub struct Query {
-    words: Vec<Wanted>,
+pub struct TextQuery {
+    words: Vec<QueryWord>,
     is_english: bool,
 }
 
 /// One word of a query.
 #[derive(Clone, Debug)]
-struct Wanted {
+struct QueryWord {
     /// The forms of the word, each with its weight.
     forms: Vec<(String, f32)>,
     /// True for a stop word such as `the`. A text matches only if it also has a word that is no stop word.
@@ -102,27 +102,27 @@ struct Wanted {
 
 /// One result of a full-text search: a text that contains words of the query.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Hit {
+pub struct SearchHit {
     /// The position of the text among those that were ranked.
     pub index: usize,
     /// True if the text has all words of the query, apart from stop words.
     pub is_complete: bool,
 }
 
-impl Query {
+impl TextQuery {
     /// Returns `None` for a text without letters and digits.
     pub fn of(text: &str) -> Option<Self> {
         let mut words = BTreeMap::new();
         let mut has_english = false;
-        each_word(text, |word| {
+        for_each_word(text, |word| {
             if words.len() < QUERY_WORDS_MAX {
                 let forms = forms(word);
-                let wanted = words.entry(forms[0].0.clone()).or_insert(Wanted { forms, is_stop: true });
-                wanted.is_stop &= lexicon().is_stop(word);
+                let wanted = words.entry(forms[0].0.clone()).or_insert(QueryWord { forms, is_stop: true });
+                wanted.is_stop &= lexicon().is_stop_word(word);
                 has_english |= is_english(word);
             }
         });
-        let mut words: Vec<Wanted> = words.into_values().collect();
+        let mut words: Vec<QueryWord> = words.into_values().collect();
         if words.iter().all(|word| word.is_stop) {
             words.iter_mut().for_each(|word| word.is_stop = false);
         }
@@ -130,12 +130,12 @@ impl Query {
     }
 
     /// The best text comes first. Texts with equal scores keep their order.
-    pub fn rank(&self, texts: &[&Words]) -> Vec<Hit> {
+    pub fn rank(&self, texts: &[&TermFrequencies]) -> Vec<SearchHit> {
         let count = texts.len() as f64;
         let len_mean = texts.iter().map(|it| it.len).sum::<usize>() as f64 / count;
         let mut scores = vec![(0.0, 0); texts.len()];
-        for Wanted { forms, is_stop } in &self.words {
-            let frequency = |text: &Words| {
+        for QueryWord { forms, is_stop } in &self.words {
+            let frequency = |text: &TermFrequencies| {
                 forms.iter().map(|(form, weight)| weight * text.frequency(form, self.is_english)).fold(0.0, f32::max)
             };
             let frequencies = texts.iter().map(|it| f64::from(frequency(it))).enumerate();
@@ -150,7 +150,7 @@ impl Query {
         let all = self.words.iter().filter(|word| !word.is_stop).count();
         let mut hits: Vec<_> = scores.into_iter().enumerate().filter(|(_, (_, words))| *words > 0).collect();
         hits.sort_by(|(_, (a, _)), (_, (b, _))| f64::total_cmp(b, a));
-        hits.into_iter().map(|(index, (_, words))| Hit { index, is_complete: words == all }).collect()
+        hits.into_iter().map(|(index, (_, words))| SearchHit { index, is_complete: words == all }).collect()
     }
 
     /// The part of a long text that fits the query best. It has at most `bytes_max` bytes, and `…` marks each cut.
@@ -162,7 +162,8 @@ impl Query {
         let part = |at: usize| text.ceil_char_boundary(at)..text.floor_char_boundary(at + bytes_max);
         let parts: Vec<_> = (0..text.len() - bytes_max / 2).step_by((bytes_max / 2).max(1)).map(part).collect();
         let best = query.and_then(|query| {
-            let words: Vec<Words> = parts.iter().map(|part| Words::of(&text[part.clone()])).collect();
+            let words: Vec<TermFrequencies> =
+                parts.iter().map(|part| TermFrequencies::of(&text[part.clone()])).collect();
             Some(parts[query.rank(&words.iter().collect::<Vec<_>>()).first()?.index].clone())
         });
         let best = best.unwrap_or_else(|| part(0));
@@ -178,8 +179,8 @@ mod tests {
     use super::*;
 
     fn ranked<'a>(query: &str, texts: &[&'a str]) -> Vec<&'a str> {
-        let words: Vec<Words> = texts.iter().map(|text| Words::of(text)).collect();
-        let hits = Query::of(query).map(|it| it.rank(&words.iter().collect::<Vec<_>>())).unwrap_or_default();
+        let words: Vec<TermFrequencies> = texts.iter().map(|text| TermFrequencies::of(text)).collect();
+        let hits = TextQuery::of(query).map(|it| it.rank(&words.iter().collect::<Vec<_>>())).unwrap_or_default();
         hits.into_iter().map(|hit| texts[hit.index]).collect()
     }
 
@@ -283,15 +284,15 @@ mod tests {
     #[test]
     fn an_excerpt_has_the_words_of_the_query() {
         let text = format!("{0}a greyhound {0}", "äh ".repeat(500));
-        let excerpt = Query::excerpt(Query::of("greyhounds").as_ref(), &text, 100);
+        let excerpt = TextQuery::excerpt(TextQuery::of("greyhounds").as_ref(), &text, 100);
         assert!(excerpt.contains("greyhound") && excerpt.trim_matches('…').len() <= 100, "{excerpt}");
     }
 
     proptest! {
         #[test]
         fn each_text_with_words_finds_itself(text in "\\PC{0,80}") {
-            prop_assert_eq!(ranked(&text, &[&text]).len(), usize::from(Query::of(&text).is_some()));
-            Query::excerpt(Query::of(&text).as_ref(), &text, 16);
+            prop_assert_eq!(ranked(&text, &[&text]).len(), usize::from(TextQuery::of(&text).is_some()));
+            TextQuery::excerpt(TextQuery::of(&text).as_ref(), &text, 16);
         }
 
         #[test]

@@ -5,17 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Each member waits this much longer than the one before it.
-pub const TURN_WAIT: Duration = Duration::from_secs(3);
+pub const STAGGER_DELAY: Duration = Duration::from_secs(3);
 
 /// A delay queue of the names of statements and documents that need work, each with the time at which it is due. No
 /// name is in the queue twice, so the amount of data limits its size.
 #[derive(Debug)]
-pub struct Timetable<T> {
+pub struct DelayQueue<T> {
     by_name: BTreeMap<String, T>,
     by_time: BTreeSet<(T, String)>,
 }
 
-impl<T: Copy + Ord> Timetable<T> {
+impl<T: Copy + Ord> DelayQueue<T> {
     /// If the name already waits, the earlier time applies. Returns false if nothing has changed.
     pub fn add(&mut self, name: &str, due: T) -> bool {
         if self.by_name.get(name).is_some_and(|old| *old <= due) {
@@ -28,13 +28,13 @@ impl<T: Copy + Ord> Timetable<T> {
     }
 
     /// The earliest time.
-    pub fn first(&self) -> Option<T> {
+    pub fn next_due(&self) -> Option<T> {
         self.by_time.first().map(|(due, _)| *due)
     }
 
     /// Removes the earliest name, if it is due.
-    pub fn pop(&mut self, now: T) -> Option<String> {
-        if self.first()? > now {
+    pub fn pop_due(&mut self, now: T) -> Option<String> {
+        if self.next_due()? > now {
             return None;
         }
         let (_, name) = self.by_time.pop_first()?;
@@ -43,7 +43,7 @@ impl<T: Copy + Ord> Timetable<T> {
     }
 }
 
-impl<T> Default for Timetable<T> {
+impl<T> Default for DelayQueue<T> {
     fn default() -> Self {
         Self { by_name: BTreeMap::new(), by_time: BTreeSet::new() }
     }

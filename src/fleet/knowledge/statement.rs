@@ -12,7 +12,7 @@ use folkmoot_core::document::{Address, Edit, Write, collections};
 use serde_json::{Map, Value as Json, json};
 
 use super::item::NAME_BYTES_MAX;
-use super::{Item, split_number};
+use super::{Item, split_list_number};
 
 /// The collection that stores the items.
 pub const COLLECTION: &str = "knowledge";
@@ -35,7 +35,7 @@ const SOURCES_MAX: usize = 256;
 
 /// True for the documents of items, entities, conflicts and vectors. Any collection can be a memory, so no prefix
 /// covers them.
-pub fn is_followed(name: &str) -> bool {
+pub fn is_knowledge_document(name: &str) -> bool {
     matches!(collection_of(name), COLLECTION | EMBEDDINGS | DISPUTES) || is_entity(name)
 }
 
@@ -50,7 +50,7 @@ pub fn document_of(name: &str) -> &str {
 }
 
 /// The document with the vector of an observation.
-pub fn vector_of(observation: &str) -> String {
+pub fn vector_document_of(observation: &str) -> String {
     format!("{EMBEDDINGS}/{}", hash(&json!(observation)))
 }
 
@@ -66,7 +66,7 @@ fn of_item(id: &str, fields: &Map<String, Json>) -> Option<Statement> {
     let plain = fields.iter().filter(|(name, _)| *name != "embedding").map(|(name, it)| (name.clone(), it.clone()));
     let Item { id, kind, content, source, confidence, urgency, priority, .. } =
         Item::from_json(id, 0, &plain.collect()).ok()?;
-    let mut sources = texts(fields.get("sources"));
+    let mut sources = strings_in(fields.get("sources"));
     sources.retain(|source| source.len() <= NAME_BYTES_MAX);
     sources.truncate(SOURCES_MAX);
     if sources.is_empty() && !source.is_empty() {
@@ -93,14 +93,14 @@ fn of_entity(document: &str, fields: &Map<String, Json>) -> Option<Vec<Statement
 }
 
 /// The strings in an array.
-pub(super) fn texts(array: Option<&Json>) -> Vec<String> {
+pub(super) fn strings_in(array: Option<&Json>) -> Vec<String> {
     array.and_then(Json::as_array).into_iter().flatten().filter_map(Json::as_str).map(str::to_owned).collect()
 }
 
 /// The text that the detector compares.
 pub fn compared_text(statement: &Statement) -> String {
     // The number of an item in a list must stay at the start, before the name of the entity.
-    match split_number(&statement.content) {
+    match split_list_number(&statement.content) {
         Some((number, rest)) if statement.entity.is_some() => {
             format!("{number} {}", Statement { content: rest.to_owned(), ..statement.clone() }.sentence())
         }
@@ -128,7 +128,7 @@ pub(super) fn replacement_prefix([one, other]: &[Statement; 2]) -> String {
 
 /// Replaces a pair by a text. The conflict records its replacement, so nobody writes it again after a person has
 /// deleted it. The first write is that of the conflict.
-pub fn replace(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<[(Address, Write); 2]> {
+pub fn plan_replacement(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<[(Address, Write); 2]> {
     let name = replacement_name(conflict, pair, text);
     let record = Edit::Add { field: REPLACEMENTS.to_owned(), value: json!(name) };
     let replacement = (Address::parse(document_of(&name)).ok()?, write_replacement(&name, pair, text)?);
@@ -153,7 +153,7 @@ fn write_replacement(name: &str, [newer, older]: &[Statement; 2], text: &str) ->
 }
 
 /// Deletes the statement with this name.
-pub fn remove(name: &str) -> Option<(Address, Write)> {
+pub fn plan_removal(name: &str) -> Option<(Address, Write)> {
     let write = match entity_and_key(name) {
         Some((_, key)) => Write::Edits(vec![Edit::UnsetKey { field: OBSERVATIONS.to_owned(), key: key.to_owned() }]),
         None => Write::Delete,

@@ -7,9 +7,9 @@
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::grammar::{Grammar, Link, split_number};
-use super::lexicon::{Trait, lexicon};
-use super::quantity::{Bound, Quantity};
+use super::grammar::{GrammarContext, TermLink, split_list_number};
+use super::lexicon::{WordClass, lexicon};
+use super::quantity::{Quantity, QuantityBound};
 
 /// These two limits bound the cost of comparing two texts. They allow one or two pages of text.
 pub const CLAUSES_MAX: usize = 32;
@@ -29,7 +29,7 @@ const SYMBOLS: &str = "<>≤≥≠+#$€£¥₹";
 
 /// Where a term stands in its clause: in the subject, or after one of two kinds of verbs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ClausePart {
     /// Before the verb.
     Subject,
     /// After a verb that allows one object at a time: `is in`, `runs on`.
@@ -45,31 +45,31 @@ pub struct Term {
     pub key: u64,
     pub stem: String,
     /// The original spelling, which is shown to users.
-    pub shown: String,
+    pub spelling: String,
     pub quantity: Option<Quantity>,
     /// True for a term that identifies one thing among others: `Maria`, `web-03`, the B of `rack B`.
     pub is_name: bool,
     pub negated: bool,
-    pub part: Part,
+    pub part: ClausePart,
     /// A hash of the word before the term, such as the `to` of `to the host`. It is 0 at the start of a clause.
     pub role: u64,
     /// The indexes of the lines that contain this term in the lexicon's list `opposite`.
-    pub opposite: &'static [usize],
-    pub grammar: Grammar,
+    pub antonym_groups: &'static [usize],
+    pub grammar: GrammarContext,
 }
 
 impl Term {
-    pub fn has(&self, wanted: Trait) -> bool {
-        match wanted <= Trait::Harmless {
-            true => lexicon().has(&self.shown.to_lowercase(), wanted),
-            false => lexicon().has(&self.stem, wanted),
+    pub fn is_in_class(&self, wanted: WordClass) -> bool {
+        match wanted <= WordClass::Harmless {
+            true => lexicon().is_in_class(&self.spelling.to_lowercase(), wanted),
+            false => lexicon().is_in_class(&self.stem, wanted),
         }
     }
 }
 
 /// A text that was parsed into clauses of terms, so that it can be compared with another text.
 #[derive(Clone, Debug, Default)]
-pub struct Reading {
+pub struct ParsedText {
     pub clauses: Vec<Vec<Term>>,
     /// True if the text was too long to be read completely.
     pub clipped: bool,
@@ -81,20 +81,20 @@ pub struct Reading {
     pub number: Option<String>,
 }
 
-impl Reading {
-    pub fn of(content: &str) -> Self {
+impl ParsedText {
+    pub fn parse(content: &str) -> Self {
         let folded: String = content.nfkc().map(plain).collect();
         // In a text written in capitals, a capital letter does not mark a name.
         let shouted = !folded.contains(char::is_lowercase);
         let mut reading = Self { symbols: folded.matches(|c: char| SYMBOLS.contains(c)).collect(), ..Self::default() };
-        reading.number = split_number(&folded).map(|(number, _)| number.to_owned());
+        reading.number = split_list_number(&folded).map(|(number, _)| number.to_owned());
         for words in clauses(&folded) {
             if reading.clauses.len() == CLAUSES_MAX {
                 reading.clipped = true;
                 break;
             }
             reading.conjunctions += words.iter().filter(|word| ["and", "or"].contains(word)).count();
-            let mut terms = Reader::default().read(&words, shouted);
+            let mut terms = ClauseParser::default().parse(&words, shouted);
             reading.clipped |= terms.len() > CLAUSE_TERMS_MAX;
             terms.truncate(CLAUSE_TERMS_MAX);
             reading.clauses.extend(Some(terms).filter(|terms| !terms.is_empty()));
@@ -159,17 +159,17 @@ fn parts(word: &str) -> impl Iterator<Item = &str> {
 /// The parser that turns the words of one clause into terms. It has the terms so far, and the negation, bound and
 /// grammar that apply to the next term.
 #[derive(Default)]
-struct Reader {
+struct ClauseParser {
     terms: Vec<Term>,
-    verb: Option<Part>,
+    verb: Option<ClausePart>,
     negated: bool,
-    bound: Option<Bound>,
+    bound: Option<QuantityBound>,
     role: u64,
-    grammar: Grammar,
+    grammar: GrammarContext,
 }
 
-impl Reader {
-    fn read(mut self, words: &[&str], shouted: bool) -> Vec<Term> {
+impl ClauseParser {
+    fn parse(mut self, words: &[&str], shouted: bool) -> Vec<Term> {
         let marked = lexicon().replace_phrases(words);
         let mut words = Vec::new();
         let mut colons = Vec::new();
@@ -185,9 +185,9 @@ impl Reader {
                 labels.push(self.terms.len());
             }
             if colons.binary_search(&at).is_ok() {
-                self.grammar.link = Link::Colon;
+                self.grammar.link = TermLink::Colon;
             }
-            self.grammar.read(word, at == 0);
+            self.grammar.on_word(word, at == 0);
             at += 1 + self.take(word, shown, proper, next);
             self.role = lexicon().role(word).unwrap_or(self.role);
         }
@@ -198,10 +198,10 @@ impl Reader {
         if self.verb.is_none() {
             // Without a known verb, the subject is the first word and the names after it.
             let names = self.terms.iter().skip(1).take_while(|term| term.is_name || term.quantity.is_some()).count();
-            self.terms.iter_mut().skip(1 + names).for_each(|term| term.part = Part::Action);
+            self.terms.iter_mut().skip(1 + names).for_each(|term| term.part = ClausePart::Action);
         }
         for (_, term) in self.terms.iter_mut().enumerate().filter(|(at, _)| labels.contains(at)) {
-            term.is_name |= term.part == Part::Action;
+            term.is_name |= term.part == ClausePart::Action;
         }
         self.terms
     }
@@ -211,40 +211,40 @@ impl Reader {
         let known = lexicon();
         // The first term is never a verb. For example, `build` is a noun in `the build failed`.
         if self.terms.is_empty() && self.verb.is_none() {
-            self.verb = PRONOUNS.contains(&word).then_some(Part::Action);
-        } else if self.verb != Some(Part::State) {
-            self.verb = known.verb(word).or(self.verb);
+            self.verb = PRONOUNS.contains(&word).then_some(ClausePart::Action);
+        } else if self.verb != Some(ClausePart::State) {
+            self.verb = known.part_after_verb(word).or(self.verb);
         }
-        if known.is_negator(word) || Bound::of(word).is_some() || (known.is_stop(word) && !proper) {
-            self.grammar.skip(word);
+        if known.is_negator(word) || QuantityBound::of(word).is_some() || (known.is_stop_word(word) && !proper) {
+            self.grammar.on_function_word(word);
         }
         if known.is_negator(word) {
             self.negated = !self.negated;
             return 0;
         }
-        if let Some(bound) = Bound::of(word) {
+        if let Some(bound) = QuantityBound::of(word) {
             self.bound = Some(bound);
             return 0;
         }
-        if known.is_stop(word) && !proper { 0 } else { self.push(word, shown, proper, next) }
+        if known.is_stop_word(word) && !proper { 0 } else { self.push(word, shown, proper, next) }
     }
 
     fn push(&mut self, word: &str, shown: &str, proper: bool, next: Option<&str>) -> usize {
         let known = lexicon();
-        let (quantity, taken) = Quantity::read(word, next, proper).unzip();
+        let (quantity, taken) = Quantity::parse(word, next, proper).unzip();
         let quantity = quantity.map(|quantity| quantity.bounded(self.bound.take()));
         let stem = quantity.as_ref().map_or_else(|| known.stem(word), Quantity::text);
         self.terms.push(Term {
             key: xxh3_64(stem.as_bytes()),
-            opposite: known.opposite(&stem),
+            antonym_groups: known.antonym_groups(&stem),
             stem,
-            shown: shown.to_owned(),
+            spelling: shown.to_owned(),
             is_name: proper || quantity.as_ref().is_some_and(Quantity::is_name),
             quantity,
             negated: std::mem::take(&mut self.negated),
-            part: self.verb.unwrap_or(Part::Subject),
+            part: self.verb.unwrap_or(ClausePart::Subject),
             role: self.role,
-            grammar: self.grammar.take(word),
+            grammar: self.grammar.take_for_term(word),
         });
         taken.unwrap_or(0)
     }
@@ -253,10 +253,10 @@ impl Reader {
 /// True for the number in `closed ticket 41`: it names a thing. False for `port 80`, `costs 41` and `41 tickets`.
 fn is_label(before: &str, word: &str, next: Option<&str>) -> bool {
     let known = lexicon();
-    let is_verb = || known.verb(before).is_some() || before.ends_with('s') || before.ends_with("ed");
+    let is_verb = || known.part_after_verb(before).is_some() || before.ends_with('s') || before.ends_with("ed");
     word.bytes().all(|byte| byte.is_ascii_digit())
-        && next.is_none_or(|next| known.is_stop(next))
-        && !(known.is_stop(before) || known.is_negator(before) || Bound::of(before).is_some())
+        && next.is_none_or(|next| known.is_stop_word(next))
+        && !(known.is_stop_word(before) || known.is_negator(before) || QuantityBound::of(before).is_some())
         && !(is_verb() || known.is_property(before))
 }
 
@@ -276,12 +276,12 @@ mod tests {
     /// the subject, and `;` ends a clause.
     fn check(content: &str, expected: &str) {
         let clause = |terms: &Vec<Term>| {
-            let subject = terms.iter().filter(|term| term.part == Part::Subject).count();
-            let shown = terms.iter().map(|term| if term.negated { "!" } else { "" }.to_owned() + &term.shown);
+            let subject = terms.iter().filter(|term| term.part == ClausePart::Subject).count();
+            let shown = terms.iter().map(|term| if term.negated { "!" } else { "" }.to_owned() + &term.spelling);
             let shown: Vec<String> = shown.collect();
             format!("{} | {}", shown[..subject].join(" "), shown[subject..].join(" "))
         };
-        let clauses: Vec<String> = Reading::of(content).clauses.iter().map(clause).collect();
+        let clauses: Vec<String> = ParsedText::parse(content).clauses.iter().map(clause).collect();
         assert_eq!(clauses.join("; "), expected);
     }
 
@@ -310,8 +310,8 @@ mod tests {
     #[test]
     fn a_capital_inside_a_sentence_marks_a_name() {
         let names = |content: &str| {
-            let reading = Reading::of(content);
-            let names = reading.terms().filter(|term| term.is_name).map(|term| term.shown.as_str());
+            let reading = ParsedText::parse(content);
+            let names = reading.terms().filter(|term| term.is_name).map(|term| term.spelling.as_str());
             names.collect::<Vec<_>>().join(" ")
         };
         assert_eq!(names("Ask Maria about the DNS of rack B, cell C4 and host-a"), "Maria B C4 host-a");
@@ -321,16 +321,16 @@ mod tests {
 
     #[test]
     fn a_long_text_is_read_up_to_its_bounds() {
-        let reading = Reading::of(&"word ".repeat(10_000));
+        let reading = ParsedText::parse(&"word ".repeat(10_000));
         assert!(reading.clipped && reading.clauses[0].len() == CLAUSE_TERMS_MAX);
-        let reading = Reading::of(&"a word. ".repeat(100));
+        let reading = ParsedText::parse(&"a word. ".repeat(100));
         assert!(reading.clipped && reading.clauses.len() == CLAUSES_MAX);
     }
 
     proptest! {
         #[test]
         fn no_text_makes_it_panic(content in "\\PC{0,200}") {
-            let _ = Reading::of(&content);
+            let _ = ParsedText::parse(&content);
         }
     }
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use super::message::{Message, OutgoingMessage, Priority, Recipient, TTL_MS_MAX};
-use super::position::{Mark, stream_hash};
+use super::position::{StreamOffset, stream_hash};
 use crate::wall_clock::{WRONG_MS, plausible_ms};
 
 /// The id of the counter's document.
@@ -47,7 +47,7 @@ pub(super) struct Envelope {
 /// The parsed document name of a message, or of a notice about dropped messages. The name alone tells the mailbox, the
 /// priority, the writer and the number, so a reader can order and skip messages without decoding them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Entry<'s> {
+pub(super) struct MessageKey<'s> {
     pub name: &'s str,
     /// The common prefix of the names of one mailbox and priority.
     pub lane: &'s str,
@@ -59,7 +59,7 @@ pub(super) struct Entry<'s> {
     pub suffix: &'s str,
 }
 
-impl<'s> Entry<'s> {
+impl<'s> MessageKey<'s> {
     pub fn parse(name: &'s str) -> Option<Self> {
         let (stream, last) = name.split_at(name.rfind('/')? + 1);
         let lane = &stream[..=stream[..stream.len() - 1].rfind('/')?];
@@ -75,28 +75,29 @@ impl<'s> Entry<'s> {
     }
 
     /// True if the time to live has ended. A receiver skips such a message for good, so a wrong clock must not count.
-    pub fn is_over(&self, replica: &Replica, now: Now) -> bool {
+    pub fn is_expired(&self, replica: &Replica, now: Now) -> bool {
         let Some(document) = replica.state().document(self.name) else { return false };
-        let is_over_at =
-            |wall_ms| is_over(document, |field| replica.arrivals().age_ms(document, field, Now { wall_ms, ..now }));
+        let is_over_at = |wall_ms| {
+            is_expired(document, |field| replica.arrival_times().age_ms(document, field, Now { wall_ms, ..now }))
+        };
         // The number is at least the time of the previous message.
         let was_sender_behind = || envelope(document).is_some_and(|it| it.at_ms.saturating_add(WRONG_MS) < self.number);
         is_over_at(now.wall_ms) && (is_over_at(0) || !was_sender_behind() && is_over_at(plausible_ms(replica, now)))
     }
 
-    pub fn mark(&self) -> Mark {
-        Mark { stream: stream_hash(self.stream), number: self.number }
+    pub fn offset(&self) -> StreamOffset {
+        StreamOffset { stream: stream_hash(self.stream), number: self.number }
     }
 
     /// A mark that covers the writer's earlier messages of this priority in all mailboxes of the space.
-    pub fn mark_in_space(&self) -> Mark {
+    pub fn offset_in_space(&self) -> StreamOffset {
         let space = self.name.split('/').nth(1).unwrap_or_default();
         let priority_and_writer = &self.stream[self.lane.len() - 2..];
-        Mark { stream: stream_hash(&format!("{space}/{priority_and_writer}")), number: self.number }
+        StreamOffset { stream: stream_hash(&format!("{space}/{priority_and_writer}")), number: self.number }
     }
 }
 
-pub(super) fn space(task: Option<&str>) -> String {
+pub(super) fn space_prefix(task: Option<&str>) -> String {
     format!("{COLLECTION}/{}/", space_name(task))
 }
 
@@ -104,25 +105,25 @@ fn space_name(task: Option<&str>) -> String {
     task.map_or_else(|| "_".to_owned(), |task| blake3::hash(task.as_bytes()).to_hex()[..32].to_owned())
 }
 
-pub(super) fn mailbox(task: Option<&str>, to: &Recipient) -> String {
+pub(super) fn mailbox_prefix(task: Option<&str>, to: &Recipient) -> String {
     match to {
-        Recipient::One(name) => format!("{}to:{}/", space(task), escape(name)),
-        Recipient::Group(name) => format!("{}group:{}/", space(task), escape(name)),
-        Recipient::All => format!("{}all/", space(task)),
+        Recipient::One(name) => format!("{}to:{}/", space_prefix(task), escape(name)),
+        Recipient::Group(name) => format!("{}group:{}/", space_prefix(task), escape(name)),
+        Recipient::All => format!("{}all/", space_prefix(task)),
     }
 }
 
 /// Reports have their own lanes. A writer of documents can cause many reports, and must not displace messages.
-pub(super) fn lane(outgoing: &OutgoingMessage) -> String {
+pub(super) fn lane_prefix(outgoing: &OutgoingMessage) -> String {
     let digit = outgoing.priority as usize + if outgoing.is_report() { Priority::ALL.len() } else { 0 };
-    format!("{}{digit}/", mailbox(outgoing.task.as_deref(), &outgoing.to))
+    format!("{}{digit}/", mailbox_prefix(outgoing.task.as_deref(), &outgoing.to))
 }
 
-pub(super) fn acknowledged(task: Option<&str>, name: &str) -> String {
+pub(super) fn acknowledgement_name(task: Option<&str>, name: &str) -> String {
     format!("{COLLECTION}/acknowledged/{}/to:{}", space_name(task), escape(name))
 }
 
-pub(super) fn entry_name(stream: &str, number: u64, suffix: &str) -> String {
+pub(super) fn message_name(stream: &str, number: u64, suffix: &str) -> String {
     format!("{stream}{number:0NUMBER_LEN$x}{suffix}")
 }
 
@@ -144,13 +145,17 @@ pub(super) fn names<'s>(state: &'s State, prefix: &'s str, after: &str) -> impl 
 }
 
 /// Like [`names`], for messages and notices.
-pub(super) fn entries<'s>(state: &'s State, prefix: &'s str, after: &str) -> impl Iterator<Item = Entry<'s>> + use<'s> {
-    names(state, prefix, after).filter_map(Entry::parse)
+pub(super) fn message_keys<'s>(
+    state: &'s State,
+    prefix: &'s str,
+    after: &str,
+) -> impl Iterator<Item = MessageKey<'s>> + use<'s> {
+    names(state, prefix, after).filter_map(MessageKey::parse)
 }
 
 /// All values of a field. Concurrent writes leave several.
 pub(super) fn values<'d>(document: &'d Document, field: &'d str) -> impl Iterator<Item = Json> + 'd {
-    let entries = document.cells_of(field).flat_map(|cell| cell.valued());
+    let entries = document.cells_of(field).flat_map(|cell| cell.live_entries());
     entries.filter_map(|entry| Value::decode(entry.value?).ok()).map(Value::into_json)
 }
 
@@ -161,7 +166,7 @@ pub(super) fn envelope(document: &Document) -> Option<Message> {
 }
 
 /// True if a document of the collection has expired. `age_ms` returns the age of one of its fields.
-pub fn is_over(document: &Document, age_ms: impl Fn(&str) -> Option<u64>) -> bool {
+pub fn is_expired(document: &Document, age_ms: impl Fn(&str) -> Option<u64>) -> bool {
     let (field, ttl_ms) = match values(document, TTL_MS).next() {
         Some(ttl_ms) => (TTL_MS, ttl_ms.as_u64().unwrap_or_default()),
         // An acknowledgement must outlive the messages that it covers. The counter has neither field, and stays.
@@ -173,9 +178,9 @@ pub fn is_over(document: &Document, age_ms: impl Fn(&str) -> Option<u64>) -> boo
 /// The messages that an agent has sent to the mailboxes of its task.
 pub fn sent_by(replica: &Replica, task: &str, agent: &str) -> Vec<Address> {
     let state = replica.state();
-    let space = space(Some(task));
-    let is_own = |entry: &Entry<'_>| {
+    let space = space_prefix(Some(task));
+    let is_own = |entry: &MessageKey<'_>| {
         !entry.is_notice() && state.document(entry.name).and_then(envelope).is_some_and(|it| it.outgoing.from == agent)
     };
-    entries(state, &space, &space).filter(is_own).filter_map(|entry| Address::parse(entry.name).ok()).collect()
+    message_keys(state, &space, &space).filter(is_own).filter_map(|entry| Address::parse(entry.name).ok()).collect()
 }

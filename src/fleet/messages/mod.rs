@@ -28,11 +28,11 @@ mod sending;
 #[cfg(test)]
 mod tests;
 
-pub use layout::{COLLECTION, COUNTER, is_over, sent_by};
+pub use layout::{COLLECTION, COUNTER, is_expired, sent_by};
 pub use message::{
     BODY_BYTES_MAX, Dropped, GROUPS_MAX, KEPT_MAX, MESSAGES_MAX, Message, MessageError, OutgoingMessage, Priority,
     Recipient, TTL_MS_DEFAULT, TTL_MS_MAX,
 };
 pub use position::{Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX};
 pub use reading::{Delivery, Inbox, PAGE_MAX, Page, read_task};
-pub use sending::{Sending, may_have_dropped, plan_send};
+pub use sending::{SendPlan, may_have_dropped, plan_send};

@@ -29,7 +29,7 @@ const ENTRY_LEN: usize = 16;
 /// An offset in one stream of messages: the hash of the stream's name, and the number of a message in it. A
 /// [`Position`] has one mark for each stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct StreamOffset {
     pub stream: u64,
     pub number: u64,
 }
@@ -51,7 +51,7 @@ pub struct Position {
 impl Position {
     /// Adds everything that `other` covers.
     pub fn merge(&mut self, other: &Self) {
-        other.marks().into_iter().for_each(|mark| self.advance(mark));
+        other.offsets().into_iter().for_each(|mark| self.advance(mark));
     }
 
     pub(super) fn covers(&self, other: &Self) -> bool {
@@ -63,7 +63,7 @@ impl Position {
         self.streams.get(&stream).map_or(0, |(number, _)| *number)
     }
 
-    pub(super) fn advance(&mut self, Mark { stream, number }: Mark) {
+    pub(super) fn advance(&mut self, StreamOffset { stream, number }: StreamOffset) {
         self.steps += 1;
         let entry = self.streams.entry(stream).or_default();
         *entry = (number.max(entry.0), self.steps);
@@ -72,22 +72,22 @@ impl Position {
     /// Keeps only the streams that advanced most recently.
     pub(super) fn truncate(&mut self, streams_max: usize) {
         if let Some(excess) = self.streams.len().checked_sub(streams_max).filter(|excess| *excess > 0) {
-            self.marks()[..excess].iter().for_each(|mark| _ = self.streams.remove(&mark.stream));
+            self.offsets()[..excess].iter().for_each(|mark| _ = self.streams.remove(&mark.stream));
         }
     }
 
     pub(super) fn text(&self, streams_max: usize) -> String {
-        let marks = self.marks();
+        let marks = self.offsets();
         let newest = &marks[marks.len().saturating_sub(streams_max)..];
         let digits = |value: u64| (0..8).rev().map(move |n| char::from(DIGITS[(value >> (6 * n)) as usize % 64]));
         let entries = newest.iter().flat_map(|mark| digits(mark.stream).chain(digits(mark.number)));
         std::iter::once('m').chain(entries).collect()
     }
 
-    fn marks(&self) -> Vec<Mark> {
+    fn offsets(&self) -> Vec<StreamOffset> {
         let mut streams: Vec<_> = self.streams.iter().collect();
         streams.sort_by_key(|(_, (_, step))| *step);
-        streams.into_iter().map(|(stream, (number, _))| Mark { stream: *stream, number: *number }).collect()
+        streams.into_iter().map(|(stream, (number, _))| StreamOffset { stream: *stream, number: *number }).collect()
     }
 }
 
@@ -112,7 +112,7 @@ impl FromStr for Position {
         };
         let mut position = Self::default();
         for entry in entries.as_bytes().chunks_exact(ENTRY_LEN) {
-            position.advance(Mark { stream: value(&entry[..8])?, number: value(&entry[8..])? });
+            position.advance(StreamOffset { stream: value(&entry[..8])?, number: value(&entry[8..])? });
         }
         Ok(position)
     }
@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn the_text_keeps_the_streams_that_advanced_last() {
         let mut position = Position::default();
-        (0..300).for_each(|stream| position.advance(Mark { stream, number: NUMBER_MAX - stream }));
-        position.advance(Mark { stream: 0, number: 1 });
+        (0..300).for_each(|stream| position.advance(StreamOffset { stream, number: NUMBER_MAX - stream }));
+        position.advance(StreamOffset { stream: 0, number: 1 });
         let text = position.to_string();
         assert_eq!(text.len(), 4_097);
         let read: Position = text.parse().unwrap();

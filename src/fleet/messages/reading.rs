@@ -9,9 +9,9 @@ use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::layout::{self, BODY, Entry, POSITION};
+use super::layout::{self, BODY, MessageKey, POSITION};
 use super::message::{Dropped, GROUPS_MAX, Message, MessageError, OutgoingMessage, Priority, Recipient, check_task};
-use super::position::{Mark, Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX, stream_hash};
+use super::position::{Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX, StreamOffset, stream_hash};
 use super::sending::{check_room, planted, put};
 
 /// The maximum number of deliveries in a page. So the text of the position after a page names all of their streams.
@@ -43,7 +43,7 @@ pub enum Delivery {
 pub struct Page {
     start: Position,
     /// A step without a delivery skips a message that the receiver does not get.
-    steps: Vec<(Mark, Option<Delivery>)>,
+    steps: Vec<(StreamOffset, Option<Delivery>)>,
     /// The streams with messages that only the presented position covers, and not the stored one.
     unstored: Vec<u64>,
     /// True if more messages are waiting.
@@ -104,7 +104,7 @@ impl Inbox {
         mailboxes.iter().try_for_each(Recipient::check)?;
         mailboxes.sort();
         mailboxes.dedup();
-        Ok(mailboxes.iter().map(|to| layout::mailbox(self.task.as_deref(), to)).collect())
+        Ok(mailboxes.iter().map(|to| layout::mailbox_prefix(self.task.as_deref(), to)).collect())
     }
 
     /// Reads up to `limit` deliveries that neither `since` nor the stored acknowledgement covers. `may_read` says if
@@ -118,10 +118,11 @@ impl Inbox {
         now: Now,
     ) -> Result<Page, MessageError> {
         let prefixes = self.prefixes()?;
-        let firsts: Vec<_> = prefixes.iter().flat_map(|prefix| first_entries(replica, prefix)).collect();
+        let firsts: Vec<_> = prefixes.iter().flat_map(|prefix| first_keys(replica, prefix)).collect();
         let mut start = stored_position(replica, self.task.as_deref(), &self.name);
-        let is_unstored = |first: &Mark| since.number(first.stream) >= first.number.max(start.number(first.stream) + 1);
-        let unstored = firsts.iter().map(Entry::mark).filter(is_unstored).map(|first| first.stream).collect();
+        let is_unstored =
+            |first: &StreamOffset| since.number(first.stream) >= first.number.max(start.number(first.stream) + 1);
+        let unstored = firsts.iter().map(MessageKey::offset).filter(is_unstored).map(|first| first.stream).collect();
         if !planted(replica, Mutant::PositionIgnored) {
             start.merge(since);
         }
@@ -129,7 +130,7 @@ impl Inbox {
             let is_echo = outgoing.from == self.name && !matches!(outgoing.to, Recipient::One(_));
             !is_echo && outgoing.about.as_deref().is_none_or(may_read)
         };
-        let reader = Reader { replica, is_wanted: &is_wanted, reads_space: false, now };
+        let reader = StreamMerger { replica, is_wanted: &is_wanted, reads_space: false, now };
         Ok(Page { unstored, ..reader.page(&firsts, start, limit) })
     }
 
@@ -145,7 +146,7 @@ impl Inbox {
             return Ok(None);
         }
         stored.merge(position);
-        let address = Address::parse(&layout::acknowledged(self.task.as_deref(), &self.name))?;
+        let address = Address::parse(&layout::acknowledgement_name(self.task.as_deref(), &self.name))?;
         if !replica.state().is_visible(address.as_str()) {
             check_room(replica)?;
         }
@@ -163,20 +164,20 @@ pub fn read_task(
     now: Now,
 ) -> Page {
     let is_wanted = |outgoing: &OutgoingMessage| outgoing.about.as_deref().is_none_or(may_read);
-    let space = layout::space(Some(task));
-    let firsts: Vec<_> = first_entries(replica, &space).collect();
-    Reader { replica, is_wanted: &is_wanted, reads_space: true, now }.page(&firsts, since.clone(), limit)
+    let space = layout::space_prefix(Some(task));
+    let firsts: Vec<_> = first_keys(replica, &space).collect();
+    StreamMerger { replica, is_wanted: &is_wanted, reads_space: true, now }.page(&firsts, since.clone(), limit)
 }
 
 /// The first entry of each stream under `prefix`. `~` sorts after all characters that can follow in a name.
-fn first_entries<'s>(replica: &'s Replica, prefix: &'s str) -> impl Iterator<Item = Entry<'s>> {
-    let first_after = move |after: &str| layout::entries(replica.state(), prefix, after).next();
+fn first_keys<'s>(replica: &'s Replica, prefix: &'s str) -> impl Iterator<Item = MessageKey<'s>> {
+    let first_after = move |after: &str| layout::message_keys(replica.state(), prefix, after).next();
     std::iter::successors(first_after(prefix), move |first| first_after(&format!("{}~", first.stream)))
 }
 
 /// Merges the acknowledgements that a receiver has stored at any node.
 pub(super) fn stored_position(replica: &Replica, task: Option<&str>, name: &str) -> Position {
-    let document = replica.state().document(&layout::acknowledged(task, name));
+    let document = replica.state().document(&layout::acknowledgement_name(task, name));
     let values = document.into_iter().flat_map(|document| layout::values(document, POSITION));
     let mut positions = values.filter_map(|value| value.as_str()?.parse::<Position>().ok());
     let mut stored = positions.next().unwrap_or_default();
@@ -185,7 +186,7 @@ pub(super) fn stored_position(replica: &Replica, task: Option<&str>, name: &str)
 }
 
 /// Merges the streams of an inbox, or of all mailboxes of a task, into one page.
-struct Reader<'a> {
+struct StreamMerger<'a> {
     replica: &'a Replica,
     is_wanted: &'a dyn Fn(&OutgoingMessage) -> bool,
     /// A reader of all mailboxes needs one mark for each writer and priority, however many mailboxes there are.
@@ -195,11 +196,11 @@ struct Reader<'a> {
 
 /// The frontier of a merge of message streams: the next unread message or notice of each stream, sorted in the order of
 /// delivery.
-type Heads<'s> = BTreeMap<(Reverse<Priority>, u64, &'s str), Entry<'s>>;
+type StreamHeads<'s> = BTreeMap<(Reverse<Priority>, u64, &'s str), MessageKey<'s>>;
 
-impl<'a> Reader<'a> {
-    fn page(&self, firsts: &[Entry<'a>], start: Position, limit: usize) -> Page {
-        let mut heads = Heads::new();
+impl<'a> StreamMerger<'a> {
+    fn page(&self, firsts: &[MessageKey<'a>], start: Position, limit: usize) -> Page {
+        let mut heads = StreamHeads::new();
         firsts.iter().for_each(|first| self.add_head(first.stream, self.covered(first, &start), &mut heads));
         let mut position = start.clone();
         let mut room = limit.min(PAGE_MAX);
@@ -211,23 +212,23 @@ impl<'a> Reader<'a> {
                 break;
             }
             room -= usize::from(delivery.is_some());
-            position.advance(self.mark(&entry));
-            page.steps.push((self.mark(&entry), delivery));
+            position.advance(self.offset(&entry));
+            page.steps.push((self.offset(&entry), delivery));
             self.add_head(entry.stream, entry.number, &mut heads);
         }
         page
     }
 
     /// The highest number that `position` covers in the stream of `entry`.
-    fn covered(&self, entry: &Entry<'_>, position: &Position) -> u64 {
-        let marks = [self.mark(entry), entry.mark(), entry.mark_in_space()];
+    fn covered(&self, entry: &MessageKey<'_>, position: &Position) -> u64 {
+        let marks = [self.offset(entry), entry.offset(), entry.offset_in_space()];
         marks.iter().map(|mark| position.number(mark.stream)).max().unwrap_or_default()
     }
 
     /// Adds the first entry of a stream whose number is above `number`.
-    fn add_head(&self, stream: &'a str, number: u64, heads: &mut Heads<'a>) {
-        let after = layout::entry_name(stream, number, "~");
-        if let Some(entry) = layout::entries(self.replica.state(), stream, &after).next() {
+    fn add_head(&self, stream: &'a str, number: u64, heads: &mut StreamHeads<'a>) {
+        let after = layout::message_name(stream, number, "~");
+        if let Some(entry) = layout::message_keys(self.replica.state(), stream, &after).next() {
             // A notice also stands for earlier messages, and another node may still have them. So the receiver must
             // pass the notice before any later message. But the mark of a space would skip other mailboxes' messages.
             let rank = if entry.is_notice() && !self.reads_space { 0 } else { entry.number };
@@ -235,21 +236,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn mark(&self, entry: &Entry<'_>) -> Mark {
+    fn offset(&self, entry: &MessageKey<'_>) -> StreamOffset {
         match planted(self.replica, Mutant::LateMessageSkipped) {
-            true => Mark { stream: stream_hash(entry.lane), number: entry.number },
-            false if self.reads_space => entry.mark_in_space(),
-            false => entry.mark(),
+            true => StreamOffset { stream: stream_hash(entry.lane), number: entry.number },
+            false if self.reads_space => entry.offset_in_space(),
+            false => entry.offset(),
         }
     }
 
-    fn deliver(&self, entry: &Entry<'_>) -> Option<Delivery> {
+    fn deliver(&self, entry: &MessageKey<'_>) -> Option<Delivery> {
         let document = self.replica.state().document(entry.name)?;
         let mut message = layout::envelope(document)?;
         if entry.is_notice() {
             return Some(Delivery::Dropped(Dropped { to: message.outgoing.to, priority: entry.priority }));
         }
-        if entry.is_over(self.replica, self.now) || !(self.is_wanted)(&message.outgoing) {
+        if entry.is_expired(self.replica, self.now) || !(self.is_wanted)(&message.outgoing) {
             return None;
         }
         message.outgoing.body = layout::values(document, BODY).next().unwrap_or_default();
@@ -257,12 +258,12 @@ impl<'a> Reader<'a> {
     }
 
     /// True if another node has written a message with the same chosen id, and `position` covers that message.
-    fn is_repeat(&self, entry: &Entry<'a>, position: &Position) -> bool {
+    fn is_repeat(&self, entry: &MessageKey<'a>, position: &Position) -> bool {
         if entry.suffix.is_empty() || entry.is_notice() {
             return false;
         }
         let names = layout::names(self.replica.state(), entry.lane, entry.lane);
-        let mut copies = names.filter(|name| name.ends_with(entry.suffix)).filter_map(Entry::parse);
+        let mut copies = names.filter(|name| name.ends_with(entry.suffix)).filter_map(MessageKey::parse);
         copies.any(|copy| self.covered(&copy, position) >= copy.number)
     }
 }

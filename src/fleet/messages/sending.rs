@@ -9,7 +9,7 @@ use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Entry, Envelope, NUMBER, TTL_MS};
+use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Envelope, MessageKey, NUMBER, TTL_MS};
 use super::message::{MESSAGES_MAX, MessageError, OutgoingMessage, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
 use super::position::{NUMBER_MAX, Position};
 use super::reading::stored_position;
@@ -20,7 +20,7 @@ const DROPS_MAX: usize = 64;
 
 /// The plan for sending one message: the writes to apply, and the older messages that they drop from a full mailbox.
 #[derive(Clone, Debug, Default)]
-pub struct Sending {
+pub struct SendPlan {
     /// Identifies the message.
     pub id: String,
     /// The first write creates the message. There are no writes if the mailbox already has the message's id.
@@ -35,15 +35,15 @@ pub fn plan_send(
     outgoing: &OutgoingMessage,
     kept_max: usize,
     now: Now,
-) -> Result<Sending, MessageError> {
+) -> Result<SendPlan, MessageError> {
     outgoing.check()?;
-    let lane = layout::lane(outgoing);
-    let mut kept: Vec<Entry<'_>> = layout::entries(replica.state(), &lane, &lane).collect();
+    let lane = layout::lane_prefix(outgoing);
+    let mut kept: Vec<MessageKey<'_>> = layout::message_keys(replica.state(), &lane, &lane).collect();
     let suffix = outgoing.id.as_ref().map_or_else(String::new, |id| layout::id_suffix(outgoing, id));
-    let is_copy = |entry: &Entry<'_>| outgoing.id.is_some() && entry.suffix == suffix;
-    let is_repeated = kept.iter().any(|entry| is_copy(entry) && !entry.is_over(replica, now));
+    let is_copy = |entry: &MessageKey<'_>| outgoing.id.is_some() && entry.suffix == suffix;
+    let is_repeated = kept.iter().any(|entry| is_copy(entry) && !entry.is_expired(replica, now));
     if let Some(id) = outgoing.id.clone().filter(|_| is_repeated) {
-        return Ok(Sending { id, ..Sending::default() });
+        return Ok(SendPlan { id, ..SendPlan::default() });
     }
     check_room(replica)?;
     let writer = format!("{:016x}", xxh3_64(&replica.id().to_bytes()));
@@ -54,7 +54,7 @@ pub fn plan_send(
     let last = kept.iter().rfind(|entry| entry.stream == stream).map_or(0, |entry| entry.number);
     let number = next_number(replica, &counter, now).max(last + 1);
     let id = outgoing.id.clone().unwrap_or_else(|| format!("{number:x}-{}", &writer[..8]));
-    let name = layout::entry_name(&stream, number, &suffix);
+    let name = layout::message_name(&stream, number, &suffix);
     let envelope = Envelope { id: id.clone(), at_ms: now.wall_ms, outgoing: outgoing.clone() };
     let ttl_ms = outgoing.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
     let message = put([(ENVELOPE, json!(envelope)), (BODY, outgoing.body.clone()), (TTL_MS, ttl_ms.into())]);
@@ -63,7 +63,7 @@ pub fn plan_send(
     for expired in kept.extract_if(.., |entry| is_copy(entry)) {
         writes.push((Address::parse(expired.name)?, Write::Delete));
     }
-    let mut sending = Sending { id, writes, dropped: Vec::new() };
+    let mut sending = SendPlan { id, writes, dropped: Vec::new() };
     sending.make_room(replica, outgoing, &kept, kept_max, now)?;
     Ok(sending)
 }
@@ -71,8 +71,8 @@ pub fn plan_send(
 /// True if the message's mailbox is full of messages from after `at_ms`. So it may have dropped an earlier copy of the
 /// message, and cannot recognise a repeat.
 pub fn may_have_dropped(replica: &Replica, outgoing: &OutgoingMessage, kept_max: usize, at_ms: u64) -> bool {
-    let lane = layout::lane(outgoing);
-    let messages = layout::entries(replica.state(), &lane, &lane).filter(|entry| !entry.is_notice());
+    let lane = layout::lane_prefix(outgoing);
+    let messages = layout::message_keys(replica.state(), &lane, &lane).filter(|entry| !entry.is_notice());
     messages.filter(|entry| entry.number >= at_ms).count() >= kept_max
 }
 
@@ -89,17 +89,17 @@ fn next_number(replica: &Replica, counter: &Address, now: Now) -> u64 {
     (last.unwrap_or_default() + 1).max(now.wall_ms.min(NUMBER_MAX / 2))
 }
 
-impl Sending {
+impl SendPlan {
     /// Drops acknowledged messages first, and then the oldest ones. So each stream loses only its first messages.
     fn make_room(
         &mut self,
         replica: &Replica,
         outgoing: &OutgoingMessage,
-        kept: &[Entry<'_>],
+        kept: &[MessageKey<'_>],
         kept_max: usize,
         now: Now,
     ) -> Result<(), MessageError> {
-        let (notices, mut messages): (Vec<&Entry<'_>>, Vec<_>) = kept.iter().partition(|entry| entry.is_notice());
+        let (notices, mut messages): (Vec<&MessageKey<'_>>, Vec<_>) = kept.iter().partition(|entry| entry.is_notice());
         let excess = (messages.len() + 1).saturating_sub(kept_max).min(DROPS_MAX);
         if excess == 0 {
             return Ok(());
@@ -109,14 +109,14 @@ impl Sending {
             Recipient::One(name) => stored_position(replica, outgoing.task.as_deref(), name),
             _ => Position::default(),
         };
-        let is_unread = |entry: &Entry<'_>| acknowledged.number(entry.mark().stream) < entry.number;
+        let is_unread = |entry: &MessageKey<'_>| acknowledged.number(entry.offset().stream) < entry.number;
         messages.sort_by_cached_key(|entry| (is_unread(entry), entry.number));
         let mut last_dropped: BTreeMap<&str, u64> = BTreeMap::new();
         for entry in messages.into_iter().take(excess) {
             self.writes.push((Address::parse(entry.name)?, Write::Delete));
             let Some(document) = replica.state().document(entry.name) else { continue };
             // Without the wall clock, an age is never too high.
-            if is_unread(entry) && !entry.is_over(replica, Now { wall_ms: 0, ..now }) {
+            if is_unread(entry) && !entry.is_expired(replica, Now { wall_ms: 0, ..now }) {
                 self.dropped.extend(layout::envelope(document).map(|message| message.id));
                 last_dropped.insert(entry.stream, entry.number);
             }
@@ -133,7 +133,7 @@ impl Sending {
                 OutgoingMessage { to: outgoing.to.clone(), priority: outgoing.priority, ..OutgoingMessage::default() };
             let envelope = Envelope { id: String::new(), at_ms: now.wall_ms, outgoing };
             let notice = put([(ENVELOPE, json!(envelope)), (TTL_MS, TTL_MS_MAX.into())]);
-            self.writes.push((Address::parse(&layout::entry_name(stream, *number, DROPPED))?, notice));
+            self.writes.push((Address::parse(&layout::message_name(stream, *number, DROPPED))?, notice));
         }
         Ok(())
     }

@@ -1,18 +1,18 @@
 use folkmoot_core::document::Write;
 use folkmoot_core::engine::test_cluster::TestCluster;
-use folkmoot_core::engine::{Awaited, Now};
+use folkmoot_core::engine::{AwaitedDurability, Now};
 use serde_json::json;
 
 use super::*;
 
 const KEPT: usize = 3;
 
-fn send(net: &mut TestCluster, node: usize, outgoing: OutgoingMessage) -> Sending {
+fn send(net: &mut TestCluster, node: usize, outgoing: OutgoingMessage) -> SendPlan {
     let now = net.now;
     let replica = &mut net.nodes[node].replica;
     let sending = plan_send(replica, &outgoing, KEPT, now).unwrap();
-    replica.write(&sending.writes, Awaited::Here, now).unwrap();
-    net.pass(1);
+    replica.write(&sending.writes, AwaitedDurability::Here, now).unwrap();
+    net.advance_time(1);
     sending
 }
 
@@ -115,11 +115,11 @@ fn an_expired_message_is_hidden_and_the_counter_never_expires() {
     send(&mut net, 0, OutgoingMessage { ttl_ms: Some(500), ..OutgoingMessage::new("ada", "bob", "short") });
     send(&mut net, 0, OutgoingMessage::new("ada", "bob", "long"));
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["short", "long"]);
-    net.pass(600);
+    net.advance_time(600);
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["long"]);
     let documents = net.replica(0).state().collection(COLLECTION);
     let staying: Vec<_> =
-        documents.filter(|(_, it)| !is_over(it, |field| it.cells_of(field).next().map(|_| !0))).collect();
+        documents.filter(|(_, it)| !is_expired(it, |field| it.cells_of(field).next().map(|_| !0))).collect();
     assert_eq!(staying.iter().map(|(name, _)| &***name).collect::<Vec<_>>(), ["mailboxes/order"]);
 }
 
@@ -134,7 +134,7 @@ fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
     };
     send(&mut net, 0, outgoing("old"));
     let position = read(&net, 0, &bob, &Position::default()).next();
-    net.pass(600);
+    net.advance_time(600);
     send(&mut net, 0, outgoing("new"));
     send(&mut net, 0, outgoing("repeat"));
     assert_eq!(bodies(&read(&net, 0, &bob, &position)), ["new"]);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaTable, Slot};
 use folkmoot_core::crdt::{FieldKind, Value, map};
-use folkmoot_core::document::view::{EXISTENCE_KEY, print_dot};
+use folkmoot_core::document::view::{EXISTENCE_KEY, format_dot};
 use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema, leftovers, path};
 use serde_json::Value as Json;
 
@@ -17,14 +17,14 @@ use super::Partition;
 
 /// The place in a document where a write conflict can occur: a field, or one key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Register {
+pub struct ConflictSite {
     /// The field that had concurrent values.
     pub field: String,
     /// The key, if the field is a map.
     pub key: Option<String>,
 }
 
-impl Register {
+impl ConflictSite {
     /// Returns the register of a cell, and the type of the cell's values.
     pub fn of(cell: &CellRef<'_>) -> Option<(Self, FieldKind)> {
         let CellKey { field, tag, sub } = CellKey::decode(cell.key)?;
@@ -35,7 +35,7 @@ impl Register {
     }
 
     /// The same register, with the name that its field has in `schema`.
-    pub fn current(self, schema: &Schema) -> Self {
+    pub fn with_current_name(self, schema: &Schema) -> Self {
         Self { field: schema.current_name(&self.field).to_owned(), key: self.key }
     }
 
@@ -63,7 +63,7 @@ pub struct SideWrite {
 #[derive(Clone, Debug)]
 pub struct WriteConflict {
     /// `None` if one side deleted the document and another side changed it. Then the values are whole documents.
-    pub register: Option<Register>,
+    pub register: Option<ConflictSite>,
     /// The newest write comes first.
     pub writes: Vec<SideWrite>,
 }
@@ -71,13 +71,13 @@ pub struct WriteConflict {
 /// Finds the write conflicts of one network partition in documents. For that, it knows when the partition began, and on
 /// which side each replica was.
 #[derive(Debug)]
-pub struct Split<'a> {
+pub struct WriteConflictFinder<'a> {
     sides: BTreeMap<Slot, usize>,
     from: HybridTime,
     replica_table: &'a ReplicaTable,
 }
 
-impl<'a> Split<'a> {
+impl<'a> WriteConflictFinder<'a> {
     /// Finds the side of the partition on which each replica was.
     pub fn new(partition: &Partition, replica_table: &'a ReplicaTable) -> Self {
         let side = |node: String| partition.sides.iter().position(|side| side.members.contains(&node));
@@ -86,7 +86,7 @@ impl<'a> Split<'a> {
     }
 
     /// Returns false if the document cannot have a conflict. This check is fast.
-    pub fn touches(&self, document: &Document) -> bool {
+    pub fn may_have_conflicts(&self, document: &Document) -> bool {
         document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at >= self.from)
     }
 
@@ -111,7 +111,7 @@ impl<'a> Split<'a> {
     fn deletion(&self, document: &Document) -> Option<(SideWrite, Vec<SideWrite>)> {
         let removals = document.cell(EXISTENCE_KEY)?.entries().filter(|entry| entry.value.is_none());
         let deletion = removals.filter_map(|entry| self.write(&entry, None)).min_by_key(|write| write.at)?;
-        let edits = document.cells().flat_map(|cell| cell.valued()).filter_map(|entry| self.write(&entry, None));
+        let edits = document.cells().flat_map(|cell| cell.live_entries()).filter_map(|entry| self.write(&entry, None));
         let mut edits: Vec<_> = edits.filter(|edit| edit.side != deletion.side).collect();
         edits.sort_by_key(|edit| (edit.side, std::cmp::Reverse(edit.at)));
         edits.dedup_by_key(|edit| edit.side);
@@ -123,14 +123,14 @@ impl<'a> Split<'a> {
         for cell in deleted.cells() {
             let is_other = |entry: &EntryRef<'_>| self.sides.get(&entry.dot.slot()) != Some(&deleter);
             let edits: Vec<_> = cell.entries().filter(is_other).collect();
-            let Some((_, kind)) = Register::of(&cell).filter(|_| !edits.is_empty()) else { continue };
+            let Some((_, kind)) = ConflictSite::of(&cell).filter(|_| !edits.is_empty()) else { continue };
             // An edit of a text or a counter adds to the old entries. Any other edit replaces them.
             let stays = |old: &EntryRef<'_>| match kind {
                 _ if edits.iter().all(|edit| edit.value.is_none()) => false,
                 FieldKind::Text | FieldKind::Json => edits.iter().all(|edit| edit.dot != old.dot),
                 _ => kind.is_counter() && edits.iter().all(|edit| edit.dot.slot() != old.dot.slot()),
             };
-            let old = before.cell(cell.key).into_iter().flat_map(|cell| cell.valued());
+            let old = before.cell(cell.key).into_iter().flat_map(|cell| cell.live_entries());
             let mut entries: Vec<_> = old.filter(stays).chain(edits.iter().copied()).collect();
             entries.sort_by_key(|entry| entry.dot);
             let mut packed = Vec::new();
@@ -143,10 +143,10 @@ impl<'a> Split<'a> {
     fn registers(&self, document: &Document, schema: &Schema) -> Vec<WriteConflict> {
         use FieldKind::{Contested, Flag, Fww, Lww, Mv};
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
-        let mut registers: BTreeMap<Register, Vec<SideWrite>> = BTreeMap::new();
-        for cell in leftovers::without(document).cells() {
-            let Some((register, kind)) = Register::of(&cell) else { continue };
-            let register = register.current(schema);
+        let mut registers: BTreeMap<ConflictSite, Vec<SideWrite>> = BTreeMap::new();
+        for cell in leftovers::strip(document).cells() {
+            let Some((register, kind)) = ConflictSite::of(&cell) else { continue };
+            let register = register.with_current_name(schema);
             let siblings =
                 view.siblings.get(&register.name()).filter(|_| !view.overruled.contains_key(&register.name()));
             let write = |entry: EntryRef<'_>| match (kind, entry.value) {
@@ -155,7 +155,7 @@ impl<'a> Split<'a> {
                 }
                 // The other types merge, unless the sides gave the field different types.
                 _ => {
-                    let sibling = siblings?.iter().find(|it| it.dot == print_dot(entry.dot, self.replica_table))?;
+                    let sibling = siblings?.iter().find(|it| it.dot == format_dot(entry.dot, self.replica_table))?;
                     self.write(&entry, Some(sibling.value.clone()))
                 }
             };
@@ -164,7 +164,7 @@ impl<'a> Split<'a> {
         registers.into_iter().filter_map(|(register, writes)| self.conflict(Some(register), writes)).collect()
     }
 
-    fn conflict(&self, register: Option<Register>, mut writes: Vec<SideWrite>) -> Option<WriteConflict> {
+    fn conflict(&self, register: Option<ConflictSite>, mut writes: Vec<SideWrite>) -> Option<WriteConflict> {
         // A change of type leaves a tombstone beside the new value.
         let valued: Vec<usize> = writes.iter().filter(|write| write.value.is_some()).map(|write| write.side).collect();
         writes.retain(|write| write.value.is_some() || !valued.contains(&write.side));

@@ -3,10 +3,10 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`account`] | combines the observations of many nodes |
+//! | [`reports`] | combines the observations of many nodes |
 //! | `sides` | finds out which nodes were on which side |
 //! | [`conflicts`] | finds the places where the sides made conflicting writes |
-//! | [`conflict`] | describes how a conflict between the sides was resolved |
+//! | [`resolution`] | describes how a conflict between the sides was resolved |
 //!
 //! Each node writes an *observation* of the members that it lost, once it reaches them again: see
 //! [`engine::partition`](folkmoot_core::engine::partition).
@@ -15,23 +15,23 @@
 //! conflicts, and the names of the members. The computation uses no clock, no failure detector and no ledger. So nodes
 //! with the same data print exactly the same report.
 
-pub(crate) mod account;
-pub(crate) mod conflict;
 pub mod conflicts;
+pub(crate) mod reports;
+pub(crate) mod resolution;
 mod sides;
 
-pub use account::{Counted, ObservationSummary, Partition, accounts};
-pub use conflict::PartitionConflict;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::partition::observations;
+pub use reports::{Counted, ObservationSummary, Partition, combine_observations};
+pub use resolution::PartitionConflict;
 pub use sides::{OneWay, Side};
 
 /// Builds the reports from all observations that this node has. The oldest partition comes first.
 pub fn partitions(replica: &Replica) -> Vec<Partition> {
-    let mut partitions = accounts(&observations(replica.documents()));
+    let mut partitions = combine_observations(&observations(replica.documents()));
     for partition in &mut partitions {
-        account::set_names(partition, |node| Some(replica.members().get(node)?.name.clone()));
-        partition.conflicts = partition.examples.iter().map(|example| conflict::report(example, replica)).collect();
+        reports::set_names(partition, |node| Some(replica.members().get(node)?.name.clone()));
+        partition.conflicts = partition.examples.iter().map(|example| resolution::report(example, replica)).collect();
     }
     partitions
 }

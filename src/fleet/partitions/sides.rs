@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use folkmoot_base::partitions::{OneWay, Side};
 
-use super::account::ObservationSummary;
+use super::reports::ObservationSummary;
 
 /// This margin is added at both ends of each loss. Hosts have different clocks, and they notice a partition at
 /// different times.

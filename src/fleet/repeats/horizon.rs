@@ -19,7 +19,7 @@ const DELETIONS_MAX: usize = 128;
 
 /// The limits on the records that recognize repeated writes: how many clients the cluster remembers, and for how long.
 #[derive(Clone, Copy, Debug)]
-pub struct Retention {
+pub struct ClientRetention {
     /// With this many records, a new client replaces the one with the oldest id.
     pub clients_max: usize,
     /// Below that limit, a record stays for at least this long after its last write.
@@ -27,20 +27,20 @@ pub struct Retention {
 }
 
 /// The number of clients that this node remembers.
-pub fn count(replica: &Replica) -> usize {
+pub fn client_count(replica: &Replica) -> usize {
     let documents = replica.state().collections().find(|(name, _)| *name == COLLECTION).map_or(0, |(_, count)| count);
     documents.saturating_sub(usize::from(replica.state().is_visible(HORIZON)))
 }
 
 /// Plans the transaction that makes room for a new client. It is empty if no record has to go.
-pub fn plan_expiry(replica: &Replica, retention: Retention, now: Now) -> Vec<(Address, Write)> {
+pub fn plan_expiry(replica: &Replica, retention: ClientRetention, now: Now) -> Vec<(Address, Write)> {
     let planted = |mutant| replica.config().hooks.planted(mutant);
-    let surplus = (count(replica) + 1).saturating_sub(retention.clients_max);
+    let surplus = (client_count(replica) + 1).saturating_sub(retention.clients_max);
     let surplus = if planted(Mutant::ClientsPileUp) { 0 } else { surplus };
-    let synced = replica.membership().synced(now);
+    let synced = replica.membership().synced_until(now);
     let is_idle = |record: &Document| {
         synced
-            .and_then(|then| replica.arrivals().age_ms(record, LAST, then))
+            .and_then(|then| replica.arrival_times().age_ms(record, LAST, then))
             .is_some_and(|age| age >= retention.idle_ms)
     };
     // Stop at the first active client, because the horizon would end its id too.

@@ -20,6 +20,6 @@ mod record;
 mod ticket;
 
 pub use folkmoot_core::document::collections::REPEATS as COLLECTION;
-pub use horizon::{Retention, count, plan_expiry};
+pub use horizon::{ClientRetention, client_count, plan_expiry};
 pub use record::{Admission, NumberedWrite, Refusal};
 pub use ticket::{ClientId, ParseTicketError, Ticket};

@@ -136,16 +136,17 @@ fn has_earlier_writes(replica: &Replica, uptime_ms: u64, now: Now) -> bool {
     let ahead_ms =
         replica.members().present().map(|member| replica.clock_reports().clock_ahead_ms(&member)).max().unwrap_or(0);
     let since_ms = now.wall_ms.saturating_sub(uptime_ms) + ahead_ms + IN_FLIGHT_MS;
-    replica.membership().has_caught_up() && replica.unheard(HybridTime::from_ms(since_ms)).next().is_none()
+    replica.membership().has_caught_up()
+        && replica.members_with_unknown_ops(HybridTime::from_ms(since_ms)).next().is_none()
 }
 
 /// The highest of the concurrent values of a document, with the last op of its writer in this document.
 pub(super) fn highest<T: DeserializeOwned + Ord>(document: &Document) -> Option<(T, Dot)> {
-    let values = document.cells_of(LAST).flat_map(|cell| cell.valued()).filter_map(|entry| {
+    let values = document.cells_of(LAST).flat_map(|cell| cell.live_entries()).filter_map(|entry| {
         Some((serde_json::from_value::<T>(Value::decode(entry.value?).ok()?.into_json()).ok()?, entry.dot))
     });
     let (value, dot) = values.max()?;
-    let dots = document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+    let dots = document.cells().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot);
     Some((value, dots.filter(|other| other.slot() == dot.slot()).max()?))
 }
 

@@ -34,13 +34,13 @@ pub(super) struct Breaker {
 /// The settings of a circuit breaker, taken from the definition of a service or an instance: the interval of the
 /// checks, the number of failures that opens the breaker, and the longest backoff.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Thresholds {
+pub(super) struct BreakerSettings {
     pub interval_ms: u64,
     pub failures: u32,
     pub backoff_ms_max: u64,
 }
 
-impl Thresholds {
+impl BreakerSettings {
     pub fn validate(self) -> Result<(), ServiceError> {
         check_range("the interval in ms", self.interval_ms, INTERVAL_MS)?;
         check_range("the number of failures", self.failures.into(), FAILURES)?;
@@ -48,7 +48,7 @@ impl Thresholds {
     }
 }
 
-impl From<&ServiceSpec> for Thresholds {
+impl From<&ServiceSpec> for BreakerSettings {
     fn from(spec: &ServiceSpec) -> Self {
         Self { interval_ms: spec.interval_ms, failures: spec.failures, backoff_ms_max: spec.backoff_ms_max }
     }
@@ -57,13 +57,13 @@ impl From<&ServiceSpec> for Thresholds {
 impl Breaker {
     /// Resets the counts of consecutive passes and failures. Call this after a gap in the results, and when this node
     /// takes over the breaker of another node.
-    pub fn interrupt(&mut self) {
+    pub fn reset_counts(&mut self) {
         self.failures = 0;
         self.passes = 0;
         self.is_current = false;
     }
 
-    pub fn on_pass(&mut self, spec: impl Into<Thresholds>) {
+    pub fn on_pass(&mut self, spec: impl Into<BreakerSettings>) {
         let spec = spec.into();
         self.failures = 0;
         self.passes = self.passes.saturating_add(1);
@@ -82,7 +82,7 @@ impl Breaker {
     }
 
     /// `is_recovering` is true if the check began before the recovery command had ended.
-    pub fn on_failure(&mut self, spec: impl Into<Thresholds>, is_recovering: bool) {
+    pub fn on_failure(&mut self, spec: impl Into<BreakerSettings>, is_recovering: bool) {
         let spec = spec.into();
         self.failures = self.failures.saturating_add(1);
         self.passes = 0;
@@ -95,14 +95,14 @@ impl Breaker {
         }
     }
 
-    fn open(&mut self, spec: Thresholds) {
+    fn open(&mut self, spec: BreakerSettings) {
         let doubled_ms = spec.interval_ms.saturating_mul(2_u64.saturating_pow(self.openings));
         self.wait_ms = doubled_ms.min(spec.backoff_ms_max).max(spec.interval_ms);
         self.state = BreakerState::Open;
         self.openings = self.openings.saturating_add(1);
     }
 
-    fn wait(&mut self, spec: Thresholds) {
+    fn wait(&mut self, spec: BreakerSettings) {
         self.wait_ms = self.wait_ms.min(spec.backoff_ms_max).saturating_sub(spec.interval_ms);
         if self.wait_ms == 0 {
             self.state = BreakerState::HalfOpen;

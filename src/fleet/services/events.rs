@@ -10,7 +10,7 @@ use folkmoot_core::engine::Replica;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::status::entries;
+use super::status::map_entries;
 
 const EVENTS: &str = "health_events";
 /// The number of events that a service keeps. Each failed attempt to recover adds up to three.
@@ -18,7 +18,7 @@ pub const EVENTS_MAX: usize = 32;
 
 /// The events of a service, oldest first. After a partition, the events of both sides are mixed.
 pub fn events(replica: &Replica, address: &Address) -> Vec<ServiceEvent> {
-    let all = entries(replica, address, EVENTS);
+    let all = map_entries(replica, address, EVENTS);
     let latest = all.values().skip(all.len().saturating_sub(EVENTS_MAX));
     latest.filter_map(|event| ServiceEvent::deserialize(event).ok()).collect()
 }
@@ -28,7 +28,7 @@ pub(super) fn append(replica: &Replica, address: &Address, new: &[ServiceEvent])
     if new.is_empty() {
         return Vec::new();
     }
-    let known = entries(replica, address, EVENTS);
+    let known = map_entries(replica, address, EVENTS);
     let last = known.keys().filter_map(|key| key.split('-').next()?.parse::<u64>().ok()).max().unwrap_or_default();
     let old = known.keys().take((known.len() + new.len()).saturating_sub(EVENTS_MAX));
     let removals = old.map(|key| Edit::UnsetKey { field: EVENTS.into(), key: key.clone() });

@@ -13,7 +13,7 @@ use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
-use super::breaker::{Breaker, BreakerState, Thresholds};
+use super::breaker::{Breaker, BreakerSettings, BreakerState};
 use super::events::{ServiceEvent, append};
 use super::spec::{self, Check, ServiceError, ServiceSpec, check_range};
 use super::status::Health;
@@ -38,7 +38,7 @@ const LABEL_BYTES_MAX: usize = 63;
 #[derive(Debug)]
 pub(super) struct InstanceBreaker {
     breaker: Breaker,
-    thresholds: Thresholds,
+    settings: BreakerSettings,
     has_recovery: bool,
 }
 
@@ -59,12 +59,12 @@ fn validate_spec(spec: &InstanceSpec, node: &str) -> Result<(), ServiceError> {
     check_range("the number of checks", spec.checks.len() as u64, 0..=CHECKS_MAX)?;
     spec.checks
         .iter()
-        .try_for_each(|check| validate_check(check, node).and_then(|()| thresholds(spec, check).validate()))
+        .try_for_each(|check| validate_check(check, node).and_then(|()| breaker_settings(spec, check).validate()))
 }
 
-fn thresholds(spec: &InstanceSpec, check: &InstanceCheck) -> Thresholds {
+fn breaker_settings(spec: &InstanceSpec, check: &InstanceCheck) -> BreakerSettings {
     let interval_ms = check.ttl_ms.unwrap_or(check.interval_ms);
-    Thresholds { interval_ms, failures: spec.failures, backoff_ms_max: spec.backoff_ms_max }
+    BreakerSettings { interval_ms, failures: spec.failures, backoff_ms_max: spec.backoff_ms_max }
 }
 
 fn validate_check(check: &InstanceCheck, node: &str) -> Result<(), ServiceError> {
@@ -96,7 +96,7 @@ pub fn new(service: &str, node: &str, id: &str, spec: InstanceSpec) -> Result<In
 /// Reads the document with this name. Returns `None` if it is missing, or is no valid instance.
 pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
     let stored = replica.state().document(document).filter(|stored| !is_orphaned(replica, stored))?;
-    let mut fields = replica.documents().show(document, stored)?.fields;
+    let mut fields = replica.documents().view_of(document, stored)?.fields;
     let service = fields.get("service")?.as_str()?;
     let node = fields.get("node")?.as_str()?;
     let id = document.strip_prefix(&format!("{INSTANCES}/{service}/{node}/"))?;
@@ -111,18 +111,18 @@ pub fn read(replica: &Replica, document: &str) -> Option<Instance> {
 /// True if the member that has registered the instance is gone, and a new host with its name must not get it.
 pub fn is_orphaned(replica: &Replica, document: &Document) -> bool {
     let mut owners = owners(replica, document).peekable();
-    owners.peek().is_some() && owners.all(|node| node != replica.id().node && replica.members().has_no_heir(&node))
+    owners.peek().is_some() && owners.all(|node| node != replica.id().node && replica.members().has_no_successor(&node))
 }
 
 /// True if an earlier host with the name of this node has registered the instance.
 pub fn is_inherited(replica: &Replica, instance: &Instance) -> bool {
-    let stored = document(instance).ok().and_then(|address| replica.state().document(address.as_str()));
+    let stored = document_address(instance).ok().and_then(|address| replica.state().document(address.as_str()));
     stored.is_some_and(|stored| owners(replica, stored).any(|node| node != replica.id().node))
 }
 
-/// Changes the writes of [`register`], so that they write the definition even if the document already has it. This node
+/// Changes the writes of [`plan_registration`], so that they write the definition even if the document already has it. This node
 /// then owns the instance.
-pub fn own(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address, Write)> {
+pub fn take_ownership(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address, Write)> {
     for (address, write) in &mut writes {
         if let (true, Write::Upsert(edits)) = (replica.state().is_visible(address.as_str()), write) {
             edits.insert(0, Edit::Unset { field: "spec".into() });
@@ -133,18 +133,21 @@ pub fn own(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address
 
 /// An instance belongs to the node that has written its definition.
 fn owners(replica: &Replica, document: &Document) -> impl Iterator<Item = NodeId> {
-    let entries = document.cells_of("spec").flat_map(|cell| cell.valued());
+    let entries = document.cells_of("spec").flat_map(|cell| cell.live_entries());
     entries.map(|entry| replica.state().replica_table().id(entry.dot.slot()).node)
 }
 
 /// The address of its document.
-pub fn document(instance: &Instance) -> Result<Address, ServiceError> {
+pub fn document_address(instance: &Instance) -> Result<Address, ServiceError> {
     Ok(Address::new(INSTANCES, &instance.to_string())?)
 }
 
 /// The writes that register this instance. `old` is the instance of this node with the same id. Programs register
 /// again and again, so the same check keeps its result.
-pub fn register(mut instance: Instance, old: Option<&Instance>) -> Result<Vec<(Address, Write)>, ServiceError> {
+pub fn plan_registration(
+    mut instance: Instance,
+    old: Option<&Instance>,
+) -> Result<Vec<(Address, Write)>, ServiceError> {
     if let Some(old) = old.filter(|old| old.spec.port == instance.spec.port) {
         let known: Vec<_> = subjects(old).zip(&old.checks).collect();
         let results = subjects(&instance).zip(&instance.checks).map(|(subject, initial)| {
@@ -158,23 +161,23 @@ pub fn register(mut instance: Instance, old: Option<&Instance>) -> Result<Vec<(A
     }
     let definition = [set("service", &instance.service), set("node", &instance.node), set("spec", &instance.spec)];
     let edits = definition.into_iter().chain(health_edits(&instance)).collect();
-    let mut writes = vec![(document(&instance)?, Write::Upsert(edits))];
+    let mut writes = vec![(document_address(&instance)?, Write::Upsert(edits))];
     if let Some(old) = old.filter(|old| old.service != instance.service) {
-        writes.push((document(old)?, Write::Delete));
+        writes.push((document_address(old)?, Write::Delete));
     }
     Ok(writes)
 }
 
 /// The write that publishes the new result of the check with this index, and the events of this change after the
 /// event `earlier`. `None` if the instance was removed or defined anew.
-pub fn publish(
+pub fn plan_health_update(
     instance: &Instance,
     replica: &Replica,
     result: Option<(usize, InstanceHealth)>,
     earlier: Option<ServiceEvent>,
     at_ms: u64,
 ) -> Option<(Address, Write)> {
-    let address = document(instance).ok()?;
+    let address = document_address(instance).ok()?;
     let mut stored = read(replica, address.as_str()).filter(|stored| stored.spec == instance.spec)?;
     if let Some((index, result)) = result {
         *stored.checks.get_mut(index)? = result;
@@ -214,7 +217,7 @@ fn validate(instance: &Instance) -> Result<(), ServiceError> {
         )));
     }
     check_name("an instance", &instance.id)?;
-    document(instance)?;
+    document_address(instance)?;
     if instance.check_ids().collect::<BTreeSet<_>>().len() < instance.spec.checks.len() {
         return Err(ServiceError::Instance("two checks have the same id: change one of them".to_owned()));
     }
@@ -226,7 +229,7 @@ impl InstanceBreaker {
     pub fn new(spec: &InstanceSpec, check: &InstanceCheck, state: BreakerState) -> Self {
         let mut breaker = Breaker::default();
         breaker.state = state;
-        Self { breaker, thresholds: thresholds(spec, check), has_recovery: spec.recover.is_some() }
+        Self { breaker, settings: breaker_settings(spec, check), has_recovery: spec.recover.is_some() }
     }
 
     /// Applies a result. Returns the new status, and true if the recovery command must run. `is_recovering` is true if
@@ -239,9 +242,9 @@ impl InstanceBreaker {
             _ => Health::Failing,
         };
         match health {
-            Health::Healthy => self.breaker.on_pass(self.thresholds),
-            Health::Failing => self.breaker.on_failure(self.thresholds, is_recovering),
-            _ => self.breaker.interrupt(),
+            Health::Healthy => self.breaker.on_pass(self.settings),
+            Health::Failing => self.breaker.on_failure(self.settings, is_recovering),
+            _ => self.breaker.reset_counts(),
         }
         let breaker = match self.breaker.state {
             // Without a recovery command, nothing happens in this state. A dead instance must cause no writes.

@@ -18,15 +18,15 @@
 //! | `breaker` | the circuit breaker |
 //! | `watcher` | decides when one node checks one service, and which failures count |
 //! | `monitor` | the workflow that checks the services of a node |
-//! | `scheduler`, `jobs` | runs the checks of services and of instances: their times, limits and timeouts |
+//! | `scheduler`, `executor` | runs the checks of services and of instances: their times, limits and timeouts |
 //! | `status`, `events` | the reports and events in the document |
 //! | `instance` | a service that runs on members: each member checks its own instances, and nobody takes over |
 //! | `own_instances` | the workflow that checks the instances of a node |
 
 mod breaker;
 mod events;
+mod executor;
 pub mod instance;
-mod jobs;
 mod monitor;
 mod own_instances;
 mod scheduler;
@@ -45,5 +45,6 @@ pub use own_instances::{OwnInstance, OwnInstances};
 pub use scheduler::{CHECKS_AT_ONCE_MAX, Prober};
 pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, precedence, split_host};
 pub use status::{
-    COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names, read_service,
+    COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, is_service, names, plan_definition,
+    read_service,
 };

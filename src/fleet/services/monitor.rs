@@ -8,15 +8,15 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
 
 use super::events::{EventKind, ServiceEvent, append};
-use super::jobs::yield_now;
-use super::scheduler::{Attempt, Done, Prober, Scheduler, Timing};
-use super::spec::subject_of;
-use super::status::{COLLECTION, Record, Report, is_service, names};
-use super::watcher::Watcher;
+use super::executor::yield_now;
+use super::scheduler::{CheckAttempt, CheckScheduler, CheckTiming, Prober, SchedulerEvent};
+use super::spec::subject_hash;
+use super::status::{COLLECTION, HealthReport, ServiceRecord, is_service, names};
+use super::watcher::ServiceWatcher;
 use crate::host::{FellBehind, Host, either};
 
 /// The least time between two looks at the services. Waking at every change would slow down a busy node.
-const LOOK_MS: u64 = 250;
+const SCAN_INTERVAL_MS_MIN: u64 = 250;
 /// The longest time between two looks.
 const IDLE_MS_MAX: u64 = 60_000;
 /// The longest time between two looks while the node cannot write.
@@ -24,10 +24,10 @@ const UNWRITABLE_MS_MAX: u64 = 1_000;
 
 /// Checks the services that this node owns or has taken over, until the node stops.
 pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
-    let me = host.look(|replica| replica.config().name.clone());
-    let changes = host.changes();
+    let me = host.read_replica(|replica| replica.config().name.clone());
+    let changes = host.change_count();
     let services = BTreeMap::new();
-    let scheduler = Scheduler::new(host.clone());
+    let scheduler = CheckScheduler::new(host.clone());
     let mut monitor = Monitor { host, prober, me, changes, services, scheduler, cannot_write: false };
     monitor.read_all();
     let prefix = format!("{COLLECTION}/");
@@ -40,8 +40,8 @@ pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
         let host = &monitor.host;
         let changes = monitor.changes;
         let changed = async {
-            host.changed_in(changes, &prefix).await;
-            host.sleep(Duration::from_millis(LOOK_MS)).await;
+            host.wait_for_change_in(changes, &prefix).await;
+            host.sleep(Duration::from_millis(SCAN_INTERVAL_MS_MIN)).await;
         };
         if let Ok((name, done)) = either(monitor.scheduler.next_done(), either(host.sleep(idle), changed)).await {
             monitor.read_changes();
@@ -58,8 +58,8 @@ struct Monitor<H, P> {
     /// The position in the changes of the node.
     changes: u64,
     /// The services by document name. A service with an invalid definition has no watcher.
-    services: BTreeMap<Arc<str>, Option<Watcher>>,
-    scheduler: Scheduler<H, Arc<str>>,
+    services: BTreeMap<Arc<str>, Option<ServiceWatcher>>,
+    scheduler: CheckScheduler<H, Arc<str>>,
     /// True if the node refused writes at the last look.
     cannot_write: bool,
 }
@@ -79,13 +79,14 @@ impl<H: Host, P: Prober> Monitor<H, P> {
                 Ok(Some(name)) => _ = changed.insert(name),
                 Ok(None) => break,
                 Err(FellBehind) => {
-                    self.changes = self.host.changes();
+                    self.changes = self.host.change_count();
                     return self.read_all();
                 }
             }
         }
-        let is_listed_wrongly =
-            |name: &Arc<str>| self.host.look(|replica| is_service(replica, name)) != self.services.contains_key(name);
+        let is_listed_wrongly = |name: &Arc<str>| {
+            self.host.read_replica(|replica| is_service(replica, name)) != self.services.contains_key(name)
+        };
         if changed.iter().any(is_listed_wrongly) {
             self.list_services();
         }
@@ -94,7 +95,7 @@ impl<H: Host, P: Prober> Monitor<H, P> {
 
     /// Forgets the services that were removed, and reads the new ones.
     fn list_services(&mut self) {
-        let names = self.host.look(names);
+        let names = self.host.read_replica(names);
         self.services.retain(|name, _| names.binary_search(name).is_ok());
         for name in names {
             if !self.services.contains_key(&name) {
@@ -107,9 +108,9 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     fn read(&mut self, name: &Arc<str>) {
         let (Some(known), Ok(address)) = (self.services.get_mut(name), Address::parse(name)) else { return };
         let now = self.host.now();
-        match (self.host.look(|replica| Record::read(replica, &address, now)), known.as_mut()) {
+        match (self.host.read_replica(|replica| ServiceRecord::read(replica, &address, now)), known.as_mut()) {
             (Ok(record), Some(watcher)) => watcher.update(record, &self.me, now),
-            (record, _) => *known = record.ok().map(|record| Watcher::new(record, now)),
+            (record, _) => *known = record.ok().map(|record| ServiceWatcher::new(record, now)),
         }
     }
 
@@ -118,7 +119,7 @@ impl<H: Host, P: Prober> Monitor<H, P> {
         let now = self.host.now();
         let services = &mut self.services;
         let cannot_write = !services.is_empty()
-            && self.host.look(|replica| {
+            && self.host.read_replica(|replica| {
                 services.values_mut().flatten().for_each(|it| it.begin_if_due(replica, now));
                 replica.membership().cannot_write(&replica.id().node)
             });
@@ -127,10 +128,11 @@ impl<H: Host, P: Prober> Monitor<H, P> {
         if std::mem::replace(&mut self.cannot_write, cannot_write) && !cannot_write {
             services.values_mut().flatten().filter_map(|it| it.duty.as_mut()).for_each(|duty| duty.is_urgent = true);
         }
-        self.follow_duties();
+        self.schedule_duties();
         let idle_ms = self.scheduler.start_due(|name| {
-            let Watcher { record: Record { address, spec, .. }, duty, .. } = self.services.get(name)?.as_ref()?;
-            Some(Attempt {
+            let ServiceWatcher { record: ServiceRecord { address, spec, .. }, duty, .. } =
+                self.services.get(name)?.as_ref()?;
+            Some(CheckAttempt {
                 prober: self.prober.clone(),
                 service: address.id().to_owned(),
                 check: spec.check.clone(),
@@ -139,19 +141,20 @@ impl<H: Host, P: Prober> Monitor<H, P> {
                 was_recovering: duty.as_ref()?.wants_recovery,
             })
         });
-        let due_ms = self.services.values().flatten().map(Watcher::due_ms).min().unwrap_or(u64::MAX);
+        let due_ms = self.services.values().flatten().map(ServiceWatcher::due_ms).min().unwrap_or(u64::MAX);
         let idle_ms_max = if cannot_write { UNWRITABLE_MS_MAX } else { IDLE_MS_MAX };
-        idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(LOOK_MS, idle_ms_max))
+        idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(SCAN_INTERVAL_MS_MIN, idle_ms_max))
     }
 
     /// Retracts each standing report of this node that no recent check has confirmed. Returns true if there was one.
     fn retract_reports(&self) -> bool {
         let now = self.host.now();
         let watchers = self.services.values().flatten();
-        let due: Vec<_> = self.host.look(|replica| watchers.filter(|it| it.must_retract(replica, now)).collect());
+        let due: Vec<_> =
+            self.host.read_replica(|replica| watchers.filter(|it| it.must_retract(replica, now)).collect());
         for address in due.iter().map(|watcher| &watcher.record.address) {
-            let retract = |replica: &Replica| Record::read(replica, address, now).ok()?.retract(replica);
-            if let Err(error) = self.host.edit_by(address, |replica| Vec::from_iter(retract(replica))) {
+            let retract = |replica: &Replica| ServiceRecord::read(replica, address, now).ok()?.plan_retraction(replica);
+            if let Err(error) = self.host.edit_with(address, |replica| Vec::from_iter(retract(replica))) {
                 tracing::debug!(service = address.id(), %error, "cannot retract the report of a check");
             }
         }
@@ -159,47 +162,51 @@ impl<H: Host, P: Prober> Monitor<H, P> {
     }
 
     /// Tells the scheduler which services this node checks, and starts their recovery commands.
-    fn follow_duties(&mut self) {
-        self.scheduler.retain(|name| matches!(self.services.get(name), Some(Some(Watcher { duty: Some(_), .. }))));
+    fn schedule_duties(&mut self) {
+        self.scheduler
+            .retain(|name| matches!(self.services.get(name), Some(Some(ServiceWatcher { duty: Some(_), .. }))));
         for (name, watcher) in &mut self.services {
-            let Some(Watcher { record: Record { address, spec, .. }, duty: Some(duty), .. }) = watcher else {
+            let Some(ServiceWatcher { record: ServiceRecord { address, spec, .. }, duty: Some(duty), .. }) = watcher
+            else {
                 continue;
             };
             if std::mem::take(&mut duty.is_new) {
-                self.scheduler.plan(name.clone(), Timing::new(name, &spec.check, spec.interval_ms));
+                self.scheduler.schedule(name.clone(), CheckTiming::new(name, &spec.check, spec.interval_ms));
             }
             if std::mem::take(&mut duty.is_urgent) {
-                self.scheduler.hurry(name);
+                self.scheduler.make_due_now(name);
             }
             if duty.wants_recovery
-                && self.scheduler.may_recover(name)
+                && self.scheduler.can_start_recovery(name)
                 && let Some(command) = spec.recovery_at(&self.me)
             {
                 duty.wants_recovery = false;
-                self.scheduler.recover(name.clone(), self.prober.clone(), address.id(), command);
+                self.scheduler.start_recovery(name.clone(), self.prober.clone(), address.id(), command);
             }
         }
     }
 
-    fn finish(&mut self, name: &str, done: Done) {
+    fn finish(&mut self, name: &str, done: SchedulerEvent) {
         let Some(Some(watcher)) = self.services.get_mut(name) else { return };
         let (Some(duty), now) = (watcher.duty.as_mut(), self.host.now()) else { return };
         let checked = match done {
-            Done::Checked(checked) if !duty.is_new => checked,
-            Done::Recovered(answer) => {
+            SchedulerEvent::Checked(checked) if !duty.is_new => checked,
+            SchedulerEvent::Recovered(answer) => {
                 let kind = EventKind::Recovery;
                 let node = self.me.clone();
                 let at_ms = now.wall_ms;
                 return duty.events.push(ServiceEvent { kind, node, at_ms, answer: Some(answer), backoff_ms: None });
             }
-            Done::Checked(_) | Done::Heartbeat => return,
+            SchedulerEvent::Checked(_) | SchedulerEvent::Heartbeat => return,
         };
-        if let Some((report, events)) = self.host.look(|replica| watcher.on_checked(checked, replica, now)) {
+        if let Some((report, events)) = self.host.read_replica(|replica| watcher.on_checked(checked, replica, now)) {
             let address = &watcher.record.address;
             let recovery = watcher.record.spec.recovery_at(&self.me);
             let lacks_recovery = recovery.is_some_and(|command| !self.prober.has_recovery(address.id(), command));
-            publish(&self.host, &self.me, address, Report { lacks_recovery, ..report }, &events);
-            let standing = self.host.look(|replica| Record::read(replica, address, now).ok()?.own_standing(replica));
+            publish(&self.host, &self.me, address, HealthReport { lacks_recovery, ..report }, &events);
+            let standing = self
+                .host
+                .read_replica(|replica| ServiceRecord::read(replica, address, now).ok()?.own_standing_report(replica));
             watcher.on_published(standing);
         }
     }
@@ -207,15 +214,15 @@ impl<H: Host, P: Prober> Monitor<H, P> {
 
 /// Writes a report and its events together, if anything has changed. If the node cannot write, the status becomes
 /// stale, and a standby takes over. The events are then only in the log.
-fn publish<H: Host>(host: &H, me: &str, address: &Address, report: Report, events: &[ServiceEvent]) {
+fn publish<H: Host>(host: &H, me: &str, address: &Address, report: HealthReport, events: &[ServiceEvent]) {
     for event in events {
         let answer = event.answer.map(tracing::field::display);
         tracing::info!(service = address.id(), event = event.kind.name(), answer, "a service changed");
     }
     let now = host.now();
-    let written = host.edit_by(address, |replica| match Record::read(replica, address, now) {
-        Ok(record) if subject_of(&record.spec) == report.subject => {
-            [record.publish(replica, me, report), append(replica, address, events)].concat()
+    let written = host.edit_with(address, |replica| match ServiceRecord::read(replica, address, now) {
+        Ok(record) if subject_hash(&record.spec) == report.subject => {
+            [record.plan_report(replica, me, report), append(replica, address, events)].concat()
         }
         _ => Vec::new(),
     });

@@ -13,9 +13,9 @@ use std::time::Duration;
 use folkmoot_core::document::Write;
 
 use super::events::{EventKind, ServiceEvent};
+use super::executor::{Signal, yield_now};
 use super::instance::{INSTANCES, Instance, InstanceBreaker, InstanceHealth};
-use super::jobs::{Signal, yield_now};
-use super::scheduler::{Attempt, Done, Prober, Scheduler, Timing};
+use super::scheduler::{CheckAttempt, CheckScheduler, CheckTiming, Prober, SchedulerEvent};
 use super::status::Health;
 use super::{Answer, CheckOutcome, instance};
 use crate::host::{Host, either, locked};
@@ -34,7 +34,7 @@ pub struct OwnInstances {
     by_id: BTreeMap<(String, String), Arc<OwnInstance>>,
     by_check: BTreeMap<(String, String), Arc<OwnInstance>>,
     definitions: u64,
-    inbox: Arc<Inbox>,
+    registrations: Arc<RegistrationQueue>,
     changes: Arc<UnwrittenChanges>,
 }
 
@@ -49,7 +49,7 @@ struct UnwrittenChanges {
 /// The queue through which the workflow that checks instances learns of registrations: the instances that were added,
 /// redefined or removed since it last looked, and a signal that wakes it.
 #[derive(Debug, Default)]
-struct Inbox {
+struct RegistrationQueue {
     changed: Mutex<BTreeMap<u64, Arc<OwnInstance>>>,
     signal: Signal,
 }
@@ -69,26 +69,26 @@ pub struct OwnInstance {
     unwritten: Mutex<BTreeMap<usize, InstanceHealth>>,
     changes: Arc<UnwrittenChanges>,
     /// Locked until a result is written, so that an older result cannot replace a newer one.
-    results: Mutex<Results>,
+    results: Mutex<InstanceState>,
     has_ended: AtomicBool,
 }
 
 /// The state of all checks of one instance, and of its recovery command.
 #[derive(Debug)]
-struct Results {
-    checks: Vec<CheckResults>,
-    recovery: Recovery,
+struct InstanceState {
+    checks: Vec<CheckState>,
+    recovery: RecoveryState,
 }
 
 #[derive(Debug)]
-struct CheckResults {
+struct CheckState {
     breaker: InstanceBreaker,
     failing_since_ms: Option<u64>,
 }
 
 /// How far the recovery command of an instance has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Recovery {
+enum RecoveryState {
     Off,
     Wanted,
     /// The command waits for its turn, or runs.
@@ -97,13 +97,13 @@ enum Recovery {
 
 /// Identifies one check of one instance in the scheduler: the `number` of the [`OwnInstance`], and the index of the
 /// check. The instance's recovery command uses the index 0.
-type Key = (u64, usize);
+type InstanceCheckKey = (u64, usize);
 
 /// The state of the workflow that checks the instances of this node, and runs their recovery commands.
-struct Checker<H, P> {
+struct InstanceChecker<H, P> {
     host: H,
     prober: P,
-    scheduler: Scheduler<H, Key>,
+    scheduler: CheckScheduler<H, InstanceCheckKey>,
     instances: BTreeMap<u64, Arc<OwnInstance>>,
     /// The instances whose recovery commands wait for their turn.
     recoveries: VecDeque<u64>,
@@ -118,7 +118,7 @@ impl OwnInstances {
     }
 
     /// The instance with this id.
-    pub fn with_id(&self, id: &str) -> Option<Arc<OwnInstance>> {
+    pub fn get(&self, id: &str) -> Option<Arc<OwnInstance>> {
         find(&self.by_id, id)
     }
 
@@ -128,11 +128,11 @@ impl OwnInstances {
     }
 
     /// The instance whose check has this id.
-    pub fn with_check(&self, check_id: &str) -> Option<Arc<OwnInstance>> {
+    pub fn get_by_check(&self, check_id: &str) -> Option<Arc<OwnInstance>> {
         find(&self.by_check, check_id)
     }
 
-    /// Adds the results that the node could not write. Pass `stored` to [`Self::replace`] first.
+    /// Adds the results that the node could not write. Pass `stored` to [`Self::on_document_changed`] first.
     pub fn with_latest_results(&self, stored: Arc<Instance>) -> Arc<Instance> {
         match self.by_id.get(&(stored.id.clone(), stored.service.clone())) {
             Some(own) if own.has_unwritten() => Arc::new(own.current()),
@@ -152,7 +152,7 @@ impl OwnInstances {
     }
 
     /// Follows a change of one document.
-    pub fn replace(&mut self, old: Option<&Arc<Instance>>, new: Option<&Arc<Instance>>) {
+    pub fn on_document_changed(&mut self, old: Option<&Arc<Instance>>, new: Option<&Arc<Instance>>) {
         let id = |it: &Instance| (it.id.clone(), it.service.clone());
         let checks = |it: &Instance| Vec::from_iter(it.check_ids().map(|id| (id, it.service.clone())));
         if let Some(own) = old.and_then(|old| self.by_id.get(&id(old))).cloned() {
@@ -164,31 +164,32 @@ impl OwnInstances {
             for check in checks(&own.instance) {
                 self.by_check.remove(&check);
             }
-            self.inbox.add(own);
+            self.registrations.add(own);
         }
         let Some(new) = new else { return };
         self.definitions += 1;
         let own = Arc::new(OwnInstance::new(new.clone(), self.definitions, self.changes.clone()));
         self.by_id.insert(id(new), own.clone());
         self.by_check.extend(checks(new).into_iter().map(|check| (check, own.clone())));
-        self.inbox.add(own);
+        self.registrations.add(own);
     }
 
     /// The instances with checks.
-    pub fn checked(&self) -> Vec<Arc<OwnInstance>> {
+    pub fn with_checks(&self) -> Vec<Arc<OwnInstance>> {
         self.by_id.values().filter(|own| own.instance.spec.is_checked()).cloned().collect()
     }
 
     /// The workflow that checks these instances until the node stops. Run it once.
-    pub fn check<H: Host, P: Prober>(&self, host: H, prober: P) -> impl Future<Output = ()> + Send + use<H, P> {
-        let scheduler = Scheduler::new(host.clone());
+    pub fn run_checks<H: Host, P: Prober>(&self, host: H, prober: P) -> impl Future<Output = ()> + Send + use<H, P> {
+        let scheduler = CheckScheduler::new(host.clone());
         let instances = BTreeMap::new();
         let recoveries = VecDeque::new();
-        Checker { host, prober, scheduler, instances, recoveries, unwritten: BTreeSet::new() }.run(self.inbox.clone())
+        InstanceChecker { host, prober, scheduler, instances, recoveries, unwritten: BTreeSet::new() }
+            .run(self.registrations.clone())
     }
 }
 
-impl Inbox {
+impl RegistrationQueue {
     fn add(&self, own: Arc<OwnInstance>) {
         locked(&self.changed).insert(own.number, own);
         self.signal.send();
@@ -198,7 +199,7 @@ impl Inbox {
 impl OwnInstance {
     fn new(instance: Arc<Instance>, number: u64, changes: Arc<UnwrittenChanges>) -> Self {
         let Instance { spec, checks: published, .. } = &*instance;
-        let checks = spec.checks.iter().zip(published).map(|(check, last)| CheckResults {
+        let checks = spec.checks.iter().zip(published).map(|(check, last)| CheckState {
             breaker: InstanceBreaker::new(spec, check, last.breaker),
             failing_since_ms: None,
         });
@@ -208,7 +209,7 @@ impl OwnInstance {
             heartbeats: published.iter().map(|_| Signal::default()).collect(),
             unwritten: Mutex::default(),
             changes,
-            results: Mutex::new(Results { checks: checks.collect(), recovery: Recovery::Off }),
+            results: Mutex::new(InstanceState { checks: checks.collect(), recovery: RecoveryState::Off }),
             has_ended: AtomicBool::new(false),
             instance,
         }
@@ -228,13 +229,13 @@ impl OwnInstance {
     pub fn withdraw_results_before(&self, host: &impl Host, boot_ms: u64) -> Result<(), WriteError> {
         let _results = locked(&self.results);
         let now_ms = host.now().wall_ms;
-        let is_outdated = host.look(|replica| {
+        let is_outdated = host.read_replica(|replica| {
             // A time in the future means that the clock was set back, as by a boot without a battery.
             let since_boot = boot_ms..=now_ms.saturating_add(replica.config().max_clock_skew_ms);
             let state = replica.state();
             let name = format!("{INSTANCES}/{}", self.instance);
             let cells = state.document(&name).into_iter().flat_map(|document| document.cells_of("checks"));
-            cells.flat_map(|cell| cell.valued()).any(|entry| {
+            cells.flat_map(|cell| cell.live_entries()).any(|entry| {
                 *state.replica_table().id(entry.dot.slot()) != replica.id() && !since_boot.contains(&entry.at.ms())
             })
         });
@@ -259,7 +260,7 @@ impl OwnInstance {
         // The workflow wakes up, and waits for the lock. It then sees if this heartbeat needs the recovery command.
         self.heartbeats[index].send();
         let outcome = if is_healthy { CheckOutcome::Passed } else { CheckOutcome::Reported };
-        let was_recovering = results.recovery != Recovery::Off;
+        let was_recovering = results.recovery != RecoveryState::Off;
         self.on_answer(host, prober, &mut results, index, outcome.into(), was_recovering)
     }
 
@@ -267,7 +268,7 @@ impl OwnInstance {
         &self,
         host: &impl Host,
         prober: &impl Prober,
-        results: &mut Results,
+        results: &mut InstanceState,
         index: usize,
         answer: Answer,
         was_recovering: bool,
@@ -276,8 +277,8 @@ impl OwnInstance {
         let Instance { service, spec, .. } = &*self.instance;
         let (mut status, must_recover) = check.breaker.on_answer(answer, was_recovering);
         status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !prober.has_recovery(service, command));
-        if must_recover && results.recovery == Recovery::Off {
-            results.recovery = Recovery::Wanted;
+        if must_recover && results.recovery == RecoveryState::Off {
+            results.recovery = RecoveryState::Wanted;
         }
         let now_ms = host.now().mono_ms();
         check.failing_since_ms = (status.health == Health::Failing).then(|| check.failing_since_ms.unwrap_or(now_ms));
@@ -327,7 +328,7 @@ impl OwnInstance {
         let at_ms = host.now().wall_ms;
         let event = ServiceEvent { kind, node, at_ms, answer: Some(answer), backoff_ms: None };
         let written = self.publish(host, None, Some(event));
-        locked(&self.results).recovery = Recovery::Off;
+        locked(&self.results).recovery = RecoveryState::Off;
         written
     }
 
@@ -338,16 +339,16 @@ impl OwnInstance {
         event: Option<ServiceEvent>,
     ) -> Result<(), WriteError> {
         let at_ms = host.now().wall_ms;
-        host.write_by(|replica| match self.has_ended() {
+        host.write_with(|replica| match self.has_ended() {
             true => Vec::new(),
-            false => Vec::from_iter(instance::publish(&self.instance, replica, result, event, at_ms)),
+            false => Vec::from_iter(instance::plan_health_update(&self.instance, replica, result, event, at_ms)),
         })
     }
 
     fn remove(&self, host: &impl Host) -> Result<(), WriteError> {
-        let Ok(address) = instance::document(&self.instance) else { return Ok(()) };
+        let Ok(address) = instance::document_address(&self.instance) else { return Ok(()) };
         tracing::warn!(instance = %self.instance, "removing an instance that has failed for too long");
-        host.write_by(|replica| {
+        host.write_with(|replica| {
             let stored = instance::read(replica, address.as_str()).filter(|stored| stored.spec == self.instance.spec);
             Vec::from_iter(stored.map(|_| (address, Write::Delete)))
         })
@@ -362,15 +363,15 @@ impl OwnInstance {
     }
 
     fn is_recovering(&self) -> bool {
-        locked(&self.results).recovery != Recovery::Off
+        locked(&self.results).recovery != RecoveryState::Off
     }
 }
 
-impl<H: Host, P: Prober> Checker<H, P> {
-    async fn run(mut self, inbox: Arc<Inbox>) {
+impl<H: Host, P: Prober> InstanceChecker<H, P> {
+    async fn run(mut self, inbox: Arc<RegistrationQueue>) {
         while !self.host.is_stopping() {
             let changed = std::mem::take(&mut *locked(&inbox.changed));
-            changed.into_values().for_each(|own| self.follow(own));
+            changed.into_values().for_each(|own| self.on_definition_changed(own));
             self.start_recoveries();
             let idle = Duration::from_millis(self.start_checks().min(self.write_again()).min(IDLE_MS_MAX));
             let change = either(inbox.signal.wait(), self.host.sleep(idle));
@@ -383,15 +384,15 @@ impl<H: Host, P: Prober> Checker<H, P> {
 
     /// Starts the checks of a new definition, or cancels those of one that has ended. A running recovery command
     /// outlives its instance, because a program may deregister while the command restarts it.
-    fn follow(&mut self, own: Arc<OwnInstance>) {
+    fn on_definition_changed(&mut self, own: Arc<OwnInstance>) {
         if own.has_ended() {
             self.instances.remove(&own.number);
             return (0..own.heartbeats.len()).for_each(|index| self.scheduler.cancel(&(own.number, index)));
         }
         for (index, check) in own.instance.spec.checks.iter().enumerate() {
             if let Some(probe) = &check.probe {
-                let timing = Timing::new(&format!("{}/{index}", own.instance), probe, check.interval_ms);
-                self.scheduler.plan((own.number, index), timing);
+                let timing = CheckTiming::new(&format!("{}/{index}", own.instance), probe, check.interval_ms);
+                self.scheduler.schedule((own.number, index), timing);
             }
             self.expect_heartbeat(&own, index);
         }
@@ -411,7 +412,7 @@ impl<H: Host, P: Prober> Checker<H, P> {
             let own = self.instances.get(number)?;
             let Instance { service, id, .. } = &*own.instance;
             let check = &own.instance.spec.checks[*index];
-            Some(Attempt {
+            Some(CheckAttempt {
                 prober: self.prober.for_instance(id, !check.tls_skip_verify),
                 service: service.clone(),
                 check: check.probe.clone()?,
@@ -433,33 +434,34 @@ impl<H: Host, P: Prober> Checker<H, P> {
     }
 
     fn start_recoveries(&mut self) {
-        while let Some(number) = self.recoveries.pop_front_if(|number| self.scheduler.may_recover(&(*number, 0))) {
+        while let Some(number) = self.recoveries.pop_front_if(|number| self.scheduler.can_start_recovery(&(*number, 0)))
+        {
             let Some(own) = self.instances.get(&number) else { continue };
             let mut results = locked(&own.results);
             let Instance { service, id, spec, .. } = &*own.instance;
             let is_needed = results.checks.iter().any(|check| check.failing_since_ms.is_some());
             match spec.recover.as_ref().filter(|_| is_needed) {
                 Some(command) => {
-                    self.scheduler.recover((number, 0), self.prober.for_instance(id, true), service, command)
+                    self.scheduler.start_recovery((number, 0), self.prober.for_instance(id, true), service, command)
                 }
-                None => results.recovery = Recovery::Off,
+                None => results.recovery = RecoveryState::Off,
             }
         }
     }
 
-    fn finish(&mut self, (number, index): Key, done: Done) {
+    fn finish(&mut self, (number, index): InstanceCheckKey, done: SchedulerEvent) {
         let Some(own) = self.instances.get(&number).cloned() else { return };
         let written = match done {
-            Done::Checked(it) => {
+            SchedulerEvent::Checked(it) => {
                 own.on_answer(&self.host, &self.prober, &mut locked(&own.results), index, it.answer, it.was_recovering)
             }
-            Done::Heartbeat => Ok(()),
-            Done::Recovered(answer) => own.on_recovered(&self.host, answer),
+            SchedulerEvent::Heartbeat => Ok(()),
+            SchedulerEvent::Recovered(answer) => own.on_recovered(&self.host, answer),
         };
         if let Err(error) = written {
             tracing::warn!(instance = %own.instance, %error, "cannot publish the health of an instance");
         }
-        if !matches!(done, Done::Recovered(_)) {
+        if !matches!(done, SchedulerEvent::Recovered(_)) {
             self.expect_heartbeat(&own, index);
         }
         // A heartbeat holds this lock until it has tried its write.
@@ -467,8 +469,8 @@ impl<H: Host, P: Prober> Checker<H, P> {
         if own.has_unwritten() {
             self.unwritten.insert(number);
         }
-        if results.recovery == Recovery::Wanted {
-            results.recovery = Recovery::Begun;
+        if results.recovery == RecoveryState::Wanted {
+            results.recovery = RecoveryState::Begun;
             self.recoveries.push_back(number);
         }
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::jobs::{JobId, Jobs};
+use super::executor::{JobId, JobSet};
 use super::spec::Check;
 use super::{Answer, CheckOutcome};
 use crate::host::{Host, either};
@@ -36,7 +36,7 @@ const TIMEOUT_STEPS: u32 = 8;
 const RECOVERY_MS_MAX: u64 = 120_000;
 /// If more checks than this run at once, the node moves the second check of each service or instance to an
 /// earlier time. This spreads the checks over the interval.
-const CROWD: usize = 8;
+const SPREAD_THRESHOLD: usize = 8;
 
 /// Carries out the health checks and recovery commands of services. A real node uses its network and starts processes,
 /// and the simulator has mock services.
@@ -68,38 +68,38 @@ pub trait Prober: Clone + Send + Sync + 'static {
 
 /// Runs health checks at their intervals, and recovery commands on request, within limits on how many run at once. A
 /// key of the type `K` identifies each check. No step visits all checks, because a node can have 16,384 instances.
-pub(super) struct Scheduler<H, K> {
+pub(super) struct CheckScheduler<H, K> {
     host: H,
-    planned: BTreeMap<K, Planned>,
+    scheduled: BTreeMap<K, ScheduledCheck>,
     /// The planned checks that do not run, by their cost and the time at which they are due.
-    waiting: BTreeMap<(Cost, u64), BTreeSet<K>>,
+    waiting: BTreeMap<(CheckClass, u64), BTreeSet<K>>,
     /// The checks that run, and those that wait for a heartbeat.
     running: BTreeMap<K, JobId>,
     recovering: BTreeSet<K>,
-    load: Load,
-    jobs: Jobs<(K, Done)>,
+    running_counts: RunningChecks,
+    jobs: JobSet<(K, SchedulerEvent)>,
 }
 
 /// The schedule of one health check: its interval, an offset that spreads many checks over that interval, and whether
 /// it is a command, because commands have lower limits.
 #[derive(Clone, Copy)]
-pub(super) struct Timing {
+pub(super) struct CheckTiming {
     interval_ms: u64,
-    /// If more than `CROWD` checks run when this one first starts, its second run comes this much earlier.
+    /// If more than `SPREAD_THRESHOLD` checks run when this one first starts, its second run comes this much earlier.
     spread_ms: u64,
     is_command: bool,
 }
 
 /// A repeating check in the scheduler, with the time of its next run.
-struct Planned {
-    timing: Timing,
+struct ScheduledCheck {
+    timing: CheckTiming,
     due_ms: u64,
     /// The time that the last check took.
     took_ms: Option<u64>,
 }
 
 /// Everything that the scheduler needs to run a health check once: the prober, the target and the timeout.
-pub(super) struct Attempt<P> {
+pub(super) struct CheckAttempt<P> {
     pub prober: P,
     pub service: String,
     pub check: Check,
@@ -111,9 +111,9 @@ pub(super) struct Attempt<P> {
 
 /// What has ended, as the scheduler reports it: a check, a wait for a heartbeat, or a recovery command.
 #[derive(Clone, Copy)]
-pub(super) enum Done {
+pub(super) enum SchedulerEvent {
     /// A probe has ended, or a heartbeat is overdue.
-    Checked(Checked),
+    Checked(CheckResult),
     /// A heartbeat came in time.
     Heartbeat,
     Recovered(Answer),
@@ -121,7 +121,7 @@ pub(super) enum Done {
 
 /// The result of one run of a health check: the answer, and how long it took.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Checked {
+pub(super) struct CheckResult {
     pub answer: Answer,
     pub took_ms: u64,
     /// The check began before the recovery command had ended.
@@ -131,32 +131,35 @@ pub(super) struct Checked {
 /// The class of a health check, which decides the concurrency limits that apply to it. Commands and slow checks have
 /// lower limits of their own, so that they leave room for quick checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Cost {
+pub(super) struct CheckClass {
     pub is_command: bool,
     pub is_slow: bool,
 }
 
-/// The number of running health checks of each [`Cost`], with which the scheduler enforces its concurrency limits. The
+/// The number of running health checks of each [`CheckClass`], with which the scheduler enforces its concurrency limits. The
 /// indexes are `is_command` and then `is_slow`.
 #[derive(Default)]
-pub(super) struct Load([[usize; 2]; 2]);
+pub(super) struct RunningChecks([[usize; 2]; 2]);
 
-impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
+impl<H: Host, K: Ord + Clone + Send + 'static> CheckScheduler<H, K> {
     pub fn new(host: H) -> Self {
         let (planned, waiting, running, recovering, load) = Default::default();
-        Self { host, planned, waiting, running, recovering, load, jobs: Jobs::new() }
+        Self { host, scheduled: planned, waiting, running, recovering, running_counts: load, jobs: JobSet::new() }
     }
 
     /// Plans a check that is due now, and then repeats. Ends the earlier check with this key.
-    pub fn plan(&mut self, key: K, timing: Timing) {
+    pub fn schedule(&mut self, key: K, timing: CheckTiming) {
         self.cancel(&key);
-        self.insert(key, Planned { timing, due_ms: self.host.now().mono_ms(), took_ms: None });
+        self.insert(key, ScheduledCheck { timing, due_ms: self.host.now().mono_ms(), took_ms: None });
     }
 
     /// Lets a check run as soon as possible.
-    pub fn hurry(&mut self, key: &K) {
+    pub fn make_due_now(&mut self, key: &K) {
         if let Some(planned) = self.remove(key) {
-            self.insert(key.clone(), Planned { due_ms: planned.due_ms.min(self.host.now().mono_ms()), ..planned });
+            self.insert(
+                key.clone(),
+                ScheduledCheck { due_ms: planned.due_ms.min(self.host.now().mono_ms()), ..planned },
+            );
         }
     }
 
@@ -169,21 +172,21 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
 
     /// Ends the planned checks for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(&K) -> bool) {
-        let ended: Vec<K> = self.planned.keys().filter(|key| !keep(key)).cloned().collect();
+        let ended: Vec<K> = self.scheduled.keys().filter(|key| !keep(key)).cloned().collect();
         ended.iter().for_each(|key| self.cancel(key));
     }
 
     /// Starts the checks that are due, as far as the limits allow. Ends a check for which `attempt` returns `None`.
     /// Returns the time until the next check is due, in ms.
-    pub fn start_due<P: Prober>(&mut self, attempt: impl Fn(&K) -> Option<Attempt<P>>) -> u64 {
+    pub fn start_due<P: Prober>(&mut self, attempt: impl Fn(&K) -> Option<CheckAttempt<P>>) -> u64 {
         let now_ms = self.host.now().mono_ms();
         while let Some(key) = self.next_to_start(now_ms) {
             if let (Some(planned), Some(attempt)) = (self.remove(&key), attempt(&key)) {
                 self.start(key, planned, attempt, now_ms);
             }
         }
-        let next = |cost: Cost| self.waiting.range((cost, now_ms + 1)..=(cost, u64::MAX)).next();
-        Cost::ALL.into_iter().filter_map(next).map(|((_, due_ms), _)| due_ms - now_ms).min().unwrap_or(u64::MAX)
+        let next = |cost: CheckClass| self.waiting.range((cost, now_ms + 1)..=(cost, u64::MAX)).next();
+        CheckClass::ALL.into_iter().filter_map(next).map(|((_, due_ms), _)| due_ms - now_ms).min().unwrap_or(u64::MAX)
     }
 
     /// Waits for one heartbeat. The time in which this node is frozen does not count, because it could not take one.
@@ -194,86 +197,90 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
         was_recovering: bool,
         heartbeat: impl Future<Output = ()> + Send + 'static,
     ) {
-        let expired = Done::Checked(Checked { answer: CheckOutcome::Expired.into(), took_ms: 0, was_recovering });
+        let expired =
+            SchedulerEvent::Checked(CheckResult { answer: CheckOutcome::Expired.into(), took_ms: 0, was_recovering });
         let host = self.host.clone();
         let of_job = key.clone();
-        let wait = async move { (of_job, within(&host, ttl, heartbeat).await.map_or(expired, |()| Done::Heartbeat)) };
+        let wait = async move {
+            (of_job, within(&host, ttl, heartbeat).await.map_or(expired, |()| SchedulerEvent::Heartbeat))
+        };
         self.running.insert(key, self.jobs.start(wait));
     }
 
     /// True if the limit allows one more recovery command, and none runs for this key.
-    pub fn may_recover(&self, key: &K) -> bool {
+    pub fn can_start_recovery(&self, key: &K) -> bool {
         self.recovering.len() < RECOVERIES_AT_ONCE_MAX && !self.recovering.contains(key)
     }
 
-    /// Starts a recovery command. Ask `may_recover` first.
-    pub fn recover(&mut self, key: K, prober: impl Prober, service: &str, command: &str) {
+    /// Starts a recovery command. Ask `can_start_recovery` first.
+    pub fn start_recovery(&mut self, key: K, prober: impl Prober, service: &str, command: &str) {
         let host = self.host.clone();
         let service = service.to_owned();
         let command = command.to_owned();
         self.recovering.insert(key.clone());
         self.jobs.start(async move {
             let answer = within(&host, Duration::from_millis(RECOVERY_MS_MAX), prober.recover(&service, &command));
-            (key, Done::Recovered(answer.await.unwrap_or(CheckOutcome::TimedOut.into())))
+            (key, SchedulerEvent::Recovered(answer.await.unwrap_or(CheckOutcome::TimedOut.into())))
         });
     }
 
     /// Waits until a check, a wait for a heartbeat or a recovery command ends.
-    pub async fn next_done(&mut self) -> (K, Done) {
+    pub async fn next_done(&mut self) -> (K, SchedulerEvent) {
         let (key, done) = self.jobs.next_done().await;
-        if let Done::Recovered(_) = done {
+        if let SchedulerEvent::Recovered(_) = done {
             self.recovering.remove(&key);
-        } else if let ((Some(planned), _), Done::Checked(checked)) = (self.stop(&key), done) {
-            self.insert(key.clone(), Planned { took_ms: Some(checked.took_ms), ..planned });
+        } else if let ((Some(planned), _), SchedulerEvent::Checked(checked)) = (self.stop(&key), done) {
+            self.insert(key.clone(), ScheduledCheck { took_ms: Some(checked.took_ms), ..planned });
         }
         (key, done)
     }
 
     /// The due check that has waited longest, among those that the limits allow.
     fn next_to_start(&self, now_ms: u64) -> Option<K> {
-        let first = |cost: Cost| self.waiting.range((cost, 0)..=(cost, now_ms)).next();
-        let firsts = Cost::ALL.into_iter().filter(|cost| self.load.allows(*cost)).filter_map(first);
+        let first = |cost: CheckClass| self.waiting.range((cost, 0)..=(cost, now_ms)).next();
+        let firsts = CheckClass::ALL.into_iter().filter(|cost| self.running_counts.allows(*cost)).filter_map(first);
         firsts.filter_map(|((_, due_ms), keys)| Some((due_ms, keys.first()?))).min().map(|(_, key)| key.clone())
     }
 
-    fn start<P: Prober>(&mut self, key: K, planned: Planned, attempt: Attempt<P>, now_ms: u64) {
-        self.load.add(planned.cost());
+    fn start<P: Prober>(&mut self, key: K, planned: ScheduledCheck, attempt: CheckAttempt<P>, now_ms: u64) {
+        self.running_counts.add(planned.class());
         let mut wait_ms = planned.timing.interval_ms;
         // After a start or a takeover, all checks are due at once. Spread their next runs over the interval.
-        if planned.took_ms.is_none() && self.load.checks() > CROWD {
+        if planned.took_ms.is_none() && self.running_counts.total() > SPREAD_THRESHOLD {
             wait_ms -= planned.timing.spread_ms;
         }
         if self.host.planted(Mutant::ChecksSkipped) {
             wait_ms *= 2;
         }
-        let attempt = Attempt { was_recovering: attempt.was_recovering || self.recovering.contains(&key), ..attempt };
+        let attempt =
+            CheckAttempt { was_recovering: attempt.was_recovering || self.recovering.contains(&key), ..attempt };
         let host = self.host.clone();
         let of_job = key.clone();
-        let job = self.jobs.start(async move { (of_job, Done::Checked(attempt.run(&host).await)) });
+        let job = self.jobs.start(async move { (of_job, SchedulerEvent::Checked(attempt.run(&host).await)) });
         self.running.insert(key.clone(), job);
-        self.insert(key, Planned { due_ms: now_ms + wait_ms, ..planned });
+        self.insert(key, ScheduledCheck { due_ms: now_ms + wait_ms, ..planned });
     }
 
     /// Forgets a check, and frees its place under the limits.
-    fn stop(&mut self, key: &K) -> (Option<Planned>, Option<JobId>) {
+    fn stop(&mut self, key: &K) -> (Option<ScheduledCheck>, Option<JobId>) {
         let planned = self.remove(key);
         let job = self.running.remove(key);
         if let (Some(planned), Some(_)) = (&planned, job) {
-            self.load.remove(planned.cost());
+            self.running_counts.remove(planned.class());
         }
         (planned, job)
     }
 
-    fn insert(&mut self, key: K, planned: Planned) {
+    fn insert(&mut self, key: K, planned: ScheduledCheck) {
         if !self.running.contains_key(&key) {
-            self.waiting.entry((planned.cost(), planned.due_ms)).or_default().insert(key.clone());
+            self.waiting.entry((planned.class(), planned.due_ms)).or_default().insert(key.clone());
         }
-        self.planned.insert(key, planned);
+        self.scheduled.insert(key, planned);
     }
 
-    fn remove(&mut self, key: &K) -> Option<Planned> {
-        let planned = self.planned.remove(key)?;
-        let place = (planned.cost(), planned.due_ms);
+    fn remove(&mut self, key: &K) -> Option<ScheduledCheck> {
+        let planned = self.scheduled.remove(key)?;
+        let place = (planned.class(), planned.due_ms);
         if self.waiting.get_mut(&place).is_some_and(|keys| keys.remove(key) && keys.is_empty()) {
             self.waiting.remove(&place);
         }
@@ -281,7 +288,7 @@ impl<H: Host, K: Ord + Clone + Send + 'static> Scheduler<H, K> {
     }
 }
 
-impl Timing {
+impl CheckTiming {
     /// Checks with different names are spread differently.
     pub fn new(name: &str, check: &Check, interval_ms: u64) -> Self {
         let spread_ms = xxh3_64(name.as_bytes()) % interval_ms;
@@ -290,24 +297,27 @@ impl Timing {
     }
 }
 
-impl Planned {
-    fn cost(&self) -> Cost {
-        Cost { is_command: self.timing.is_command, is_slow: self.took_ms.is_none_or(|took_ms| took_ms > QUICK_MS) }
+impl ScheduledCheck {
+    fn class(&self) -> CheckClass {
+        CheckClass {
+            is_command: self.timing.is_command,
+            is_slow: self.took_ms.is_none_or(|took_ms| took_ms > QUICK_MS),
+        }
     }
 }
 
-impl<P: Prober> Attempt<P> {
-    async fn run(self, host: &impl Host) -> Checked {
-        let began = host.clock();
+impl<P: Prober> CheckAttempt<P> {
+    async fn run(self, host: &impl Host) -> CheckResult {
+        let began = host.monotonic_now();
         let timeout = Duration::from_millis(self.timeout_ms);
         let answer = within(host, timeout, self.prober.check(&self.service, &self.check, self.is_owner)).await;
         let answer = answer.unwrap_or_else(|| self.prober.explain_timeout(&self.check, timeout).into());
-        let took: Duration = host.clock() - began;
-        Checked { answer, took_ms: took.as_millis() as u64, was_recovering: self.was_recovering }
+        let took: Duration = host.monotonic_now() - began;
+        CheckResult { answer, took_ms: took.as_millis() as u64, was_recovering: self.was_recovering }
     }
 }
 
-impl Cost {
+impl CheckClass {
     const ALL: [Self; 4] = [
         Self { is_command: false, is_slow: false },
         Self { is_command: false, is_slow: true },
@@ -316,26 +326,26 @@ impl Cost {
     ];
 }
 
-impl Load {
-    pub fn checks(&self) -> usize {
+impl RunningChecks {
+    pub fn total(&self) -> usize {
         self.0.as_flattened().iter().sum()
     }
 
     /// True if the limits allow one more check.
-    pub fn allows(&self, Cost { is_command, is_slow }: Cost) -> bool {
+    pub fn allows(&self, CheckClass { is_command, is_slow }: CheckClass) -> bool {
         let [[_, slow_connections], [quick_commands, slow_commands]] = self.0;
-        let is_full = self.checks() >= CHECKS_AT_ONCE_MAX
+        let is_full = self.total() >= CHECKS_AT_ONCE_MAX
             || is_slow && slow_connections + slow_commands >= SLOW_CHECKS_AT_ONCE_MAX
             || is_command && quick_commands + slow_commands >= COMMANDS_AT_ONCE_MAX
             || is_slow && is_command && slow_commands >= SLOW_COMMANDS_AT_ONCE_MAX;
         !is_full
     }
 
-    pub fn add(&mut self, cost: Cost) {
+    pub fn add(&mut self, cost: CheckClass) {
         self.0[usize::from(cost.is_command)][usize::from(cost.is_slow)] += 1;
     }
 
-    fn remove(&mut self, cost: Cost) {
+    fn remove(&mut self, cost: CheckClass) {
         self.0[usize::from(cost.is_command)][usize::from(cost.is_slow)] -= 1;
     }
 }

@@ -8,7 +8,7 @@ pub use folkmoot_base::services::{Check, ServiceSpec, split_host};
 use folkmoot_core::document::AddressError;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::breaker::Thresholds;
+use super::breaker::BreakerSettings;
 use super::status::SERVICES_MAX;
 use crate::broken_as_write_error;
 use crate::name::{NameError, check_name, shortened};
@@ -103,7 +103,7 @@ pub fn precedence(spec: &ServiceSpec, service: &str, node: &str) -> Option<u64> 
 }
 
 /// A hash of the check and the owner. If either changes, older reports no longer count.
-pub(super) fn subject_of(spec: &ServiceSpec) -> u32 {
+pub(super) fn subject_hash(spec: &ServiceSpec) -> u32 {
     let owner = xxh3_64(spec.owner.as_deref().unwrap_or_default().as_bytes());
     xxh3_64_with_seed(spec.check.to_string().as_bytes(), owner) as u32
 }
@@ -117,7 +117,7 @@ pub(super) fn validate(spec: &ServiceSpec) -> Result<(), ServiceError> {
     }
     spec.recover.iter().try_for_each(|name| check_name("a command", name))?;
     let standbys = spec.standbys.as_deref().unwrap_or_default();
-    Thresholds::from(spec).validate()?;
+    BreakerSettings::from(spec).validate()?;
     check_range("the timeout in ms", spec.timeout_ms(), 1..=TIMEOUT_MS_MAX.min(spec.interval_ms))?;
     check_range("the number of standbys", standbys.len() as u64, 0..=STANDBYS_MAX as u64)?;
     check_name("the owner", spec.owner.as_deref().unwrap_or_default())?;

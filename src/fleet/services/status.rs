@@ -8,14 +8,14 @@ use std::sync::Arc;
 pub use folkmoot_base::services::{Health, LastCheck, Service};
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::{FieldKind, map};
-use folkmoot_core::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
+use folkmoot_core::document::{Address, CellKey, Document, Edit, FieldReadResult, builtin, exists};
 use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::Answer;
 use super::breaker::{Breaker, BreakerState};
-use super::spec::{ServiceError, ServiceSpec, precedence, subject_of, validate};
+use super::spec::{ServiceError, ServiceSpec, precedence, subject_hash, validate};
 use crate::name::check_name;
 
 /// The collection with one document for each service.
@@ -29,10 +29,10 @@ pub const SERVICES_MAX: usize = 1_000;
 /// The latest result of one node's health checks of a service, with the state of its circuit breaker, as the node
 /// publishes it in the service's document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Report {
+pub(super) struct HealthReport {
     /// Higher than the number of every report that the writer knew.
     pub n: u64,
-    /// A hash of the check and the owner to which this report applies. See `subject_of`.
+    /// A hash of the check and the owner to which this report applies. See `subject_hash`.
     pub subject: u32,
     pub at_ms: u64,
     pub took_ms: u64,
@@ -50,9 +50,9 @@ pub(super) struct Report {
     pub stands: bool,
 }
 
-impl Report {
+impl HealthReport {
     /// True if both say the same about the service.
-    fn is_like(&self, other: &Self) -> bool {
+    fn has_same_status(&self, other: &Self) -> bool {
         let content = |it: &Self| {
             let Breaker { state, failures, openings, wait_ms, .. } = it.breaker;
             (it.subject, it.answer, it.health, it.is_new, it.lacks_recovery, (state, failures, openings, wait_ms))
@@ -64,19 +64,19 @@ impl Report {
 /// The parsed document of a service: its definition, and each node's latest report of its health check. Reports about
 /// an earlier check or owner are left out.
 #[derive(Debug)]
-pub(super) struct Record {
+pub(super) struct ServiceRecord {
     pub address: Address,
     pub spec: ServiceSpec,
     /// Each node's report, and the time in ms since it was last known to hold.
-    pub reports: BTreeMap<String, (Report, u64)>,
+    pub reports: BTreeMap<String, (HealthReport, u64)>,
     /// For the reports that stand: the process that wrote each, and its age in ms.
     pub standing: BTreeMap<String, (ReplicaId, u64)>,
 }
 
 /// Reads a service from its document on this node.
 pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Service, ServiceError> {
-    let record = Record::read(replica, address, now)?;
-    let shown = record.shown();
+    let record = ServiceRecord::read(replica, address, now)?;
+    let shown = record.effective_report();
     let breaker = shown.map(|(_, report, _)| report.breaker).unwrap_or_default();
     Ok(Service {
         name: address.id().to_owned(),
@@ -87,8 +87,8 @@ pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Se
         lacks_recovery: shown.is_some_and(|(_, report, _)| report.lacks_recovery),
         failures: breaker.failures,
         backoff_ms: (breaker.state == BreakerState::Open).then_some(breaker.wait_ms),
-        last_check: shown.map(|(node, Report { at_ms, took_ms, answer, .. }, age_ms)| {
-            let standing = record.standing.get(node).filter(|(writer, _)| replica.membership().is_at_work(writer));
+        last_check: shown.map(|(node, HealthReport { at_ms, took_ms, answer, .. }, age_ms)| {
+            let standing = record.standing.get(node).filter(|(writer, _)| replica.membership().is_live(writer));
             let (age_ms, repeats) = standing.map_or((age_ms, false), |(_, age_ms)| (*age_ms, true));
             LastCheck { node: node.to_owned(), at_ms, age_ms, took_ms, answer, repeats }
         }),
@@ -96,7 +96,7 @@ pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Se
     })
 }
 
-impl Record {
+impl ServiceRecord {
     pub fn read(replica: &Replica, address: &Address, now: Now) -> Result<Self, ServiceError> {
         let name = || address.id().to_owned();
         let (document, spec) = field(replica, address, SPEC).ok_or_else(|| ServiceError::NotFound(name()))?;
@@ -105,37 +105,37 @@ impl Record {
             |cause: String| ServiceError::Unreadable { name: name(), cause: cause.chars().take(200).collect() };
         let spec = ServiceSpec::deserialize(spec).map_err(|error| unreadable(error.to_string()))?;
         validate(&spec).map_err(|error| unreadable(error.to_string()))?;
-        let subject = subject_of(&spec);
+        let subject = subject_hash(&spec);
         let mut standing = BTreeMap::new();
-        let reports = entries(replica, address, REPORTS).into_iter().filter_map(|(node, report)| {
-            let report = Report::deserialize(report).ok().filter(|report| report.subject == subject)?;
+        let reports = map_entries(replica, address, REPORTS).into_iter().filter_map(|(node, report)| {
+            let report = HealthReport::deserialize(report).ok().filter(|report| report.subject == subject)?;
             let sub = map::encode_key(FieldKind::Lww, &node);
             let cell = document.cell(&CellKey { field: REPORTS, tag: FieldKind::Map.tag(), sub: &sub }.encode())?;
-            let age_ms = replica.arrivals().cell_age_ms(cell, now)?;
+            let age_ms = replica.arrival_times().cell_age_ms(cell, now)?;
             // A copy of an old report would look fresh. So a report counts only if its own node wrote it.
-            let mut writers = cell.valued().map(|entry| replica.state().replica_table().id(entry.dot.slot()));
+            let mut writers = cell.live_entries().map(|entry| replica.state().replica_table().id(entry.dot.slot()));
             if !writers.all(|writer| replica.members().get(&writer.node).is_none_or(|member| member.name == node)) {
                 return None;
             }
-            let newest = cell.valued().max_by_key(|entry| entry.at).filter(|_| report.stands);
+            let newest = cell.live_entries().max_by_key(|entry| entry.at).filter(|_| report.stands);
             let writer = newest.map(|entry| *replica.state().replica_table().id(entry.dot.slot()));
             standing.extend(writer.map(|writer| (node.clone(), (writer, age_ms))));
-            let off_work_ms = writer.and_then(|writer| replica.membership().off_work_ms(&writer, now));
+            let off_work_ms = writer.and_then(|writer| replica.membership().not_live_for_ms(&writer, now));
             Some((node, (report, off_work_ms.map_or(age_ms, |ms| ms.min(age_ms)))))
         });
         Ok(Self { address: address.clone(), reports: reports.collect(), standing, spec })
     }
 
     /// The report of this process, if it stands.
-    pub fn own_standing(&self, replica: &Replica) -> Option<Report> {
+    pub fn own_standing_report(&self, replica: &Replica) -> Option<HealthReport> {
         let me = &replica.config().name;
         self.standing.get(me).filter(|(writer, _)| *writer == replica.id())?;
         self.reports.get(me).map(|(report, _)| *report)
     }
 
     /// The edit that retracts the standing report of this process, so that the report becomes stale with age.
-    pub fn retract(&self, replica: &Replica) -> Option<Edit> {
-        let value = json!(Report { stands: false, ..self.own_standing(replica)? });
+    pub fn plan_retraction(&self, replica: &Replica) -> Option<Edit> {
+        let value = json!(HealthReport { stands: false, ..self.own_standing_report(replica)? });
         Some(Edit::SetKey { field: REPORTS.into(), key: replica.config().name.clone(), value })
     }
 
@@ -151,7 +151,7 @@ impl Record {
     }
 
     /// The report that readers see, with its node and its age. If all reports are stale, readers see the latest one.
-    pub fn shown(&self) -> Option<(&str, Report, u64)> {
+    pub fn effective_report(&self) -> Option<(&str, HealthReport, u64)> {
         let all = self.reports.iter().map(|(node, (report, age_ms))| (node.as_str(), *report, *age_ms));
         all.min_by_key(|(node, report, age_ms)| {
             let is_stale = *age_ms > self.spec.stale_after_ms();
@@ -161,12 +161,13 @@ impl Record {
 
     /// Returns the edits that replace the report of a node, and remove the stale reports of other nodes. A
     /// report that still stands is not replaced.
-    pub fn publish(&self, replica: &Replica, node: &str, report: Report) -> Vec<Edit> {
+    pub fn plan_report(&self, replica: &Replica, node: &str, report: HealthReport) -> Vec<Edit> {
         let is_fresh = |other: &str| self.reports.get(other).is_some_and(|(_, age)| *age <= self.spec.stale_after_ms());
-        let old = entries(replica, &self.address, REPORTS).into_iter().filter(|(key, _)| key != node && !is_fresh(key));
+        let old =
+            map_entries(replica, &self.address, REPORTS).into_iter().filter(|(key, _)| key != node && !is_fresh(key));
         let n = self.reports.values().map(|(report, _)| report.n).max().unwrap_or_default().saturating_add(1);
-        let report = Report { n, stands: true, ..report };
-        let is_new = !self.own_standing(replica).is_some_and(|own| own.is_like(&report));
+        let report = HealthReport { n, stands: true, ..report };
+        let is_new = !self.own_standing_report(replica).is_some_and(|own| own.has_same_status(&report));
         let own = is_new.then(|| Edit::SetKey { field: REPORTS.into(), key: node.to_owned(), value: json!(report) });
         old.map(|(key, _)| Edit::UnsetKey { field: REPORTS.into(), key }).chain(own).collect()
     }
@@ -188,7 +189,8 @@ pub fn is_service(replica: &Replica, name: &str) -> bool {
 pub fn names(replica: &Replica) -> Vec<Arc<str>> {
     let mut services: Vec<_> = replica.state().visible_in(COLLECTION).filter(|(_, it)| has_check(it)).collect();
     if services.len() > SERVICES_MAX {
-        let defined = |it: &Document| it.cells_of(SPEC).flat_map(|cell| cell.valued()).map(|entry| entry.at).max();
+        let defined =
+            |it: &Document| it.cells_of(SPEC).flat_map(|cell| cell.live_entries()).map(|entry| entry.at).max();
         services.sort_by_cached_key(|(_, document)| defined(document));
         services.truncate(SERVICES_MAX);
         services.sort_by_key(|(name, _)| *name);
@@ -197,13 +199,18 @@ pub fn names(replica: &Replica) -> Vec<Arc<str>> {
 }
 
 /// Returns the edit that defines a service, or replaces its definition.
-pub fn define(replica: &Replica, address: &Address, spec: &ServiceSpec, now: Now) -> Result<Edit, ServiceError> {
+pub fn plan_definition(
+    replica: &Replica,
+    address: &Address,
+    spec: &ServiceSpec,
+    now: Now,
+) -> Result<Edit, ServiceError> {
     let me = &replica.config().name;
-    let known = || Record::read(replica, address, now).ok()?.spec.owner;
+    let known = || ServiceRecord::read(replica, address, now).ok()?.spec.owner;
     let owner = spec.owner.clone().or_else(known).unwrap_or_else(|| me.clone());
     let complete = ServiceSpec { owner: Some(owner), ..spec.clone() };
     validate(&complete)?;
-    let is_member = |node: &String| node == me || replica.members().current().any(|(_, it)| it.name == *node);
+    let is_member = |node: &String| node == me || replica.members().present_entries().any(|(_, it)| it.name == *node);
     if let Some(stranger) = spec.owner.iter().chain(spec.standbys.iter().flatten()).find(|node| !is_member(node)) {
         return Err(ServiceError::NoMember(stranger.clone()));
     }
@@ -214,7 +221,7 @@ pub fn define(replica: &Replica, address: &Address, spec: &ServiceSpec, now: Now
 }
 
 /// The entries of a map field, sorted by key.
-pub(super) fn entries(replica: &Replica, address: &Address, name: &str) -> Map<String, Json> {
+pub(super) fn map_entries(replica: &Replica, address: &Address, name: &str) -> Map<String, Json> {
     match field(replica, address, name) {
         Some((_, Json::Object(entries))) => entries,
         _ => Map::new(),
@@ -222,16 +229,16 @@ pub(super) fn entries(replica: &Replica, address: &Address, name: &str) -> Map<S
 }
 
 fn has_check(document: &Document) -> bool {
-    exists(document) && document.cells_of(SPEC).any(|cell| cell.valued().next().is_some())
+    exists(document) && document.cells_of(SPEC).any(|cell| cell.live_entries().next().is_some())
 }
 
 /// Reads one field. Every node reads every report, so this avoids decoding the events each time.
 fn field<'a>(replica: &'a Replica, address: &Address, name: &str) -> Option<(&'a Document, Json)> {
     let document = replica.state().document(address.as_str()).filter(|document| exists(document))?;
-    let value = match FieldValue::of(document, name, builtin(COLLECTION)?, replica.state().replica_table()) {
-        FieldValue::Missing => None,
-        FieldValue::Plain(value) => Some(value),
-        FieldValue::Contested => replica.view(address.as_str())?.fields.remove(name),
+    let value = match FieldReadResult::of(document, name, builtin(COLLECTION)?, replica.state().replica_table()) {
+        FieldReadResult::Missing => None,
+        FieldReadResult::Plain(value) => Some(value),
+        FieldReadResult::Contested => replica.view(address.as_str())?.fields.remove(name),
     };
     Some((document, value?))
 }

@@ -4,10 +4,10 @@ use serde_json::json;
 
 use super::breaker::Breaker;
 use super::events::append;
-use super::scheduler::{Checked, Cost, Load};
+use super::scheduler::{CheckClass, CheckResult, RunningChecks};
 use super::spec::precedence;
-use super::status::Record;
-use super::watcher::Watcher;
+use super::status::ServiceRecord;
+use super::watcher::ServiceWatcher;
 use super::*;
 
 const WEB: &str = "services/web";
@@ -24,7 +24,7 @@ fn states(spec: &ServiceSpec, results: &str) -> String {
             '+' => breaker.on_pass(spec),
             '-' => breaker.on_failure(spec, false),
             'r' => breaker.on_failure(spec, true),
-            _ => breaker.interrupt(),
+            _ => breaker.reset_counts(),
         }
         match breaker.state {
             BreakerState::Closed => '.',
@@ -67,7 +67,7 @@ fn after_a_gap_one_pass_closes_the_breaker() {
 #[test]
 fn a_wrong_definition_is_refused_with_its_cause() {
     let cluster = TestCluster::new(2);
-    let error = |spec| define(cluster.replica(0), &address("web").unwrap(), &spec, cluster.now).unwrap_err();
+    let error = |spec| plan_definition(cluster.replica(0), &address("web").unwrap(), &spec, cluster.now).unwrap_err();
     for url in ["ftp://a/", "http://", "http://me:secret@a/", "http://a:0/", "http://a b/", "http://a\\@b/"] {
         assert_eq!(error(ServiceSpec::new(Check::Http(url.into()))), ServiceError::Url, "{url}");
     }
@@ -97,9 +97,10 @@ fn a_node_without_a_quorum_counts_refusals_but_not_timeouts() {
     let health = |cluster: &TestCluster, outcome: CheckOutcome| {
         let replica = cluster.replica(0);
         let now = cluster.now;
-        let mut watcher = Watcher::new(Record::read(replica, &address("web").unwrap(), now).unwrap(), now);
+        let mut watcher =
+            ServiceWatcher::new(ServiceRecord::read(replica, &address("web").unwrap(), now).unwrap(), now);
         watcher.begin_if_due(replica, now);
-        let checked = Checked { answer: outcome.into(), took_ms: 1, was_recovering: false };
+        let checked = CheckResult { answer: outcome.into(), took_ms: 1, was_recovering: false };
         watcher.on_checked(checked, replica, now).unwrap().0.health
     };
     assert_eq!(health(&cluster, CheckOutcome::TimedOut), Health::Failing);
@@ -128,7 +129,7 @@ fn a_service_keeps_its_latest_events_in_order_whatever_the_clock_says() {
 fn the_number_of_services_is_limited() {
     let mut cluster = TestCluster::new(1);
     (0..SERVICES_MAX).for_each(|n| cluster.put(0, &format!("services/{n}"), json!({ "health_check": n })));
-    let defined = |name| define(cluster.replica(0), &address(name).unwrap(), &spec(), cluster.now).map(drop);
+    let defined = |name| plan_definition(cluster.replica(0), &address(name).unwrap(), &spec(), cluster.now).map(drop);
     assert_eq!((defined("7"), defined("web")), (Ok(()), Err(ServiceError::TooMany)));
 
     // A plain write can exceed the limit. This name comes first, but it must not displace another service.
@@ -139,15 +140,15 @@ fn the_number_of_services_is_limited() {
 
 #[test]
 fn slow_checks_leave_places_for_quick_checks() {
-    let mut load = Load::default();
+    let mut load = RunningChecks::default();
     let mut fill = |is_command, is_slow| {
-        let cost = Cost { is_command, is_slow };
-        let before = load.checks();
+        let cost = CheckClass { is_command, is_slow };
+        let before = load.total();
         while load.allows(cost) {
             load.add(cost);
         }
-        load.checks() - before
+        load.total() - before
     };
     assert_eq!([fill(true, true), fill(true, false), fill(false, true), fill(false, false)], [12, 4, 163, 21]);
-    assert_eq!(load.checks(), CHECKS_AT_ONCE_MAX);
+    assert_eq!(load.total(), CHECKS_AT_ONCE_MAX);
 }

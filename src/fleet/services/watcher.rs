@@ -17,26 +17,26 @@ use folkmoot_core::engine::{Now, Replica};
 use super::CheckOutcome;
 use super::breaker::{Breaker, BreakerState};
 use super::events::{EventKind, ServiceEvent};
-use super::scheduler::Checked;
-use super::spec::{precedence, subject_of};
-use super::status::{Health, Record, Report};
+use super::scheduler::CheckResult;
+use super::spec::{precedence, subject_hash};
+use super::status::{Health, HealthReport, ServiceRecord};
 
 /// This node's state for one service: the service's document, the timer for a takeover, and the duty to check it.
 #[derive(Debug)]
-pub(super) struct Watcher {
-    pub record: Record,
+pub(super) struct ServiceWatcher {
+    pub record: ServiceRecord,
     /// The last time at which a report of another node arrived, or still stood.
-    heard_ms: u64,
+    peer_report_ms: u64,
     /// The time at which this standby takes over. It is computed when the last report becomes stale.
     takeover_ms: Option<u64>,
     /// Set while this node checks the service.
-    pub duty: Option<Duty>,
+    pub duty: Option<CheckDuty>,
 }
 
 /// The state that this node keeps while it is responsible for checking a service, as its owner or as a standby that has
 /// taken over: the breaker, the last report, and the work that the monitor must still start.
 #[derive(Debug)]
-pub(super) struct Duty {
+pub(super) struct CheckDuty {
     /// The scheduler does not know this duty yet. A check that ends meanwhile belongs to an earlier duty.
     pub is_new: bool,
     /// The next check must run at once, and the scheduler does not know it yet.
@@ -46,7 +46,7 @@ pub(super) struct Duty {
     /// The events for the next report.
     pub events: Vec<ServiceEvent>,
     /// The last report of this duty that needed a write.
-    published: Option<Report>,
+    published: Option<HealthReport>,
     /// The time of the last check that had a report.
     reported_ms: u64,
     /// The earliest time at which this node may check early, to replace a report that a client has overwritten.
@@ -58,13 +58,13 @@ pub(super) struct Duty {
     takes_over: bool,
 }
 
-impl Watcher {
-    pub fn new(record: Record, now: Now) -> Self {
-        Self { record, heard_ms: now.mono_ms(), takeover_ms: None, duty: None }
+impl ServiceWatcher {
+    pub fn new(record: ServiceRecord, now: Now) -> Self {
+        Self { record, peer_report_ms: now.mono_ms(), takeover_ms: None, duty: None }
     }
 
     /// Reads the changed document. A standby stops checking when a node with a better rank reports.
-    pub fn update(&mut self, record: Record, me: &str, now: Now) {
+    pub fn update(&mut self, record: ServiceRecord, me: &str, now: Now) {
         if record.spec != self.record.spec {
             return *self = Self::new(record, now);
         }
@@ -73,7 +73,7 @@ impl Watcher {
             if node == me || self.record.reports.get(node).is_some_and(|(known, _)| known == report) {
                 continue;
             }
-            self.heard_ms = now.mono_ms();
+            self.peer_report_ms = now.mono_ms();
             self.takeover_ms = None;
             if own_rank.is_some_and(|own| record.rank(node, report.health) < own) {
                 self.duty = None;
@@ -88,15 +88,15 @@ impl Watcher {
         let config = replica.config();
         self.follow_standing(replica, now);
         let is_owner = self.record.spec.is_owner(&config.name);
-        if self.duty.is_some() || !is_owner && !self.has_turn(replica, now) {
+        if self.duty.is_some() || !is_owner && !self.is_takeover_due(replica, now) {
             return;
         }
-        let shown = self.record.shown();
+        let shown = self.record.effective_report();
         let mut breaker = shown.map(|(_, report, _)| report.breaker).unwrap_or_default();
         if !config.hooks.planted(Mutant::FailuresAddedUp) {
-            breaker.interrupt();
+            breaker.reset_counts();
         }
-        self.duty = Some(Duty {
+        self.duty = Some(CheckDuty {
             is_new: true,
             is_urgent: false,
             wants_recovery: false,
@@ -117,9 +117,9 @@ impl Watcher {
         let me = &replica.config().name;
         let own_rank = self.duty.as_ref().filter(|_| !record.spec.is_owner(me)).map(|it| record.rank(me, it.health));
         for (node, (writer, _)) in record.standing.iter().filter(|(node, _)| *node != me) {
-            let Some(off_work_ms) = replica.membership().off_work_ms(writer, now) else { continue };
-            if now.mono_ms().saturating_sub(off_work_ms) > self.heard_ms {
-                self.heard_ms = now.mono_ms() - off_work_ms;
+            let Some(off_work_ms) = replica.membership().not_live_for_ms(writer, now) else { continue };
+            if now.mono_ms().saturating_sub(off_work_ms) > self.peer_report_ms {
+                self.peer_report_ms = now.mono_ms() - off_work_ms;
                 self.takeover_ms = None;
             }
             let rank = record.reports.get(node).map(|(report, _)| record.rank(node, report.health));
@@ -131,22 +131,27 @@ impl Watcher {
 
     /// True if the report of this node stands, although no check has confirmed it lately.
     pub fn must_retract(&self, replica: &Replica, now: Now) -> bool {
-        let is_confirmed = |duty: &Duty| now.mono_ms() < duty.reported_ms + self.record.spec.stale_after_ms();
-        !self.duty.as_ref().is_some_and(is_confirmed) && self.record.own_standing(replica).is_some()
+        let is_confirmed = |duty: &CheckDuty| now.mono_ms() < duty.reported_ms + self.record.spec.stale_after_ms();
+        !self.duty.as_ref().is_some_and(is_confirmed) && self.record.own_standing_report(replica).is_some()
     }
 
     /// The next time at which this node may have to take over, or to retract its report.
     pub fn due_ms(&self) -> u64 {
-        let since_ms = self.duty.as_ref().map_or(self.heard_ms, |duty| duty.reported_ms);
+        let since_ms = self.duty.as_ref().map_or(self.peer_report_ms, |duty| duty.reported_ms);
         self.takeover_ms.filter(|_| self.duty.is_none()).unwrap_or(since_ms + self.record.spec.stale_after_ms())
     }
 
     /// Applies the result of a check. Returns the report to publish, and the events.
-    pub fn on_checked(&mut self, checked: Checked, replica: &Replica, now: Now) -> Option<(Report, Vec<ServiceEvent>)> {
+    pub fn on_checked(
+        &mut self,
+        checked: CheckResult,
+        replica: &Replica,
+        now: Now,
+    ) -> Option<(HealthReport, Vec<ServiceEvent>)> {
         let duty = self.duty.as_mut()?;
         let spec = &self.record.spec;
         let me = &replica.config().name;
-        let Checked { answer, took_ms, was_recovering } = checked;
+        let CheckResult { answer, took_ms, was_recovering } = checked;
         let is_owner = spec.is_owner(me);
         let is_connected = || is_owner && spec.check.is_local() || replica.membership().has_quorum();
         let health = match answer.outcome {
@@ -162,7 +167,7 @@ impl Watcher {
         match health {
             Health::Healthy => duty.breaker.on_pass(spec),
             Health::Failing => duty.breaker.on_failure(spec, was_recovering),
-            _ => duty.breaker.interrupt(),
+            _ => duty.breaker.reset_counts(),
         }
         let breaker = duty.breaker;
         let half_opens = old_state == BreakerState::Open && breaker.state == BreakerState::HalfOpen;
@@ -182,18 +187,19 @@ impl Watcher {
         let backoff_ms = (breaker.state == BreakerState::Open).then_some(breaker.wait_ms);
         duty.events.extend(breaker_event(old_state, breaker.state).map(|kind| event(kind, None, backoff_ms)));
         let is_new = !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new);
-        let subject = subject_of(spec);
+        let subject = subject_hash(spec);
         let at_ms = now.wall_ms;
         let lacks_recovery = false;
         let stands = false;
-        let report = Report { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery, stands };
+        let report =
+            HealthReport { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery, stands };
         duty.published = Some(report);
         duty.reported_ms = now.mono_ms();
         Some((report, std::mem::take(&mut duty.events)))
     }
 
-    /// Call this after [`Watcher::on_checked`], with the report of this node that stands now.
-    pub fn on_published(&mut self, standing: Option<Report>) {
+    /// Call this after [`ServiceWatcher::on_checked`], with the report of this node that stands now.
+    pub fn on_published(&mut self, standing: Option<HealthReport>) {
         self.duty.iter_mut().for_each(|duty| duty.published = standing.or(duty.published));
     }
 
@@ -201,7 +207,7 @@ impl Watcher {
     /// once per interval, so that two nodes with the same name do not trigger each other's checks endlessly.
     fn repair_report(&mut self, me: &str, now: Now) {
         let Some(duty) = self.duty.as_mut().filter(|duty| now.mono_ms() >= duty.repair_ms) else { return };
-        let content = |it: &Report| (it.at_ms, it.answer, it.health, it.breaker.state, it.breaker.failures);
+        let content = |it: &HealthReport| (it.at_ms, it.answer, it.health, it.breaker.state, it.breaker.failures);
         let stored = self.record.reports.get(me).map(|(report, _)| content(report));
         if duty.published.as_ref().is_some_and(|published| Some(content(published)) != stored) {
             duty.is_urgent = true;
@@ -209,18 +215,18 @@ impl Watcher {
         }
     }
 
-    fn has_turn(&mut self, replica: &Replica, now: Now) -> bool {
+    fn is_takeover_due(&mut self, replica: &Replica, now: Now) -> bool {
         let spec = &self.record.spec;
         let service = self.record.address.id();
-        let is_stale = now.mono_ms() >= self.heard_ms + spec.stale_after_ms();
+        let is_stale = now.mono_ms() >= self.peer_report_ms + spec.stale_after_ms();
         if !is_stale || replica.config().hooks.planted(Mutant::NeverTakenOver) {
             return false;
         }
         let takeover_ms = *self.takeover_ms.get_or_insert_with(|| {
             let Some(own) = precedence(spec, service, &replica.config().name) else { return u64::MAX };
-            let members = replica.members().current().map(|(_, member)| member);
+            let members = replica.members().present_entries().map(|(_, member)| member);
             let places = members.filter_map(|member| precedence(spec, service, &member.name));
-            self.heard_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
+            self.peer_report_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
         });
         // The reports of the owner may be on their way to this node.
         now.mono_ms() >= takeover_ms && replica.membership().is_up_to_date(now)

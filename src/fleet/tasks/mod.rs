@@ -18,7 +18,7 @@ pub(crate) mod queue;
 pub mod queue_index;
 pub mod retention;
 mod task;
-pub mod working;
+pub mod workflow;
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
 use serde_json::{Map, Value as Json, json};
 pub use task::{Ended, Task, decision_of_backup, restored};
-pub use working::{Claim, Renewed, Tasks};
+pub use workflow::{Claim, Renewed, Tasks};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};

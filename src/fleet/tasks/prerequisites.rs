@@ -13,11 +13,11 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::session::SessionToken;
 use serde_json::{Map, Value as Json};
 
-use super::working::{address, read};
+use super::workflow::{address, read};
 use super::{Blocker, Task, TaskError, TaskState, Tasks, is_task};
 use crate::deciding::read_decided;
 use crate::handover::wait_until;
-use crate::host::{Host, fields};
+use crate::host::{Host, read_fields};
 
 /// The number of tasks that one task can wait for. Their results have at most 64 MiB together.
 pub const PREREQUISITES_MAX: usize = 1_000;
@@ -29,7 +29,7 @@ const COPIED_BYTES_MAX: usize = 64 << 10;
 /// What the worker that claims a task gets from the task's prerequisites: their results, and the writes that it must be
 /// able to read. Also lists the prerequisites that still block the task.
 #[derive(Debug, Default)]
-pub(super) struct Inputs {
+pub(super) struct TaskInputs {
     pub results: BTreeMap<String, Json>,
     /// What their workers had written.
     pub writes: SessionToken,
@@ -41,10 +41,10 @@ impl<H: Host> Tasks<H> {
     /// Checks the prerequisites of the new task `id`, and returns the results that it keeps a copy of.
     pub(super) async fn admit_prerequisites(&self, id: &str, after: &[String]) -> Result<Map<String, Json>, TaskError> {
         let wanted: BTreeSet<&str> = after.iter().map(String::as_str).collect();
-        if let Some(other) = self.with_index(|index| index.graph().first_behind(id, &wanted)) {
+        if let Some(other) = self.with_index(|index| index.graph().find_dependent(id, &wanted)) {
             return Err(TaskError::Circle { id: id.to_owned(), other });
         }
-        let deadline = self.host.clock() + ARRIVAL_WAIT;
+        let deadline = self.host.monotonic_now() + ARRIVAL_WAIT;
         let mut results = Map::new();
         let mut bytes = 0;
         for other in wanted {
@@ -62,8 +62,8 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Reads the prerequisites of a task from their documents.
-    pub(super) fn inputs(&self, task: &Task) -> Inputs {
-        let mut inputs = Inputs::default();
+    pub(super) fn inputs(&self, task: &Task) -> TaskInputs {
+        let mut inputs = TaskInputs::default();
         for id in &task.after {
             let other = self.prerequisite(id);
             let state = other.as_ref().map(|other| other.state);
@@ -111,7 +111,7 @@ impl<H: Host> Tasks<H> {
 
     /// A task whose retention has ended has lost its result, and so counts as deleted.
     fn prerequisite(&self, id: &str) -> Option<Task> {
-        let (fields, stale) = fields(&self.host, &address(id).ok().filter(|_| is_task(id))?)?;
+        let (fields, stale) = read_fields(&self.host, &address(id).ok().filter(|_| is_task(id))?)?;
         Some(read(&self.host, id, &fields, stale)).filter(|task| !task.is_expired())
     }
 }
@@ -119,7 +119,7 @@ impl<H: Host> Tasks<H> {
 /// The state of a prerequisite, as the tasks that wait for it see it: it is done, it can still be done, or it is stuck
 /// until somebody intervenes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outlook {
+pub(super) enum PrerequisiteState {
     Done,
     /// Workers can still complete it.
     Open,
@@ -130,20 +130,20 @@ pub(super) enum Outlook {
 /// Counts the prerequisites of one task that are not done, and how many of those are stuck. The task is blocked while
 /// `undone` is above 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Awaited {
+pub(super) struct PrerequisiteCounts {
     pub undone: u32,
     pub stuck: u32,
 }
 
-impl Awaited {
-    pub fn add(&mut self, outlook: Outlook) {
-        self.undone += u32::from(outlook != Outlook::Done);
-        self.stuck += u32::from(outlook == Outlook::Stuck);
+impl PrerequisiteCounts {
+    pub fn add(&mut self, outlook: PrerequisiteState) {
+        self.undone += u32::from(outlook != PrerequisiteState::Done);
+        self.stuck += u32::from(outlook == PrerequisiteState::Stuck);
     }
 
-    pub fn remove(&mut self, outlook: Outlook) {
-        self.undone -= u32::from(outlook != Outlook::Done);
-        self.stuck -= u32::from(outlook == Outlook::Stuck);
+    pub fn remove(&mut self, outlook: PrerequisiteState) {
+        self.undone -= u32::from(outlook != PrerequisiteState::Done);
+        self.stuck -= u32::from(outlook == PrerequisiteState::Stuck);
     }
 }
 
@@ -153,12 +153,12 @@ pub(super) type Edges = BTreeMap<Arc<str>, bool>;
 
 /// The dependency graph of the tasks. It links each task that is not done with its prerequisites, in both directions.
 #[derive(Debug, Default)]
-pub(super) struct Graph {
+pub(super) struct DependencyGraph {
     prerequisites: BTreeMap<Arc<str>, Edges>,
     dependents: BTreeMap<Arc<str>, Edges>,
 }
 
-impl Graph {
+impl DependencyGraph {
     pub fn edges_of(task: &Task) -> Edges {
         let after = task.after.iter().filter(|_| task.state != TaskState::Done);
         after.map(|id| (id.as_str().into(), !task.earlier_results.contains_key(id))).collect()
@@ -192,24 +192,24 @@ impl Graph {
     }
 
     /// The tasks that `id` waits for, unless they are done.
-    pub fn awaited_by(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub fn prerequisites_of(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
         awaited(self.prerequisites.get(id))
     }
 
     /// The tasks that wait for `id`, unless it is done.
-    pub fn awaiting(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
+    pub fn dependents_of(&self, id: &str) -> impl Iterator<Item = &Arc<str>> {
         awaited(self.dependents.get(id))
     }
 
     /// One of the `wanted` tasks that is `id`, or waits for it, perhaps through others.
-    fn first_behind(&self, id: &str, wanted: &BTreeSet<&str>) -> Option<String> {
+    fn find_dependent(&self, id: &str, wanted: &BTreeSet<&str>) -> Option<String> {
         let mut open = vec![id];
         let mut seen = BTreeSet::new();
         while let Some(id) = open.pop() {
             if wanted.contains(id) {
                 return Some(id.to_owned());
             }
-            open.extend(self.awaiting(id).map(|next| &**next).filter(|next| seen.insert(*next)));
+            open.extend(self.dependents_of(id).map(|next| &**next).filter(|next| seen.insert(*next)));
         }
         None
     }

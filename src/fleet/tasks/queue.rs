@@ -9,7 +9,7 @@ use folkmoot_core::engine::paxos::decision::check_lease;
 
 use super::{Claim, TaskError, Tasks, check_queue, check_worker};
 use crate::deciding::DecideError;
-use crate::host::{Host, by, either, locked};
+use crate::host::{Host, either, locked, timeout_at};
 use crate::leases::LockError;
 use crate::workers::admit;
 use crate::write::WriteError;
@@ -19,7 +19,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The maximum number of failed claims in a row. At this limit, the request waits before it tries again.
 const LOST_MAX: usize = 64;
 /// A waiting request checks again after this time, even without a change.
-const LOOK: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
 /// A handle to one named task queue of the cluster, from which workers claim the next task that is ready.
 #[derive(Clone, Debug)]
@@ -65,21 +65,21 @@ impl<H: Host> Queue<H> {
         check_worker(worker)?;
         check_queue(&self.name)?;
         check_lease(lease).map_err(LockError::from)?;
-        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
-        let deadline = self.host.clock() + wait.min(WAIT_MAX);
+        self.host.read_replica(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
+        let deadline = self.host.monotonic_now() + wait.min(WAIT_MAX);
         loop {
             // Read the change counter before trying to claim, so that every later change wakes this request.
-            let changes = self.host.changes();
+            let changes = self.host.change_count();
             if let Some(claim) = self.claim_now(worker, lease).await? {
                 return Ok(Some(claim));
             }
-            let now = self.host.clock();
+            let now = self.host.monotonic_now();
             if now >= deadline || self.host.is_stopping() {
                 self.host.check_intact().map_err(WriteError::from)?;
                 return Ok(None);
             }
-            let look = (now + self.next_due_in().min(LOOK)).min(deadline);
-            if either(&mut stop, by(&self.host, look, self.host.changed_since(changes))).await.is_ok() {
+            let look = (now + self.next_due_in().min(POLL_INTERVAL)).min(deadline);
+            if either(&mut stop, timeout_at(&self.host, look, self.host.wait_for_change(changes))).await.is_ok() {
                 return Ok(None);
             }
         }
@@ -93,11 +93,11 @@ impl<H: Host> Queue<H> {
         let rank = self.rank();
         while lost.len() < LOST_MAX {
             let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
-            match Tasks::on(self.host.clone()).take(&picked.id, worker, lease).await {
+            match Tasks::on(self.host.clone()).claim_admitted(&picked.id, worker, lease).await {
                 Ok(claim) => return Ok(Some(claim)),
                 Err(TaskError::Withheld(_)) => return Ok(None),
-                Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.note_lost(),
-                Err(TaskError::State { state, .. }) if state.is_held() => self.note_lost(),
+                Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.mark_contended(),
+                Err(TaskError::State { state, .. }) if state.is_held() => self.mark_contended(),
                 // The task was deleted or has ended.
                 Err(TaskError::NotFound(_)) => {}
                 Err(
@@ -116,24 +116,24 @@ impl<H: Host> Queue<H> {
 
     fn has_ready(&self) -> bool {
         let mut queue_index = locked(self.host.queue_index());
-        queue_index.look(&self.host);
+        queue_index.refresh(&self.host);
         queue_index.has_ready(&self.name, self.host.now().mono_ms())
     }
 
-    fn pick(&self, rank: usize, lost: &BTreeSet<String>) -> Option<Picked<'_, H>> {
+    fn pick(&self, rank: usize, lost: &BTreeSet<String>) -> Option<PickedTask<'_, H>> {
         let mut queue_index = locked(self.host.queue_index());
-        queue_index.look(&self.host);
+        queue_index.refresh(&self.host);
         let id = queue_index.pick(&self.name, rank, lost, self.host.now().mono_ms())?;
-        Some(Picked { host: &self.host, id })
+        Some(PickedTask { host: &self.host, id })
     }
 
-    fn note_lost(&self) {
-        locked(self.host.queue_index()).note_lost(&self.name, self.host.now().mono_ms());
+    fn mark_contended(&self) {
+        locked(self.host.queue_index()).mark_contended(&self.name, self.host.now().mono_ms());
     }
 
     /// The time until the next task is due.
     fn next_due_in(&self) -> Duration {
-        let at_ms = locked(self.host.queue_index()).next_ms(&self.name);
+        let at_ms = locked(self.host.queue_index()).next_due_ms(&self.name);
         let now_ms = self.host.now().mono_ms();
         at_ms.map_or(Duration::MAX, |at_ms| Duration::from_millis(at_ms.saturating_sub(now_ms).max(1)))
     }
@@ -141,17 +141,19 @@ impl<H: Host> Queue<H> {
     /// The position of this node among the members that it sees. In a contended queue, the position decides which task
     /// the node tries first.
     fn rank(&self) -> usize {
-        self.host.look(|replica| replica.peers().neighbours().filter(|other| *other < replica.id().node).count())
+        self.host.read_replica(|replica| {
+            replica.peers().established_ids().filter(|other| *other < replica.id().node).count()
+        })
     }
 }
 
 /// A task that this node is trying to claim. The index hides the task from other requests until this value is dropped.
-struct Picked<'a, H: Host> {
+struct PickedTask<'a, H: Host> {
     host: &'a H,
     id: String,
 }
 
-impl<H: Host> Drop for Picked<'_, H> {
+impl<H: Host> Drop for PickedTask<'_, H> {
     fn drop(&mut self) {
         locked(self.host.queue_index()).put_back(&self.id);
     }

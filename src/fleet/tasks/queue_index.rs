@@ -11,10 +11,10 @@ use folkmoot_core::engine::Now;
 use folkmoot_core::engine::arrivals::STAMP_ERROR_MS;
 use folkmoot_core::engine::hooks::Mutant;
 
-use super::prerequisites::{Awaited, Edges, Graph, Outlook};
-use super::working::read;
+use super::prerequisites::{DependencyGraph, Edges, PrerequisiteCounts, PrerequisiteState};
+use super::workflow::read;
 use super::{Blocker, COLLECTION, Task, TaskState, is_task};
-use crate::host::{FellBehind, Host, fields};
+use crate::host::{FellBehind, Host, read_fields};
 
 /// The depth of a queue: the number of its tasks in each state.
 pub type Depth = BTreeMap<TaskState, u64>;
@@ -62,13 +62,13 @@ pub struct QueueActivity {
 pub struct QueueIndex {
     /// The last change that the index contains. `None` before the first call of `look`.
     followed: Option<u64>,
-    tasks: BTreeMap<Arc<str>, Brief>,
+    tasks: BTreeMap<Arc<str>, IndexedTask>,
     queues: BTreeMap<String, IndexedQueue>,
-    graph: Graph,
+    graph: DependencyGraph,
     /// Tasks that this node is asking a quorum about.
     busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
-    unwanted: BTreeSet<String>,
+    cancel_requested: BTreeSet<String>,
     /// Tasks that reuse the id of a deleted task, and whose documents still show the decisions about that task.
     with_leftovers: BTreeSet<String>,
     /// Tasks that are held by a worker.
@@ -80,18 +80,18 @@ pub struct QueueIndex {
 /// The summary that the [`QueueIndex`] keeps of one task: just enough to order, count and select it without reading its
 /// document.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Brief {
+struct IndexedTask {
     queue: String,
     state: TaskState,
     cancel: bool,
-    place: Place,
+    sort_key: QueueSortKey,
     /// No worker gets the task before this time. The time is in ms on the monotonic clock.
     due_ms: u64,
     /// When the task got its state, or when a pending task is due. This can be before the monotonic clock began.
     since_ms: i64,
     /// The worker that holds the task.
     holder: Option<String>,
-    awaited: Awaited,
+    awaited: PrerequisiteCounts,
     /// True if a task that is not done has this one as a prerequisite.
     is_needed: bool,
     is_expired: bool,
@@ -100,7 +100,7 @@ struct Brief {
 /// The sort key of a task in its queue: higher priorities come first, then older tasks. Both times are the time of the
 /// task's creation. The first is capped at the time when the task arrived here, because its creator's clock may be
 /// ahead. The second is uncapped, and breaks ties.
-type Place = (Reverse<i64>, (u64, u64));
+type QueueSortKey = (Reverse<i64>, (u64, u64));
 
 /// The part of the index for one queue: the ids of its tasks, sorted in several ways.
 #[derive(Debug, Default)]
@@ -112,7 +112,7 @@ struct IndexedQueue {
     /// The highest `since_ms` of the tasks that a worker has or had.
     worked_ms: Option<i64>,
     /// Tasks that can be handed out, in order.
-    ready: BTreeSet<(Place, Arc<str>)>,
+    ready: BTreeSet<(QueueSortKey, Arc<str>)>,
     /// Tasks that are not due yet, sorted by due time.
     later: BTreeSet<(u64, Arc<str>)>,
     /// Pending tasks that wait for a prerequisite. A claim never looks at them.
@@ -134,33 +134,37 @@ impl QueueIndex {
         self.queues.is_empty() && self.graph.is_empty()
     }
 
-    pub(super) fn graph(&self) -> &Graph {
+    pub(super) fn graph(&self) -> &DependencyGraph {
         &self.graph
     }
 
     /// Describes a prerequisite, unless it is done.
     pub(super) fn blocker(&self, id: &str) -> Option<Blocker> {
         let state = self.tasks.get(id).filter(|it| !it.is_expired).map(|it| it.state);
-        let outlook = self.outlook(id);
-        (outlook != Outlook::Done).then(|| Blocker { id: id.to_owned(), state, stuck: outlook == Outlook::Stuck })
+        let outlook = self.prerequisite_state(id);
+        (outlook != PrerequisiteState::Done).then(|| Blocker {
+            id: id.to_owned(),
+            state,
+            stuck: outlook == PrerequisiteState::Stuck,
+        })
     }
 
-    fn outlook(&self, id: &str) -> Outlook {
-        self.tasks.get(id).map_or(Outlook::Stuck, Brief::outlook)
+    fn prerequisite_state(&self, id: &str) -> PrerequisiteState {
+        self.tasks.get(id).map_or(PrerequisiteState::Stuck, IndexedTask::prerequisite_state)
     }
 
     /// Applies the changes since the last call.
-    pub fn look<H: Host>(&mut self, host: &H) {
+    pub fn refresh<H: Host>(&mut self, host: &H) {
         let prefix = format!("{COLLECTION}/");
         let mut count = self.followed.unwrap_or_default();
         loop {
             let changed =
                 if self.followed.is_some() { host.next_changed(&mut count, &prefix) } else { Err(FellBehind) };
             match changed {
-                Ok(Some(name)) => self.take(host, &name),
+                Ok(Some(name)) => self.index_document(host, &name),
                 Ok(None) => break,
                 Err(FellBehind) => {
-                    count = host.changes();
+                    count = host.change_count();
                     self.followed = Some(count);
                     self.read_all(host);
                 }
@@ -171,30 +175,30 @@ impl QueueIndex {
 
     fn read_all<H: Host>(&mut self, host: &H) {
         (self.tasks, self.queues, self.graph) = Default::default();
-        self.unwanted.clear();
+        self.cancel_requested.clear();
         self.with_leftovers.clear();
         self.held.clear();
         self.held_by.clear();
-        host.names(&format!("{COLLECTION}/")).iter().for_each(|name| self.take(host, name));
+        host.document_names(&format!("{COLLECTION}/")).iter().for_each(|name| self.index_document(host, name));
     }
 
-    fn take<H: Host>(&mut self, host: &H, name: &str) {
+    fn index_document<H: Host>(&mut self, host: &H, name: &str) {
         let Ok(address) = Address::parse(name) else { return };
         if !is_task(address.id()) {
             return;
         }
-        let task = fields(host, &address).map(|(fields, stale)| read(host, address.id(), &fields, stale));
+        let task = read_fields(host, &address).map(|(fields, stale)| read(host, address.id(), &fields, stale));
         let now = host.now();
         self.with_leftovers.remove(address.id());
         self.with_leftovers.extend(task.iter().filter(|task| task.has_leftovers()).map(|task| task.id.clone()));
         let Some(task) = task else { return self.update(address.id(), None, Edges::new()) };
-        let [age_ms, state_age_ms, queue_age_ms] = host.look(|replica| {
+        let [age_ms, state_age_ms, queue_age_ms] = host.read_replica(|replica| {
             let document = replica.state().document(name);
-            ["created_ms", "state", "queue"].map(|field| replica.arrivals().age_ms(document?, field, now))
+            ["created_ms", "state", "queue"].map(|field| replica.arrival_times().age_ms(document?, field, now))
         });
         let state_age_ms = state_age_ms.or(queue_age_ms).unwrap_or_default();
-        let brief = Brief::of(&task, age_ms.unwrap_or_default(), state_age_ms, now);
-        self.update(address.id(), Some(brief), Graph::edges_of(&task));
+        let brief = IndexedTask::of(&task, age_ms.unwrap_or_default(), state_age_ms, now);
+        self.update(address.id(), Some(brief), DependencyGraph::edges_of(&task));
         if task.state.is_finished() && host.planted(Mutant::PrerequisiteDeleted) {
             self.refile(address.id(), |brief| brief.is_needed = false);
         }
@@ -205,7 +209,7 @@ impl QueueIndex {
     }
 
     /// Stores a task with its prerequisites, and tells the tasks that wait for it.
-    fn update(&mut self, id: &str, mut brief: Option<Brief>, edges: Edges) {
+    fn update(&mut self, id: &str, mut brief: Option<IndexedTask>, edges: Edges) {
         if !self.graph.has_edges(id, &edges) {
             // A missing task is stuck, and so is every task that waits for it. So the task is removed first: if the new
             // edges close a circle, the tasks of that circle then stay stuck.
@@ -219,32 +223,32 @@ impl QueueIndex {
         }
         if let Some(brief) = &mut brief {
             brief.is_needed = self.graph.is_needed(id);
-            for other in self.graph.awaited_by(id) {
-                brief.note(self.tasks.get(other).map(|it| it.since_ms), self.outlook(other));
+            for other in self.graph.prerequisites_of(id) {
+                brief.count_prerequisite(self.tasks.get(other).map(|it| it.since_ms), self.prerequisite_state(other));
             }
         }
-        let before = self.outlook(id);
+        let before = self.prerequisite_state(id);
         self.set(id, brief);
-        let mut changes = vec![(Arc::<str>::from(id), before, self.outlook(id))];
+        let mut changes = vec![(Arc::<str>::from(id), before, self.prerequisite_state(id))];
         while let Some((id, before, now)) = changes.pop() {
             if before == now {
                 continue;
             }
             let since_ms = self.tasks.get(&id).map(|it| it.since_ms);
-            for dependent in Vec::from_iter(self.graph.awaiting(&id).cloned()) {
-                let was = self.outlook(&dependent);
+            for dependent in Vec::from_iter(self.graph.dependents_of(&id).cloned()) {
+                let was = self.prerequisite_state(&dependent);
                 self.refile(&dependent, |brief| {
                     brief.awaited.remove(before);
-                    brief.note(since_ms, now);
+                    brief.count_prerequisite(since_ms, now);
                 });
-                let is = self.outlook(&dependent);
+                let is = self.prerequisite_state(&dependent);
                 changes.push((dependent, was, is));
             }
         }
     }
 
     /// Changes what decides the place of a task within its queue.
-    fn refile(&mut self, id: &str, change: impl FnOnce(&mut Brief)) {
+    fn refile(&mut self, id: &str, change: impl FnOnce(&mut IndexedTask)) {
         let only = (Bound::Included(id), Bound::Included(id));
         let Some((key, brief)) = self.tasks.range_mut::<str, _>(only).next() else { return };
         let Some(queue) = self.queues.get_mut(&brief.queue) else { return };
@@ -253,10 +257,10 @@ impl QueueIndex {
         queue.enter(key, brief);
     }
 
-    fn set(&mut self, id: &str, brief: Option<Brief>) {
+    fn set(&mut self, id: &str, brief: Option<IndexedTask>) {
         let old = self.tasks.remove_entry(id);
         if let Some((key, old)) = &old {
-            self.unwanted.remove(id);
+            self.cancel_requested.remove(id);
             self.held.remove(id);
             if let Some(holder) = &old.holder
                 && self.held_by.get_mut(holder).is_some_and(|ids| ids.remove(id) && ids.is_empty())
@@ -271,7 +275,7 @@ impl QueueIndex {
         }
         let Some(brief) = brief else { return };
         if brief.state == TaskState::Pending && brief.cancel {
-            self.unwanted.insert(id.to_owned());
+            self.cancel_requested.insert(id.to_owned());
         }
         if brief.state.is_held() {
             self.held.insert(id.to_owned());
@@ -309,7 +313,7 @@ impl QueueIndex {
 
     /// Marks the queue as contended after another node won a task. The mark expires, because the other nodes may stop
     /// claiming tasks.
-    pub fn note_lost(&mut self, queue: &str, now_ms: u64) {
+    pub fn mark_contended(&mut self, queue: &str, now_ms: u64) {
         if let Some(pending) = self.queues.get_mut(queue).filter(|pending| pending.contended_until_ms <= now_ms) {
             pending.contended_until_ms = now_ms + CONTENDED_MS;
         }
@@ -321,7 +325,7 @@ impl QueueIndex {
     }
 
     /// The time when the next task of the queue is due, in ms on the monotonic clock.
-    pub fn next_ms(&self, queue: &str) -> Option<u64> {
+    pub fn next_due_ms(&self, queue: &str) -> Option<u64> {
         self.queues.get(queue)?.later.first().map(|(at_ms, _)| *at_ms)
     }
 
@@ -386,12 +390,12 @@ impl QueueIndex {
     }
 
     /// Pending tasks that somebody asked to cancel.
-    pub fn unwanted(&self) -> impl Iterator<Item = &str> {
-        self.unwanted.iter().map(String::as_str)
+    pub fn cancel_requested(&self) -> impl Iterator<Item = &str> {
+        self.cancel_requested.iter().map(String::as_str)
     }
 }
 
-impl Brief {
+impl IndexedTask {
     fn of(task: &Task, age_ms: u64, state_age_ms: u64, now: Now) -> Self {
         // The clock of the task's creator may be ahead. Without this limit, the task would wait behind newer tasks.
         // It is rounded, so that tasks that arrived together get the same limit.
@@ -405,30 +409,30 @@ impl Brief {
             queue: task.queue.clone(),
             state: task.state,
             cancel: task.cancel,
-            place: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
+            sort_key: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
             since_ms: signed(now.mono_ms()).saturating_sub(lasted_ms),
             holder: task.worker.clone().filter(|_| task.state.is_held()),
-            awaited: Awaited::default(),
+            awaited: PrerequisiteCounts::default(),
             is_needed: false,
             is_expired: task.is_expired(),
         }
     }
 
     /// Counts a prerequisite, which has had its state since `since_ms`.
-    fn note(&mut self, since_ms: Option<i64>, outlook: Outlook) {
+    fn count_prerequisite(&mut self, since_ms: Option<i64>, outlook: PrerequisiteState) {
         self.awaited.add(outlook);
         // The time for which a task was blocked does not count as waiting for a worker.
-        if self.state == TaskState::Pending && outlook == Outlook::Done {
+        if self.state == TaskState::Pending && outlook == PrerequisiteState::Done {
             self.since_ms = self.since_ms.max(since_ms.unwrap_or(i64::MIN));
         }
     }
 
-    fn outlook(&self) -> Outlook {
+    fn prerequisite_state(&self) -> PrerequisiteState {
         match self.state {
-            TaskState::Done if !self.is_expired => Outlook::Done,
-            state if state.is_finished() || self.awaited.stuck > 0 => Outlook::Stuck,
-            _ => Outlook::Open,
+            TaskState::Done if !self.is_expired => PrerequisiteState::Done,
+            state if state.is_finished() || self.awaited.stuck > 0 => PrerequisiteState::Stuck,
+            _ => PrerequisiteState::Open,
         }
     }
 
@@ -438,7 +442,7 @@ impl Brief {
 }
 
 impl IndexedQueue {
-    fn enter(&mut self, id: &Arc<str>, brief: &Brief) {
+    fn enter(&mut self, id: &Arc<str>, brief: &IndexedTask) {
         self.ids.entry(brief.state).or_default().insert(id.clone());
         if brief.is_blocked() {
             self.blocked.insert(id.clone());
@@ -453,7 +457,7 @@ impl IndexedQueue {
         }
     }
 
-    fn leave(&mut self, id: &Arc<str>, brief: &Brief) {
+    fn leave(&mut self, id: &Arc<str>, brief: &IndexedTask) {
         if self.ids.get_mut(&brief.state).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
             self.ids.remove(&brief.state);
         }
@@ -461,7 +465,7 @@ impl IndexedQueue {
             self.stuck -= u64::from(brief.awaited.stuck > 0);
         }
         self.by_age.remove(&(brief.state, brief.since_ms, id.clone()));
-        self.ready.remove(&(brief.place, id.clone()));
+        self.ready.remove(&(brief.sort_key, id.clone()));
         self.later.remove(&(brief.due_ms, id.clone()));
     }
 
@@ -474,7 +478,7 @@ impl IndexedQueue {
         from.take_while(move |(of, ..)| *of == state).map(|(_, since_ms, id)| (*since_ms, &**id))
     }
 
-    fn activity(&mut self, queue: &str, now_ms: u64, tasks: &BTreeMap<Arc<str>, Brief>) -> QueueActivity {
+    fn activity(&mut self, queue: &str, now_ms: u64, tasks: &BTreeMap<Arc<str>, IndexedTask>) -> QueueActivity {
         self.move_due(now_ms, tasks);
         let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
         let waiting_ms = self.oldest(TaskState::Pending).next().map(|(since_ms, _)| age_ms(since_ms));
@@ -485,12 +489,12 @@ impl IndexedQueue {
     }
 
     /// Moves all due tasks from `later` to `ready`.
-    fn move_due(&mut self, now_ms: u64, tasks: &BTreeMap<Arc<str>, Brief>) {
+    fn move_due(&mut self, now_ms: u64, tasks: &BTreeMap<Arc<str>, IndexedTask>) {
         while self.later.first().is_some_and(|(at_ms, _)| *at_ms <= now_ms) {
             let Some((_, id)) = self.later.pop_first() else { return };
             if let Some(brief) = tasks.get(&id) {
                 self.by_age.insert((brief.state, brief.since_ms, id.clone()));
-                self.ready.insert((brief.place, id));
+                self.ready.insert((brief.sort_key, id));
             }
         }
     }

@@ -10,7 +10,7 @@ pub use folkmoot_base::tasks::{Retention, RetentionChange};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 
-use super::working::address;
+use super::workflow::address;
 use super::{Task, TaskError, TaskState, Tasks, task};
 use crate::deciding::decide;
 use crate::host::Host;
@@ -45,23 +45,23 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 /// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskError> {
     // With a time in the future, each new task with this id would count as finished.
-    let now_ms = tasks.host.look(|replica| plausible_ms(replica, tasks.host.now()));
+    let now_ms = tasks.host.read_replica(|replica| plausible_ms(replica, tasks.host.now()));
     let host = &tasks.host;
     let address = address(&task.id)?;
     let decision = task::expire(task, now_ms)?;
     // Somebody may retry a task that is not done at this moment. And while the voters remember a task, a new task with
     // its id would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state != TaskState::Done;
-    if may_be_retried || host.look(|replica| replica.ballots().remembers(address.as_str())) {
-        decide(host, host.draw(), &address, &decision).await?;
+    if may_be_retried || host.read_replica(|replica| replica.consensus().has_accepted(address.as_str())) {
+        decide(host, host.new_request_id(), &address, &decision).await?;
     }
-    let agents: Vec<Address> = host.look(|replica| {
+    let agents: Vec<Address> = host.read_replica(|replica| {
         let documents = replica.state().visible(&format!("{address}/agents/"), None);
         documents.filter_map(|(name, _)| Address::parse(name).ok()).collect()
     });
     // Together, the documents may be too large for one write. The task is last, so a crash leaves no agent behind.
     for document in agents.into_iter().chain([address.clone()]) {
-        host.write_by(|replica| {
+        host.write_with(|replica| {
             let current = replica.view(address.as_str()).map(|view| Task::of(&task.id, &view.fields, Vec::new()));
             let is_same = current.is_some_and(|it| (it.state, it.created_ms) == (task.state, task.created_ms));
             if is_same { vec![(document, Write::Delete)] } else { Vec::new() }

@@ -55,27 +55,29 @@ pub fn claim(task: &Task, take: Take, now_ms: u64) -> Result<Decision, TaskError
         ("attempt", json!(task.attempt.saturating_add(1))),
         ("not_before_ms", Json::Null),
     ];
-    Ok(Decision { take: Some(take), ..becomes(task, TaskState::Claimed, set) })
+    Ok(Decision { take: Some(take), ..transition(task, TaskState::Claimed, set) })
 }
 
 /// Records that the worker starts the task.
 pub fn start(task: &Task, token: u64) -> Result<Decision, TaskError> {
     check(task, task.state == TaskState::Claimed, "started", "claimed")?;
-    Ok(Decision { token: Some(token), ..becomes(task, TaskState::Running, []) })
+    Ok(Decision { token: Some(token), ..transition(task, TaskState::Running, []) })
 }
 
 /// Records how the worker ended the task.
 pub fn end(task: &Task, token: u64, ended: &Ended, now_ms: u64) -> Result<Decision, TaskError> {
     check(task, task.state.is_held(), "ended", "claimed or running")?;
     let mut decision = match ended {
-        Ended::Done { result } => becomes(task, TaskState::Done, [("result", result.clone()), ("error", Json::Null)]),
-        Ended::Cancelled => becomes(task, TaskState::Cancelled, []),
+        Ended::Done { result } => {
+            transition(task, TaskState::Done, [("result", result.clone()), ("error", Json::Null)])
+        }
+        Ended::Cancelled => transition(task, TaskState::Cancelled, []),
         Ended::Failed { error, .. } if error.len() > ERROR_MAX => return Err(TaskError::TooLong),
         Ended::Failed { error, retry } if *retry && task.attempt < task.max_attempts => {
-            waits(task, [("error", json!(error)), ("not_before_ms", json!(now_ms + task.backoff_ms()))])
+            requeue(task, [("error", json!(error)), ("not_before_ms", json!(now_ms + task.backoff_ms()))])
         }
-        Ended::Failed { error, .. } => becomes(task, TaskState::Failed, [("error", json!(error))]),
-        Ended::GivenBack => waits(task, [("attempt", counted(task.attempt.saturating_sub(1)))]),
+        Ended::Failed { error, .. } => transition(task, TaskState::Failed, [("error", json!(error))]),
+        Ended::GivenBack => requeue(task, [("attempt", attempt_value(task.attempt.saturating_sub(1)))]),
     };
     decision.set.push(("ended_under".to_owned(), Some(token.into())));
     Ok(Decision { token: Some(token), release: true, ..decision })
@@ -98,15 +100,15 @@ pub fn has_ended(task: &Task, token: u64, ended: &Ended) -> bool {
 }
 
 /// Takes the task from a worker whose lease ended.
-pub fn lapse(task: &Task, take: Take) -> Result<Decision, TaskError> {
+pub fn take_back(task: &Task, take: Take) -> Result<Decision, TaskError> {
     check(task, task.state.is_held(), "taken back", "claimed or running")?;
     let said = || json!(format!("the lease of {} ran out", task.worker.as_deref().unwrap_or("its worker")));
     let decision = if task.cancel {
-        becomes(task, TaskState::Cancelled, [])
+        transition(task, TaskState::Cancelled, [])
     } else if task.attempt < task.max_attempts {
-        waits(task, [("error", said())])
+        requeue(task, [("error", said())])
     } else {
-        becomes(task, TaskState::Failed, [("error", said())])
+        transition(task, TaskState::Failed, [("error", said())])
     };
     Ok(Decision { take: Some(take), release: true, ..decision })
 }
@@ -114,7 +116,7 @@ pub fn lapse(task: &Task, take: Take) -> Result<Decision, TaskError> {
 /// Cancels a pending task.
 pub fn cancel(task: &Task) -> Result<Decision, TaskError> {
     check(task, task.state == TaskState::Pending, "cancelled", "pending")?;
-    Ok(becomes(task, TaskState::Cancelled, []))
+    Ok(transition(task, TaskState::Cancelled, []))
 }
 
 /// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
@@ -126,7 +128,7 @@ pub fn retry(task: &Task) -> Result<Decision, TaskError> {
     if task.expired.is_some() {
         return Err(TaskError::Expired);
     }
-    let mut decision = waits(task, [("attempt", Json::Null), ("ended_under", Json::Null)]);
+    let mut decision = requeue(task, [("attempt", Json::Null), ("ended_under", Json::Null)]);
     decision.tests.push(("expired".to_owned(), None));
     Ok(decision)
 }
@@ -136,7 +138,7 @@ pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
     check(task, task.state.is_finished(), "deleted", "done, failed or cancelled")?;
     // A member that is cut off may have created the same task a little later. Its copy must not count as new.
     let expired = task.expired.unwrap_or(now_ms.max(task.created_ms));
-    let mut decision = becomes(task, task.state, [("expired", json!(expired)), ("result", Json::Null)]);
+    let mut decision = transition(task, task.state, [("expired", json!(expired)), ("result", Json::Null)]);
     // The task may have been retried, and have failed again.
     decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
     Ok(decision)
@@ -144,7 +146,7 @@ pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
 
 /// Removes the decided fields that a deleted task with the same id has left in the document of this task.
 pub(super) fn clear_leftovers(task: &Task) -> Decision {
-    if task.has_leftovers() { becomes(task, TaskState::Pending, []) } else { Decision::default() }
+    if task.has_leftovers() { transition(task, TaskState::Pending, []) } else { Decision::default() }
 }
 
 fn check(task: &Task, is_so: bool, verb: &'static str, wanted: &'static str) -> Result<(), TaskError> {
@@ -152,16 +154,16 @@ fn check(task: &Task, is_so: bool, verb: &'static str, wanted: &'static str) -> 
 }
 
 /// Puts the task back into the queue for its next attempt.
-fn waits<const N: usize>(task: &Task, set: [(&str, Json); N]) -> Decision {
-    let mut decision = becomes(task, TaskState::Pending, set);
+fn requeue<const N: usize>(task: &Task, set: [(&str, Json); N]) -> Decision {
+    let mut decision = transition(task, TaskState::Pending, set);
     decision.set.push(("worker".into(), None));
     decision
 }
 
 /// Changes the state if the task has not changed since it was read. `null` removes a field.
-fn becomes<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json); N]) -> Decision {
-    let set = [("state", said(state))].into_iter().chain(set);
-    let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), given(value))).collect();
+fn transition<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json); N]) -> Decision {
+    let set = [("state", state_value(state))].into_iter().chain(set);
+    let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), non_null(value))).collect();
     let tests = match task.expired.filter(|_| task.has_leftovers()) {
         // The first decision about this task removes those about the deleted task with the same id.
         Some(expired) => {
@@ -173,7 +175,10 @@ fn becomes<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json); N]
             vec![("expired".to_owned(), Some(json!(expired)))]
         }
         None => {
-            vec![("state".to_owned(), given(said(task.state))), ("attempt".to_owned(), given(counted(task.attempt)))]
+            vec![
+                ("state".to_owned(), non_null(state_value(task.state))),
+                ("attempt".to_owned(), non_null(attempt_value(task.attempt))),
+            ]
         }
     };
     Decision { tests, set, ..Decision::default() }
@@ -191,7 +196,7 @@ pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json>
     if task.state.is_held() {
         fields.remove("state");
         fields.remove("worker");
-        match counted(task.attempt.saturating_sub(1)) {
+        match attempt_value(task.attempt.saturating_sub(1)) {
             Json::Null => fields.remove("attempt"),
             before => fields.insert("attempt".to_owned(), before),
         };
@@ -210,15 +215,15 @@ pub fn decision_of_backup(set: Vec<(String, Option<Json>)>, here: &Map<String, J
 }
 
 /// A pending task has no state field.
-fn said(state: TaskState) -> Json {
+fn state_value(state: TaskState) -> Json {
     if state == TaskState::Pending { Json::Null } else { json!(state) }
 }
 
-fn counted(attempt: u32) -> Json {
+fn attempt_value(attempt: u32) -> Json {
     if attempt == 0 { Json::Null } else { json!(attempt) }
 }
 
-fn given(value: Json) -> Option<Json> {
+fn non_null(value: Json) -> Option<Json> {
     Some(value).filter(|value| !value.is_null())
 }
 
@@ -241,10 +246,14 @@ mod tests {
 
     /// Applies a decision to a task. Panics if the task does not meet the conditions in `decision.tests`.
     fn after(task: &Task, decision: &Decision) -> Task {
-        let now = [("state", said(task.state)), ("attempt", counted(task.attempt)), ("expired", json!(task.expired))];
+        let now = [
+            ("state", state_value(task.state)),
+            ("attempt", attempt_value(task.attempt)),
+            ("expired", json!(task.expired)),
+        ];
         for (field, value) in &decision.tests {
             let (_, is) = now.iter().find(|(name, _)| name == field).unwrap();
-            assert_eq!(given(is.clone()), *value, "{field}");
+            assert_eq!(non_null(is.clone()), *value, "{field}");
         }
         let mut fields = json!({ "max_attempts": task.max_attempts, "backoff_ms": task.backoff_ms });
         let old = [("worker", json!(task.worker)), ("error", json!(task.error)), ("result", json!(task.result))];
@@ -305,13 +314,13 @@ mod tests {
     #[test]
     fn the_task_of_a_lost_worker_is_requeued_if_attempts_are_left() {
         let held = task(json!({ "state": "running", "attempt": 1, "worker": "ash", "max_attempts": 2 }));
-        let again = after(&held, &lapse(&held, take("voter")).unwrap());
+        let again = after(&held, &take_back(&held, take("voter")).unwrap());
         assert_eq!((again.state, again.attempt, again.worker), (TaskState::Pending, 1, None));
         assert_eq!(again.error.as_deref(), Some("the lease of ash ran out"));
         let last = Task { attempt: 2, ..held.clone() };
-        assert_eq!(after(&last, &lapse(&last, take("voter")).unwrap()).state, TaskState::Failed);
+        assert_eq!(after(&last, &take_back(&last, take("voter")).unwrap()).state, TaskState::Failed);
         let unwanted = Task { cancel: true, ..held };
-        assert_eq!(after(&unwanted, &lapse(&unwanted, take("voter")).unwrap()).state, TaskState::Cancelled);
+        assert_eq!(after(&unwanted, &take_back(&unwanted, take("voter")).unwrap()).state, TaskState::Cancelled);
     }
 
     #[test]

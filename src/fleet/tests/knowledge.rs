@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use folkmoot_fleet::knowledge::{Index, Item, Options, compare};
+use folkmoot_fleet::knowledge::{Item, Options, SimilarityIndex, compare};
 
 const CLASSES: [&str; 4] = ["duplicate", "contradiction", "overlap", "unrelated"];
 
@@ -193,7 +193,7 @@ fn item(n: usize, content: String) -> Item {
 fn a_check_among_the_longest_texts_is_bounded() {
     let words = vocabulary();
     let mut rng = Rng(11);
-    let mut index = Index::new();
+    let mut index = SimilarityIndex::new();
     let long = |rng: &mut Rng| {
         let sentences: Vec<String> = (0..400).map(|_| sentence(&words, rng)).collect();
         sentences.join(". ").chars().take(60_000).collect::<String>()
@@ -224,7 +224,7 @@ fn a_check_against_a_hundred_thousand_items_takes_less_than_ten_milliseconds() {
     let texts: Vec<String> = (0..ITEMS).map(|_| sentence(&words, &mut rng)).collect();
     let before = resident_bytes();
     let started = Instant::now();
-    let mut index = Index::new();
+    let mut index = SimilarityIndex::new();
     for (n, text) in texts.iter().enumerate() {
         index.insert(item(n, text.clone())).unwrap();
     }

@@ -16,17 +16,17 @@ use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::marking::expiring_collections;
-use super::sweep::held_ms;
-use super::waiting::{at_most, is_voter};
-use super::{Note, UpkeepHost, records};
+use super::expiry::expiring_collections;
+use super::sweep::local_age_ms;
+use super::waiting::{is_voter, wait_at_most};
+use super::{StateFile, UpkeepHost, records};
 use crate::host::{either, locked};
 use crate::{messages, tasks};
 
 /// The time between two notes. After a restart, an op can look younger by up to twice this time.
-const NOTE_EVERY: Duration = Duration::from_secs(300);
+const SAMPLE_EVERY: Duration = Duration::from_secs(300);
 /// The time of the first note after a start.
-const NOTE_FIRST: Duration = Duration::from_millis(500);
+const FIRST_SAMPLE_AFTER: Duration = Duration::from_millis(500);
 /// An old note is dropped if no op then looks younger by more than 1 / `PART` of its age. So a replica has about 100
 /// notes after a year.
 const PART: u64 = 8;
@@ -35,7 +35,7 @@ const PART: u64 = 8;
 /// of how far this node's vector clock had come at points of its total running time. Times to live and retentions are
 /// measured with it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Ages {
+pub struct WriteAges {
     /// The running time of all earlier incarnations.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
@@ -49,9 +49,9 @@ pub struct Ages {
 }
 
 /// Takes notes while the node has data whose age matters.
-pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
-    let started = host.clock();
-    let mut ages = Ages::decode(host.load(Note::Ages), host.now());
+pub(super) async fn record_samples<H: UpkeepHost>(host: H) {
+    let started = host.monotonic_now();
+    let mut ages = WriteAges::decode(host.load(StateFile::Ages), host.now());
     let are_needed = |replica: &Replica| {
         let state = replica.state();
         let has_any = |collections: [&str; 2]| collections.iter().any(|it| state.visible_in(it).next().is_some());
@@ -61,26 +61,26 @@ pub(super) async fn keep_notes<H: UpkeepHost>(host: H) {
             || expiring_collections(replica).next().is_some()
     };
     loop {
-        *locked(&host.tables().ages) = Arc::new(ages.clone());
+        *locked(&host.upkeep_state().ages) = Arc::new(ages.clone());
         // The pause doubles after a start, so that a short run counts too.
-        host.sleep(((host.clock() - started) / 2).clamp(NOTE_FIRST, NOTE_EVERY)).await;
-        let changes = (host.changes(), host.member_changes());
-        if !host.look(are_needed) {
+        host.sleep(((host.monotonic_now() - started) / 2).clamp(FIRST_SAMPLE_AFTER, SAMPLE_EVERY)).await;
+        let changes = (host.change_count(), host.member_change_count());
+        if !host.read_replica(are_needed) {
             let changed =
-                async { _ = either(host.changed_since(changes.0), host.members_changed_since(changes.1)).await };
-            at_most(&host, NOTE_EVERY, changed).await;
+                async { _ = either(host.wait_for_change(changes.0), host.wait_for_member_change(changes.1)).await };
+            wait_at_most(&host, SAMPLE_EVERY, changed).await;
         }
-        if host.look(are_needed) {
+        if host.read_replica(are_needed) {
             // The time is read under the lock, so that no op is newer than its note.
-            host.look(|replica| ages.note(replica, host.now()));
-            if let Err(error) = host.save(Note::Ages, ages.encode(host.now())).await {
+            host.read_replica(|replica| ages.record_sample(replica, host.now()));
+            if let Err(error) = host.save(StateFile::Ages, ages.encode(host.now())).await {
                 tracing::warn!(error, "after a restart, documents with `ttl_delete` may stay longer");
             }
         }
     }
 }
 
-impl Ages {
+impl WriteAges {
     /// Reads what an earlier incarnation has saved. Missing or damaged notes only delay deletions.
     pub fn decode(bytes: Option<Vec<u8>>, now: Now) -> Self {
         let parse = |bytes: Vec<u8>| {
@@ -99,7 +99,7 @@ impl Ages {
     }
 
     /// Records the vector clock of this node, with the running time.
-    pub fn note(&mut self, replica: &Replica, now: Now) {
+    pub fn record_sample(&mut self, replica: &Replica, now: Now) {
         let total_ms = self.total_ms(now);
         let state = replica.state();
         let mut earlier = std::mem::take(&mut self.notes);
@@ -121,18 +121,18 @@ impl Ages {
 
     /// The newest write of a field is at least this old, by the notes or by its arrival in this process. No wall clock
     /// can change the result. `None` if the field has no value.
-    pub fn of(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
-        let entries = document.cells_of(field).flat_map(|cell| cell.valued());
-        let noted_ms = entries.map(|entry| self.of_entry(replica, &entry, now)).min().unwrap_or(0);
-        Some(held_ms(replica, document, field, now)?.max(noted_ms))
+    pub fn field_age_ms(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
+        let entries = document.cells_of(field).flat_map(|cell| cell.live_entries());
+        let noted_ms = entries.map(|entry| self.entry_age_ms(replica, &entry, now)).min().unwrap_or(0);
+        Some(local_age_ms(replica, document, field, now)?.max(noted_ms))
     }
 
     /// An entry is at least this old.
-    pub(super) fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
+    pub(super) fn entry_age_ms(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
         let table = replica.state().replica_table();
-        let marks = replica.members().marks();
+        let marks = replica.members().forgotten();
         // A forgotten node has no notes. What it wrote before its mark is at least as old as that.
-        let mark = marks.of(&table.id(entry.dot.slot()).node).and_then(|number| marks.write_of(number));
+        let mark = marks.mark_of(&table.id(entry.dot.slot()).node).and_then(|number| marks.write_of_mark(number));
         let dot = mark.filter(|(at, _)| entry.at < *at).map_or(entry.dot, |(_, dot)| dot);
         let notes = self.notes.get(table.name(dot.slot()));
         let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < dot.seq())));
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn a_year_needs_few_notes_and_no_op_looks_older_than_it_is() {
         let mut notes = Vec::new();
-        let step_ms = NOTE_EVERY.as_millis() as u64;
+        let step_ms = SAMPLE_EVERY.as_millis() as u64;
         let last = 105_120;
         for seq in 1..=last {
             notes.push((seq, seq * step_ms));

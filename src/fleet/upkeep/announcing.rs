@@ -8,7 +8,7 @@ use std::time::Duration;
 use folkmoot_core::engine::Replica;
 
 use super::UpkeepHost;
-use super::waiting::{at_most, tick, until_members};
+use super::waiting::{tick, until_members, wait_at_most};
 
 /// While two copies of a node run, each of them writes at this interval.
 const EVERY: Duration = Duration::from_secs(2);
@@ -17,18 +17,18 @@ const EVERY: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn announce_again<H: UpkeepHost>(host: H, announce: Box<dyn Fn() + Send + Sync>) {
-    let is_written_off = |replica: &Replica| replica.membership().is_written_off();
+    let is_written_off = |replica: &Replica| replica.membership().is_marked_as_left();
     let has_other_announcer = |replica: &Replica| {
         let announcer = replica.members().get(&replica.id().node).and_then(|member| member.replica);
         announcer.is_some_and(|announcer| announcer != replica.id())
     };
     loop {
         until_members(&host, |replica| is_written_off(replica) || has_other_announcer(replica)).await;
-        match host.look(is_written_off) {
-            true => at_most(&host, AGAIN, host.members_changed_since(host.member_changes())).await,
+        match host.read_replica(is_written_off) {
+            true => wait_at_most(&host, AGAIN, host.wait_for_member_change(host.member_change_count())).await,
             false => tick(&host, EVERY).await,
         }
-        if host.look(|it| is_written_off(it) || has_other_announcer(it) && it.check_unfenced().is_ok()) {
+        if host.read_replica(|it| is_written_off(it) || has_other_announcer(it) && it.check_unfenced().is_ok()) {
             announce();
         }
     }

@@ -30,21 +30,22 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
     let mut positions = [0; 2];
     let mut complete = None::<(H::Time, u64)>;
     loop {
-        if host.accounts().workers().is_empty() {
+        if host.escrow_accounts().workers().is_empty() {
             until_documents(&host, &[COLLECTION]).await;
         }
         tick(&host, EVERY).await;
         let has_changed =
             positions.iter_mut().zip(&prefixes).any(|(at, prefix)| host.next_changed(at, prefix) != Ok(None));
-        let is_recent =
-            complete.is_some_and(|(at, members)| host.clock() < at + IDLE_PAUSE && members == host.member_changes());
-        if is_recent && !has_changed && !host.accounts().has_work() {
+        let is_recent = complete.is_some_and(|(at, members)| {
+            host.monotonic_now() < at + IDLE_PAUSE && members == host.member_change_count()
+        });
+        if is_recent && !has_changed && !host.escrow_accounts().has_work() {
             continue;
         }
-        positions = [host.changes(); 2];
-        complete = Some((host.clock(), host.member_changes()));
+        positions = [host.change_count(); 2];
+        complete = Some((host.monotonic_now(), host.member_change_count()));
         let mut errors = BTreeMap::new();
-        for (name, count) in host.names(&prefixes[0]).into_iter().zip(1..) {
+        for (name, count) in host.document_names(&prefixes[0]).into_iter().zip(1..) {
             let worker = &name[prefixes[0].len()..];
             let could_decide = may_decide(&host);
             if let Err(error) = maintain_one(&capacities, worker).await {
@@ -59,7 +60,7 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
             }
         }
         logged = errors;
-        host.accounts().retain(|worker| !matches!(capacities.read(worker), Err(CapacityError::NoWorker(_))));
+        host.escrow_accounts().retain(|worker| !matches!(capacities.read(worker), Err(CapacityError::NoWorker(_))));
     }
 }
 
@@ -67,13 +68,13 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
 async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -> Result<(), CapacityError> {
     let Ok(capacity) = capacities.read(worker) else { return Ok(()) };
     capacities.maintain(&capacity).await?;
-    Vms::on(capacities.host.clone()).leave_unused_room(&capacity).await
+    Vms::on(capacities.host.clone()).release_unused_capacity(&capacity).await
 }
 
 /// True if this node reaches a quorum and is up to date. Otherwise the periodic work skips the steps that need a
 /// decision.
 fn may_decide<H: UpkeepHost>(host: &H) -> bool {
-    host.look(|replica: &Replica| {
+    host.read_replica(|replica: &Replica| {
         let membership = replica.membership();
         membership.has_quorum() && membership.has_caught_up() && membership.is_up_to_date(host.now())
     })

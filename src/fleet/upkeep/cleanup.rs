@@ -22,8 +22,8 @@ use folkmoot_core::document::expiry::marks;
 use folkmoot_core::engine::{Mutant, Now, Replica};
 
 use super::UpkeepHost;
-use super::leftovers::{Rounds, Sweep};
-use super::sweep::{STEP_EVERY, Step, sweep_step, turn};
+use super::leftovers::{CleanupProgress, LeftoverSweep};
+use super::sweep::{STEP_EVERY, SweepStep, stagger_rank, sweep_step};
 use super::waiting::tick;
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
@@ -31,7 +31,7 @@ use super::waiting::tick;
 const ROUND_MIN: Duration = Duration::from_secs(2);
 const ROUNDS_MIN: usize = 2;
 /// Each member waits this many rounds longer than the previous member.
-const ROUNDS_PER_TURN: usize = 4;
+const ROUNDS_PER_RANK: usize = 4;
 /// No member waits longer than this many rounds.
 const ROUNDS_MAX: usize = 32;
 
@@ -50,21 +50,21 @@ pub(super) async fn clean_up<H: UpkeepHost>(host: H) {
 /// counts rounds in which this node hears from all members, to know when no concurrent write can arrive anymore.
 #[derive(Debug, Default)]
 pub struct Cleanup {
-    round: Option<Round>,
+    round: Option<CleanupRound>,
     /// The highest clean-up clock during this round. That clock is empty while a node joins, which would waste a round.
     highest: Clock,
     /// The clean-up clock at the start of each finished round, the newest first.
     finished: VecDeque<Clock>,
     /// The name after which the sweep of expired documents continues. Set while that sweep is under way.
     after: Option<String>,
-    absent: Absent,
-    leftovers: Sweep,
+    absent: AbsenceTracker,
+    leftovers: LeftoverSweep,
 }
 
 /// One round of the garbage collection, in which this node waits until it has heard from every member and has their
 /// writes. It records the time, the members and the clean-up clock (the ops that all members have) at its start.
 #[derive(Debug)]
-struct Round {
+struct CleanupRound {
     start: HybridTime,
     clock: Clock,
     members: BTreeSet<NodeId>,
@@ -72,7 +72,7 @@ struct Round {
     earlier: Option<BTreeSet<NodeId>>,
 }
 
-impl Round {
+impl CleanupRound {
     fn begin(clock: Clock, previous: Option<&Self>, replica: &mut Replica, now: Now) -> Self {
         let earlier = Some(previous.map(|round| round.members.clone()).unwrap_or_default());
         Self { start: replica.next_stamp(now), clock, members: replica.members().present().collect(), earlier }
@@ -81,15 +81,15 @@ impl Round {
     /// The members that have neither answered nor left. One that the clean-up clock had skipped must also catch up.
     fn awaited(&self, replica: &Replica) -> impl Iterator<Item = NodeId> {
         let lacks = |node: &NodeId| replica.peers().get(node).is_some_and(|it| !it.durable.covers_all(&self.clock));
-        let behind = replica.peers().neighbours().filter(lacks);
-        replica.unheard(self.start).chain(behind).filter(|node| self.members.contains(node))
+        let behind = replica.peers().established_ids().filter(lacks);
+        replica.members_with_unknown_ops(self.start).chain(behind).filter(|node| self.members.contains(node))
     }
 }
 
 /// The members for which the rounds do not wait, because they are away or have expired. What they may still change must
 /// not be freed.
 #[derive(Debug, Default)]
-struct Absent {
+struct AbsenceTracker {
     /// The members that are away. Each knows no op outside its clock.
     away: BTreeMap<NodeId, Clock>,
     /// The members in `away`, and the expired members that may return.
@@ -104,7 +104,7 @@ struct Absent {
     has_permanent: bool,
 }
 
-impl Absent {
+impl AbsenceTracker {
     /// Returns true if a member is back.
     fn update(&mut self, replica: &Replica) -> bool {
         let members = replica.members();
@@ -136,17 +136,17 @@ impl Absent {
 impl Cleanup {
     /// Does the work that is due at `now`.
     pub fn step<H: UpkeepHost>(&mut self, host: &H, now: Now) {
-        let ages = host.tables().ages();
+        let ages = host.upkeep_state().ages();
         // A member that is back has missed the earlier rounds.
-        if host.look(|replica| self.absent.update(replica)) {
+        if host.read_replica(|replica| self.absent.update(replica)) {
             (self.round, self.finished, self.highest) = Default::default();
         }
         let has_ended = !self.is_sweeping() && self.finish_round(host);
-        if has_ended || self.after.is_some() || host.look(|replica| self.confirm_previous_round(replica)) {
+        if has_ended || self.after.is_some() || host.read_replica(|replica| self.confirm_previous_round(replica)) {
             self.free_expired(host);
         }
-        let old = host.look(|replica| self.old(replica, 0).cloned());
-        let rounds = Rounds {
+        let old = host.read_replica(|replica| self.old(replica, 0).cloned());
+        let rounds = CleanupProgress {
             has_ended,
             old,
             absent: &self.absent.of_counters,
@@ -163,7 +163,7 @@ impl Cleanup {
     /// The ops that are older than the rounds for which this node waits. `open` is 1 if the current round counts.
     fn old(&self, replica: &Replica, open: usize) -> Option<&Clock> {
         self.finished.get(ROUNDS_MIN - 1 - open)?;
-        self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1 - open)
+        self.finished.get((ROUNDS_MIN + ROUNDS_PER_RANK * stagger_rank(replica) as usize).min(ROUNDS_MAX) - 1 - open)
     }
 
     /// Returns true once in a round, when it no longer waits for a member of the previous one.
@@ -178,9 +178,9 @@ impl Cleanup {
     fn free_expired<H: UpkeepHost>(&mut self, host: &H) {
         let select = |replica: &Replica, _| {
             let open = usize::from(self.round.as_ref().is_some_and(|round| round.earlier.is_none()));
-            let Some(old) = self.old(replica, open) else { return Step::default() };
-            let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-            Step::over(marked, |_, document: &Document| {
+            let Some(old) = self.old(replica, open) else { return SweepStep::default() };
+            let marked = replica.state().expiring_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
+            SweepStep::scan(marked, |_, document: &Document| {
                 marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(replica, document)
             })
         };
@@ -189,7 +189,7 @@ impl Cleanup {
 
     /// True if a member that is away or has expired may know the document.
     fn may_be_renewed(&self, replica: &Replica, document: &Document) -> bool {
-        let entries = || document.live_cells().flat_map(|cell| cell.valued());
+        let entries = || document.live_cells().flat_map(|cell| cell.live_entries());
         let is_known = self.absent.away.values().any(|clock| entries().any(|entry| clock.covers(entry.dot)))
             || replica.members().latest_permanent_expiry().is_some_and(|at| entries().any(|entry| entry.at <= at));
         is_known && !replica.config().hooks.planted(Mutant::RenewalLost)
@@ -197,21 +197,21 @@ impl Cleanup {
 
     /// Starts the next round if possible. Returns true if a round has ended.
     fn finish_round<H: UpkeepHost>(&mut self, host: &H) -> bool {
-        let has_marks = host.look(|replica| replica.state().marked_from(Bound::Unbounded).next().is_some());
+        let has_marks = host.read_replica(|replica| replica.state().expiring_from(Bound::Unbounded).next().is_some());
         if !has_marks && !self.leftovers.needs_rounds() {
             (self.round, self.finished, self.highest) = Default::default();
             return false;
         }
-        host.look(|replica| self.highest.join(replica.membership().cleanup_clock()));
+        host.read_replica(|replica| self.highest.join(replica.membership().cleanup_clock()));
         let waits = |replica: &Replica| {
             let mut awaited = self.round.iter().flat_map(|round| round.awaited(replica));
             awaited.any(|node| !self.absent.away.contains_key(&node)) || !replica.membership().has_caught_up()
         };
-        if host.look(waits) {
+        if host.read_replica(waits) {
             return false;
         }
         let clock = std::mem::take(&mut self.highest);
-        let next = host.with_replica(|replica, now| Round::begin(clock, self.round.as_ref(), replica, now));
+        let next = host.with_replica(|replica, now| CleanupRound::begin(clock, self.round.as_ref(), replica, now));
         let Some(round) = next.and_then(|next| self.round.replace(next)) else { return false };
         self.finished.push_front(round.clock);
         self.finished.truncate(ROUNDS_MAX);

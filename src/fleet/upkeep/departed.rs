@@ -13,8 +13,8 @@ use folkmoot_core::document::{Address, Document};
 use folkmoot_core::engine::{Liveness, Mutant, Replica};
 
 use super::UpkeepHost;
-use super::sweep::{Step, delete, is_first_voter, sweep};
-use super::waiting::{at_most, until_members};
+use super::sweep::{SweepStep, delete, is_first_voter, sweep};
+use super::waiting::{until_members, wait_at_most};
 use crate::capacity::CapacityError;
 use crate::services::{INSTANCES, instance};
 use crate::{capacity, workers};
@@ -32,10 +32,10 @@ pub(super) async fn remove_leftovers<H: UpkeepHost>(host: H) {
     };
     loop {
         until_members(&host, |replica| replica.members().departure_count() > 0 && is_first_voter(replica)).await;
-        let before = host.look(counts);
+        let before = host.read_replica(counts);
         let may_decide = |it: &Replica| it.membership().has_quorum() && it.membership().is_up_to_date(host.now());
-        if host.look(may_decide) && sweep_all(&host).await {
-            at_most(&host, PAUSE, until_members(&host, |replica| counts(replica) != before)).await;
+        if host.read_replica(may_decide) && sweep_all(&host).await {
+            wait_at_most(&host, PAUSE, until_members(&host, |replica| counts(replica) != before)).await;
         }
         host.sleep(AGAIN).await;
     }
@@ -49,9 +49,9 @@ async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
     };
     // The voters keep rights and reservations apart from the document. A later host with this name would get them.
     let capacities = capacity::Capacities::on(host.clone());
-    for name in host.names(&format!("{}/", capacity::COLLECTION)) {
+    for name in host.document_names(&format!("{}/", capacity::COLLECTION)) {
         let worker = &name[capacity::COLLECTION.len() + 1..];
-        if host.look(|replica| has_ended(replica, worker)) && capacities.clear(worker).await.is_err() {
+        if host.read_replica(|replica| has_ended(replica, worker)) && capacities.clear(worker).await.is_err() {
             return false;
         }
     }
@@ -59,7 +59,7 @@ async fn sweep_all<H: UpkeepHost>(host: &H) -> bool {
     for collection in [INSTANCES, capacity::COLLECTION, workers::COLLECTION] {
         let is_clean = AtomicBool::new(true);
         let select = |replica: &Replica, after: Option<&str>, _| {
-            let step = Step::in_collection(replica, collection, after, |name, it| is_left_over(replica, name, it));
+            let step = SweepStep::in_collection(replica, collection, after, |name, it| is_left_over(replica, name, it));
             is_clean.fetch_and(step.selected.is_empty(), Ordering::Relaxed);
             step
         };
@@ -90,15 +90,15 @@ fn departed_host(replica: &Replica, worker: &str) -> Option<NodeId> {
 }
 
 fn is_in_use(replica: &Replica, name: &str) -> bool {
-    replica.members().current().any(|(_, member)| member.name == name)
+    replica.members().present_entries().any(|(_, member)| member.name == name)
 }
 
 /// Removes the worker that an earlier host has left under this node's name.
 pub(super) async fn free_own_name<H: UpkeepHost>(host: H) {
-    let name = host.look(|replica| replica.config().name.clone());
+    let name = host.read_replica(|replica| replica.config().name.clone());
     loop {
         until_members(&host, |replica| departed_host(replica, &name).is_some()).await;
-        if let Err(error) = free_name(&host, &name, false).await {
+        if let Err(error) = free_worker_name(&host, &name, false).await {
             tracing::debug!(%error, "cannot remove the worker of an earlier host with this name yet");
         }
         host.sleep(AGAIN).await;
@@ -107,23 +107,23 @@ pub(super) async fn free_own_name<H: UpkeepHost>(host: H) {
 
 /// Removes the worker and the capacity of an earlier, ephemeral host, if a new host has its name or `is_new` is true.
 /// Call this before a change of the worker or its capacity, which would otherwise be removed with them.
-pub async fn free_name<H: UpkeepHost>(host: &H, worker: &str, is_new: bool) -> Result<(), CapacityError> {
+pub async fn free_worker_name<H: UpkeepHost>(host: &H, worker: &str, is_new: bool) -> Result<(), CapacityError> {
     let is_due = |replica: &Replica| {
         // The eviction of a namesake takes a few seconds, and a boot script does not wait for it.
         let is_lost = |node| replica.config().name == worker && replica.membership().liveness(&node) != Liveness::Alive;
         ephemeral_host(replica, worker).is_some_and(is_lost)
             || departed_host(replica, worker).is_some() && (is_new || is_in_use(replica, worker))
     };
-    if !host.look(is_due) {
+    if !host.read_replica(is_due) {
         return Ok(());
     }
     let names = [capacity::COLLECTION, workers::COLLECTION].map(|collection| format!("{collection}/{worker}"));
-    if host.look(|replica| replica.state().is_visible(&names[0])) {
+    if host.read_replica(|replica| replica.state().is_visible(&names[0])) {
         capacity::Capacities::on(host.clone()).clear(worker).await?;
     }
     let select = |replica: &mut Replica, _| {
         let left = names.iter().filter(|name| replica.state().is_visible(name) && is_due(replica));
         left.filter_map(|name| Address::parse(name).ok()).collect()
     };
-    Ok(host.remove_by(select, delete)?)
+    Ok(host.remove_with(select, delete)?)
 }

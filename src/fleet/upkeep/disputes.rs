@@ -14,12 +14,13 @@ use folkmoot_core::document::{Address, DocumentView, Edit, Write};
 use folkmoot_core::engine::Replica;
 
 use super::UpkeepHost;
-use super::sweep::{STEP_EVERY, held_ms, turn};
+use super::sweep::{STEP_EVERY, local_age_ms, stagger_rank};
 use super::waiting::{has_documents, until_documents};
-use crate::knowledge::conflicts::{Fate, KnowledgeConflict, KnowledgeConflicts, Statements};
-use crate::knowledge::schedule::{TURN_WAIT, Timetable};
+use crate::knowledge::conflicts::{DisputeAction, KnowledgeConflict, KnowledgeConflicts, KnowledgeView};
+use crate::knowledge::schedule::{DelayQueue, STAGGER_DELAY};
 use crate::knowledge::statement::{
-    EMBEDDINGS, OWNER, REPLACEMENTS, compared_text, document_of, is_followed, remove, statements_in, vector_of,
+    EMBEDDINGS, OWNER, REPLACEMENTS, compared_text, document_of, is_knowledge_document, plan_removal, statements_in,
+    vector_document_of,
 };
 use crate::knowledge::{Class, Options, compare};
 
@@ -38,7 +39,7 @@ const WAIT_MAX: Duration = Duration::from_secs(86_400);
 pub(super) async fn remove_needless<H: UpkeepHost>(host: H) {
     loop {
         until_documents(&host, &COLLECTIONS).await;
-        let mut follower = Follower::new(host.clone());
+        let mut follower = KnowledgeCleanup::new(host.clone());
         while has_documents(&host, &COLLECTIONS) && follower.step().await {
             host.sleep(STEP_EVERY).await;
         }
@@ -46,7 +47,7 @@ pub(super) async fn remove_needless<H: UpkeepHost>(host: H) {
 }
 
 /// The task's own copy of the conflicts, the vectors and their statements, with the checks that are due.
-struct Follower<H: UpkeepHost> {
+struct KnowledgeCleanup<H: UpkeepHost> {
     host: H,
     /// The position in the changes of the host.
     changes: u64,
@@ -60,13 +61,13 @@ struct Follower<H: UpkeepHost> {
     statements: BTreeMap<String, BTreeMap<String, Statement>>,
     /// The conflicts, vectors and statements that the reads have changed.
     changed: BTreeSet<String>,
-    checks: Timetable<H::Time>,
+    checks: DelayQueue<H::Time>,
 }
 
-impl<H: UpkeepHost> Follower<H> {
+impl<H: UpkeepHost> KnowledgeCleanup<H> {
     fn new(host: H) -> Self {
-        let changes = host.changes();
-        let names = COLLECTIONS.into_iter().flat_map(|collection| host.names(&format!("{collection}/")));
+        let changes = host.change_count();
+        let names = COLLECTIONS.into_iter().flat_map(|collection| host.document_names(&format!("{collection}/")));
         let unread = names.map(|name| (false, name.to_string())).collect();
         let (conflicts, vectors, statements, changed, checks) = Default::default();
         Self { host, changes, unread, conflicts, vectors, statements, changed, checks }
@@ -74,8 +75,8 @@ impl<H: UpkeepHost> Follower<H> {
 
     /// Waits for work, and does some of it. Returns false if the copy has missed changes.
     async fn step(&mut self) -> bool {
-        let first = self.checks.first();
-        let now = self.host.clock();
+        let first = self.checks.next_due();
+        let now = self.host.monotonic_now();
         let is_due = first.is_some_and(|at| at <= now) && self.may_remove();
         let wait = match first {
             _ if is_due || !self.unread.is_empty() => Duration::ZERO,
@@ -83,7 +84,10 @@ impl<H: UpkeepHost> Follower<H> {
             Some(_) => RETRY,
             None => WAIT_MAX,
         };
-        let Some(names) = self.host.changed_among(&mut self.changes, is_followed, wait).await else { return false };
+        let Some(names) = self.host.wait_for_matching_changes(&mut self.changes, is_knowledge_document, wait).await
+        else {
+            return false;
+        };
         self.unread.extend(names.iter().map(|name| (!COLLECTIONS.contains(&collection_of(name)), name.to_string())));
         self.read_some();
         if self.unread.is_empty() {
@@ -99,13 +103,15 @@ impl<H: UpkeepHost> Follower<H> {
     /// And a new policy changes the conflicts in portions, so some of them may not show it yet.
     fn may_remove(&self) -> bool {
         let now = self.host.now();
-        self.host.takes_writes()
-            && self.host.look(|replica| replica.membership().is_up_to_date(now) && !replica.conflicts().is_behind())
+        self.host.can_write()
+            && self
+                .host
+                .read_replica(|replica| replica.membership().is_up_to_date(now) && !replica.conflicts().is_behind())
     }
 
     fn read_some(&mut self) {
-        let until = self.host.clock() + STEP_MAX;
-        while self.host.clock() < until {
+        let until = self.host.monotonic_now() + STEP_MAX;
+        while self.host.monotonic_now() < until {
             let Some((has_statements, name)) = self.unread.pop_first() else { return };
             let view = self.host.read_view(&name).unwrap_or_default();
             match collection_of(&name) {
@@ -123,7 +129,7 @@ impl<H: UpkeepHost> Follower<H> {
         }
         let old = self.conflicts.remove(name);
         for conflict in old.iter().chain(&new) {
-            self.unread.extend(conflict.names().map(|it| (true, document_of(it).to_owned())));
+            self.unread.extend(conflict.statement_names().map(|it| (true, document_of(it).to_owned())));
             self.changed.extend(affected_by(conflict));
         }
         self.changed.insert(name.to_owned());
@@ -133,7 +139,8 @@ impl<H: UpkeepHost> Follower<H> {
     }
 
     fn load_vector(&mut self, name: &str, view: &DocumentView) {
-        let new = view.fields.get(OWNER).and_then(|owner| owner.as_str()).filter(|owner| vector_of(owner) == name);
+        let new =
+            view.fields.get(OWNER).and_then(|owner| owner.as_str()).filter(|owner| vector_document_of(owner) == name);
         let old = self.vectors.remove(name);
         self.unread.extend(new.or(old.as_deref()).map(|owner| (true, document_of(owner).to_owned())));
         self.vectors.extend(new.map(|owner| (name.to_owned(), owner.to_owned())));
@@ -141,14 +148,15 @@ impl<H: UpkeepHost> Follower<H> {
     }
 
     fn load_statements(&mut self, document: &str, view: &DocumentView) {
-        let is_named =
-            |name: &str| self.conflicts.by_statement.contains_key(name) || self.vectors.contains_key(&vector_of(name));
+        let is_named = |name: &str| {
+            self.conflicts.by_statement.contains_key(name) || self.vectors.contains_key(&vector_document_of(name))
+        };
         let named = statements_in(document, &view.fields).into_iter().filter(|it| is_named(it.name()));
         let new: BTreeMap<String, Statement> = named.map(|it| (it.name().to_owned(), it)).collect();
         let old = self.statements.remove(document).unwrap_or_default();
         for name in old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name)) {
-            self.changed.extend([name.clone(), vector_of(name)]);
-            self.changed.extend(self.conflicts.of(name).flat_map(|(_, conflict)| affected_by(conflict)));
+            self.changed.extend([name.clone(), vector_document_of(name)]);
+            self.changed.extend(self.conflicts.involving(name).flat_map(|(_, conflict)| affected_by(conflict)));
         }
         if !new.is_empty() {
             self.statements.insert(document.to_owned(), new);
@@ -159,23 +167,23 @@ impl<H: UpkeepHost> Follower<H> {
         if self.changed.is_empty() {
             return;
         }
-        let at = self.host.clock() + TURN_WAIT * self.host.look(turn) as u32;
+        let at = self.host.monotonic_now() + STAGGER_DELAY * self.host.read_replica(stagger_rank) as u32;
         for name in std::mem::take(&mut self.changed) {
             if self.conflicts.by_name.contains_key(&name) || self.vectors.contains_key(&name) {
                 self.checks.add(&name, at);
             }
-            for (conflict, _) in self.conflicts.of(&name) {
+            for (conflict, _) in self.conflicts.involving(&name) {
                 self.checks.add(conflict, at);
             }
         }
     }
 
     fn check_some(&mut self, now: H::Time) {
-        let until = self.host.clock() + STEP_MAX;
-        while self.host.clock() < until {
-            let Some(name) = self.checks.pop(now) else { return };
+        let until = self.host.monotonic_now() + STEP_MAX;
+        while self.host.monotonic_now() < until {
+            let Some(name) = self.checks.pop_due(now) else { return };
             if let Some(delay) = self.check(&name) {
-                self.checks.add(&name, self.host.clock() + delay);
+                self.checks.add(&name, self.host.monotonic_now() + delay);
             }
         }
     }
@@ -186,11 +194,11 @@ impl<H: UpkeepHost> Follower<H> {
             return if self.statement(owner).is_none() { self.delete(name, OWNER, 0) } else { None };
         }
         let conflict = self.conflicts.by_name.get(name)?;
-        match self.fate(conflict) {
-            Fate::Withdraw(old) => self.withdraw(name, old),
-            Fate::Delete => self.delete(name, PAIR, if conflict.is_decided { GRACE_MS } else { 0 }),
-            Fate::Undecided if self.is_mistaken(conflict) => self.delete(name, PAIR, 0),
-            Fate::Undecided | Fate::Replace(_) | Fate::Done => None,
+        match self.next_action(conflict) {
+            DisputeAction::Withdraw(old) => self.withdraw(name, old),
+            DisputeAction::Delete => self.delete(name, PAIR, if conflict.is_decided { GRACE_MS } else { 0 }),
+            DisputeAction::Undecided if self.is_mistaken(conflict) => self.delete(name, PAIR, 0),
+            DisputeAction::Undecided | DisputeAction::Replace(_) | DisputeAction::Done => None,
         }
     }
 
@@ -207,12 +215,16 @@ impl<H: UpkeepHost> Follower<H> {
 
     fn withdraw(&self, name: &str, old: &str) -> Option<Duration> {
         // A replacement of this replacement must go first. It would stay if one of its pair were gone.
-        if self.conflicts.of(old).any(|(other, it)| other != name && matches!(self.fate(it), Fate::Withdraw(_))) {
+        if self
+            .conflicts
+            .involving(old)
+            .any(|(other, it)| other != name && matches!(self.next_action(it), DisputeAction::Withdraw(_)))
+        {
             return Some(RETRY);
         }
         let forget = Edit::Remove { field: REPLACEMENTS.to_owned(), value: old.into() };
         let mut writes = vec![(Address::parse(name).ok()?, Write::Edits(vec![forget]))];
-        writes.extend(self.statement(old).and_then(|_| remove(old)));
+        writes.extend(self.statement(old).and_then(|_| plan_removal(old)));
         self.write(name, writes)
     }
 
@@ -220,8 +232,9 @@ impl<H: UpkeepHost> Follower<H> {
     /// later. So the age counts only up to the time until which this node has the writes of its peers.
     fn delete(&self, name: &str, field: &str, age_ms: u64) -> Option<Duration> {
         let now = self.host.now();
-        let held = |it: &Replica| held_ms(it, it.state().document(name)?, field, it.membership().synced(now)?);
-        match age_ms.checked_sub(self.host.look(held).unwrap_or(0)) {
+        let held =
+            |it: &Replica| local_age_ms(it, it.state().document(name)?, field, it.membership().synced_until(now)?);
+        match age_ms.checked_sub(self.host.read_replica(held).unwrap_or(0)) {
             Some(rest_ms) => Some(Duration::from_millis(rest_ms) + RETRY),
             None => self.write(name, vec![(Address::parse(name).ok()?, Write::Delete)]),
         }
@@ -233,14 +246,15 @@ impl<H: UpkeepHost> Follower<H> {
         let is_frozen = |replica: &Replica| {
             writes.iter().flat_map(|(address, _)| replica.conflicts().of(address.as_str())).any(|it| it.is_frozen())
         };
-        if self.host.look(is_frozen) {
+        if self.host.read_replica(is_frozen) {
             return Some(REFUSED_RETRY);
         }
         let mut documents = vec![name];
         documents.extend(self.vectors.get(name).map(|owner| document_of(owner)));
-        documents.extend(self.conflicts.by_name.get(name).into_iter().flat_map(|it| it.names()).map(document_of));
+        documents
+            .extend(self.conflicts.by_name.get(name).into_iter().flat_map(|it| it.statement_names()).map(document_of));
         let mut is_overtaken = false;
-        let written = self.host.write_by(|_| {
+        let written = self.host.write_with(|_| {
             is_overtaken = documents.iter().any(|it| self.host.next_changed(&mut { self.changes }, it) != Ok(None));
             if is_overtaken { Vec::new() } else { writes }
         });
@@ -252,7 +266,7 @@ impl<H: UpkeepHost> Follower<H> {
     }
 }
 
-impl<H: UpkeepHost> Statements for Follower<H> {
+impl<H: UpkeepHost> KnowledgeView for KnowledgeCleanup<H> {
     fn statement(&self, name: &str) -> Option<&Statement> {
         self.statements.get(document_of(name))?.get(name)
     }
@@ -265,5 +279,5 @@ impl<H: UpkeepHost> Statements for Follower<H> {
 /// The statements whose other conflicts depend on this one. Without a decision or a replacement, there are none.
 fn affected_by(conflict: &KnowledgeConflict) -> Vec<String> {
     let has_effect = conflict.successor.is_some() || !conflict.replacements.is_empty();
-    conflict.names().filter(|_| has_effect).map(str::to_owned).collect()
+    conflict.statement_names().filter(|_| has_effect).map(str::to_owned).collect()
 }

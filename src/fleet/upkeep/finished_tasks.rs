@@ -7,7 +7,7 @@ use folkmoot_core::engine::{Now, Replica};
 use futures::future::join_all;
 
 use super::waiting::{tick, until_voter_with};
-use super::{Ages, UpkeepHost};
+use super::{UpkeepHost, WriteAges};
 use crate::tasks::queue_index::QueueIndex;
 use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Task, Tasks, retention};
 
@@ -17,7 +17,7 @@ const EVERY: Duration = Duration::from_secs(1);
 const STEP_PAUSE: Duration = Duration::from_millis(1);
 
 /// The first voter deletes. Each further voter takes over if a task stays this much longer.
-const TURN: Duration = Duration::from_secs(5);
+const VOTER_STAGGER: Duration = Duration::from_secs(5);
 
 pub(super) async fn delete_finished_tasks<H: UpkeepHost>(host: H) {
     let tasks = Tasks::on(host.clone());
@@ -26,12 +26,14 @@ pub(super) async fn delete_finished_tasks<H: UpkeepHost>(host: H) {
     loop {
         until_voter_with(&host, &[COLLECTION]).await;
         tick(&host, EVERY).await;
-        let Some(place) = host.look(|replica| replica.ballots().place(&replica.id().node)) else { continue };
+        let Some(place) = host.read_replica(|replica| replica.consensus().position(&replica.id().node)) else {
+            continue;
+        };
         first = next_due(&tasks, 1).pop().map(|task| match first {
             Some((id, since)) if id == task.id => (id, since),
-            _ => (task.id, host.clock()),
+            _ => (task.id, host.monotonic_now()),
         });
-        if first.as_ref().is_some_and(|(_, since)| host.clock() >= *since + TURN * place as u32) {
+        if first.as_ref().is_some_and(|(_, since)| host.monotonic_now() >= *since + VOTER_STAGGER * place as u32) {
             while delete_next(&tasks).await {
                 host.sleep(STEP_PAUSE).await;
             }
@@ -53,23 +55,24 @@ async fn delete_next<H: UpkeepHost>(tasks: &Tasks<H>) -> bool {
 
 fn next_due<H: UpkeepHost>(tasks: &Tasks<H>, limit: usize) -> Vec<Task> {
     let host = &tasks.host;
-    let ages = tasks.host.tables().ages();
-    if !host.takes_writes() {
+    let ages = tasks.host.upkeep_state().ages();
+    if !host.can_write() {
         return Vec::new();
     }
     tasks.with_index(|index| {
-        host.look(|replica| {
+        host.read_replica(|replica| {
             // A node that is cut off or behind may have missed a longer retention.
             let membership = replica.membership();
             let now = host.now();
-            let then = membership.synced(now).filter(|_| membership.has_quorum() && membership.is_up_to_date(now));
+            let then =
+                membership.synced_until(now).filter(|_| membership.has_quorum() && membership.is_up_to_date(now));
             then.map(|then| select(index, replica, &ages, then, limit)).unwrap_or_default()
         })
     })
 }
 
-fn select(index: &QueueIndex, replica: &Replica, ages: &Ages, now: Now, limit: usize) -> Vec<Task> {
-    let age_ms = |name: &str| ages.of(replica, replica.state().document(name)?, "state", now);
+fn select(index: &QueueIndex, replica: &Replica, ages: &WriteAges, now: Now, limit: usize) -> Vec<Task> {
+    let age_ms = |name: &str| ages.field_age_ms(replica, replica.state().document(name)?, "state", now);
     let due = index.finished().flat_map(|(queue, state, ids)| {
         let retention_ms = retention::read(replica, queue).ms(state);
         let names = ids.map(|id| (id, format!("{COLLECTION}/{id}")));

@@ -21,9 +21,9 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Mutant, Replica};
 use serde::{Deserialize, Serialize};
 
-use super::sweep::{STEP_EVERY, Step, is_first_voter};
+use super::sweep::{STEP_EVERY, SweepStep, is_first_voter};
 use super::waiting::until_members;
-use super::{Note, UpkeepHost};
+use super::{StateFile, UpkeepHost};
 
 /// The feature level from which members know folds.
 const FOLD_LEVEL: u64 = 2;
@@ -35,7 +35,7 @@ const OPS_AT_ONCE: u64 = 16_384;
 /// The progress of the wait that precedes a fold of counters: which forgotten nodes the fold covers, and which members
 /// must still confirm that they have the same ops. It is saved, because the wait can outlast a restart.
 #[derive(Debug, Serialize, Deserialize)]
-struct Wait {
+struct FoldBarrier {
     /// The number of the last mark of forgotten nodes when the wait began.
     last: u64,
     /// The number of ops of the nodes up to that mark.
@@ -46,19 +46,19 @@ struct Wait {
 /// How far this process has folded the counters: the vector clock of the forgotten nodes whose shares it has folded,
 /// and the total number of their ops.
 #[derive(Debug, Default)]
-struct Folded {
+struct FoldProgress {
     clock: Clock,
     ops: u64,
 }
 
-impl Folded {
+impl FoldProgress {
     /// Adds the rows of the nodes up to the mark `last`. Visits only the rows that are not folded yet.
     fn until(&self, replica: &Replica, last: u64) -> Self {
         let state = replica.state();
-        let marks = replica.members().marks();
+        let marks = replica.members().forgotten();
         let mut next = Self { clock: self.clock.clone(), ops: self.ops };
         for (slot, seq) in state.clock().above(&self.clock) {
-            if marks.of(&state.replica_table().id(slot).node).is_some_and(|mark| mark <= last) {
+            if marks.mark_of(&state.replica_table().id(slot).node).is_some_and(|mark| mark <= last) {
                 next.ops += seq - self.clock.get(slot);
                 next.clock.set(slot, seq);
             }
@@ -68,13 +68,13 @@ impl Folded {
 }
 
 pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
-    let mut folded = Folded::default();
+    let mut folded = FoldProgress::default();
     loop {
         until_members(&host, may_fold).await;
-        let changes = host.member_changes();
-        let last = host.look(|replica| replica.members().marks().last());
-        if host.look(|replica| folded.until(replica, last).ops == folded.ops) {
-            host.members_changed_since(changes).await;
+        let changes = host.member_change_count();
+        let last = host.read_replica(|replica| replica.members().forgotten().last_mark());
+        if host.read_replica(|replica| folded.until(replica, last).ops == folded.ops) {
+            host.wait_for_member_change(changes).await;
         } else if let Some(next) = fold_next(&host, &folded).await {
             folded = next;
         }
@@ -85,37 +85,38 @@ pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
 /// A member of version 0.3 does not refuse the forgotten nodes, and can pass their writes on through one of 0.4.
 fn may_fold(replica: &Replica) -> bool {
     let members = replica.members();
-    members.marks().last() > 0 && members.below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
+    members.forgotten().last_mark() > 0 && members.below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
 }
 
 /// Returns `None` if the wait must begin again.
-async fn fold_next<H: UpkeepHost>(host: &H, folded: &Folded) -> Option<Folded> {
-    let saved = host.load(Note::Folding).and_then(|bytes| serde_json::from_slice::<Wait>(&bytes).ok());
-    let mut wait = host.look(|replica| {
+async fn fold_next<H: UpkeepHost>(host: &H, folded: &FoldProgress) -> Option<FoldProgress> {
+    let saved = host.load(StateFile::Folding).and_then(|bytes| serde_json::from_slice::<FoldBarrier>(&bytes).ok());
+    let mut wait = host.read_replica(|replica| {
         let members = replica.members();
-        let last = replica.members().marks().last();
+        let last = replica.members().forgotten().last_mark();
         let is_open =
-            |it: &Wait| it.last <= last && it.ops > folded.ops && it.ops == folded.until(replica, it.last).ops;
+            |it: &FoldBarrier| it.last <= last && it.ops > folded.ops && it.ops == folded.until(replica, it.last).ops;
         let awaited = members.present().chain(members.expired().copied()).collect();
-        saved.filter(is_open).unwrap_or_else(|| Wait { last, ops: folded.until(replica, last).ops, awaited })
+        saved.filter(is_open).unwrap_or_else(|| FoldBarrier { last, ops: folded.until(replica, last).ops, awaited })
     });
-    hear_from_all(host, &mut wait, |_, _| true).await?;
+    wait_for_barrier(host, &mut wait, |_, _| true).await?;
     // Meanwhile, nodes may have joined through a member that was behind, and another voter may have folded.
-    wait.awaited = host.look(|it| it.members().present().chain(it.members().expired().copied()).collect());
-    let settled = hear_from_all(host, &mut wait, |replica, node| !replica.members().is_ephemeral(node)).await?;
-    let next = Some(host.look(|replica| folded.until(replica, wait.last))).filter(|next| next.ops == wait.ops)?;
+    wait.awaited = host.read_replica(|it| it.members().present().chain(it.members().expired().copied()).collect());
+    let settled = wait_for_barrier(host, &mut wait, |replica, node| !replica.members().is_ephemeral(node)).await?;
+    let next =
+        Some(host.read_replica(|replica| folded.until(replica, wait.last))).filter(|next| next.ops == wait.ops)?;
     let names = documents(host, &folded.clock, &next.clock).await;
     let mut after = None::<String>;
     loop {
-        let step = host.look(|replica| {
+        let step = host.read_replica(|replica| {
             let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
             let rest = names.range::<str, _>((from, Bound::Unbounded));
             let rest = rest.filter_map(|name| Some((name, replica.state().document(name)?)));
-            Step::over(rest, |name, _| !replica.plan_folds(name, wait.last, &settled).is_empty())
+            SweepStep::scan(rest, |name, _| !replica.plan_folds(name, wait.last, &settled).is_empty())
         });
         if !step.selected.is_empty() {
             let fold = |it: &mut Replica, selected: &[Address], now| it.fold_shares(selected, wait.last, &settled, now);
-            host.takes_writes().then(|| host.remove_by(|_, _| step.selected, fold))?.ok()?;
+            host.can_write().then(|| host.remove_with(|_, _| step.selected, fold))?.ok()?;
         }
         after = step.next;
         if after.is_none() {
@@ -126,18 +127,18 @@ async fn fold_next<H: UpkeepHost>(host: &H, folded: &Folded) -> Option<Folded> {
 }
 
 /// Waits until each awaited member has the present clock of this node, and this node has all that the member had by
-/// then. Returns that clock. `may_return` says which of the expired members to wait for.
-async fn hear_from_all<H: UpkeepHost>(
+/// then. Returns that clock. `expired_permanent_members` says which of the expired members to wait for.
+async fn wait_for_barrier<H: UpkeepHost>(
     host: &H,
-    wait: &mut Wait,
+    wait: &mut FoldBarrier,
     may_return: fn(&Replica, &NodeId) -> bool,
 ) -> Option<Clock> {
-    let clock = host.look(|replica| replica.state().clock().clone());
-    let started = host.clock();
+    let clock = host.read_replica(|replica| replica.state().clock().clone());
+    let started = host.monotonic_now();
     let mut reports = BTreeMap::<NodeId, Clock>::new();
     let mut saved_len = 0;
-    while host.look(may_fold) {
-        host.look(|replica| {
+    while host.read_replica(may_fold) {
+        host.read_replica(|replica| {
             let members = replica.members();
             wait.awaited.retain(|node| {
                 if let Some(peer) = replica.peers().get(node).filter(|peer| peer.durable.covers_all(&clock)) {
@@ -153,23 +154,25 @@ async fn hear_from_all<H: UpkeepHost>(
             return Some(clock);
         }
         if std::mem::replace(&mut saved_len, wait.awaited.len()) != wait.awaited.len()
-            && let Err(error) = host.save(Note::Folding, serde_json::to_vec(&*wait).unwrap_or_default()).await
+            && let Err(error) = host.save(StateFile::Folding, serde_json::to_vec(&*wait).unwrap_or_default()).await
         {
             tracing::debug!(error, "after a restart, the wait for the fold of counters begins again");
         }
-        host.sleep(((host.clock() - started) / 8).clamp(PAUSE[0], PAUSE[1])).await;
+        host.sleep(((host.monotonic_now() - started) / 8).clamp(PAUSE[0], PAUSE[1])).await;
     }
     None
 }
 
 /// The documents with ops between these clocks, and those with copies of removed shares.
 async fn documents<H: UpkeepHost>(host: &H, low: &Clock, high: &Clock) -> BTreeSet<Arc<str>> {
-    let mut names: BTreeSet<Arc<str>> =
-        host.look(|replica| replica.state().leftovers_from(Bound::Unbounded).map(|(name, _)| name.clone()).collect());
+    let mut names: BTreeSet<Arc<str>> = host.read_replica(|replica| {
+        replica.state().leftovers_from(Bound::Unbounded).map(|(name, _)| name.clone()).collect()
+    });
     let mut read = 0;
     for (slot, seq) in Vec::from_iter(high.above(low)) {
         for from in (low.get(slot)..seq).step_by(OPS_AT_ONCE as usize) {
-            let found = host.look(|replica| replica.state().names_with_ops(slot, from, seq.min(from + OPS_AT_ONCE)));
+            let found =
+                host.read_replica(|replica| replica.state().names_with_ops(slot, from, seq.min(from + OPS_AT_ONCE)));
             read += 1 + found.len() as u64;
             names.extend(found);
             if read >= OPS_AT_ONCE {

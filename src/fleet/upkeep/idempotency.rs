@@ -16,7 +16,7 @@ use folkmoot_core::document::collections::IDEMPOTENCY;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 use super::UpkeepHost;
-use super::sweep::{STEP_EVERY, Step, delete, held_ms, sweep, turn};
+use super::sweep::{STEP_EVERY, SweepStep, delete, local_age_ms, stagger_rank, sweep};
 
 /// The field of a record with the fingerprint of its request.
 pub const REQUEST: &str = "request";
@@ -27,7 +27,7 @@ pub const AT_MS: &str = "at_ms";
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// Each member waits longer than the previous member, by the maximum age divided by this number. So usually only the
 /// first member deletes a record, and the others take over if it cannot. With 24 hours, the difference is 14 minutes.
-const TURNS_PER_AGE: u64 = 100;
+const STAGGER_DIVISOR: u64 = 100;
 
 pub(super) async fn delete_expired<H: UpkeepHost>(host: H, age: Duration) {
     loop {
@@ -37,17 +37,17 @@ pub(super) async fn delete_expired<H: UpkeepHost>(host: H, age: Duration) {
 }
 
 /// Selects the expired records among the next ones after the name `after`.
-pub fn next_expired(replica: &Replica, after: Option<&str>, age: Duration, now: Now) -> Step {
+pub fn next_expired(replica: &Replica, after: Option<&str>, age: Duration, now: Now) -> SweepStep {
     let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-    let age_ms = age_ms.saturating_add((age_ms / TURNS_PER_AGE).saturating_mul(turn(replica)));
-    Step::in_collection(replica, IDEMPOTENCY, after, |name, record| is_expired(replica, name, record, age_ms, now))
+    let age_ms = age_ms.saturating_add((age_ms / STAGGER_DIVISOR).saturating_mul(stagger_rank(replica)));
+    SweepStep::in_collection(replica, IDEMPOTENCY, after, |name, record| is_expired(replica, name, record, age_ms, now))
 }
 
 fn is_expired(replica: &Replica, name: &str, record: &Document, age_ms: u64, now: Now) -> bool {
     let is_old = |age: Option<u64>| age.is_some_and(|age| age >= age_ms);
     let at_ms = || replica.view(name)?.fields.get(AT_MS)?.as_u64();
-    is_old(held_ms(replica, record, REQUEST, now))
-        || is_old(replica.arrivals().age_ms(record, REQUEST, now))
+    is_old(local_age_ms(replica, record, REQUEST, now))
+        || is_old(replica.arrival_times().age_ms(record, REQUEST, now))
             && at_ms().is_some_and(|at_ms| have_clocks_passed(replica, at_ms.saturating_add(age_ms), now))
 }
 
@@ -58,7 +58,7 @@ fn have_clocks_passed(replica: &Replica, ms: u64, now: Now) -> bool {
         return false;
     }
     let others = replica.members().present().filter(|member| *member != replica.id().node).count();
-    let silent: Vec<_> = replica.unheard(HybridTime::from_ms(ms)).collect();
+    let silent: Vec<_> = replica.members_with_unknown_ops(HybridTime::from_ms(ms)).collect();
     let are_down = silent.iter().all(|member| replica.membership().liveness(member) == Liveness::Down);
     are_down && (others == 0 || silent.len() < others)
 }

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use super::UpkeepHost;
 use super::waiting::{has_documents, is_voter, tick, until_voter_with};
 use crate::host::Host;
-use crate::leases::lapsed;
+use crate::leases::expired_leases;
 use crate::tasks::queue_index::QueueIndex;
 use crate::tasks::{COLLECTION, DECIDED_AT_ONCE, Tasks, retention};
 use crate::vms::{self, Vms};
@@ -21,42 +21,42 @@ const LEASED: &[&str] = &[COLLECTION, vms::COLLECTION];
 /// The maximum number of tasks that a voter requeues or cancels in one round.
 const TIDIED_MAX: usize = 64;
 
-pub(super) async fn tidy<H: UpkeepHost>(host: H) {
+pub(super) async fn handle_expired_leases<H: UpkeepHost>(host: H) {
     let tasks = Tasks::on(host.clone());
     let vms = Vms::on(host.clone());
-    let mut quorum_since = host.clock();
+    let mut quorum_since = host.monotonic_now();
     loop {
         tick(&host, EVERY).await;
-        let is_idle = !host.look(is_voter) || !has_documents(&host, LEASED);
+        let is_idle = !host.read_replica(is_voter) || !has_documents(&host, LEASED);
         if is_idle {
             until_voter_with(&host, LEASED).await;
         }
-        if is_idle || !host.look(|replica| replica.membership().has_quorum()) {
-            quorum_since = host.clock();
+        if is_idle || !host.read_replica(|replica| replica.membership().has_quorum()) {
+            quorum_since = host.monotonic_now();
         }
-        tidy_tasks(&tasks).await;
-        vms.tidy(host.clock() - quorum_since).await;
+        requeue_or_cancel_tasks(&tasks).await;
+        vms.handle_expired_leases(host.monotonic_now() - quorum_since).await;
     }
 }
 
 /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
 /// requested its cancellation.
-async fn tidy_tasks<H: Host>(tasks: &Tasks<H>) {
+async fn requeue_or_cancel_tasks<H: Host>(tasks: &Tasks<H>) {
     let host = &tasks.host;
-    for id in at_first_voter(tasks, |index, _| index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect()) {
-        if let Err(error) = tasks.discard(&id).await {
+    for id in at_first_voter(tasks, |index, _| index.cancel_requested().take(TIDIED_MAX).map(str::to_owned).collect()) {
+        if let Err(error) = tasks.cancel_if_requested(&id).await {
             tracing::debug!(task = id, %error, "not cancelled yet");
         }
     }
     // Each voter does this, because the first one may be off. It is rare.
-    let limit = if host.look(is_voter) { DECIDED_AT_ONCE } else { 0 };
+    let limit = if host.read_replica(is_voter) { DECIDED_AT_ONCE } else { 0 };
     let reused: Vec<_> = tasks.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
     // After a failure, the next round tries again.
     join_all(reused.iter().map(|id| retention::clear_leftovers(tasks, id))).await;
-    let mut lapsed: Vec<_> = lapsed(host, COLLECTION).into_iter().map(|(id, _)| id).collect();
+    let mut lapsed: Vec<_> = expired_leases(host, COLLECTION).into_iter().map(|(id, _)| id).collect();
     // A worker that released the lock no longer has the task, even if the document still names the worker.
     lapsed.extend(at_first_voter(tasks, |index, replica| {
-        let has_worker = |id: &&str| replica.ballots().is_lock_held(&format!("{COLLECTION}/{id}"));
+        let has_worker = |id: &&str| replica.consensus().is_lock_held(&format!("{COLLECTION}/{id}"));
         index.held().filter(|id| !has_worker(id)).map(str::to_owned).collect()
     }));
     // Somebody may hold a lock with this name without having claimed the task.
@@ -72,8 +72,8 @@ async fn tidy_tasks<H: Host>(tasks: &Tasks<H>) {
 
 /// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
 fn at_first_voter<H: Host>(tasks: &Tasks<H>, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
-    let is_first = |replica: &Replica| replica.ballots().place(&replica.id().node) == Some(0);
+    let is_first = |replica: &Replica| replica.consensus().position(&replica.id().node) == Some(0);
     tasks.with_index(|index| {
-        tasks.host.look(|replica| if is_first(replica) { select(index, replica) } else { Vec::new() })
+        tasks.host.read_replica(|replica| if is_first(replica) { select(index, replica) } else { Vec::new() })
     })
 }

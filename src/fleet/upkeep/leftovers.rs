@@ -13,16 +13,16 @@ use std::ops::Bound;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::cell::is_removed_shares;
-use folkmoot_core::crdt::counter::{AbsentMembers, is_awaited, is_needless, may_cancel_fold};
+use folkmoot_core::crdt::counter::{AbsentMembers, copies_are_unused, copies_await_absent_member, may_cancel_fold};
 use folkmoot_core::document::{CellRef, Document, EntryRef, leftovers};
-use folkmoot_core::engine::state::Deleted;
+use folkmoot_core::engine::state::LeftoversSince;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::sweep::{Step, sweep_step, turn};
-use super::{Ages, UpkeepHost};
+use super::sweep::{SweepStep, stagger_rank, sweep_step};
+use super::{UpkeepHost, WriteAges};
 
 /// Each member waits two pauses longer than the previous member, but only for this many members.
-const TURNS_MAX: u64 = 4;
+const STAGGER_RANK_MAX: u64 = 4;
 
 /// The time between two sweeps if nothing waits for the rounds, in ms. By default, that is an hour.
 fn pause_ms(replica: &Replica) -> u64 {
@@ -31,7 +31,7 @@ fn pause_ms(replica: &Replica) -> u64 {
 
 /// What the sweep of leftovers needs to know from the [cleanup](super::cleanup), which hears from all members in
 /// rounds: which ops are so old that no concurrent write can still arrive, and which members were absent.
-pub(super) struct Rounds<'a> {
+pub(super) struct CleanupProgress<'a> {
     /// A round has just ended.
     pub has_ended: bool,
     pub absent: &'a AbsentMembers,
@@ -45,7 +45,7 @@ pub(super) struct Rounds<'a> {
 
 /// The progress of the sweep that frees leftovers, and what decides when the next one starts.
 #[derive(Debug, Default)]
-pub(super) struct Sweep {
+pub(super) struct LeftoverSweep {
     /// The name after which the sweep continues. Set while a sweep is under way.
     after: Option<String>,
     /// The start of the last sweep, in ms.
@@ -56,7 +56,7 @@ pub(super) struct Sweep {
     has_waiting: Cell<bool>,
 }
 
-impl Sweep {
+impl LeftoverSweep {
     pub fn is_under_way(&self) -> bool {
         self.after.is_some()
     }
@@ -65,16 +65,20 @@ impl Sweep {
         self.has_waiting.get()
     }
 
-    pub fn step<H: UpkeepHost>(&mut self, host: &H, rounds: &Rounds<'_>, ages: &Ages, now: Now) {
-        let is_synced = |replica: &Replica| replica.membership().synced(host.now()).is_some();
-        if !self.is_under_way() && !host.look(|replica| self.start_if_due(replica, rounds, is_synced(replica), now)) {
+    pub fn step<H: UpkeepHost>(&mut self, host: &H, rounds: &CleanupProgress<'_>, ages: &WriteAges, now: Now) {
+        let is_synced = |replica: &Replica| replica.membership().synced_until(host.now()).is_some();
+        if !self.is_under_way()
+            && !host.read_replica(|replica| self.start_if_due(replica, rounds, is_synced(replica), now))
+        {
             return;
         }
-        let retention_ms = host.look(|it| it.config().limits.leftovers_ms + turn(it).min(TURNS_MAX) * 2 * pause_ms(it));
-        let rules = Rules { ages, rounds, retention_ms, has_waiting: &self.has_waiting, now };
+        let retention_ms = host.read_replica(|it| {
+            it.config().limits.leftovers_ms + stagger_rank(it).min(STAGGER_RANK_MAX) * 2 * pause_ms(it)
+        });
+        let rules = LeftoverRules { ages, rounds, retention_ms, has_waiting: &self.has_waiting, now };
         let select = |replica: &Replica, _| {
             let from = self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-            Step::over(replica.state().leftovers_from(from), |name, it| !rules.due(replica, name, it).is_empty())
+            SweepStep::scan(replica.state().leftovers_from(from), |name, it| !rules.due(replica, name, it).is_empty())
         };
         self.after = sweep_step(host, select, |replica, addresses, now| {
             replica.free_leftovers(addresses, |replica, name, document| rules.due(replica, name, document), now)
@@ -82,7 +86,7 @@ impl Sweep {
     }
 
     /// An idle node sweeps only once in a pause.
-    fn start_if_due(&mut self, replica: &Replica, rounds: &Rounds<'_>, is_synced: bool, now: Now) -> bool {
+    fn start_if_due(&mut self, replica: &Replica, rounds: &CleanupProgress<'_>, is_synced: bool, now: Now) -> bool {
         let changes = replica.state().leftovers().changes() + rounds.absent_changes;
         let is_due = match self.needs_rounds() {
             true => rounds.has_ended && rounds.old.is_some(),
@@ -100,26 +104,28 @@ impl Sweep {
 }
 
 /// The inputs from which one step of the sweep decides which cells to free.
-struct Rules<'a> {
-    ages: &'a Ages,
-    rounds: &'a Rounds<'a>,
+struct LeftoverRules<'a> {
+    ages: &'a WriteAges,
+    rounds: &'a CleanupProgress<'a>,
     retention_ms: u64,
     has_waiting: &'a Cell<bool>,
     now: Now,
 }
 
-impl Rules<'_> {
+impl LeftoverRules<'_> {
     /// The cells of a document that can be freed now.
     fn due<'d>(&self, replica: &Replica, name: &str, document: &'d Document) -> Vec<CellRef<'d>> {
-        let is_over = |cell: CellRef<'_>| cell.valued().all(|entry| self.age_ms(replica, &entry) >= self.retention_ms);
-        let Rounds { old, absent, .. } = self.rounds;
+        let is_over =
+            |cell: CellRef<'_>| cell.live_entries().all(|entry| self.age_ms(replica, &entry) >= self.retention_ms);
+        let CleanupProgress { old, absent, .. } = self.rounds;
         let table = replica.state().replica_table();
         let is_old =
-            |cell: &CellRef<'_>| old.as_ref().is_some_and(|old| cell.valued().all(|entry| old.covers(entry.dot)));
+            |cell: &CellRef<'_>| old.as_ref().is_some_and(|old| cell.live_entries().all(|entry| old.covers(entry.dot)));
         let records = document.live_cells().filter(|cell| is_removed_shares(cell.key));
-        let records =
-            records.filter(|cell| is_needless(document, *cell, table) && !is_awaited(document, *cell, table, absent));
-        let marks = replica.members().marks().by_node();
+        let records = records.filter(|cell| {
+            copies_are_unused(document, *cell, table) && !copies_await_absent_member(document, *cell, table, absent)
+        });
+        let marks = replica.members().forgotten().by_node();
         // Like any edit, a fold loses against the deletion of its document.
         let may_lack_fold = self.rounds.may_lack_fold && !leftovers::is_deleted(document);
         let records = records.filter(|cell| !(may_lack_fold && may_cancel_fold(*cell, marks)));
@@ -127,8 +133,8 @@ impl Rules<'_> {
         self.has_waiting.set(self.has_waiting.get() || !waiting.is_empty());
         // After a long partition, the edit is old when the deletion arrives.
         let was_listed = replica.state().leftovers().since(name).is_some_and(|since| match since {
-            Deleted::BeforeStart => true,
-            Deleted::At(ms) => self.now.mono_ms().saturating_sub(ms) >= self.retention_ms,
+            LeftoversSince::BeforeStart => true,
+            LeftoversSince::At(ms) => self.now.mono_ms().saturating_sub(ms) >= self.retention_ms,
         });
         if was_listed && leftovers::of(document).all(is_over) {
             due.extend(leftovers::of(document));
@@ -137,7 +143,7 @@ impl Rules<'_> {
     }
 
     fn age_ms(&self, replica: &Replica, entry: &EntryRef<'_>) -> u64 {
-        let held_ms = replica.arrivals().op_age_ms(entry.dot, entry.at, Now { wall_ms: 0, ..self.now });
-        held_ms.max(self.ages.of_entry(replica, entry, self.now))
+        let held_ms = replica.arrival_times().op_age_ms(entry.dot, entry.at, Now { wall_ms: 0, ..self.now });
+        held_ms.max(self.ages.entry_age_ms(replica, entry, self.now))
     }
 }

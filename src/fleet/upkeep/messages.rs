@@ -6,10 +6,10 @@ use std::time::Duration;
 use folkmoot_core::engine::Replica;
 
 use super::UpkeepHost;
-use super::marking::delay_ms;
-use super::sweep::{Step, delete, sweep};
+use super::expiry::delay_ms;
+use super::sweep::{SweepStep, delete, sweep};
 use super::waiting::{tick, until_documents};
-use crate::messages::{COLLECTION, is_over};
+use crate::messages::{COLLECTION, is_expired};
 
 /// The pause between two sweeps of the mailboxes.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -18,11 +18,13 @@ pub(super) async fn delete_expired<H: UpkeepHost>(host: H) {
     loop {
         until_documents(&host, &[COLLECTION]).await;
         tick(&host, PAUSE).await;
-        let ages = host.tables().ages();
-        let delay_ms = host.look(|replica| delay_ms(replica, PAUSE));
+        let ages = host.upkeep_state().ages();
+        let delay_ms = host.read_replica(|replica| delay_ms(replica, PAUSE));
         let select = |replica: &Replica, after: Option<&str>, now| {
-            Step::in_collection(replica, COLLECTION, after, |_, document| {
-                is_over(document, |field| Some(ages.of(replica, document, field, now)?.saturating_sub(delay_ms)))
+            SweepStep::in_collection(replica, COLLECTION, after, |_, document| {
+                is_expired(document, |field| {
+                    Some(ages.field_age_ms(replica, document, field, now)?.saturating_sub(delay_ms))
+                })
             })
         };
         sweep(&host, select, delete).await;

@@ -4,7 +4,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `marking` | hides the documents whose time to live has ended, in the collections with `ttl_delete` |
+//! | `expiry` | hides the documents whose time to live has ended, in the collections with `ttl_delete` |
 //! | `cleanup` | frees them once no renewal can arrive anymore |
 //! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
 //! | `messages`, `idempotency`, `finished_tasks`, `records` | delete these after their retention |
@@ -22,12 +22,12 @@ mod capacity;
 mod cleanup;
 mod departed;
 mod disputes;
+pub mod expiry;
 mod finished_tasks;
 mod folding;
 pub mod idempotency;
 mod leases;
 mod leftovers;
-pub mod marking;
 mod messages;
 mod namesakes;
 pub mod records;
@@ -39,9 +39,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub use ages::Ages;
+pub use ages::WriteAges;
 pub use cleanup::Cleanup;
-pub use departed::free_name;
+pub use departed::free_worker_name;
 use folkmoot_core::document::{Address, DocumentView};
 use folkmoot_core::engine::write::WriteError as EngineError;
 use folkmoot_core::engine::{Now, Replica};
@@ -49,31 +49,31 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::cache::Cache;
-use crate::host::{Host, by, locked};
-use crate::presence::Contacts;
+use crate::host::{Host, locked, timeout_at};
+use crate::presence::HeartbeatTable;
 use crate::write::WriteError;
 
 /// What the background tasks of the upkeep need from their node, beyond [`Host`]: changes of the members, a way to
 /// remove documents, and a little local storage. A real node and the simulator both implement it.
 pub trait UpkeepHost: Host {
     /// The tables that the tasks share with each other, and with requests.
-    fn tables(&self) -> &Tables;
+    fn upkeep_state(&self) -> &UpkeepState;
 
     /// Rises with each change of a member's document, of a link, of the liveness of a member, or of the voters.
-    fn member_changes(&self) -> u64;
+    fn member_change_count(&self) -> u64;
 
-    /// Waits until [`UpkeepHost::member_changes`] differs from `changes`.
-    fn members_changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send;
+    /// Waits until [`UpkeepHost::member_change_count`] differs from `changes`.
+    fn wait_for_member_change(&self, changes: u64) -> impl Future<Output = ()> + Send;
 
     /// Waits at most `wait` for changes of the documents that `is_wanted` accepts, after the position `changes`.
     /// Returns their names, and moves the position. Returns `None` if some changes were dropped.
-    fn changed_among(
+    fn wait_for_matching_changes(
         &self,
         changes: &mut u64,
         is_wanted: fn(&str) -> bool,
         wait: Duration,
     ) -> impl Future<Output = Option<BTreeSet<Arc<str>>>> + Send {
-        let until = self.clock() + wait;
+        let until = self.monotonic_now() + wait;
         let mut names = BTreeSet::<Arc<str>>::new();
         async move {
             loop {
@@ -82,7 +82,7 @@ pub trait UpkeepHost: Host {
                         names.insert(name);
                     }
                 }
-                if !names.is_empty() || by(self, until, self.changed_since(*changes)).await.is_none() {
+                if !names.is_empty() || timeout_at(self, until, self.wait_for_change(*changes)).await.is_none() {
                     return Some(names);
                 }
             }
@@ -91,34 +91,34 @@ pub trait UpkeepHost: Host {
 
     /// Reads a document that may be large. A node does so without holding up its writers.
     fn read_view(&self, name: &str) -> Option<DocumentView> {
-        self.look(|replica| replica.view(name))
+        self.read_replica(|replica| replica.view(name))
     }
 
     /// False if the node takes no writes at all, not even deletions.
-    fn takes_writes(&self) -> bool;
+    fn can_write(&self) -> bool;
 
     /// Changes the replica without writing a document. Returns `None` if the node is broken.
     fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Option<R>;
 
     /// Selects documents, and removes them or some of their cells, in one step. This works on a full disk too.
-    fn remove_by(
+    fn remove_with(
         &self,
         select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), EngineError>,
     ) -> Result<(), WriteError>;
 
     /// What an earlier incarnation has saved. `None` if there is nothing, or if it cannot be read.
-    fn load(&self, note: Note) -> Option<Vec<u8>>;
+    fn load(&self, note: StateFile) -> Option<Vec<u8>>;
 
     /// Replaces a note, and returns the cause of a failure. A node without a data directory saves nothing.
-    fn save(&self, note: Note, bytes: Vec<u8>) -> impl Future<Output = Result<(), String>> + Send;
+    fn save(&self, note: StateFile, bytes: Vec<u8>) -> impl Future<Output = Result<(), String>> + Send;
 }
 
 /// Names a piece of state that an upkeep task saves in the node's data directory, so that it survives a restart. This
 /// state is not replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Note {
-    /// See [`Ages`].
+pub enum StateFile {
+    /// See [`WriteAges`].
     Ages,
     /// The ids of other members that this node has seen alive under its own name.
     Namesakes,
@@ -129,22 +129,22 @@ pub enum Note {
 /// The in-memory state that a node's background tasks for clean-up and failover share with each other and with
 /// requests: the latest heartbeats, and how long ago each write was made.
 #[derive(Debug, Default)]
-pub struct Tables {
+pub struct UpkeepState {
     /// The last heartbeats of workers and agents.
-    pub contacts: Contacts,
-    ages: Mutex<Arc<Ages>>,
+    pub heartbeats: HeartbeatTable,
+    ages: Mutex<Arc<WriteAges>>,
 }
 
-impl Tables {
+impl UpkeepState {
     /// The ages as of their last note.
-    pub fn ages(&self) -> Arc<Ages> {
+    pub fn ages(&self) -> Arc<WriteAges> {
         locked(&self.ages).clone()
     }
 }
 
 /// The arguments with which [`tasks`] starts the upkeep: the parts and settings of a node that an [`UpkeepHost`] does
 /// not provide.
-pub struct Parts<H> {
+pub struct UpkeepOptions<H> {
     /// The node's cache.
     pub cache: Cache<H>,
     /// The time for which an idempotency key is remembered.
@@ -153,7 +153,7 @@ pub struct Parts<H> {
     pub announce: Box<dyn Fn() + Send + Sync>,
 }
 
-impl<H> std::fmt::Debug for Parts<H> {
+impl<H> std::fmt::Debug for UpkeepOptions<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parts").field("key_age", &self.key_age).finish_non_exhaustive()
     }
@@ -161,18 +161,18 @@ impl<H> std::fmt::Debug for Parts<H> {
 
 /// All tasks, with their names. They never end. Drop them when the node stops: that is safe at any point, as a crash
 /// is.
-pub fn tasks<H: UpkeepHost>(host: &H, parts: Parts<H>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+pub fn tasks<H: UpkeepHost>(host: &H, parts: UpkeepOptions<H>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
     let host = || host.clone();
     vec![
-        ("ages", ages::keep_notes(host()).boxed()),
-        ("expiry", marking::mark_expired(host()).boxed()),
+        ("ages", ages::record_samples(host()).boxed()),
+        ("expiry", expiry::mark_expired(host()).boxed()),
         ("cleanup", cleanup::clean_up(host()).boxed()),
         ("messages", messages::delete_expired(host()).boxed()),
         ("idempotency", idempotency::delete_expired(host(), parts.key_age).boxed()),
         ("retention", finished_tasks::delete_finished_tasks(host()).boxed()),
         ("records", records::delete_old(host()).boxed()),
         ("cache", sweep_cache(parts.cache).boxed()),
-        ("leases", leases::tidy(host()).boxed()),
+        ("leases", leases::handle_expired_leases(host()).boxed()),
         ("capacity", capacity::maintain(host()).boxed()),
         ("presence", workers::record_silences(host()).boxed()),
         ("workers", workers::remove_silent_workers(host()).boxed()),
@@ -193,7 +193,11 @@ async fn sweep_cache<H: UpkeepHost>(cache: Cache<H>) {
     loop {
         waiting::tick(host, EVERY).await;
         // Finding the turn visits the members. Only copies need it.
-        let turn = if waiting::has_documents(host, &[crate::cache::COLLECTION]) { host.look(sweep::turn) } else { 0 };
+        let turn = if waiting::has_documents(host, &[crate::cache::COLLECTION]) {
+            host.read_replica(sweep::stagger_rank)
+        } else {
+            0
+        };
         if let Err(error) = cache.remove_expired(2 * EVERY * turn as u32) {
             tracing::debug!(%error, "expired copies of the cache stay for now");
         }

@@ -7,47 +7,48 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 use super::waiting::{tick, until_members};
-use super::{Note, UpkeepHost};
+use super::{StateFile, UpkeepHost};
 use crate::members::evict;
 
 const EVERY: Duration = Duration::from_secs(2);
-const LOOKS: u32 = 5;
+const CHECKS_BEFORE_EVICTION: u32 = 5;
 
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
 /// another host with the same name, so only an operator may evict it.
 pub(super) async fn replace_namesakes<H: UpkeepHost>(host: H) {
-    let name = host.look(|replica| replica.config().name.clone());
-    let stored = host.load(Note::Namesakes).unwrap_or_default();
+    let name = host.read_replica(|replica| replica.config().name.clone());
+    let stored = host.load(StateFile::Namesakes).unwrap_or_default();
     let mut seen_alive: BTreeSet<NodeId> =
         String::from_utf8_lossy(&stored).lines().filter_map(|id| id.parse().ok()).collect();
     let mut seen = BTreeMap::<NodeId, u32>::new();
     let has_namesake = |replica: &Replica| namesakes(replica).next().is_some();
     loop {
-        if !host.look(has_namesake) {
+        if !host.read_replica(has_namesake) {
             seen.clear();
             until_members(&host, has_namesake).await;
         }
-        for other in host.look(live_namesakes) {
+        for other in host.read_replica(live_namesakes) {
             if !seen_alive.insert(other) {
                 continue;
             }
             tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
             let text: String = seen_alive.iter().map(|id| id.to_string() + "\n").collect();
-            if let Err(error) = host.save(Note::Namesakes, text.into_bytes()).await {
+            if let Err(error) = host.save(StateFile::Namesakes, text.into_bytes()).await {
                 tracing::error!(error, "cannot write `namesakes`: after a restart, this node may replace that member");
             }
         }
-        let dead = host.look(|replica| unreachable_namesakes(replica, host.now()));
+        let dead = host.read_replica(|replica| unreachable_namesakes(replica, host.now()));
         seen.retain(|member, _| dead.contains(member));
         for old in dead {
             let looks = seen.entry(old).or_default();
             *looks += 1;
-            if *looks == LOOKS && seen_alive.contains(&old) {
+            if *looks == CHECKS_BEFORE_EVICTION && seen_alive.contains(&old) {
                 tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
             }
             // Nobody waits for an ephemeral member, and this node must not pass for it.
-            let is_early = *looks < LOOKS && !host.look(|replica| replica.members().is_ephemeral(&old));
+            let is_early =
+                *looks < CHECKS_BEFORE_EVICTION && !host.read_replica(|replica| replica.members().is_ephemeral(&old));
             if is_early || seen_alive.contains(&old) {
                 continue;
             }
@@ -61,7 +62,7 @@ pub(super) async fn replace_namesakes<H: UpkeepHost>(host: H) {
 }
 
 fn namesakes(replica: &Replica) -> impl Iterator<Item = NodeId> {
-    let same = replica.members().current().filter(|(_, member)| member.name == replica.config().name);
+    let same = replica.members().present_entries().filter(|(_, member)| member.name == replica.config().name);
     same.map(|(id, _)| *id).filter(|id| *id != replica.id().node)
 }
 

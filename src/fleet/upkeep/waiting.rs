@@ -27,34 +27,36 @@ pub(crate) async fn tick<H: Host>(host: &H, period: Duration) {
 /// Waits until `holds` is true. Checks it again only when the members change.
 pub(super) async fn until_members<H: UpkeepHost>(host: &H, holds: impl Fn(&Replica) -> bool + Send) {
     loop {
-        let changes = host.member_changes();
-        if host.look(&holds) {
+        let changes = host.member_change_count();
+        if host.read_replica(&holds) {
             return;
         }
-        host.members_changed_since(changes).await;
+        host.wait_for_member_change(changes).await;
     }
 }
 
 /// True if one of these collections has a document.
 pub(super) fn has_documents<H: Host>(host: &H, collections: &[&str]) -> bool {
-    host.look(|replica| collections.iter().any(|collection| replica.state().visible_in(collection).next().is_some()))
+    host.read_replica(|replica| {
+        collections.iter().any(|collection| replica.state().visible_in(collection).next().is_some())
+    })
 }
 
 /// Waits until one of these collections has a document.
 pub(super) async fn until_documents<H: Host>(host: &H, collections: &[&str]) {
     loop {
-        let changes = host.changes();
+        let changes = host.change_count();
         if has_documents(host, collections) {
             return;
         }
-        changed_in(host, changes, collections).await;
+        until_changed_in(host, changes, collections).await;
     }
 }
 
 /// Waits until a document in one of these collections has changed after the position `changes`.
-pub(super) async fn changed_in<H: Host>(host: &H, changes: u64, collections: &[&str]) {
+pub(super) async fn until_changed_in<H: Host>(host: &H, changes: u64, collections: &[&str]) {
     let prefixes: Vec<String> = collections.iter().map(|collection| format!("{collection}/")).collect();
-    let waits: Vec<_> = prefixes.iter().map(|prefix| Box::pin(host.changed_in(changes, prefix))).collect();
+    let waits: Vec<_> = prefixes.iter().map(|prefix| Box::pin(host.wait_for_change_in(changes, prefix))).collect();
     select_all(waits).await;
     // On a node that stops, each further wait would end at once.
     if host.is_stopping() {
@@ -69,10 +71,10 @@ pub(super) async fn until_voter_with<H: UpkeepHost>(host: &H, collections: &[&st
 }
 
 pub(super) fn is_voter(replica: &Replica) -> bool {
-    replica.ballots().is_voter(&replica.id().node)
+    replica.consensus().is_voter(&replica.id().node)
 }
 
 /// Waits for `event`, but at most for `max`.
-pub(super) async fn at_most<H: Host>(host: &H, max: Duration, event: impl Future<Output = ()> + Send) {
+pub(super) async fn wait_at_most<H: Host>(host: &H, max: Duration, event: impl Future<Output = ()> + Send) {
     _ = either(event, host.sleep(max)).await;
 }

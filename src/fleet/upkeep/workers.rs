@@ -11,14 +11,14 @@ use serde_json::Value as Json;
 
 use super::UpkeepHost;
 use super::departed::ephemeral_host;
-use super::sweep::{Step, is_first_voter, sweep};
+use super::sweep::{SweepStep, is_first_voter, sweep};
 use super::waiting::tick;
 use crate::agents;
 use crate::host::FellBehind;
-use crate::presence::Presence;
+use crate::presence::PresenceFields;
 use crate::tasks::Tasks;
-use crate::workers::automatic::{Contact, is_abandoned};
-use crate::workers::{COLLECTION, measured};
+use crate::workers::automatic::{ImplicitHeartbeat, is_abandoned};
+use crate::workers::{COLLECTION, measurements};
 
 /// The node looks at least this often whether it can write.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ const REMOVAL_WAITS_MAX: usize = 8;
 
 /// The source of the measurements that a node reports about its host, such as its CPU load and its memory. A real node
 /// asks the operating system, and the simulator invents them.
-pub trait Machine: Send {
+pub trait HostMetricsSource: Send {
     /// The current values of [`HOST_METRICS`](crate::workers::HOST_METRICS), as far as the machine provides them.
     fn measure(&mut self) -> impl Future<Output = Vec<(&'static str, Json)>> + Send;
 
@@ -47,55 +47,64 @@ pub trait Machine: Send {
 
 /// Measures the machine every two seconds, and keeps it listed as the worker `workers/<name>`. This task is not among
 /// [`tasks`](super::tasks), because a setting turns it on. If a write fails, the next measurement repeats it.
-pub async fn report_host<H: UpkeepHost>(host: H, mut machine: impl Machine) {
-    let name = host.look(|replica| replica.config().name.clone());
+pub async fn report_host<H: UpkeepHost>(host: H, mut machine: impl HostMetricsSource) {
+    let name = host.read_replica(|replica| replica.config().name.clone());
     let Ok(address) = Address::new(COLLECTION, &name) else {
         return tracing::warn!(name, "the node's name is not a valid document id, so its host is not reported");
     };
     // The first report must know what the cluster has about a worker of this name.
-    while !host.look(|replica| replica.membership().has_data()) {
+    while !host.read_replica(|replica| replica.membership().has_data()) {
         host.sleep(PAUSE_MIN).await;
     }
     let mut is_starting = true;
     let mut waits = 0..REMOVAL_WAITS_MAX;
     // The worker of an earlier host with this name is removed in a moment.
-    while waits.next().is_some() && host.look(|replica| ephemeral_host(replica, &name).is_some()) {
-        tick(&host, measured::EVERY).await;
+    while waits.next().is_some() && host.read_replica(|replica| ephemeral_host(replica, &name).is_some()) {
+        tick(&host, measurements::EVERY).await;
     }
     loop {
         let values = machine.measure().await;
-        host.with_replica(|replica, now| replica.set_host_metrics(&measured::encode(&values, now), now));
-        let edits = host.look(|replica| {
-            let edits = measured::report(replica, &address, &values, is_starting, || machine.hostname(), host.now());
-            host.tables().contacts.note(&address, &Presence::WORKER.due(replica, address.as_str()), edits, host.now())
+        host.with_replica(|replica, now| replica.set_host_metrics(&measurements::encode(&values, now), now));
+        let edits = host.read_replica(|replica| {
+            let edits =
+                measurements::report(replica, &address, &values, is_starting, || machine.hostname(), host.now());
+            host.upkeep_state().heartbeats.record(
+                &address,
+                &PresenceFields::WORKER.plan_update(replica, address.as_str()),
+                edits,
+                host.now(),
+            )
         });
-        match if edits.is_empty() { Ok(()) } else { host.write_by(|_| vec![(address.clone(), Write::Upsert(edits))]) } {
+        match if edits.is_empty() { Ok(()) } else { host.write_with(|_| vec![(address.clone(), Write::Upsert(edits))]) }
+        {
             Ok(()) => is_starting = false,
             Err(error) => tracing::debug!(%error, "cannot write the report of this host"),
         }
-        tick(&host, measured::EVERY).await;
+        tick(&host, measurements::EVERY).await;
     }
 }
 
 /// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
-pub fn note_worker<H: UpkeepHost>(host: &H, contact: Contact<'_>) {
+pub fn record_implicit_heartbeat<H: UpkeepHost>(host: &H, contact: ImplicitHeartbeat<'_>) {
     let Ok(address) = Address::new(COLLECTION, contact.worker) else { return };
-    let presence = Presence::WORKER;
+    let presence = PresenceFields::WORKER;
     let now = host.now();
     let plan = |replica: &Replica| {
         let name = address.as_str();
-        let contacts = &host.tables().contacts;
+        let contacts = &host.upkeep_state().heartbeats;
         let is_recent = |last: Now| now.mono_ms() < last.mono_ms() + presence.ttl_ms(replica, name) / 3;
-        if contacts.last(&address).is_some_and(is_recent) && replica.state().is_visible(name) {
+        if contacts.last_heartbeat(&address).is_some_and(is_recent) && replica.state().is_visible(name) {
             return Vec::new();
         }
         let edits = contact.edits(replica, &address, now);
-        edits.map(|edits| contacts.note(&address, &presence.due(replica, name), edits, now)).unwrap_or_default()
+        edits
+            .map(|edits| contacts.record(&address, &presence.plan_update(replica, name), edits, now))
+            .unwrap_or_default()
     };
     // Most requests need no write, and so no write lock.
-    let edits = host.look(plan);
+    let edits = host.read_replica(plan);
     if !edits.is_empty()
-        && let Err(error) = host.write_by(|_| vec![(address.clone(), Write::Upsert(edits))])
+        && let Err(error) = host.write_with(|_| vec![(address.clone(), Write::Upsert(edits))])
     {
         tracing::debug!(worker = contact.worker, %error, "cannot write the heartbeat of a worker");
     }
@@ -103,20 +112,23 @@ pub fn note_worker<H: UpkeepHost>(host: &H, contact: Contact<'_>) {
 
 /// Records the workers and agents that fall silent at this node.
 pub(super) async fn record_silences<H: UpkeepHost>(host: H) {
-    let contacts = &host.tables().contacts;
+    let contacts = &host.upkeep_state().heartbeats;
     let mut cannot_write = false;
-    let mut followed = [COLLECTION, agents::COLLECTION].map(|collection| (collection, host.changes()));
+    let mut followed = [COLLECTION, agents::COLLECTION].map(|collection| (collection, host.change_count()));
     loop {
         followed.iter_mut().for_each(|(collection, changes)| adopt_changed(&host, collection, changes));
         // This node could not record a silence now, so others must not rely on what it wrote.
-        let is_fenced = host.look(|replica| replica.check_unfenced().is_err());
-        if cannot_write != (is_fenced || !host.takes_writes()) {
+        let is_fenced = host.read_replica(|replica| replica.check_unfenced().is_err());
+        if cannot_write != (is_fenced || !host.can_write()) {
             cannot_write = !cannot_write;
             host.with_replica(|replica, _| replica.set_cannot_write(cannot_write));
         }
-        let left_ms = || Some(host.look(|replica| contacts.due_ms(replica))?.saturating_sub(host.now().mono_ms()));
+        let left_ms = || {
+            Some(host.read_replica(|replica| contacts.next_timeout_ms(replica))?.saturating_sub(host.now().mono_ms()))
+        };
         if left_ms() == Some(0)
-            && let Err(error) = host.write_by(|replica| contacts.silences(replica, SILENCES_AT_ONCE, host.now()))
+            && let Err(error) =
+                host.write_with(|replica| contacts.plan_silence_writes(replica, SILENCES_AT_ONCE, host.now()))
         {
             tracing::debug!(%error, "cannot record that a worker is silent");
         }
@@ -136,13 +148,15 @@ fn adopt_changed<H: UpkeepHost>(host: &H, collection: &str, changes: &mut u64) {
             Ok(Some(name)) => _ = names.insert(name),
             Ok(None) => break,
             Err(FellBehind) => {
-                *changes = host.changes();
-                names.extend(host.names(&prefix));
+                *changes = host.change_count();
+                names.extend(host.document_names(&prefix));
                 break;
             }
         }
     }
-    names.iter().for_each(|name| host.look(|replica| host.tables().contacts.adopt(replica, name, host.now())));
+    names
+        .iter()
+        .for_each(|name| host.read_replica(|replica| host.upkeep_state().heartbeats.adopt(replica, name, host.now())));
 }
 
 /// Removes automatic workers after a long silence. They get an expiry mark, so a concurrent heartbeat keeps the worker.
@@ -153,7 +167,7 @@ pub(super) async fn remove_silent_workers<H: UpkeepHost>(host: H) {
     let is_responsible = |replica: &Replica| replica.membership().has_quorum() && is_first_voter(replica);
     loop {
         tick(&host, SWEEP_EVERY).await;
-        if !host.look(is_responsible) {
+        if !host.read_replica(is_responsible) {
             continue;
         }
         let busy: BTreeSet<String> =
@@ -161,7 +175,7 @@ pub(super) async fn remove_silent_workers<H: UpkeepHost>(host: H) {
         let select = |replica: &Replica, after: Option<&str>, now| {
             let is_responsible = is_responsible(replica);
             let uptime_ms = host.now().mono_ms() - started_ms;
-            Step::in_collection(replica, COLLECTION, after, |name, document| {
+            SweepStep::in_collection(replica, COLLECTION, after, |name, document| {
                 is_responsible && !busy.contains(name) && is_abandoned(replica, name, document, uptime_ms, now)
             })
         };

@@ -38,12 +38,12 @@ pub(super) fn mode_in(fields: &Map<String, Json>) -> FailoverMode {
 }
 
 /// The decided field with this mode.
-pub(super) fn field(mode: FailoverMode) -> (String, Option<Json>) {
+pub(super) fn mode_field(mode: FailoverMode) -> (String, Option<Json>) {
     (VM_FAILOVER.to_owned(), (mode != FailoverMode::Auto).then(|| json!(mode)))
 }
 
 /// The decided field that pins the VM to this worker, or to none.
-pub(super) fn pin(worker: Option<&str>) -> (String, Option<Json>) {
+pub(super) fn pin_field(worker: Option<&str>) -> (String, Option<Json>) {
     (PINNED_TO.to_owned(), worker.map(Json::from))
 }
 
@@ -55,7 +55,7 @@ pub(super) fn free_and_pin(fields: &Map<String, Json>, caller: VmCaller, worker:
     if mode_in(fields) == FailoverMode::Manual {
         let target = fields.get("migration").and_then(|migration| migration["to"].as_str());
         decision.tests.push(unchanged("migration"));
-        decision.set.push(pin(target.or((caller == VmCaller::Supervisor).then_some(worker))));
+        decision.set.push(pin_field(target.or((caller == VmCaller::Supervisor).then_some(worker))));
     }
     decision
 }
@@ -63,7 +63,7 @@ pub(super) fn free_and_pin(fields: &Map<String, Json>, caller: VmCaller, worker:
 impl<H: Host> Vms<H> {
     /// Fails if the voters cannot decide a mode now.
     pub fn check_quorum(&self) -> Result<(), VmError> {
-        Ok(self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?)
+        Ok(self.host.read_replica(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?)
     }
 
     /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
@@ -82,13 +82,13 @@ impl<H: Host> Vms<H> {
             let next = match (wanted, now) {
                 (FailoverMode::Manual, _) => wanted,
                 _ if !may_be_supervised || self.host.planted(Mutant::AutoAtOnce) => FailoverMode::Auto,
-                (_, FailoverMode::Manual) => FailoverMode::BecomingAuto(self.host.draw().0 as u32),
+                (_, FailoverMode::Manual) => FailoverMode::BecomingAuto(self.host.new_request_id().0 as u32),
                 _ => now,
             };
             let token = lock.held.is_some().then_some(lock.token);
-            let set = [field(next)].into_iter().chain((next != now).then(|| pin(None))).collect();
-            let change = Decision { token, tests: vec![field(now)], set, ..Decision::default() };
-            match decide(&self.host, self.host.draw(), &address, &change).await {
+            let set = [mode_field(next)].into_iter().chain((next != now).then(|| pin_field(None))).collect();
+            let change = Decision { token, tests: vec![mode_field(now)], set, ..Decision::default() };
+            match decide(&self.host, self.host.new_request_id(), &address, &change).await {
                 Ok(_) => return Ok(next),
                 Err(DecideError::Held { .. } | DecideError::NotHolder { .. } | DecideError::Differs { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -99,7 +99,7 @@ impl<H: Host> Vms<H> {
 
     /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or at first
     /// the mode of the run. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
-    pub async fn renew_following(
+    pub async fn renew_supervised(
         &self,
         id: &str,
         token: u64,
@@ -113,12 +113,12 @@ impl<H: Host> Vms<H> {
         }
         let address = address(id)?;
         let read = Decision { token: Some(token), ..Decision::default() };
-        let mode = mode_in(&decide(&self.host, self.host.draw(), &address, &read).await?.fields);
+        let mode = mode_in(&decide(&self.host, self.host.new_request_id(), &address, &read).await?.fields);
         if mode != followed || !matches!(mode, FailoverMode::BecomingAuto(_)) {
             return Ok((grant, mode));
         }
-        let confirm = Decision { tests: vec![field(mode)], set: vec![field(FailoverMode::Auto)], ..read };
-        let is_confirmed = decide(&self.host, self.host.draw(), &address, &confirm).await.is_ok();
+        let confirm = Decision { tests: vec![mode_field(mode)], set: vec![mode_field(FailoverMode::Auto)], ..read };
+        let is_confirmed = decide(&self.host, self.host.new_request_id(), &address, &confirm).await.is_ok();
         Ok((grant, if is_confirmed { FailoverMode::Auto } else { mode }))
     }
 }
@@ -142,7 +142,7 @@ impl<H: Host> Renewer for VmRenewer<H> {
     type Time = H::Time;
 
     fn time(&self) -> H::Time {
-        self.vms.host.clock()
+        self.vms.host.monotonic_now()
     }
 
     fn wait_until(&self, at: H::Time) -> impl Future<Output = ()> + Send {
@@ -152,7 +152,7 @@ impl<H: Host> Renewer for VmRenewer<H> {
     async fn renew(&self, name: &str, token: u64) -> Result<H::Time, NotRenewed> {
         let id = name.split_once('/').map_or(name, |(_, id)| id);
         let followed = *locked(&self.followed);
-        match self.vms.renew_following(id, token, followed).await {
+        match self.vms.renew_supervised(id, token, followed).await {
             Ok((grant, mode)) => {
                 *locked(&self.followed) = mode;
                 Ok(grant.expires)

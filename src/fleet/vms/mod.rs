@@ -419,8 +419,8 @@ impl Vm {
     /// and any pin.
     pub fn run(take: Take) -> Decision {
         let host = ("host".to_owned(), Some(take.holder.as_str().into()));
-        let set = vec![host, ("migration".to_owned(), None), failover::pin(None)];
-        let tests = vec![("keep_stopped".to_owned(), None), failover::field(FailoverMode::Auto)];
+        let set = vec![host, ("migration".to_owned(), None), failover::pin_field(None)];
+        let tests = vec![("keep_stopped".to_owned(), None), failover::mode_field(FailoverMode::Auto)];
         Decision { take: Some(take), tests, set, ..Decision::default() }
     }
 
@@ -428,15 +428,15 @@ impl Vm {
     /// that has ended, for example after a reboot. And if the VM is pinned, only that worker gets it.
     pub fn claim(&self, take: Take) -> Decision {
         let own = self.host.clone().filter(|host| *host == take.holder).map(Json::from);
-        let own_pin = failover::pin(self.pinned_to.as_deref().filter(|worker| *worker == take.holder));
+        let own_pin = failover::pin_field(self.pinned_to.as_deref().filter(|worker| *worker == take.holder));
         let heeds_pin = self.failover == FailoverMode::Manual && own.is_none();
         let mut decision = Self::run(take);
         if !self.failover.is_auto() {
-            decision.tests.splice(1.., [failover::field(self.failover), ("host".to_owned(), own)]);
+            decision.tests.splice(1.., [failover::mode_field(self.failover), ("host".to_owned(), own)]);
         }
         decision.tests.extend(heeds_pin.then_some(own_pin));
         if let FailoverMode::BecomingAuto(_) = self.failover {
-            decision.set.push(failover::field(FailoverMode::Auto));
+            decision.set.push(failover::mode_field(FailoverMode::Auto));
         }
         decision
     }
@@ -445,7 +445,7 @@ impl Vm {
     /// the last host reports a stop.
     pub fn lapse(&self, take: Take) -> Option<Decision> {
         let host = self.host.as_deref().filter(|_| self.failover.is_auto())?;
-        let tests = vec![("host".to_owned(), Some(host.into())), failover::field(FailoverMode::Auto)];
+        let tests = vec![("host".to_owned(), Some(host.into())), failover::mode_field(FailoverMode::Auto)];
         let set = vec![("host".to_owned(), None)];
         Some(Decision { take: Some(take), tests, set, release: true, ..Decision::default() })
     }
@@ -462,15 +462,15 @@ impl Vm {
 pub const OF_ITS_HOST: [&str; 5] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
-pub fn is_run(fields: &Map<String, Json>) -> bool {
+pub fn has_host(fields: &Map<String, Json>) -> bool {
     let is_set = |field: &str| fields.get(field).is_some_and(|json| json != &json!([]) && !json.is_null());
     is_set("host") || is_set("running_on")
 }
 
 /// Returns the fields to store when a write replaces the whole document. If a host runs the VM, the fields in
 /// [`OF_ITS_HOST`] keep their values, unless the write sets them.
-pub fn put_over(mut fields: Map<String, Json>, here: &Map<String, Json>) -> Map<String, Json> {
-    if is_run(here) {
+pub fn keep_host_fields(mut fields: Map<String, Json>, here: &Map<String, Json>) -> Map<String, Json> {
+    if has_host(here) {
         for field in OF_ITS_HOST {
             if let (false, Some(said)) = (fields.contains_key(field), here.get(field)) {
                 fields.insert(field.to_owned(), said.clone());
@@ -483,7 +483,7 @@ pub fn put_over(mut fields: Map<String, Json>, here: &Map<String, Json>) -> Map<
 /// Adjusts the fields of a VM that is restored from a backup. If a host was running the VM, the VM becomes `stopped`
 /// and loses its host. Any other VM keeps its power state.
 pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
-    if is_run(&fields) {
+    if has_host(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
     let of_run = ["running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
@@ -645,7 +645,7 @@ mod tests {
 
     #[test]
     fn a_write_of_the_whole_vm_leaves_it_running() {
-        let put = |here: Json| Json::Object(put_over(Map::new(), here.as_object().unwrap()));
+        let put = |here: Json| Json::Object(keep_host_fields(Map::new(), here.as_object().unwrap()));
         let runs = json!({ "power_state": "running", "running_on": ["ash"], "running_under": { "ash": 7 } });
         let mut here = runs.clone();
         here["host"] = json!("ash");
@@ -653,7 +653,7 @@ mod tests {
         assert_eq!(put(here), runs);
         assert_eq!(put(json!({ "power_state": "running", "note": "by hand" })), json!({}));
         let named = json!({ "power_state": "paused" }).as_object().unwrap().clone();
-        assert_eq!(put_over(named, runs.as_object().unwrap())["power_state"], "paused");
+        assert_eq!(keep_host_fields(named, runs.as_object().unwrap())["power_state"], "paused");
     }
 
     #[test]

@@ -12,19 +12,19 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
-use super::failover::{free_and_pin, mode_in, pin};
+use super::failover::{free_and_pin, mode_in, pin_field};
 use super::{COLLECTION, FailoverMode, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
-use crate::host::{Host, fields};
-use crate::leases::{Grant, lease_of, read_lock, renew};
+use crate::host::{Host, read_fields};
+use crate::leases::{Grant, lease_state, read_lock, renew};
 use crate::workers::admit;
 use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request reads the local document of the VM.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a waiting request asks the voters, while the VM's document names the same host.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const QUORUM_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// An order is repeated if the VM changes its host at the same moment. That rarely happens twice in a row.
@@ -111,16 +111,17 @@ impl<H: Host> Vms<H> {
         wait: Duration,
     ) -> Result<VmRun<H::Time>, VmError> {
         check_worker(worker)?;
-        let deadline = self.host.clock() + wait.min(WAIT_MAX);
+        let deadline = self.host.monotonic_now() + wait.min(WAIT_MAX);
         loop {
             // The attempt finishes even if the caller stops waiting. An aborted attempt could leak a reservation.
             let vms = self.clone();
             let vm = id.to_owned();
             let taker = worker.to_owned();
-            let attempt = self.host.to_end(async move { vms.attempt(caller, &vm, &taker, lease).await }).await;
+            let attempt =
+                self.host.run_to_completion(async move { vms.attempt(caller, &vm, &taker, lease).await }).await;
             match attempt {
                 Err(VmError::Runs { .. } | VmError::Manual { .. } | VmError::Pinned { .. })
-                    if self.host.clock() < deadline =>
+                    if self.host.monotonic_now() < deadline =>
                 {
                     self.await_free(&address(id)?, worker, deadline).await;
                 }
@@ -134,21 +135,25 @@ impl<H: Host> Vms<H> {
         let name = address.as_str();
         let host = || self.get(address.id()).ok().and_then(|vm| vm.host);
         let mut known = host();
-        let mut asked = self.host.clock();
+        let mut asked = self.host.monotonic_now();
         loop {
-            self.host.sleep_until((self.host.clock() + LOOK).min(deadline)).await;
-            self.answer_call(address.id(), worker);
+            self.host.sleep_until((self.host.monotonic_now() + POLL_INTERVAL).min(deadline)).await;
+            self.answer_standby_ping(address.id(), worker);
             let before = std::mem::replace(&mut known, host());
             let is_pinned = self.get(address.id()).is_ok_and(|vm| vm.pinned_to.is_some_and(|other| other != worker));
             let mut is_held = true;
-            if !is_pinned && (known != before || self.host.clock() >= asked + ASK_EVERY) {
+            if !is_pinned && (known != before || self.host.monotonic_now() >= asked + QUORUM_READ_INTERVAL) {
                 is_held = read_lock(&self.host, name).await.is_ok_and(|lock| lock.held.is_some());
-                asked = self.host.clock();
+                asked = self.host.monotonic_now();
             }
             let now_us = self.host.now().mono_us;
-            let ran_out = self.host.look(|replica| replica.ballots().watch().expired(name, now_us).is_some());
+            let ran_out =
+                self.host.read_replica(|replica| replica.consensus().lease_timers().expired(name, now_us).is_some());
             let may_follow = |vm: Vm| vm.failover.is_auto() || vm.host.as_deref() == Some(worker);
-            if !is_held || ran_out && self.get(address.id()).is_ok_and(may_follow) || self.host.clock() >= deadline {
+            if !is_held
+                || ran_out && self.get(address.id()).is_ok_and(may_follow)
+                || self.host.monotonic_now() >= deadline
+            {
                 return;
             }
         }
@@ -162,30 +167,30 @@ impl<H: Host> Vms<H> {
         lease: Duration,
     ) -> Result<VmRun<H::Time>, VmError> {
         admit(&self.host, worker).await?;
-        let _moving = self.host.accounts().moving(&thing(id));
+        let _moving = self.host.escrow_accounts().mark_starting(&document_name(id));
         let vm = self.get(id)?;
-        let placed = self.find_room(&vm, worker).await?;
+        let placed = self.reserve_capacity(&vm, worker).await?;
         let run = self.take(caller, id, worker, lease).await;
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
         let runs_there = matches!(error, VmError::Runs { worker: holder, .. } if holder == worker);
         if runs_there && !vm.running_on.contains(worker) {
             // Another request has started the VM on this worker, and may be using this reservation.
-            self.host.accounts().suspect(worker, &placed.thing);
-        } else if let Err(error) = Capacities::on(self.host.clone()).withdraw(worker, &placed).await {
+            self.host.escrow_accounts().mark_maybe_unused(worker, &placed.thing);
+        } else if let Err(error) = Capacities::on(self.host.clone()).release_own(worker, &placed).await {
             tracing::warn!(id, worker, %error, "cannot release the room of a VM that did not start");
         }
         run
     }
 
     /// Reserves capacity for the VM on the worker. Returns the reservation only if it is new.
-    async fn find_room(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmError> {
+    async fn reserve_capacity(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmError> {
         let capacity = Capacities::on(self.host.clone());
         let read = match capacity.read_enforced(worker).await {
             Err(CapacityError::NoWorker(_)) => return Ok(None),
             read => read?,
         };
         let has_size = |(fields, _): (Map<String, Json>, _)| fields.get("size").is_some_and(|size| !size.is_null());
-        if vm.size.is_none() && fields(&self.host, &address(&vm.id)?).is_some_and(has_size) {
+        if vm.size.is_none() && read_fields(&self.host, &address(&vm.id)?).is_some_and(has_size) {
             return Err(VmError::UnknownSize);
         }
         let size =
@@ -194,31 +199,31 @@ impl<H: Host> Vms<H> {
         if wanted.is_nothing() {
             return Ok(None);
         }
-        let placed = capacity.place(worker, &thing(&vm.id), &wanted).await?;
+        let placed = capacity.place(worker, &document_name(&vm.id), &wanted).await?;
         let was_there = |before: &Placed| before.thing == placed.thing && before.by == placed.by;
         let is_new = !read.placements().0.iter().any(was_there);
         Ok(Some(placed).filter(|_| is_new))
     }
 
     /// Releases unused reservations of VMs. Earlier processes and failed requests can leave such reservations behind.
-    pub async fn leave_unused_room(&self, read: &Capacity) -> Result<(), CapacityError> {
+    pub async fn release_unused_capacity(&self, read: &Capacity) -> Result<(), CapacityError> {
         let capacity = Capacities::on(self.host.clone());
         for placed in read.placements().0.iter().filter(|placed| capacity.is_left_behind(placed)) {
             if self.is_unused(placed, &read.worker).await? {
-                capacity.forget(&read.worker, placed).await?;
+                capacity.release_settled(&read.worker, placed).await?;
             }
         }
-        for thing in self.host.accounts().suspected(&read.worker) {
-            let placed = capacity.own(&read.worker, &thing)?;
+        for thing in self.host.escrow_accounts().maybe_unused(&read.worker) {
+            let placed = capacity.own_placement(&read.worker, &thing)?;
             if let Some(placed) = &placed
                 && !self.is_unused(placed, &read.worker).await?
             {
                 continue;
             }
             if let Some(placed) = placed {
-                capacity.withdraw(&read.worker, &placed).await?;
+                capacity.release_own(&read.worker, &placed).await?;
             }
-            self.host.accounts().trust(&read.worker, &thing);
+            self.host.escrow_accounts().clear_maybe_unused(&read.worker, &thing);
         }
         Ok(())
     }
@@ -228,19 +233,19 @@ impl<H: Host> Vms<H> {
     async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, CapacityError> {
         let Some((COLLECTION, id)) = placed.thing.split_once('/') else { return Ok(false) };
         let runs = self.get(id).is_ok_and(|vm| vm.running_on.contains(worker));
-        if runs || !self.host.look(|replica| replica.membership().has_quorum()) {
+        if runs || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
             return Ok(false);
         }
         // A process may have got the lock, and then died before it marked the VM as running.
         let decided = read_decided(&self.host, &address(id)?).await?;
         let is_its_host = decided.fields.get("host").and_then(Json::as_str) == Some(worker);
-        Ok(!is_its_host && !self.host.accounts().is_moving(&placed.thing))
+        Ok(!is_its_host && !self.host.escrow_accounts().is_starting(&placed.thing))
     }
 
     /// Releases the reservation of a VM. After a failure, the VM still counts as stopped, and an operator must release
     /// the reservation.
-    async fn leave_room(&self, id: &str, worker: &str) {
-        match Capacities::on(self.host.clone()).release(worker, &thing(id)).await {
+    async fn release_capacity(&self, id: &str, worker: &str) {
+        match Capacities::on(self.host.clone()).release(worker, &document_name(id)).await {
             Ok(_) | Err(CapacityError::NoWorker(_)) => {}
             Err(error) => tracing::warn!(id, worker, %error, "cannot release the room of a stopped VM"),
         }
@@ -275,9 +280,9 @@ impl<H: Host> Vms<H> {
         let id = address.id().to_owned();
         let mut vm = self.get(address.id())?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
-            let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.draw() });
+            let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.new_request_id() });
             claim.tests.truncate(if self.host.planted(Mutant::ManualTakenOver) { 1 } else { usize::MAX });
-            match decide(&self.host, self.host.draw(), address, &claim).await {
+            match decide(&self.host, self.host.new_request_id(), address, &claim).await {
                 Err(DecideError::Held { holder, token, .. }) => {
                     return Err(VmError::Runs { id, worker: holder, token });
                 }
@@ -333,7 +338,7 @@ impl<H: Host> Vms<H> {
         let vms = self.clone();
         let id = id.to_owned();
         let worker = worker.to_owned();
-        self.host.to_end(async move { vms.end(caller, &id, &worker, token, is_silent).await }).await
+        self.host.run_to_completion(async move { vms.end(caller, &id, &worker, token, is_silent).await }).await
     }
 
     async fn end(
@@ -362,8 +367,9 @@ impl<H: Host> Vms<H> {
         let is_for_supervisor = caller == VmCaller::Other && is_host && vm.supervised_on.contains(worker);
         if is_for_supervisor && vm.failover.is_auto() {
             // A release would let a standby start the VM while it still runs here.
-            let order = Decision { tests: vec![("migration".to_owned(), None)], ..order(Some(token), true) };
-            return match decide(&self.host, self.host.draw(), &address, &order).await {
+            let order =
+                Decision { tests: vec![("migration".to_owned(), None)], ..keep_stopped_decision(Some(token), true) };
+            return match decide(&self.host, self.host.new_request_id(), &address, &order).await {
                 Ok(_) | Err(DecideError::Differs { .. }) => {
                     Ok(VmStop { unreleased: Some(DecideError::Held { address, holder: worker.to_owned(), token }) })
                 }
@@ -380,7 +386,7 @@ impl<H: Host> Vms<H> {
         }
         self.write(&address, stopped(&vm, worker)).await?;
         if !self.host.planted(Mutant::RoomNotFreed) {
-            self.leave_room(id, worker).await;
+            self.release_capacity(id, worker).await;
         }
         match self.release(caller, &address, worker, token).await {
             Ok(()) => Ok(VmStop { unreleased: None }),
@@ -394,10 +400,10 @@ impl<H: Host> Vms<H> {
     /// Gives up the lock. The voters refuse if this node has missed a change of the mode, or a migration.
     async fn release(&self, caller: VmCaller, address: &Address, worker: &str, token: u64) -> Result<(), DecideError> {
         let caller = if self.host.planted(Mutant::ManualMovesAfterCrash) { VmCaller::Other } else { caller };
-        let mut known = fields(&self.host, address).unwrap_or_default().0;
+        let mut known = read_fields(&self.host, address).unwrap_or_default().0;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let decision = free_and_pin(&known, caller, worker, token);
-            match decide(&self.host, self.host.draw(), address, &decision).await {
+            match decide(&self.host, self.host.new_request_id(), address, &decision).await {
                 Err(DecideError::Differs { field, .. }) if field != "host" => {}
                 decided => return decided.map(drop),
             }
@@ -413,8 +419,8 @@ impl<H: Host> Vms<H> {
         let address = address(id)?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let lock = read_lock(&self.host, address.as_str()).await?;
-            let order = order(lock.held.is_some().then_some(lock.token), is_stopped);
-            match decide(&self.host, self.host.draw(), &address, &order).await {
+            let order = keep_stopped_decision(lock.held.is_some().then_some(lock.token), is_stopped);
+            match decide(&self.host, self.host.new_request_id(), &address, &order).await {
                 Ok(_) => return Ok(()),
                 Err(DecideError::Held { .. } | DecideError::NotHolder { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -432,36 +438,36 @@ impl<H: Host> Vms<H> {
         let decision = match (&vm.pinned_to, token) {
             // Without a token, the voters refuse if a worker has got the VM meanwhile.
             (Some(_), 0) => {
-                Decision { set: vec![pin(Some(to)), ("migration".to_owned(), None)], ..Decision::default() }
+                Decision { set: vec![pin_field(Some(to)), ("migration".to_owned(), None)], ..Decision::default() }
             }
             _ => migration_decision(&migration, token),
         };
-        decide(&self.host, self.host.draw(), &address(id)?, &decision).await?;
+        decide(&self.host, self.host.new_request_id(), &address(id)?, &decision).await?;
         Ok(migration)
     }
 
     /// Fails unless a standby on this worker waits for the VM. Call this before the migration of a supervised VM,
     /// because its supervisor stops it at once.
-    pub async fn call_standby(&self, id: &str, worker: &str) -> Result<(), VmError> {
+    pub async fn ping_standby(&self, id: &str, worker: &str) -> Result<(), VmError> {
         let address = address(id)?;
-        let deadline = self.host.clock() + STANDBY_WAIT;
+        let deadline = self.host.monotonic_now() + STANDBY_WAIT;
         let call = |replica: &Replica| replica.view(address.as_str())?.fields.remove(STANDBY_CALL);
         self.host.edit(&address, vec![Edit::Set { field: STANDBY_CALL.into(), value: worker.into() }])?;
-        while self.host.look(call).is_some() {
-            if self.host.clock() >= deadline {
+        while self.host.read_replica(call).is_some() {
+            if self.host.monotonic_now() >= deadline {
                 self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])?;
                 return Err(VmError::NoStandby(worker.to_owned()));
             }
-            self.host.sleep(LOOK).await;
+            self.host.sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Shows that a standby on this worker waits for the VM, if [`Vms::call_standby`] asks for that.
-    pub fn answer_call(&self, id: &str, worker: &str) {
+    /// Shows that a standby on this worker waits for the VM, if [`Vms::ping_standby`] asks for that.
+    pub fn answer_standby_ping(&self, id: &str, worker: &str) {
         let Ok(address) = address(id) else { return };
         let is_called = |(fields, _): (Map<String, Json>, _)| fields.get(STANDBY_CALL).is_some_and(|it| it == worker);
-        if fields(&self.host, &address).is_some_and(is_called)
+        if read_fields(&self.host, &address).is_some_and(is_called)
             && let Err(error) = self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])
         {
             tracing::warn!(id, worker, %error, "cannot tell that a standby waits for the VM");
@@ -471,36 +477,36 @@ impl<H: Host> Vms<H> {
     /// The VM as this node knows it.
     pub fn get(&self, id: &str) -> Result<Vm, VmError> {
         let address = address(id)?;
-        let shown = self.host.if_intact(|| fields(&self.host, &address)).map_err(WriteError::from)?;
+        let shown = self.host.if_intact(|| read_fields(&self.host, &address)).map_err(WriteError::from)?;
         let (fields, stale) = shown.ok_or_else(|| VmError::NotFound(id.to_owned()))?;
-        Ok(self.vm(id, &fields, stale))
+        Ok(self.parse_vm(id, &fields, stale))
     }
 
     /// Reads a VM from the fields of its document.
-    pub fn vm(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Vm {
+    pub fn parse_vm(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Vm {
         let mut vm = Vm::of(id, fields, stale);
         // For a moment, the record can outlast its run or the manual failover.
         let started = vm.host.as_ref().and_then(|host| vm.running_under.get(host)).copied().unwrap_or_default();
         let recorded = vm.lease_ended.filter(|end| end.token >= started && !vm.failover.is_auto());
-        vm.lease = vm.host.as_ref().map(|_| lease_of(&self.host, &thing(id), recorded));
+        vm.lease = vm.host.as_ref().map(|_| lease_state(&self.host, &document_name(id), recorded));
         vm
     }
 
     async fn write(&self, address: &Address, edits: Vec<Edit>) -> Result<(), WriteError> {
         self.host.edit(address, edits)?;
-        self.host.durable().await
+        self.host.wait_durable().await
     }
 }
 
 /// Sets or clears `keep_stopped`. A stop also cancels a migration. `token` is that of the current host, if any.
-fn order(token: Option<u64>, is_stopped: bool) -> Decision {
+fn keep_stopped_decision(token: Option<u64>, is_stopped: bool) -> Decision {
     let mut set = vec![("keep_stopped".to_owned(), is_stopped.then_some(Json::Bool(true)))];
     set.extend(is_stopped.then(|| ("migration".to_owned(), None)));
     Decision { token, set, ..Decision::default() }
 }
 
 /// The name of a VM's document and lock. The VM also reserves capacity under this name.
-pub(super) fn thing(id: &str) -> String {
+pub(super) fn document_name(id: &str) -> String {
     format!("{COLLECTION}/{id}")
 }
 

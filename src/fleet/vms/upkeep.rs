@@ -12,11 +12,11 @@ use folkmoot_core::document::{Edit, Write};
 use folkmoot_core::engine::paxos::Take;
 use serde_json::json;
 
-use super::running::{address, thing};
+use super::running::{address, document_name};
 use super::{COLLECTION, Vm, VmError, Vms};
 use crate::deciding::decide;
 use crate::host::Host;
-use crate::leases::{LeaseEnd, lapsed, lease_end, read_lock};
+use crate::leases::{LeaseEnd, expired_leases, lease_end, read_lock};
 
 /// The maximum number of VMs about which a voter asks a quorum in one round.
 const TIDIED_MAX: usize = 64;
@@ -25,9 +25,9 @@ impl<H: Host> Vms<H> {
     /// One round of a voter's work on the leases of VMs. At other members, it does nothing. `quorum_for` says how long
     /// this node has had a quorum. Without a quorum, no host can renew its lease. So each host gets a full lease period
     /// after the quorum returns.
-    pub async fn tidy(&self, quorum_for: Duration) {
+    pub async fn handle_expired_leases(&self, quorum_for: Duration) {
         let mut asked = 0;
-        for (id, has_lapsed) in self.to_tidy(quorum_for) {
+        for (id, has_lapsed) in self.leases_to_check(quorum_for) {
             // Each VM is read only when its turn comes, because another voter may have been faster.
             let Ok(vm) = self.get(&id) else { continue };
             let is_taken_back = has_lapsed && vm.failover.is_auto();
@@ -51,13 +51,13 @@ impl<H: Host> Vms<H> {
     }
 
     /// The VMs whose lease has lapsed, each with `true`, and then those that record the end of a lease.
-    fn to_tidy(&self, quorum_for: Duration) -> Vec<(String, bool)> {
-        let recorded: Option<Vec<Arc<str>>> = self.host.look(|replica| {
-            let may_act = replica.ballots().is_voter(&replica.id().node) && replica.membership().has_quorum();
+    fn leases_to_check(&self, quorum_for: Duration) -> Vec<(String, bool)> {
+        let recorded: Option<Vec<Arc<str>>> = self.host.read_replica(|replica| {
+            let may_act = replica.consensus().is_voter(&replica.id().node) && replica.membership().has_quorum();
             may_act.then(|| replica.vms().with_ended_lease().cloned().collect())
         });
         let Some(recorded) = recorded else { return Vec::new() };
-        let due = lapsed(&self.host, COLLECTION).into_iter().filter(|(_, lease)| *lease < quorum_for);
+        let due = expired_leases(&self.host, COLLECTION).into_iter().filter(|(_, lease)| *lease < quorum_for);
         let mut ids: Vec<(String, bool)> = due.map(|(id, _)| (id, true)).collect();
         ids.extend(recorded.iter().filter_map(|name| Some((name.split_once('/')?.1.to_owned(), false))));
         ids
@@ -66,10 +66,10 @@ impl<H: Host> Vms<H> {
     /// Takes the VM from its host if this node has seen that the lease expired. If no host runs the VM, returns false
     /// and leaves the lock unchanged, because somebody else may hold it.
     pub async fn take_back(&self, id: &str) -> Result<bool, VmError> {
-        let holder = self.host.look(|replica| replica.id().node.to_string());
-        let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
+        let holder = self.host.read_replica(|replica| replica.id().node.to_string());
+        let take = Take { holder, lease: Duration::from_secs(1), request: self.host.new_request_id() };
         let Some(decision) = self.get(id)?.lapse(take) else { return Ok(false) };
-        decide(&self.host, self.host.draw(), &address(id)?, &decision).await?;
+        decide(&self.host, self.host.new_request_id(), &address(id)?, &decision).await?;
         tracing::warn!(vm = id, "the lease of the VM's host ran out: another worker can run the VM");
         Ok(true)
     }
@@ -84,12 +84,12 @@ impl<H: Host> Vms<H> {
             Some(end) => Edit::Set { field, value: json!(end) },
             None => Edit::Unset { field },
         };
-        Ok(self.host.write_by(|_| vec![(address, Write::Edits(vec![edit]))])?)
+        Ok(self.host.write_with(|_| vec![(address, Write::Edits(vec![edit]))])?)
     }
 
     /// Like [`lease_end`], for a VM.
     pub(super) fn lease_end(&self, vm: &Vm) -> Option<LeaseEnd> {
         let now_us = self.host.now().mono_us;
-        self.host.look(|replica| lease_end(replica, &thing(&vm.id), vm.lease_ended, now_us))
+        self.host.read_replica(|replica| lease_end(replica, &document_name(&vm.id), vm.lease_ended, now_us))
     }
 }

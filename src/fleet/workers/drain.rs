@@ -11,7 +11,7 @@ use crate::workers::worker_of;
 
 /// A node that is behind waits this long for the writes of its peers. Then it goes on, so a slow link stops no work.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The reason why a worker gets no new work. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,16 +32,16 @@ pub enum Withheld {
 /// voters before it has the writes that it missed, and one of those may be a drain.
 pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
     let name = format!("{COLLECTION}/{worker}");
-    let deadline = host.clock() + CATCH_UP_WAIT;
+    let deadline = host.monotonic_now() + CATCH_UP_WAIT;
     let is_behind = |replica: &Replica| {
         replica.state().is_visible(&name)
             && replica.membership().has_quorum()
             && !replica.membership().is_up_to_date(host.now())
     };
-    while host.look(is_behind) && host.clock() < deadline {
-        host.sleep(LOOK).await;
+    while host.read_replica(is_behind) && host.monotonic_now() < deadline {
+        host.sleep(POLL_INTERVAL).await;
     }
-    host.look(|replica| check_takes_work(replica, worker))
+    host.read_replica(|replica| check_takes_work(replica, worker))
 }
 
 /// Fails if the worker or its host is drained, or if the worker has left. An unknown worker takes work.

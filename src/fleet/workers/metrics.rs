@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub use folkmoot_base::metrics::{Metric, Ranking, Summary};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::crdt::map::key_cell;
+use folkmoot_core::crdt::map::map_cell_key;
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde_json::{Map, Value as Json, json};
@@ -40,18 +40,19 @@ pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: No
     let published =
         published.filter_map(|(name, at)| metric(name, at.get("value")?, age(replica, document, name, now)));
     // A host takes all measurements together, but writes only those that changed. Its uptime always changes.
-    let measured_ms = HOST_METRICS.into_iter().filter_map(|name| replica.arrivals().age_ms(document, name, now)).min();
+    let measured_ms =
+        HOST_METRICS.into_iter().filter_map(|name| replica.arrival_times().age_ms(document, name, now)).min();
     // A host writes its measurements with a heartbeat. Without one, they come from an import, and their age is unknown.
-    let measured_ms = replica.arrivals().age_ms(document, "heartbeat", now).and(measured_ms);
+    let measured_ms = replica.arrival_times().age_ms(document, "heartbeat", now).and(measured_ms);
     let measured = HOST_METRICS.into_iter().filter_map(|name| metric(name, fields.get(name)?, measured_ms));
     published.chain(measured).collect()
 }
 
 fn age(replica: &Replica, document: &Document, name: &str, now: Now) -> Option<u64> {
     if replica.config().hooks.planted(Mutant::MetricsShareAge) {
-        return replica.arrivals().age_ms(document, FIELD, now);
+        return replica.arrival_times().age_ms(document, FIELD, now);
     }
-    replica.arrivals().cell_age_ms(document.cell(&key_cell(FIELD, FieldKind::Lww, name))?, now)
+    replica.arrival_times().cell_age_ms(document.cell(&map_cell_key(FIELD, FieldKind::Lww, name))?, now)
 }
 
 /// Sets the metrics in `values`, and removes those without a value. `fields` are the current fields of the worker.

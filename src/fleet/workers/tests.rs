@@ -37,7 +37,7 @@ fn registering_reactivates_a_worker_that_left_but_not_a_draining_worker() {
     };
     assert_eq!(["active", "draining", "gone", "resting"].map(becomes), [false, false, true, true]);
     assert_eq!(register(None, &spec, 7).unwrap().len(), 3, "capacity, heartbeat and status");
-    assert_eq!(arrive(None), Some(set_status(Status::Active)));
+    assert_eq!(registration_status_edit(None), Some(set_status(Status::Active)));
 }
 
 #[test]
@@ -45,12 +45,12 @@ fn a_worker_that_left_cannot_drain_or_send_heartbeats_until_it_registers() {
     let gone = worker("w", json!({ "status": "gone" }));
     let refused = Err(WorkerError::Gone("w".into()));
     assert_eq!(
-        (become_status(&gone, Status::Draining), become_status(&gone, Status::Active), heartbeat(&gone, None, 7)),
+        (change_status(&gone, Status::Draining), change_status(&gone, Status::Active), heartbeat(&gone, None, 7)),
         (refused.clone(), refused.clone(), refused)
     );
     let draining = worker("w", json!({ "status": "draining" }));
     assert_eq!(
-        (become_status(&draining, Status::Draining).unwrap(), become_status(&draining, Status::Active).unwrap()),
+        (change_status(&draining, Status::Draining).unwrap(), change_status(&draining, Status::Active).unwrap()),
         (vec![], vec![set_status(Status::Active)])
     );
     assert!(!draining.is_active() && !gone.is_active());
@@ -75,7 +75,7 @@ fn a_heartbeat_counts_new_tasks_as_started_and_missing_tasks_as_finished() {
     assert!(edits.contains(&Edit::Remove { field: "running_tasks".into(), value: "a".into() }));
     assert!(edits.contains(&Edit::Incr { field: "tasks_started".into(), by: 1 }));
     assert_eq!(edits.len(), 5);
-    assert_eq!(heartbeat(&worker, Some(&worker.running_tasks), 9).unwrap(), [beat(9)]);
+    assert_eq!(heartbeat(&worker, Some(&worker.running_tasks), 9).unwrap(), [heartbeat_edit(9)]);
     let many = (0..=RUNNING_MAX).map(|n| n.to_string()).collect();
     assert!(matches!(heartbeat(&worker, Some(&many), 9), Err(WorkerError::TooMany { .. })));
 }

@@ -17,7 +17,7 @@ use folkmoot_fleet::{Host, broken_as_write_error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
 
-use super::membership::state_of;
+use super::membership::member_state_name;
 use crate::data::DataNode;
 use crate::data::reserved::{REVOCATION, REVOKED};
 use crate::runtime::names::is_system;
@@ -30,16 +30,16 @@ const SCOPES_MAX: usize = 64;
 /// Each token takes about 500 bytes on every node.
 pub const TOKENS_MAX: usize = 10_000;
 /// The node deletes expired tokens only if it has at least this many tokens.
-const PRUNED_FROM: usize = 1_000;
+const PRUNE_THRESHOLD: usize = 1_000;
 /// This node's clock may be far ahead. So a token is deleted only if this many tokens were created after it expired.
-const LATER_TOKENS_MIN: usize = PRUNED_FROM / 2;
+const LATER_TOKENS_MIN: usize = PRUNE_THRESHOLD / 2;
 /// A hundred years. A longer time is a mistake in the unit.
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// A change of tokens waits this long for the members that are alive.
 const MEMBERS_WAIT: Duration = Duration::from_secs(2);
 /// While a change of tokens waits for the members, it asks them this often which writes they have. Members on quiet
 /// links, which have no regular heartbeat, report only if they are asked.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The reason why a token was not created or revoked.
 #[derive(Debug, thiserror::Error)]
@@ -100,7 +100,7 @@ impl std::fmt::Debug for Issued {
 // A newer version may add restrictions. This version refuses such a token, because it cannot enforce them.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Grant {
+struct StoredToken {
     /// The BLAKE3 hash of the secret, in hex. The secret has 256 random bits, so it needs no salt or slow hash.
     hash: String,
     role: Role,
@@ -131,14 +131,18 @@ impl<'a> AccessTokens<'a> {
         let created_ms = self.0.wall_ms();
         let expires_ms = ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms));
         let grant =
-            Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms, by: by.to_owned() };
+            StoredToken { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms, by: by.to_owned() };
         let id = id_of(&name, &hash);
         let fields = Map::from_iter([("grant".to_owned(), json!(grant)), (REVOKED.to_owned(), json!(false))]);
-        if self.0.create(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
+        if self.0.create_if_absent(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
             return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()));
         }
         tracing::info!(id, %role, by, "created a token");
-        Ok(Issued { token: grant.token(&id, TokenState::Active), secret, missing: self.spread().await })
+        Ok(Issued {
+            token: grant.into_access_token(&id, TokenState::Active),
+            secret,
+            missing: self.wait_for_replication().await,
+        })
     }
 
     /// Revokes the token with this id, or all tokens with this name. This needs no quorum. The audit names `by`.
@@ -158,15 +162,15 @@ impl<'a> AccessTokens<'a> {
             ))
         };
         let writes = named.iter().filter_map(write).collect();
-        self.0.keep_up(writes, Durability::Local).await?;
+        self.0.write_differences(writes, Durability::Local).await?;
         let revoked: Vec<String> = named.into_iter().map(|token| token.id).collect();
         tracing::info!(name_or_id, tokens = revoked.len(), by, "revoked tokens");
-        Ok(RevokedTokens { revoked, missing: self.spread().await })
+        Ok(RevokedTokens { revoked, missing: self.wait_for_replication().await })
     }
 
     /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
     pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), TokensError> {
-        Ok(self.0.if_intact(|| crate::data::read::page(self.all(after), limit, |token| &token.id))?)
+        Ok(self.0.if_intact(|| crate::data::read::paginate(self.all(after), limit, |token| &token.id))?)
     }
 
     /// Returns the token of a secret, if the token is active.
@@ -204,7 +208,7 @@ impl<'a> AccessTokens<'a> {
     async fn prune(self) -> Result<(), TokensError> {
         let tokens = self.all(None).collect::<Vec<_>>();
         let now_ms = self.0.wall_ms();
-        if tokens.len() < PRUNED_FROM {
+        if tokens.len() < PRUNE_THRESHOLD {
             return Ok(());
         }
         let mut created_ms: Vec<_> = tokens.iter().map(|token| token.created_ms).collect();
@@ -232,27 +236,30 @@ impl<'a> AccessTokens<'a> {
     }
 
     /// Waits until the members that are alive have this node's writes. Returns the names of all that lack them.
-    async fn spread(self) -> Vec<String> {
+    async fn wait_for_replication(self) -> Vec<String> {
         let seq = self.0.inner.replica.read().own_seq();
         // The name of each such member, and whether it is alive.
         let lacking = || -> Vec<_> {
             let replica = self.0.inner.replica.read();
-            let others = replica.members().current().filter(|(id, _)| **id != self.0.id());
-            let lacking = others.filter(|(id, _)| replica.membership().reported_of_us(id) < seq);
-            lacking.map(|(id, member)| (member.name.clone(), state_of(&replica, id) == "alive")).collect()
+            let others = replica.members().present_entries().filter(|(id, _)| **id != self.0.id());
+            let lacking = others.filter(|(id, _)| replica.membership().own_seq_durable_at(id) < seq);
+            lacking.map(|(id, member)| (member.name.clone(), member_state_name(&replica, id) == "alive")).collect()
         };
-        for _ in 0..MEMBERS_WAIT.as_millis() / ASK_EVERY.as_millis() {
-            if self.0.inner.wait_until(ASK_EVERY, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await {
+        for _ in 0..MEMBERS_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
+            if self.0.inner.wait_until(POLL_INTERVAL, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await {
                 break;
             }
-            let _ = self.0.inner.with_replica(|it, now| it.ask_for_reports(&it.membership().own_ops(seq), now));
+            let _ = self
+                .0
+                .inner
+                .with_replica(|it, now| it.request_durable_reports(&it.membership().own_ops_clock(seq), now));
         }
         lacking().into_iter().map(|(name, _)| name).collect()
     }
 }
 
-impl Grant {
-    fn token(self, id: &str, state: TokenState) -> AccessToken {
+impl StoredToken {
+    fn into_access_token(self, id: &str, state: TokenState) -> AccessToken {
         let Self { role, collections, rate, created_ms, expires_ms, .. } = self;
         let name = id.split('.').next().unwrap_or_default().to_owned();
         AccessToken { id: id.to_owned(), name, role, collections, rate, created_ms, expires_ms, state }
@@ -266,7 +273,7 @@ const CREATED_AHEAD_MS_MAX: u64 = 86_400_000;
 /// Returns `None` if the document is not a valid token. Such a document gives no access.
 fn parse(id: &str, resolved: ResolvedDocument, now_ms: u64) -> Option<(AccessToken, blake3::Hash)> {
     let mut fields = resolved.view.fields;
-    let grant: Grant = serde_json::from_value(fields.remove("grant")?).ok()?;
+    let grant: StoredToken = serde_json::from_value(fields.remove("grant")?).ok()?;
     let state = match grant.expires_ms {
         _ if fields.get(REVOKED) != Some(&json!(false)) => TokenState::Revoked,
         Some(expires_ms) if expires_ms <= now_ms => TokenState::Expired,
@@ -275,7 +282,7 @@ fn parse(id: &str, resolved: ResolvedDocument, now_ms: u64) -> Option<(AccessTok
         _ => TokenState::Active,
     };
     let hash = grant.hash.parse().ok()?;
-    Some((grant.token(id, state), hash))
+    Some((grant.into_access_token(id, state), hash))
 }
 
 fn id_of(name: &str, hash: &blake3::Hash) -> String {
@@ -316,7 +323,7 @@ fn validate(NewToken { name, role, collections, ttl_ms, .. }: &NewToken) -> Resu
 mod tests {
     use super::*;
     use crate::Node;
-    use crate::data::import::fields_here;
+    use crate::data::import::current_fields;
 
     fn request(name: &str) -> NewToken {
         NewToken { name: name.to_owned(), role: Role::Read, collections: None, ttl_ms: None, rate: None }
@@ -334,7 +341,10 @@ mod tests {
         // An attacker can find a secret that leads to the same id. Move the document to the id of another secret.
         let forged = "fmt1_ci_forged";
         let fields = node.read(&address(&token.id).unwrap()).unwrap().document.unwrap().view.fields;
-        node.data().create(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields).await.unwrap();
+        node.data()
+            .create_if_absent(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields)
+            .await
+            .unwrap();
         assert_eq!(tokens.check(forged), Err(TokenRefusal::Unknown));
     }
 
@@ -360,7 +370,7 @@ mod tests {
         let too_early = crate::data::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci"), "ada").await.unwrap();
         let address = address(&token.id).unwrap();
-        let exported = fields_here(node.data(), &address);
+        let exported = current_fields(node.data(), &address);
         let at = crate::data::past::tests::now(&node);
         tokens.revoke("ci", "ada").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOCATION, REVOKED]);
@@ -397,7 +407,7 @@ mod tests {
         let kept = AccessToken { state: TokenState::Revoked, ..kept };
         fields["grant"]["expires_ms"] = 1.into();
         let expired = |n| DocumentWrite::new(address(&format!("old.{n}")).unwrap(), WriteBody::Put(fields.clone()));
-        node.write((0..PRUNED_FROM).map(expired).collect(), Durability::Memory).await.unwrap();
+        node.write((0..PRUNE_THRESHOLD).map(expired).collect(), Durability::Memory).await.unwrap();
         let new = tokens.create(request("new"), "ada").await.unwrap().token;
         assert_eq!(tokens.list(None, 10).unwrap(), (vec![kept, new], None));
     }

@@ -10,18 +10,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 
-use super::handle::Members;
-use crate::runtime::settings::RunError;
+use super::handle::MembershipHandle;
+use crate::runtime::startup::RunError;
 use crate::store::{DataDir, durable};
 
 /// This file has the id of the forgotten node, and then the addresses of the member that refused it: one on each line.
-const NOTE: &str = "forgotten";
+const MARKER: &str = "forgotten";
 const SET_ASIDE: [&str; 4] = ["store", "history", "checkpoints", "node.key"];
 
-/// Waits until a peer says that this node is forgotten. Then writes the note, and lets [`Members::forgotten`] return.
-pub(crate) async fn watch(members: Members, data_dir: Option<PathBuf>) {
+/// Waits until a peer says that this node is forgotten. Then writes the note, and lets [`MembershipHandle::wait_until_forgotten`] return.
+pub(crate) async fn record_when_forgotten(members: MembershipHandle, data_dir: Option<PathBuf>) {
     let inner = &members.node.inner;
     let mut refusals = inner.refused.subscribe();
     let peer = loop {
@@ -36,26 +36,26 @@ pub(crate) async fn watch(members: Members, data_dir: Option<PathBuf>) {
     let mut lines = vec![members.node.id().to_string()];
     lines.extend(inner.replica.read().members().get(&peer).map(|member| member.addresses.clone()).unwrap_or_default());
     let write = move || {
-        let Some(path) = data_dir.map(|dir| dir.join(NOTE)) else { return Ok(()) };
+        let Some(path) = data_dir.map(|dir| dir.join(MARKER)) else { return Ok(()) };
         durable::write_file(&path, lines.join("\n").as_bytes(), 0o600).map_err(|error| failure(&path, &error))
     };
     let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|panic| Err(panic.to_string()));
     members.state.forgotten.send_replace(Some(written));
 }
 
-impl Members {
+impl MembershipHandle {
     /// Waits a moment at the start to learn whether the cluster has forgotten this node, and returns the error if so.
     /// Writes that a forgotten node accepted in the meantime would never reach the cluster.
-    pub(crate) async fn forgotten_at_start(&self) -> Option<RunError> {
+    pub(crate) async fn check_forgotten_at_start(&self) -> Option<RunError> {
         const WAIT: Duration = Duration::from_secs(5);
         let inner = &self.node.inner;
         let is_forgotten = || inner.forgotten_by.get().is_some();
         inner.wait_until(WAIT, || is_forgotten() || inner.replica.read().membership().has_caught_up()).await;
-        if is_forgotten() { Some(self.forgotten().await) } else { None }
+        if is_forgotten() { Some(self.wait_until_forgotten().await) } else { None }
     }
 
     /// Returns when this node is forgotten, and can be started again.
-    pub(super) async fn forgotten(&self) -> RunError {
+    pub(super) async fn wait_until_forgotten(&self) -> RunError {
         let mut noted = self.state.forgotten.subscribe();
         match noted.wait_for(Option::is_some).await.ok().and_then(|written| written.clone()) {
             Some(Err(cause)) => RunError::Failed(cause),
@@ -65,14 +65,14 @@ impl Members {
 }
 
 /// Sets the files of a forgotten node aside. Returns addresses to join, because the settings may name none.
-pub(crate) fn begin_again(dir: &DataDir) -> Result<Vec<String>, RunError> {
-    let Ok(note) = std::fs::read_to_string(dir.path().join(NOTE)) else { return Ok(Vec::new()) };
+pub(crate) fn prepare_rejoin(dir: &DataDir) -> Result<Vec<String>, RunError> {
+    let Ok(note) = std::fs::read_to_string(dir.path().join(MARKER)) else { return Ok(Vec::new()) };
     let mut lines = note.lines();
     let own = Ed25519::from_seed(&*dir.node_key()?).node();
     if lines.next() == Some(own.to_string().as_str()) {
         set_aside(dir.path(), own).map_err(|error| RunError::Failed(failure(dir.path(), &error)))?;
     }
-    Ok(lines.filter_map(|address| crate::net::peer_address(address).ok()).collect())
+    Ok(lines.filter_map(|address| crate::net::parse_peer_address(address).ok()).collect())
 }
 
 fn set_aside(dir: &Path, node: NodeId) -> io::Result<()> {

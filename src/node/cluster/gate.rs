@@ -10,18 +10,18 @@ use folkmoot_core::engine::members::member;
 #[cfg(doc)]
 use crate::Cluster;
 use crate::cluster::error::ClusterError;
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
-use crate::runtime::names::names_of;
+use crate::runtime::names::sorted_member_names;
 
-impl Members {
+impl MembershipHandle {
     /// See [`Cluster::open_gate`].
     pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
-        let before = view(&self.node.inner.replica.read()).ok_or(ClusterError::NoData)?;
+        let before = gate_view(&self.node.inner.replica.read()).ok_or(ClusterError::NoData)?;
         if !before.open {
             let own = Address::new(member::COLLECTION, &self.node.id().to_string());
             let own = own.map_err(|error| WriteError::of(&[], error.into()))?;
-            let record = DocumentWrite::edit(own, vec![gate::opening(FEATURE_LEVEL)]);
+            let record = DocumentWrite::edit(own, vec![gate::opening_edit(FEATURE_LEVEL)]);
             self.node.write_as_owner(vec![record], Durability::Local).await?;
         }
         Ok(GateView { open: true, waits_for: Vec::new() })
@@ -29,7 +29,7 @@ impl Members {
 }
 
 /// `None` until the node has the data of its cluster.
-pub(crate) fn view(replica: &Replica) -> Option<GateView> {
-    let waits_for = names_of(replica, replica.membership().gate_waits_for());
+pub(crate) fn gate_view(replica: &Replica) -> Option<GateView> {
+    let waits_for = sorted_member_names(replica, replica.membership().gate_waits_for());
     replica.membership().has_data().then(|| GateView { open: replica.members().is_gate_open(FEATURE_LEVEL), waits_for })
 }

@@ -1,5 +1,5 @@
-//! `Members`, the internal handle for this node's membership in its cluster, and the state that goes with it. The
-//! public handle [`Cluster`] passes its calls to `Members`.
+//! `MembershipHandle`, the internal handle for this node's membership in its cluster, and the state that goes with it. The
+//! public handle [`Cluster`] passes its calls to `MembershipHandle`.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use folkmoot_contract::{CATCHING_UP, NO_CLUSTER};
 use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
 
-use super::keys::{Keeper, Keys};
-use super::lag::Totals;
+use super::keys::{KeyDistributor, Keys};
+use super::lag::WriteTotals;
 use super::membership::ApiUrl;
-use super::second_cluster::SecondCluster;
+use super::second_cluster::SecondClusterEvidence;
 use crate::data::DataNode;
 use crate::net::LinkId;
 use crate::runtime::driver::NetworkListener;
@@ -20,27 +20,27 @@ use crate::{Cluster, Node};
 /// The internal handle for operations on the membership, such as joining, leaving, evicting and measuring replication
 /// lag. It is behind the public [`Cluster`], and its methods are spread over the files of this folder.
 #[derive(Clone, Debug)]
-pub(crate) struct Members {
+pub(crate) struct MembershipHandle {
     pub(super) node: DataNode,
-    pub(super) state: Arc<MemberState>,
-    pub(super) keeper: Arc<Keeper>,
+    pub(super) state: Arc<LocalMemberState>,
+    pub(super) key_distributor: Arc<KeyDistributor>,
 }
 
-/// What this node keeps in memory about its own membership, outside the replica. All clones of [`Members`] share it.
+/// What this node keeps in memory about its own membership, outside the replica. All clones of [`MembershipHandle`] share it.
 #[derive(Debug, Default)]
-pub(super) struct MemberState {
+pub(super) struct LocalMemberState {
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<ApiUrl>>,
-    pub lag_totals: Mutex<Totals>,
-    pub second_cluster: SecondCluster,
+    pub lag_totals: Mutex<WriteTotals>,
+    pub second_cluster: SecondClusterEvidence,
     /// Set when this node has learned that the cluster has forgotten it. The value says whether the node could record
     /// this fact in its data directory.
     pub forgotten: tokio::sync::watch::Sender<Option<Result<(), String>>>,
 }
 
-impl NetworkListener for Members {
+impl NetworkListener for MembershipHandle {
     fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
-        self.keeper.intercept(&self.node.inner, peer, link, bytes)
+        self.key_distributor.intercept(&self.node.inner, peer, link, bytes)
     }
 
     fn on_listening(&self) {
@@ -48,18 +48,18 @@ impl NetworkListener for Members {
     }
 }
 
-impl Members {
-    pub fn new(node: &DataNode, keeper: Keeper) -> Self {
-        Self { node: node.clone(), state: Arc::default(), keeper: Arc::new(keeper) }
+impl MembershipHandle {
+    pub fn new(node: &DataNode, keeper: KeyDistributor) -> Self {
+        Self { node: node.clone(), state: Arc::default(), key_distributor: Arc::new(keeper) }
     }
 
     /// The same handle, for the request that `node` belongs to.
     pub fn with_node(&self, node: &DataNode) -> Self {
-        Self { node: node.clone(), state: self.state.clone(), keeper: self.keeper.clone() }
+        Self { node: node.clone(), state: self.state.clone(), key_distributor: self.key_distributor.clone() }
     }
 
     pub fn keys(&self) -> Keys {
-        Keys { node: self.node.clone(), keeper: self.keeper.clone() }
+        Keys { node: self.node.clone(), distributor: self.key_distributor.clone() }
     }
 
     /// See [`Node::readiness`].
@@ -73,14 +73,14 @@ impl Members {
             reasons.push(crate::KeysError::LockedOut.to_string());
         } else if self.node.inner.forgotten_by.get().is_some() {
             reasons.push(crate::RunError::Forgotten.to_string());
-        } else if replica.membership().is_written_off() {
+        } else if replica.membership().is_marked_as_left() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
             reasons.push(NO_CLUSTER.to_owned());
         } else if !replica.membership().has_data() {
             reasons.push(CATCHING_UP.to_owned());
         }
-        reasons.extend(self.node.inner.asks.stop_reason.get().cloned());
+        reasons.extend(self.node.inner.quorum_requests.stop_reason.get().cloned());
         if let Some(trouble) = self.node.inner.storage_trouble() {
             reasons.push(trouble.to_string());
         }
@@ -92,7 +92,7 @@ impl Members {
 
     /// See [`Cluster::set_allowed`].
     pub fn set_allowed(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
-        self.node.inner.effects.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
+        self.node.inner.io.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
     }
 
     /// See [`Cluster::member_count`].

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use folkmoot_contract::{Lag, MemberLag};
 use folkmoot_core::clock::{Clock, NodeId, ReplicaTable};
-use folkmoot_core::engine::members::forgetting::Marks;
+use folkmoot_core::engine::members::forgetting::ForgottenNodes;
 use folkmoot_core::engine::{Now, Replica};
 
 #[cfg(doc)]
 use crate::Cluster;
-use crate::cluster::handle::Members;
-use crate::cluster::membership::{is_unlinked, state_of};
+use crate::cluster::handle::MembershipHandle;
+use crate::cluster::membership::{is_unlinked, member_state_name};
 
 /// A member that lacks a write of this age is behind, in ms. Until then, the write may be on its way to the disk.
 const BEHIND_MS: u64 = 3_000;
@@ -20,36 +20,36 @@ const BEHIND_MS: u64 = 3_000;
 /// The number of writes that a vector clock covers, in total and for each node that wrote them. The report on
 /// replication lag keeps these sums between calls, so an update visits only the replicas that have changed.
 #[derive(Debug, Default)]
-pub(crate) struct Totals {
+pub(crate) struct WriteTotals {
     clock: Clock,
     all: u64,
     by_node: BTreeMap<NodeId, u64>,
     last_mark: u64,
 }
 
-impl Totals {
-    fn update(&mut self, clock: &Clock, table: &ReplicaTable, marks: &Marks) {
+impl WriteTotals {
+    fn update(&mut self, clock: &Clock, table: &ReplicaTable, marks: &ForgottenNodes) {
         for (slot, new, old) in clock.differences(&self.clock) {
             let node = table.id(slot).node;
-            let of_node = marks.of(&node).is_none().then(|| self.by_node.entry(node).or_default());
+            let of_node = marks.mark_of(&node).is_none().then(|| self.by_node.entry(node).or_default());
             for total in of_node.into_iter().chain([&mut self.all]) {
                 *total = *total - old + new;
             }
         }
-        if std::mem::replace(&mut self.last_mark, marks.last()) != marks.last() {
-            self.by_node.retain(|node, _| marks.of(node).is_none());
+        if std::mem::replace(&mut self.last_mark, marks.last_mark()) != marks.last_mark() {
+            self.by_node.retain(|node, _| marks.mark_of(node).is_none());
         }
         self.clock.clone_from(clock);
     }
 }
 
-impl Members {
+impl MembershipHandle {
     /// See [`Cluster::lag`].
     pub fn lag(&self) -> Lag {
         let not_ready = self.readiness();
         let replica = self.node.inner.replica.read();
-        let members: Vec<_> = replica.members().current().collect();
-        let newest = newest(&replica, self.node.id());
+        let members: Vec<_> = replica.members().present_entries().collect();
+        let newest = joined_clock(&replica, self.node.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
         let table = replica.state().replica_table();
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
@@ -59,16 +59,16 @@ impl Members {
             let mut counts = vec![0_u64; members.len()];
             let mut of_former = 0;
             for (slot, seq) in newest.above(clock) {
-                let seq = reported_ms.map_or(seq, |at_ms| replica.arrivals().seq_at(slot, at_ms));
+                let seq = reported_ms.map_or(seq, |at_ms| replica.arrival_times().seq_at(slot, at_ms));
                 let count = column_of(slot).map_or(&mut of_former, |column| &mut counts[column]);
                 *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
             }
             (counts, of_former)
         };
         let mut totals = self.state.lag_totals.lock();
-        totals.update(&newest, table, replica.members().marks());
+        totals.update(&newest, table, replica.members().forgotten());
         let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
-        let voters = replica.ballots().voters();
+        let voters = replica.consensus().voters();
         let now = self.node.now();
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
             let mut clock = clock_of(&replica, self.node.id(), id).cloned();
@@ -81,7 +81,7 @@ impl Members {
             let at_ms = replica.peers().get(id).map_or(now.mono_ms(), |peer| peer.durable_at_ms(now));
             let (lacks, of_former) = clock.map(|it| after(it, Some(at_ms).filter(|ms| *ms < now.mono_ms()))).unzip();
             let lacks_of_former = of_former.unwrap_or(0);
-            let old = |slot| at_ms.checked_sub(BEHIND_MS).map_or(0, |ms| replica.arrivals().seq_at(slot, ms));
+            let old = |slot| at_ms.checked_sub(BEHIND_MS).map_or(0, |ms| replica.arrival_times().seq_at(slot, ms));
             let is_behind = |clock: &Clock| match *id == self.node.id() {
                 true => lacks_old_writes(&replica, now),
                 false => newest.above(clock).any(|(slot, _)| clock.get(slot) < old(slot)),
@@ -89,7 +89,7 @@ impl Members {
             MemberLag {
                 node: id.to_string(),
                 name: member.name.clone(),
-                state: state_of(&replica, id).to_owned(),
+                state: member_state_name(&replica, id).to_owned(),
                 is_self: *id == self.node.id(),
                 addresses: member.addresses.clone(),
                 version: member.software.trim_start_matches("folkmoot/").to_owned(),
@@ -135,8 +135,8 @@ fn lacks_old_writes(replica: &Replica, now: Now) -> bool {
 /// The time since a member was last heard from, directly or according to the voters. The report of the voters counts
 /// only without a link, because it depends on the clocks of two hosts.
 fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
-    let direct = replica.peers().get(id).map(|peer| now.mono_ms().saturating_sub(peer.heard_ms));
-    let reported_at = Some(replica.clock_reports().heard_until(id).ms()).filter(|ms| *ms > 0);
+    let direct = replica.peers().get(id).map(|peer| now.mono_ms().saturating_sub(peer.last_message_ms));
+    let reported_at = Some(replica.clock_reports().reported_until(id).ms()).filter(|ms| *ms > 0);
     let reported = reported_at.map(|ms| now.wall_ms.saturating_sub(ms));
     if replica.membership().wants_link(id) { direct.or(reported) } else { direct.into_iter().chain(reported).min() }
 }
@@ -144,8 +144,8 @@ fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
 /// The time of the last word from a member, in ms since 1970. `None` if this process knows of none.
 pub(crate) fn silent_since_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
     let peer = replica.peers().get(id).filter(|peer| peer.replica.is_some());
-    let direct = peer.map(|peer| now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(peer.heard_ms)));
-    let reported = replica.clock_reports().heard_until(id).ms();
+    let direct = peer.map(|peer| now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(peer.last_message_ms)));
+    let reported = replica.clock_reports().reported_until(id).ms();
     direct.max(Some(reported).filter(|ms| *ms > 0 && replica.members().is_present(id)))
 }
 
@@ -158,7 +158,7 @@ fn clock_of<'r>(replica: &'r Replica, own: NodeId, id: &NodeId) -> Option<&'r Cl
 }
 
 /// The writes that at least one member has.
-fn newest(replica: &Replica, own: NodeId) -> Clock {
+fn joined_clock(replica: &Replica, own: NodeId) -> Clock {
     let mut newest = replica.state().clock().clone();
     replica.members().present().filter_map(|id| clock_of(replica, own, &id)).for_each(|clock| newest.join(clock));
     newest

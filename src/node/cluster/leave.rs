@@ -12,19 +12,19 @@ use folkmoot_fleet::Host;
 #[cfg(doc)]
 use crate::Cluster;
 use crate::cluster::error::ClusterError;
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::runtime::handle::Runtime;
-use crate::runtime::names::names_of;
+use crate::runtime::names::sorted_member_names;
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
 /// A node that leaves waits up to this long until a member has saved all its writes.
 const CONFIRM_MAX: Duration = Duration::from_secs(5);
-/// It then waits up to this long until one of [`HISTORY_HEIRS`] members has them in its history too.
+/// It then waits up to this long until one of [`HISTORY_RECIPIENTS`] members has them in its history too.
 const HISTORY_MAX: Duration = Duration::from_secs(3);
-const HISTORY_HEIRS: usize = 3;
+const HISTORY_RECIPIENTS: usize = 3;
 
-impl Members {
+impl MembershipHandle {
     /// See [`Cluster::leave`].
     pub async fn leave(&self) -> Result<(), ClusterError> {
         if self.node.inner.is_stopping() {
@@ -32,7 +32,7 @@ impl Members {
         }
         let storage = |detail: String| ClusterError::Storage { detail };
         // After a call that failed halfway, the node is no longer a member. So skip the errors that say it is.
-        let has_begun = self.node.inner.replica.read().membership().is_written_off();
+        let has_begun = self.node.inner.replica.read().membership().is_marked_as_left();
         if let Some(trouble) = self.node.inner.storage_trouble() {
             return Err(if has_begun { ClusterError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }
@@ -52,7 +52,7 @@ impl Members {
         let inner = self.node.inner.clone();
         // The departure cannot be taken back. So it must continue even if the client disconnects.
         self.node
-            .to_end(async move {
+            .run_to_completion(async move {
                 if let Some(seq) = farewell {
                     let durable = inner.wait_durable(|| inner.is_durable(seq), Duration::from_secs(5)).await;
                     durable.map_err(ClusterError::NotDurable)?;
@@ -77,10 +77,10 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
     let is_confirmed = || {
         let replica = inner.replica.read();
         let has_all = |id: &NodeId| replica.peers().get(id).is_some_and(|peer| peer.durable.covers_all(&last));
-        let heirs = heirs(&replica);
+        let heirs = confirming_members(&replica);
         heirs.is_empty() || heirs.iter().any(has_all)
     };
-    _ = inner.with_replica(|replica, now| replica.ask_for_reports(&last, now));
+    _ = inner.with_replica(|replica, now| replica.request_durable_reports(&last, now));
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
         inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(ClusterError::Unconfirmed);
@@ -95,18 +95,17 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
 async fn hand_over_history(inner: &Runtime) {
     let linked = {
         let replica = inner.replica.read();
-        let heirs = heirs(&replica);
-        Vec::from_iter(replica.peers().neighbours().filter(|id| heirs.contains(id)).take(HISTORY_HEIRS))
+        let heirs = confirming_members(&replica);
+        Vec::from_iter(replica.peers().established_ids().filter(|id| heirs.contains(id)).take(HISTORY_RECIPIENTS))
     };
-    if !linked.is_empty() && tokio::time::timeout(HISTORY_MAX, inner.effects.history.hand_over(&linked)).await.is_err()
-    {
+    if !linked.is_empty() && tokio::time::timeout(HISTORY_MAX, inner.io.history.hand_over(&linked)).await.is_err() {
         tracing::warn!("the cluster has all writes of this node, but its history may lack some of them");
     }
 }
 
 /// The members that may confirm the last writes of this node. An ephemeral member may end together with this node, so
 /// it counts only if no permanent member stays.
-fn heirs(replica: &Replica) -> Vec<NodeId> {
+fn confirming_members(replica: &Replica) -> Vec<NodeId> {
     let (ephemeral, permanent): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
     if permanent.is_empty() { ephemeral } else { permanent }
 }
@@ -119,7 +118,7 @@ fn has_vote_to_hand_over(replica: &Replica) -> bool {
 /// True if the members that stay can decide only with the vote of this node.
 fn is_vote_needed(replica: &Replica) -> bool {
     let stays = |voter: &Voter| others(replica).any(|id| id == voter.node && is_alive(replica, &id));
-    has_vote_to_hand_over(replica) && replica.ballots().voters().is_some_and(|voters| !voters.is_quorum(stays))
+    has_vote_to_hand_over(replica) && replica.consensus().voters().is_some_and(|voters| !voters.is_quorum(stays))
 }
 
 /// Fails if no member could take over the writes or the vote of this node, because members are down.
@@ -131,7 +130,8 @@ fn check_handover(replica: &Replica) -> Result<(), ClusterError> {
     if is_vote_needed(replica) && others(replica).all(|id| replica.membership().attributes(&id).abstains) {
         return Err(ClusterError::NoSuccessor);
     }
-    let down = names_of(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));
+    let down =
+        sorted_member_names(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));
     if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(ClusterError::MembersDown(down)) }
 }
 
@@ -143,7 +143,7 @@ fn others(replica: &Replica) -> impl Iterator<Item = NodeId> {
 /// True if any given node is a voter. `ballots().is_voter` cannot tell that: it also compares the id of the local
 /// store, so it is false for all voters but this node.
 fn is_voter(replica: &Replica, node: &NodeId) -> bool {
-    replica.ballots().voters().is_some_and(|voters| voters.nodes().contains(node))
+    replica.consensus().voters().is_some_and(|voters| voters.nodes().contains(node))
 }
 
 fn is_alive(replica: &Replica, node: &NodeId) -> bool {

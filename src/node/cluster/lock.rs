@@ -13,21 +13,21 @@ use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Wai
 use folkmoot_core::engine::paxos::{LeaseState, QuorumError};
 use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
-use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held};
+use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held_error};
 pub use folkmoot_fleet::leases::{LockError, Lost};
 use folkmoot_fleet::{Host, handover, leases};
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use crate::cluster::ballots::Quorum;
+use crate::cluster::quorum::Quorum;
 use crate::data::{DataNode, reserved};
 
 /// The maximum time to wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A waiting request checks the lock at least this often, in case the notification was lost.
-const LOOK: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// After a call of [`Lock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
-const RETURN_TIME: Duration = Duration::from_secs(5);
+const RETRY_GRACE: Duration = Duration::from_secs(5);
 
 /// A named, cluster-wide lock.
 ///
@@ -75,9 +75,9 @@ impl Lock {
         acquire_for_client(self, Some(request), holder, lease, wait, || ready(false), pending()).await
     }
 
-    async fn acquire_in<F: Future<Output = bool>>(
+    async fn acquire_with_entry<F: Future<Output = bool>>(
         &self,
-        mut place: Place<'_>,
+        mut place: LockQueueEntry<'_>,
         holder: &str,
         lease: Duration,
         wait: Duration,
@@ -92,16 +92,16 @@ impl Lock {
         let begun = Instant::now();
         let deadline = begun + wait.min(WAIT_MAX);
         let waiter = Waiter { holder: holder.to_owned(), request: place.request, lease_ms };
-        let asks = &self.node.inner.asks;
-        let mut passed = asks.passed.subscribe();
+        let asks = &self.node.inner.quorum_requests;
+        let mut passed = asks.lock_grants.subscribe();
         loop {
             let asked = Instant::now();
             let waits = asked < deadline;
             let change = LockChange::Acquire { waiter: waiter.clone(), waits, expired: None };
             // Mark the place as taken first: the voters may queue the request even if this future is dropped.
-            let was_taken = std::mem::replace(&mut place.taken, true);
-            let verdict = self.ask(change).await;
-            place.taken = match &verdict {
+            let was_taken = std::mem::replace(&mut place.is_queued, true);
+            let verdict = self.propose(change).await;
+            place.is_queued = match &verdict {
                 Ok(verdict) => matches!(verdict, LockVerdict::Waits { .. }),
                 Err(error) => was_taken || *error == QuorumError::Unknown,
             };
@@ -109,30 +109,30 @@ impl Lock {
                 LockVerdict::Granted(lock) => {
                     asks.lock_waits.lock().record(begun.elapsed().as_micros() as u64);
                     // If this future is dropped while it waits for the writes, the lock must pass on.
-                    place.taken = true;
-                    let grant = handover::grant(&self.node, &self.name, lock, asked).await;
-                    place.taken = false;
+                    place.is_queued = true;
+                    let grant = handover::complete_grant(&self.node, &self.name, lock, asked).await;
+                    place.is_queued = false;
                     return Ok(grant);
                 }
                 LockVerdict::Full(_) => return Err(LockError::Full),
                 LockVerdict::Waits { lock, .. } if waits => lock,
-                verdict => return Err(held(verdict.lock())),
+                verdict => return Err(held_error(verdict.lock())),
             };
-            let takeable = Quorum::of(&self.node).lock_takeable(&self.name).unwrap_or(deadline);
-            let look = (Instant::now() + LOOK).min(deadline).min(takeable.max(Instant::now()));
+            let takeable = Quorum::of(&self.node).lock_available_at(&self.name).unwrap_or(deadline);
+            let look = (Instant::now() + POLL_INTERVAL).min(deadline).min(takeable.max(Instant::now()));
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
             let Err(woken) = either(&mut withdrawn, timeout_at(look.into(), given)).await else {
                 // The client will not repeat its request. So pass the lock on, if its turn has just come.
-                place.returns = false;
-                place.leave().await;
-                return Err(held(&lock));
+                place.may_retry = false;
+                place.withdraw().await;
+                return Err(held_error(&lock));
             };
             if woken.is_err() && Instant::now() >= deadline {
-                place.leave().await;
-                return Err(held(&lock));
+                place.withdraw().await;
+                return Err(held_error(&lock));
             }
             if has_left().await {
-                return Err(held(&lock));
+                return Err(held_error(&lock));
             }
         }
     }
@@ -145,14 +145,14 @@ impl Lock {
 
     /// Renews the lock until you drop the returned guard. `lease` is the duration that you requested for the grant.
     pub fn keep(&self, grant: &Grant, lease: Duration) -> LockGuard {
-        keep(&self.node, grant, lease)
+        spawn_renewal(&self.node, grant, lease)
     }
 
     /// Releases the lock. The next holder will see what this node has now. A second release changes nothing.
     pub async fn release(&self, token: u64) -> Result<(), LockError> {
         check_lock(&self.name)?;
         reserved::check_lock(&self.name)?;
-        match self.ask(LockChange::Release { token }).await? {
+        match self.propose(LockChange::Release { token }).await? {
             LockVerdict::NotHolder(lock) => Err(LockError::NotHolder { token, now: lock.token }),
             _ => Ok(()),
         }
@@ -165,15 +165,15 @@ impl Lock {
         let now = self.node.now();
         let status = lock_status(&self.name, &lock, &replica, now);
         // A member that does not vote sees no renewals. But it knows the end once two reads, a lease apart, are equal.
-        let has_ended = replica.ballots().watch().expired(&self.name, now.mono_us).is_some();
+        let has_ended = replica.consensus().lease_timers().expired(&self.name, now.mono_us).is_some();
         Ok(LockStatus {
             lease: status.lease.map(|lease| if has_ended { LeaseState::Expired } else { lease }),
             ..status
         })
     }
 
-    async fn ask(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {
-        leases::ask_lock(&self.node, &self.name, change).await
+    async fn propose(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {
+        leases::propose_lock_change(&self.node, &self.name, change).await
     }
 }
 
@@ -191,49 +191,57 @@ pub async fn acquire_for_client<F: Future<Output = bool>>(
     withdrawn: impl Future<Output = ()>,
 ) -> Result<Grant, LockError> {
     let returns = request.is_some();
-    let request = request.unwrap_or_else(|| lock.node.draw());
-    lock.acquire_in(Place { lock, request, taken: false, returns }, holder, lease, wait, has_left, withdrawn).await
+    let request = request.unwrap_or_else(|| lock.node.new_request_id());
+    lock.acquire_with_entry(
+        LockQueueEntry { lock, request, is_queued: false, may_retry: returns },
+        holder,
+        lease,
+        wait,
+        has_left,
+        withdrawn,
+    )
+    .await
 }
 
 /// Releases a grant that its client never got. A warning about missing writes stays for the next holder.
-pub async fn release_unseen(lock: Lock, token: u64) {
-    let _ = lock.node.ask(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await;
+pub async fn release_undelivered(lock: Lock, token: u64) {
+    let _ = lock.node.propose(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await;
 }
 
 /// The place of one request in the queue of those that wait for a lock. A caller that stops waiting drops this value,
-/// which withdraws the request. If the caller may repeat the request, the place is first kept for [`RETURN_TIME`].
-struct Place<'a> {
+/// which withdraws the request. If the caller may repeat the request, the place is first kept for [`RETRY_GRACE`].
+struct LockQueueEntry<'a> {
     lock: &'a Lock,
     request: RequestId,
-    taken: bool,
+    is_queued: bool,
     /// True if the caller knows the request id and may repeat the request, also at another node.
-    returns: bool,
+    may_retry: bool,
 }
 
-impl Place<'_> {
-    async fn leave(&mut self) {
-        if std::mem::take(&mut self.taken) {
+impl LockQueueEntry<'_> {
+    async fn withdraw(&mut self) {
+        if std::mem::take(&mut self.is_queued) {
             // Without a quorum, the request stays in the queue. When its turn comes, nobody claims the lock. After a
             // second, the lock passes to the next request.
             // A caller that knows the id may have got the lock at another node, while this node was slow.
-            let _ = self.lock.ask(LockChange::Withdraw { request: self.request, release: !self.returns }).await;
+            let _ = self.lock.propose(LockChange::Withdraw { request: self.request, release: !self.may_retry }).await;
         }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for LockQueueEntry<'_> {
     fn drop(&mut self) {
-        if self.taken && tokio::runtime::Handle::try_current().is_ok() {
+        if self.is_queued && tokio::runtime::Handle::try_current().is_ok() {
             let lock = self.lock.clone();
             let request = self.request;
-            let returns = self.returns;
+            let returns = self.may_retry;
             tokio::spawn(async move {
                 if returns {
-                    tokio::time::sleep(RETURN_TIME).await;
+                    tokio::time::sleep(RETRY_GRACE).await;
                 }
                 // A caller that repeated its request may hold the lock by now. So do not release the lock if `returns`
                 // is true. A caller that still waits rejoins the queue at its next check.
-                lock.ask(LockChange::Withdraw { request, release: !returns }).await
+                lock.propose(LockChange::Withdraw { request, release: !returns }).await
             });
         }
     }
@@ -244,22 +252,22 @@ impl Drop for Place<'_> {
 #[derive(Debug)]
 pub struct LockGuard {
     lost: watch::Receiver<Option<Lost>>,
-    keeper: tokio::task::JoinHandle<()>,
+    renewal_task: tokio::task::JoinHandle<()>,
 }
 
 /// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
 /// another holder can get the lock.
-pub(crate) fn keep(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard {
-    keep_with(HostRenewer(node.clone()), grant, lease)
+pub(crate) fn spawn_renewal(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard {
+    spawn_renewal_with(HostRenewer(node.clone()), grant, lease)
 }
 
-/// Like [`keep`], with another way to renew.
-pub(crate) fn keep_with<R>(renewer: R, grant: &Grant, lease: Duration) -> LockGuard
+/// Like [`spawn_renewal`], with another way to renew.
+pub(crate) fn spawn_renewal_with<R>(renewer: R, grant: &Grant, lease: Duration) -> LockGuard
 where
     R: Renewer<Time = Instant> + Send + Sync + 'static,
 {
     let (report, lost) = watch::channel(None);
-    let mut keeper = LeaseKeeper::of(Holder::of(renewer), grant, lease);
+    let mut keeper = LeaseKeeper::of(SuspendAwareRenewer::of(renewer), grant, lease);
     let keeper = tokio::spawn(async move {
         loop {
             if let Err(lost) = keeper.renewed().await {
@@ -267,25 +275,25 @@ where
             }
         }
     });
-    LockGuard { lost, keeper }
+    LockGuard { lost, renewal_task: keeper }
 }
 
 /// Wraps a [`Renewer`] of leases, and gives it a clock that keeps running while the host is suspended. So a suspend
 /// uses up the holder's lease, as it does for the voters. The clock begins at the present `Instant`.
-struct Holder<R> {
+struct SuspendAwareRenewer<R> {
     renewer: R,
     start: Instant,
     /// The [`boot_time`] at `start`.
     boot_start: Duration,
 }
 
-impl<R> Holder<R> {
+impl<R> SuspendAwareRenewer<R> {
     fn of(renewer: R) -> Self {
         Self { renewer, boot_start: boot_time(), start: Instant::now() }
     }
 }
 
-impl<R: Renewer<Time = Instant> + Sync> Renewer for Holder<R> {
+impl<R: Renewer<Time = Instant> + Sync> Renewer for SuspendAwareRenewer<R> {
     type Time = Instant;
 
     fn time(&self) -> Instant {
@@ -321,15 +329,15 @@ impl LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        self.keeper.abort();
+        self.renewal_task.abort();
     }
 }
 
 /// Converts a lock to its API form, with its lease as this replica knows it.
 pub(crate) fn lock_status(name: &str, lock: &paxos::Lock, replica: &Replica, now: Now) -> LockStatus {
     let held = lock.held.as_ref();
-    let lease = replica.membership().lease(name, now);
-    let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
+    let lease = replica.membership().lease_state(name, now);
+    let left_ms = replica.consensus().lease_timers().remaining_ms(name, lock, now.mono_us);
     LockStatus {
         name: name.to_owned(),
         token: lock.token,
@@ -377,7 +385,7 @@ mod tests {
         let token = lock.acquire("ada", lease, Duration::ZERO).await.unwrap().token;
         let mut lost = paxos::HandoverChange::default();
         lost.next.writes = crate::SessionToken::of_write(7, 7);
-        node.data().ask("l", paxos::QuorumRequest::Handover(LockChange::Release { token }, lost)).await.unwrap();
+        node.data().propose("l", paxos::QuorumRequest::Handover(LockChange::Release { token }, lost)).await.unwrap();
         for is_warned in [true, false] {
             let grant = lock.acquire("bob", lease, Duration::ZERO).await.unwrap();
             assert_eq!(grant.writes_may_be_missing, is_warned);
@@ -395,8 +403,8 @@ mod tests {
         let lease = Duration::from_secs(600);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         let after_suspend = |suspend| {
-            let holder = Holder::of(HostRenewer(node.data().clone()));
-            LeaseKeeper::of(Holder { start: holder.start + suspend, ..holder }, &grant, lease)
+            let holder = SuspendAwareRenewer::of(HostRenewer(node.data().clone()));
+            LeaseKeeper::of(SuspendAwareRenewer { start: holder.start + suspend, ..holder }, &grant, lease)
         };
         assert!(matches!(after_suspend(lease).renewed().await, Err(Lost::RunsOut { left_ms: 0, .. })));
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
 
-use folkmoot_core::engine::message::Refusal;
+use folkmoot_core::engine::message::LinkRefusal;
 use folkmoot_core::engine::paxos::Voter;
 use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::members::{EvictError, evict};
@@ -16,9 +16,9 @@ use folkmoot_fleet::members::{EvictError, evict};
 use crate::Cluster;
 use crate::Quorum;
 use crate::cluster::error::ClusterError;
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 
-use crate::runtime::settings::RunError;
+use crate::runtime::startup::RunError;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -37,14 +37,14 @@ impl std::fmt::Debug for ApiUrl {
 /// Creates a cluster when several new hosts start with the same `--join` list. A node does so only if every host in the
 /// list has answered that it has no cluster. So a host that lost its disk never creates a second cluster while the
 /// others are unreachable.
-pub(crate) async fn found_with_others(members: Members) {
+pub(crate) async fn bootstrap_with_seeds(members: MembershipHandle) {
     const EVERY: Duration = Duration::from_millis(200);
     // Wait for 2 s first, because a cluster may exist on hosts that are not in the list. Its members dial lost peers
     // every second, so they would reach this node in that time.
     const LOOKS: u32 = 10;
     let node = &members.node;
-    let Some(net) = &node.inner.effects.net else { return };
-    let target = members.keeper.target.as_ref();
+    let Some(net) = &node.inner.io.net else { return };
+    let target = members.key_distributor.target.as_ref();
     if target.is_some_and(|target| !target.is_new) {
         // The join string names a cluster that exists.
         return;
@@ -56,19 +56,22 @@ pub(crate) async fn found_with_others(members: Members) {
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
         let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         let _ = node.inner.with_replica(|replica, now| {
-            looks = if replica.founds_for(listed.as_deref(), now) { looks + 1 } else { 0 };
+            looks = if replica.should_found_cluster(listed.as_deref(), now) { looks + 1 } else { 0 };
             if looks == LOOKS {
                 tracing::info!("no host that this node joins has a cluster, so this node creates one");
-                replica.found(target.map_or_else(|| ClusterId(rand::random()), |target| target.draw_cluster()), now);
+                replica.found_cluster(
+                    target.map_or_else(|| ClusterId(rand::random()), |target| target.new_cluster_id()),
+                    now,
+                );
             }
         });
     }
 }
 
 /// The names that several live members have, each with these members.
-pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
+pub(crate) fn duplicate_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-    for (id, member) in replica.members().current() {
+    for (id, member) in replica.members().present_entries() {
         if replica.membership().liveness(id) == Liveness::Alive {
             names.entry(&member.name).or_default().push(*id);
         }
@@ -86,11 +89,11 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
     peers.iter().all(is_owner)
 }
 
-impl Members {
+impl MembershipHandle {
     /// The live member that took over this node's name, if this node was evicted.
     pub(crate) fn replaced_by(&self) -> Option<NodeId> {
         let replica = self.node.inner.replica.read();
-        if !replica.membership().is_written_off() {
+        if !replica.membership().is_marked_as_left() {
             return None;
         }
         let mut others = replica
@@ -102,13 +105,16 @@ impl Members {
 
     /// If two hosts without a cluster have the same name, the one with the lower id keeps it. The other one is refused.
     fn yield_name(&self) {
-        let peers = self.node.inner.effects.net.as_ref().map(|net| net.peers()).unwrap_or_default();
+        let peers = self.node.inner.io.net.as_ref().map(|net| net.peers()).unwrap_or_default();
         let replica = self.node.inner.replica.read();
         let has_name = |id: &NodeId| {
             replica.peers().get(id).is_some_and(|it| it.link.is_some() && it.name == self.node.inner.name)
         };
         if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.node.id()).find(has_name) {
-            self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.node.inner.name.clone(), by }));
+            self.node
+                .inner
+                .refused
+                .send_replace(Some(LinkRefusal::NameTaken { name: self.node.inner.name.clone(), by }));
         }
     }
 
@@ -117,7 +123,7 @@ impl Members {
         let known = || self.node.inner.replica.read().cluster().is_some();
         let is_refused = || self.node.inner.refused.borrow().is_some();
         let has_answer = tokio::select! {
-            error = self.cannot_join() => return Some(error),
+            error = self.wait_for_version_mismatch() => return Some(error),
             has_answer = self.node.inner.wait_until(wait, || known() || is_refused()) => has_answer,
         };
         if !has_answer || known() {
@@ -151,20 +157,20 @@ impl Members {
     pub async fn refused(&self) -> RunError {
         tokio::select! {
             error = self.refused_by_peer() => error,
-            error = self.cannot_join() => error,
+            error = self.wait_for_version_mismatch() => error,
             error = self.stopped_by_claim() => error,
-            error = self.forgotten() => error,
-            dropped = self.node.supervisor().dropped() => dropped.into(),
+            error = self.wait_until_forgotten() => error,
+            dropped = self.node.supervisor().until_dropped() => dropped.into(),
         }
     }
 
     /// Returns if this node is new, and shares no protocol version with any node that it should join. A member runs on
     /// in this case, as in a partition.
-    async fn cannot_join(&self) -> RunError {
+    async fn wait_for_version_mismatch(&self) -> RunError {
         const CHECK_EVERY: Duration = Duration::from_millis(250);
         let is_new = || self.node.inner.replica.read().cluster().is_none();
         while is_new() {
-            let seeds = self.node.inner.effects.net.as_ref().and_then(|net| net.incompatible_seeds());
+            let seeds = self.node.inner.io.net.as_ref().and_then(|net| net.incompatible_seeds());
             if let Some((address, mismatch)) = seeds.unwrap_or_default().first() {
                 return RunError::Denied(format!("cannot join the node at {address}: {mismatch}"));
             }
@@ -178,7 +184,7 @@ impl Members {
         loop {
             let refusal = refused.borrow_and_update().clone();
             match refusal {
-                Some(Refusal::NameTaken { name, by })
+                Some(LinkRefusal::NameTaken { name, by })
                     if self.replaced_by().is_some() || self.stays_refused(by).await =>
                 {
                     return RunError::Denied(format!(
@@ -187,7 +193,7 @@ impl Members {
                     ));
                 }
                 // If this node's cluster has other members, continue. A stranger may have got the address of one.
-                Some(Refusal::OtherCluster { ours }) if self.is_alone_and_joins() => {
+                Some(LinkRefusal::OtherCluster { ours }) if self.is_alone_and_joins() => {
                     return RunError::Denied(format!(
                         "the node at the --join address belongs to cluster {ours}, but this node's data belongs to \
                          another cluster. Start with another --data-dir, or delete the present one if you do not need \
@@ -204,8 +210,8 @@ impl Members {
 
     fn is_alone_and_joins(&self) -> bool {
         let replica = self.node.inner.replica.read();
-        let is_alone =
-            replica.peers().neighbours().count() == 0 && replica.members().present().all(|id| id == self.node.id());
+        let is_alone = replica.peers().established_ids().count() == 0
+            && replica.members().present().all(|id| id == self.node.id());
         is_alone && replica.config().joins
     }
 
@@ -221,7 +227,7 @@ impl Members {
     /// See [`Cluster::recover_voters`].
     pub fn recover_voters(&self, version: u64) -> Result<folkmoot_contract::Voters, ClusterError> {
         self.node.inner.with_replica(|replica, now| {
-            let known = replica.ballots().voters().cloned();
+            let known = replica.consensus().voters().cloned();
             let now_at = known.as_ref().map_or(0, |voters| voters.version);
             if replica.cluster().is_none() {
                 return Err(ClusterError::NoCluster);
@@ -236,8 +242,8 @@ impl Members {
             if replica.membership().has_quorum() {
                 return Err(ClusterError::MajorityNotLost { reached, voters });
             }
-            let own = Voter { node: self.node.id(), store: replica.ballots().store() };
-            if reached > 0 && !known.is_some_and(|known| known.has(&own)) {
+            let own = Voter { node: self.node.id(), store: replica.consensus().store() };
+            if reached > 0 && !known.is_some_and(|known| known.contains(&own)) {
                 return Err(ClusterError::NotVoter);
             }
             Ok(replica.recover_voters(now))
@@ -246,20 +252,27 @@ impl Members {
     }
 }
 
-impl Members {
+impl MembershipHandle {
     /// See [`Cluster::advertised_hosts`].
     pub fn advertised_hosts(&self) -> Vec<String> {
-        self.node.inner.effects.net.iter().filter(|net| net.advertises()).flat_map(|net| net.external_hosts()).collect()
+        self.node
+            .inner
+            .io
+            .net
+            .iter()
+            .filter(|net| net.has_advertised_addresses())
+            .flat_map(|net| net.external_hosts())
+            .collect()
     }
 
     /// See [`Cluster::observed_hosts`].
     pub fn observed_hosts(&self) -> Vec<String> {
         self.node
             .inner
-            .effects
+            .io
             .net
             .iter()
-            .filter(|net| !net.advertises())
+            .filter(|net| !net.has_advertised_addresses())
             .flat_map(|net| net.external_hosts())
             .collect()
     }
@@ -279,10 +292,10 @@ impl Members {
         let Some(api) = announced.as_ref().filter(|_| !self.node.inner.is_stopping()) else { return };
         if let Some(by) = self.replaced_by() {
             let name = self.node.inner.name.clone();
-            self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name, by }));
+            self.node.inner.refused.send_replace(Some(LinkRefusal::NameTaken { name, by }));
             return;
         }
-        if self.node.inner.replica.read().membership().is_written_off() {
+        if self.node.inner.replica.read().membership().is_marked_as_left() {
             tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
         }
         let addresses = self.node.addresses();
@@ -295,7 +308,7 @@ impl Members {
 
     /// Searches for a cluster on the LAN for a short time. Fails if it finds a cluster, and creates a new cluster if it
     /// finds none.
-    pub(crate) async fn found_unless_one_exists(&self) -> Result<(), RunError> {
+    pub(crate) async fn bootstrap_unless_cluster_on_lan(&self) -> Result<(), RunError> {
         const LOOK: Duration = Duration::from_millis(1_500);
         let mut refused = self.node.inner.refused.subscribe();
         if tokio::time::timeout(LOOK, refused.wait_for(Option::is_some)).await.is_ok() {
@@ -305,13 +318,13 @@ impl Members {
                     .to_owned(),
             ));
         }
-        self.node.inner.with_replica(|replica, now| replica.found(ClusterId(rand::random()), now))?;
+        self.node.inner.with_replica(|replica, now| replica.found_cluster(ClusterId(rand::random()), now))?;
         Ok(())
     }
 }
 
 /// The state of a member that has not left.
-pub(crate) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
+pub(crate) fn member_state_name(replica: &Replica, id: &NodeId) -> &'static str {
     if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.membership().liveness(id)) }
 }
 

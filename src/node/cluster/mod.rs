@@ -1,7 +1,6 @@
 //! The members of the cluster, its key and its access tokens, and the decisions of its voters.
 
 pub mod access;
-pub(crate) mod ballots;
 pub(crate) mod error;
 pub(crate) mod forgotten;
 pub(crate) mod gate;
@@ -11,5 +10,6 @@ pub(crate) mod lag;
 pub(crate) mod leave;
 pub mod lock;
 pub(crate) mod membership;
+pub(crate) mod quorum;
 pub(crate) mod replicas;
 pub(crate) mod second_cluster;

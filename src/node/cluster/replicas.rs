@@ -7,12 +7,12 @@ use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine;
 use folkmoot_core::engine::members::fence::{self, Fence, FenceState, ReplicaStatus};
 use folkmoot_core::engine::paxos::FieldsOutcome;
-use folkmoot_fleet::deciding::ask_fields;
+use folkmoot_fleet::deciding::propose_fields;
 use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::json;
 
 use crate::data::DataNode;
-use crate::data::read::page;
+use crate::data::read::paginate;
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, WriteError};
 
@@ -43,7 +43,7 @@ pub enum FenceError {
     #[error("this replica belongs to this node, and a node cannot change its own fence. Ask another node")]
     Itself,
     /// The state of the fence does not allow this change.
-    #[error("{}; nothing was changed", not_from(*.now, *.next))]
+    #[error("{}; nothing was changed", invalid_transition_reason(*.now, *.next))]
     State {
         /// The current state, if the replica has a fence.
         now: Option<FenceState>,
@@ -69,7 +69,7 @@ pub enum FenceError {
 
 broken_as_write_error!(FenceError);
 
-fn not_from(now: Option<FenceState>, next: FenceState) -> &'static str {
+fn invalid_transition_reason(now: Option<FenceState>, next: FenceState) -> &'static str {
     match (now, next) {
         (Some(FenceState::Discarded), _) => "the later writes of this replica were discarded permanently",
         (Some(FenceState::Fenced), _) => "this replica is fenced already: release it first, to fence it at another seq",
@@ -93,18 +93,18 @@ impl Replicas {
     ) -> Result<(Vec<Replica>, Option<String>), FenceError> {
         let replica = self.node.inner.replica.read_intact()?;
         let mut all: Vec<Replica> =
-            replica.fences().replicas(replica.state()).map(|status| shown(&replica, status)).collect();
+            replica.fences().replicas(replica.state()).map(|status| to_api_replica(&replica, status)).collect();
         all.retain(|replica| of.is_none_or(|of| replica.node == of || replica.name == of));
         all.retain(|replica| after.is_none_or(|after| replica.id.as_str() > after));
         all.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(page(all, limit, |replica| &replica.id))
+        Ok(paginate(all, limit, |replica| &replica.id))
     }
 
     /// Finds a replica by the first digits of its id.
     pub fn get(&self, id: &str) -> Result<Replica, FenceError> {
         self.node.if_intact(|| {
             let status = self.status(id)?;
-            Ok(shown(&self.node.inner.replica.read(), status))
+            Ok(to_api_replica(&self.node.inner.replica.read(), status))
         })?
     }
 
@@ -179,23 +179,23 @@ impl Replicas {
             let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), vec![node]) };
             self.node.write_as_owner(vec![write], Durability::Local).await?;
         }
-        let request = self.node.draw();
+        let request = self.node.new_request_id();
         let change = fence::change(request, known.fence.as_ref(), &next);
-        let verdict = ask_fields(&self.node, &address, change).await?;
+        let verdict = propose_fields(&self.node, &address, change).await?;
         match verdict.outcome {
             FieldsOutcome::Done => self.get(&incarnation(&replica)),
             FieldsOutcome::Differs(_) => Err(FenceError::Changed),
             // Somebody holds the lock with the document's name.
             _ => {
-                let token = verdict.guard.lock.token;
-                let holder = verdict.guard.lock.held.map(|held| held.holder).unwrap_or_default();
+                let token = verdict.register.lock.token;
+                let holder = verdict.register.lock.held.map(|held| held.holder).unwrap_or_default();
                 Err(DecideError::Held { address, holder, token }.into())
             }
         }
     }
 }
 
-fn shown(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
+fn to_api_replica(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
     let ReplicaStatus { replica: id, seq, fence, reported, quarantine } = status;
     let name = replica.members().get(&id.node).map(|member| member.name.clone()).unwrap_or_default();
     let aside =

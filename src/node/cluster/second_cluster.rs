@@ -1,7 +1,7 @@
 //! Detects a second cluster that was created by accident: a member lost its data directory, had no address to join, and
 //! so created a new cluster beside its old one.
 //!
-//! Such a host cannot know that it was a member, but the other members do. They send a [`Claim`] to the addresses of
+//! Such a host cannot know that it was a member, but the other members do. They send a [`AddressClaim`] to the addresses of
 //! the members that they cannot reach, which says "our cluster has a member with this name". Anybody can forge a claim.
 //! So a claim stops only a node that has just created its cluster and has the name of that member. At an older cluster
 //! of one node, it only raises an alert.
@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::data::DataNode;
-use crate::net::{self, Claim};
-use crate::runtime::settings::RunError;
-use crate::runtime::supervisor::Ends;
+use crate::net::{self, AddressClaim};
+use crate::runtime::startup::RunError;
+use crate::runtime::supervisor::TaskLifetime;
 use crate::store::durable;
 
 /// The interval between two claims for one address. It is also the time limit for sending a claim.
@@ -30,10 +30,10 @@ const CLAIM_EVERY: Duration = Duration::from_millis(500);
 /// The maximum number of claims for one member in one interval. Each needs a file descriptor.
 const ADDRESSES_MAX: usize = 16;
 /// A new cluster that other hosts can reach decides nothing for this long. Each member sends two claims in this time.
-const UNDECIDED: Duration = CLAIM_EVERY.saturating_mul(2);
+const DECISION_DELAY: Duration = CLAIM_EVERY.saturating_mul(2);
 /// A claim stops a node only if its cluster is younger than this. After a boot, the network may need this long to
 /// start. With a longer time, a stranger could stop a node that is in use.
-const YOUNG: Duration = Duration::from_secs(60);
+const NEW_CLUSTER_AGE_MAX: Duration = Duration::from_secs(60);
 /// The alert ends this long after the last claim.
 const ALERT_MS: u64 = 10_000;
 /// A file in the data directory of a node that a claim has stopped. It has the address of the host that sent the claim.
@@ -45,21 +45,21 @@ const ADVICE: &str = "If this host belongs to that cluster, check the setting da
                       If the old data is lost, move the data directory away, and join again: run `folkmoot invite` in \
                       that cluster, write the output into a file, and name this file in the setting join_file";
 
-/// The evidence that this node has created a second cluster by accident: the last [`Claim`] with which another cluster
+/// The evidence that this node has created a second cluster by accident: the last [`AddressClaim`] with which another cluster
 /// looked for one of its members at this address, and whether the node must exit because of a claim.
 #[derive(Debug, Default)]
-pub(crate) struct SecondCluster {
+pub(crate) struct SecondClusterEvidence {
     /// The sender of the last claim, and its arrival in monotonic time.
     last: Mutex<Option<(IpAddr, u64)>>,
     /// Becomes true after a claim has stopped this node, and the marker is written.
     may_exit: watch::Sender<bool>,
 }
 
-impl Members {
+impl MembershipHandle {
     /// Returns when a claim has stopped this node.
     pub(super) async fn stopped_by_claim(&self) -> RunError {
         let _ = self.state.second_cluster.may_exit.subscribe().wait_for(|may_exit| *may_exit).await;
-        RunError::Denied(self.node.inner.asks.stop_reason.get().cloned().unwrap_or_default())
+        RunError::Denied(self.node.inner.quorum_requests.stop_reason.get().cloned().unwrap_or_default())
     }
 
     pub fn second_cluster_condition(&self, now: Now) -> Option<Condition> {
@@ -91,27 +91,27 @@ fn reason(host: &str, marker: Option<&Path>) -> String {
     )
 }
 
-impl Members {
+impl MembershipHandle {
     /// Starts to send and receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
     /// the data directory, unless the store is in memory.
     pub(crate) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
-        let Some(net) = &self.node.inner.effects.net else { return };
+        let Some(net) = &self.node.inner.io.net else { return };
         // Ignore ports that the system chose. Such a port equals the port of a lost member only by chance.
         let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
-        if fixed().any(|address| net::is_open(address)) {
-            self.node.inner.asks.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
+        if fixed().any(|address| net::is_exposed(address)) {
+            self.node.inner.quorum_requests.decides_from.get_or_init(|| Instant::now() + DECISION_DELAY);
         }
-        let young_until = Instant::now() + if fixed().next().is_some() { YOUNG } else { Duration::ZERO };
-        let receive = receive_claims(self.clone(), net.claims(), young_until, store_dir);
-        self.node.supervisor().spawn("incoming claims", Ends::WhenDone, receive);
-        self.node.supervisor().spawn("outgoing claims", Ends::WithNode, send_claims(self.node.clone()));
+        let young_until = Instant::now() + if fixed().next().is_some() { NEW_CLUSTER_AGE_MAX } else { Duration::ZERO };
+        let receive = receive_claims(self.clone(), net.subscribe_claims(), young_until, store_dir);
+        self.node.supervisor().spawn("incoming claims", TaskLifetime::UntilDone, receive);
+        self.node.supervisor().spawn("outgoing claims", TaskLifetime::UntilNodeStops, send_claims(self.node.clone()));
     }
 }
 
 async fn send_claims(node: DataNode) {
     let mut due = tokio::time::interval(CLAIM_EVERY);
     let has_lost = |replica: &Replica| lost_members(replica).next().is_some();
-    while node.inner.until_members(has_lost).await && node.tick(&mut due).await {
+    while node.inner.wait_for_members(has_lost).await && node.tick(&mut due).await {
         let claims = claims(&node.inner.replica.read());
         // Most claims fail, because the host is down.
         let _ = tokio::time::timeout(CLAIM_EVERY, join_all(claims.into_iter().map(|(claim, to)| claim.send(to)))).await;
@@ -127,32 +127,34 @@ fn lost_members(replica: &Replica) -> impl Iterator<Item = &NodeId> {
 
 /// The claims for the member that was lost last, and for one other. After a power cut, every node misses all its
 /// neighbours. Claims for all of them would keep them from accepting their links.
-fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
+fn claims(replica: &Replica) -> Vec<(AddressClaim, SocketAddr)> {
     let Some(cluster) = replica.cluster() else { return Vec::new() };
     let mut lost = Vec::from_iter(lost_members(replica));
     lost.shuffle(&mut rand::rng());
-    let latest = (0..lost.len()).max_by_key(|at| replica.peers().get(lost[*at]).map(|peer| peer.heard_ms));
+    let latest = (0..lost.len()).max_by_key(|at| replica.peers().get(lost[*at]).map(|peer| peer.last_message_ms));
     let latest = latest.map(|at| lost.swap_remove(at));
     let mut claims = Vec::new();
     for member in latest.into_iter().chain(lost.pop()).filter_map(|id| replica.members().get(id)) {
-        let claim = Claim::new(cluster, &member.name);
-        claims.extend(Claim::sockets(&member.addresses).into_iter().take(ADDRESSES_MAX).map(|to| (claim, to)));
+        let claim = AddressClaim::new(cluster, &member.name);
+        claims.extend(
+            AddressClaim::target_sockets(&member.addresses).into_iter().take(ADDRESSES_MAX).map(|to| (claim, to)),
+        );
     }
     claims
 }
 
 async fn receive_claims(
-    members: Members,
-    mut claims: watch::Receiver<net::Claimed>,
+    members: MembershipHandle,
+    mut claims: watch::Receiver<net::LatestClaim>,
     young_until: Instant,
     store_dir: Option<PathBuf>,
 ) {
     let node = &members.node;
     let inner = &members.node.inner;
     loop {
-        let is_foreign = |(claim, _): &(Claim, IpAddr)| {
+        let is_foreign = |(claim, _): &(AddressClaim, IpAddr)| {
             let replica = inner.replica.read();
-            inner.is_alone(&replica) && replica.cluster().is_some_and(|own| !claim.is_from(own))
+            inner.is_only_member(&replica) && replica.cluster().is_some_and(|own| !claim.is_from(own))
         };
         let newest = *claims.borrow_and_update();
         if let Some((claim, host)) = newest.filter(is_foreign) {
@@ -168,10 +170,10 @@ async fn receive_claims(
     }
 }
 
-async fn stop(members: &Members, host: String, marker: Option<PathBuf>) {
+async fn stop(members: &MembershipHandle, host: String, marker: Option<PathBuf>) {
     let inner = &members.node.inner;
-    inner.asks.stop_reason.get_or_init(|| reason(&host, marker.as_deref()));
-    inner.moved();
+    inner.quorum_requests.stop_reason.get_or_init(|| reason(&host, marker.as_deref()));
+    inner.notify_progress();
     if let Some(marker) = marker {
         let written = tokio::task::spawn_blocking(move || durable::write_file(&marker, host.as_bytes(), 0o600)).await;
         if let Ok(Err(error)) = written {
@@ -190,24 +192,24 @@ mod tests {
     async fn new_node() -> (Node, SocketAddr) {
         let node = Node::builder().name("ash").listen("/ip4/127.0.0.1/tcp/0").start().await.unwrap();
         node.monitor().members.watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
-        let socket = Claim::sockets(&node.listen_addresses())[0];
+        let socket = AddressClaim::target_sockets(&node.listen_addresses())[0];
         (node, socket)
     }
 
     #[tokio::test]
     async fn a_new_cluster_grants_no_lock_before_the_claims_had_time_to_arrive() {
-        let lock = async |node: &Node| node.lock("l").acquire("holder", YOUNG, Duration::ZERO).await;
+        let lock = async |node: &Node| node.lock("l").acquire("holder", NEW_CLUSTER_AGE_MAX, Duration::ZERO).await;
         let started = Instant::now();
         let (node, socket) = new_node().await;
         let own = node.data().inner.replica.read().cluster().unwrap();
-        Claim::new(own, "ash").send(socket).await.unwrap();
+        AddressClaim::new(own, "ash").send(socket).await.unwrap();
         lock(&node).await.unwrap();
-        assert!(started.elapsed() >= UNDECIDED);
+        assert!(started.elapsed() >= DECISION_DELAY);
         node.shutdown().await;
 
         let (node, socket) = new_node().await;
-        Claim::new(own, "ash").send(socket).await.unwrap();
-        let error = tokio::time::timeout(YOUNG, node.cluster().refused()).await.unwrap();
+        AddressClaim::new(own, "ash").send(socket).await.unwrap();
+        let error = tokio::time::timeout(NEW_CLUSTER_AGE_MAX, node.cluster().refused()).await.unwrap();
         assert_eq!(node.readiness(), [error.to_string()]);
         assert!(lock(&node).await.unwrap_err().to_string().contains("no quorum"));
         node.shutdown().await;

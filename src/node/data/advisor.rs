@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{AdvisorExplanation, AdvisorModel, AdvisorRating};
-use folkmoot_core::conflict::advice::{of_conflict, with_habit};
+use folkmoot_core::conflict::advice::{advisor_case_with_habit, contested_register};
 use folkmoot_core::conflict::advisor::model::{ANSWER_FROM, MODEL_BYTES_MAX};
 use folkmoot_core::conflict::advisor::trained_model::TRAINED_MODEL_BYTES_MAX;
 use folkmoot_core::conflict::advisor::training::{DECISIONS_MAX, DECISIONS_MIN};
 use folkmoot_core::conflict::advisor::{
     Advice, Evaluation, Habits, TooFew, TrainedModel, evaluate, explain, split_by_time, train,
 };
-use folkmoot_core::conflict::decisions::{Recorded, described};
-use folkmoot_core::conflict::resolver::Prepared;
+use folkmoot_core::conflict::decisions::{RecordedDecision, to_training_data};
+use folkmoot_core::conflict::resolver::CompiledSettings;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, AddressError};
@@ -27,22 +27,22 @@ use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
-use super::conflicts::{COLLECTION, contested};
+use super::conflicts::{COLLECTION, count_contested_registers};
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use folkmoot_fleet::upkeep::sweep::turn;
+use folkmoot_fleet::upkeep::sweep::stagger_rank;
 
 /// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;
 /// The fraction of the decisions that is used to test a model. The latest decisions are the test data, and the earlier
 /// ones are the training data.
-const LATER: f64 = 0.3;
+const TEST_FRACTION: f64 = 0.3;
 /// After a decision, the first member waits this long for further ones. Each further member waits this much longer, and
 /// trains only if the model is still out of date.
 const RETRAIN_AFTER: Duration = Duration::from_secs(5);
-const TURNS_MAX: u64 = 3;
+const RANK_MAX: u64 = 3;
 /// A node rests this many times as long as it has trained. So retraining takes at most 5 % of a core.
 const REST_FACTOR: u32 = 19;
 
@@ -96,7 +96,7 @@ impl DataNode {
 
 /// A mutex that is held while this node trains the advisor on request, so that a second request is refused.
 #[derive(Debug, Default)]
-pub(crate) struct Training(tokio::sync::Mutex<()>);
+pub(crate) struct TrainingLock(tokio::sync::Mutex<()>);
 
 impl Advisor {
     /// The active model, and how well it predicts the decisions of people.
@@ -110,7 +110,7 @@ impl Advisor {
         let _alone = self.node.state.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
         let advisor = self.clone();
         let by = by.to_owned();
-        let trained = tokio::task::spawn_blocking(move || advisor.trained(&by, advisor.decisions().1))
+        let trained = tokio::task::spawn_blocking(move || advisor.train_model(&by, advisor.decisions().1))
             .await
             .map_err(|_| AdvisorError::Lost)?;
         self.activate(trained?, durability).await
@@ -120,11 +120,11 @@ impl Advisor {
     async fn retrain(&self) -> Result<(), AdvisorError> {
         let Some(old) = self.model() else { return Ok(()) };
         let advisor = self.clone();
-        let learned = (old.model.origin().decisions, old.model.origin().until_ms);
+        let learned = (old.model.training_info().decisions, old.model.training_info().until_ms);
         let train_if_due = move || {
             let (_, recorded) = advisor.decisions();
             let present = (recorded.len(), recorded.first().map_or(0, |latest| latest.at_ms));
-            (present != learned).then(|| advisor.trained(advisor.node.name(), recorded)).transpose()
+            (present != learned).then(|| advisor.train_model(advisor.node.name(), recorded)).transpose()
         };
         let trained = tokio::task::spawn_blocking(train_if_due).await.map_err(|_| AdvisorError::Lost)??;
         // Meanwhile, somebody may have trained the advisor, or switched it off.
@@ -154,9 +154,9 @@ impl Advisor {
         let replica = self.node.inner.replica.read();
         let trained_model = replica.schemas().advisor().ok_or(AdvisorError::Off)?;
         let conflict = replica.conflicts().get(id).ok_or_else(|| AdvisorError::NoConflict(id.to_owned()))?;
-        let register = of_conflict(conflict, contested(&replica, &conflict.document));
+        let register = contested_register(conflict, count_contested_registers(&replica, &conflict.document));
         let register = register.ok_or_else(|| AdvisorError::OfRule(id.to_owned()))?;
-        let case = with_habit(trained_model, register);
+        let case = advisor_case_with_habit(trained_model, register);
         let explanation = explain(&trained_model.model, &case);
         let (advice, abstains) = match trained_model.model.advise(&case) {
             Advice::Use { strategy, .. } => (Some(strategy.to_string()), None),
@@ -173,8 +173,8 @@ impl Advisor {
         let (decisions, mut recorded) = self.decisions();
         let (since, why) = match &trained_model {
             Some(trained_model) => {
-                let learned = trained_model.model.origin().decisions;
-                let rated = evaluate(&trained_model.model, &described(&mut recorded, learned).0);
+                let learned = trained_model.model.training_info().decisions;
+                let rated = evaluate(&trained_model.model, &to_training_data(&mut recorded, learned).0);
                 ((rated.decisions > 0).then(|| rated.into()), None)
             }
             None if decisions < DECISIONS_MIN => (None, Some(TooFew::Decisions { have: decisions }.to_string())),
@@ -197,13 +197,13 @@ impl Advisor {
         }
     }
 
-    fn trained(&self, by: &str, mut recorded: Vec<Recorded>) -> Result<TrainedModel, AdvisorError> {
+    fn train_model(&self, by: &str, mut recorded: Vec<RecordedDecision>) -> Result<TrainedModel, AdvisorError> {
         let version =
             self.node.inner.replica.read().schemas().advisor().map_or(0, |trained_model| trained_model.version) + 1;
-        let (decisions, habits) = described(&mut recorded, usize::MAX);
+        let (decisions, habits) = to_training_data(&mut recorded, usize::MAX);
         let model = train(&decisions)?;
         let evaluation = evaluation(&mut recorded);
-        let places = recorded.iter().map(Recorded::place);
+        let places = recorded.iter().map(RecordedDecision::collection_and_field);
         let mut trained_model = TrainedModel::new(version, self.node.now().wall_ms, by, model, &habits, places);
         trained_model.evaluation = evaluation;
         // Refuse a model that other nodes could not read.
@@ -215,22 +215,22 @@ impl Advisor {
     }
 
     /// Returns the number of stored decisions, and a list of the latest [`DECISIONS_MAX`] decisions.
-    fn decisions(&self) -> (usize, Vec<Recorded>) {
+    fn decisions(&self) -> (usize, Vec<RecordedDecision>) {
         let mut count = 0;
         let mut kept = Vec::new();
         let documents = self.node.documents(COLLECTION, None).take(DOCUMENTS_MAX);
-        for recorded in documents.filter_map(|(_, resolved)| self.recorded(&resolved.view.fields)) {
+        for recorded in documents.filter_map(|(_, resolved)| self.parse_decision(&resolved.view.fields)) {
             count += 1;
             kept.push(recorded);
             if kept.len() >= 2 * DECISIONS_MAX {
-                latest(&mut kept);
+                retain_latest(&mut kept);
             }
         }
-        latest(&mut kept);
+        retain_latest(&mut kept);
         (count, kept)
     }
 
-    fn recorded(&self, fields: &Map<String, Json>) -> Option<Recorded> {
+    fn parse_decision(&self, fields: &Map<String, Json>) -> Option<RecordedDecision> {
         // The outcome of a vote says nothing about the habits of people.
         if fields.get("how").is_some_and(|how| how == OUTCOME) {
             return None;
@@ -239,8 +239,8 @@ impl Advisor {
         let field = fields.get("field")?.as_str()?;
         let collection = collection_of(document);
         let detector = self.node.inner.replica.read().schemas().detector(collection);
-        let unprepared = Prepared::default();
-        Recorded::read(fields, detector.prepared(field).unwrap_or(&unprepared))
+        let unprepared = CompiledSettings::default();
+        RecordedDecision::read(fields, detector.resolver_settings(field).unwrap_or(&unprepared))
     }
 }
 
@@ -248,17 +248,17 @@ impl Advisor {
 pub(crate) async fn retrain_on_decisions(node: DataNode) {
     let retrain = async {
         loop {
-            let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);
+            let turn = stagger_rank(&node.inner.replica.read()).min(RANK_MAX);
             tokio::time::sleep(RETRAIN_AFTER * (1 + turn as u32)).await;
             // A node that is behind may lack decisions, or the removal of the model.
-            if node.inner.replica.read().membership().synced(node.now()).is_none() {
+            if node.inner.replica.read().membership().synced_until(node.now()).is_none() {
                 continue;
             }
             let Ok(mut decisions) = node.watch(&format!("{COLLECTION}/"), Some(node.newest_position())) else {
                 continue;
             };
             let started = Instant::now();
-            if turn < TURNS_MAX
+            if turn < RANK_MAX
                 && let Err(error) = node.advisor().retrain().await
             {
                 tracing::warn!(%error, "the advisor keeps its old model");
@@ -275,21 +275,21 @@ pub(crate) async fn retrain_on_decisions(node: DataNode) {
 
 /// Trains on the earlier decisions, and tests with the later ones. The later decisions have no influence on the
 /// training. Returns `None` if there are too few decisions to train on.
-fn evaluation(recorded: &mut [Recorded]) -> Option<Evaluation> {
-    let earlier = split_by_time(described(recorded, usize::MAX).0, LATER).0.len();
-    let (mut decisions, _): (_, Habits) = described(recorded, earlier);
+fn evaluation(recorded: &mut [RecordedDecision]) -> Option<Evaluation> {
+    let earlier = split_by_time(to_training_data(recorded, usize::MAX).0, TEST_FRACTION).0.len();
+    let (mut decisions, _): (_, Habits) = to_training_data(recorded, earlier);
     let later = decisions.split_off(earlier);
     let model = train(&decisions).ok()?;
     Some(evaluate(&model, &later))
 }
 
-fn latest(recorded: &mut Vec<Recorded>) {
+fn retain_latest(recorded: &mut Vec<RecordedDecision>) {
     recorded.sort_by_key(|recorded| std::cmp::Reverse(recorded.at_ms));
     recorded.truncate(DECISIONS_MAX);
 }
 
 fn summary_of(trained_model: &TrainedModel) -> AdvisorModel {
-    let origin = trained_model.model.origin();
+    let origin = trained_model.model.training_info();
     let shares = |of: &BTreeMap<Resolver, f64>| of.iter().map(|(name, share)| (name.to_string(), *share)).collect();
     AdvisorModel {
         version: trained_model.version,

@@ -155,7 +155,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             fields.extend(encode(id, &value)?);
             Ok(WriteBody::Replace(fields))
         };
-        self.node.change(&self.address(id)?, Missing::Refuse, self.durability, change).await
+        self.node.read_modify_write(&self.address(id)?, Missing::Refuse, self.durability, change).await
     }
 
     /// Edits single fields: increments, elements of sets, keys of maps. Creates the document if it does not exist.

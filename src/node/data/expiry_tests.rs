@@ -9,8 +9,8 @@ use folkmoot_core::engine::{Now, Replica};
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use folkmoot_fleet::upkeep::marking::next_expired;
-use folkmoot_fleet::upkeep::{Ages, Cleanup, records};
+use folkmoot_fleet::upkeep::expiry::next_expired;
+use folkmoot_fleet::upkeep::{Cleanup, WriteAges, records};
 
 use crate::{Builder, DocumentWrite, Moment, Node, WriteBody};
 
@@ -41,7 +41,7 @@ fn fields(node: &Node, name: &str) -> Option<Json> {
 
 /// The ids that the node would delete at this time.
 fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> Vec<String> {
-    expired_by(node, &Ages::default(), later(node, wall_later_ms, mono_later_ms))
+    expired_by(node, &WriteAges::default(), later(node, wall_later_ms, mono_later_ms))
 }
 
 fn later(node: &Node, wall_ms: u64, mono_ms: u64) -> Now {
@@ -49,7 +49,7 @@ fn later(node: &Node, wall_ms: u64, mono_ms: u64) -> Now {
     Now { wall_ms: now.wall_ms + wall_ms, mono_us: now.mono_us + mono_ms * 1_000 }
 }
 
-fn expired_by(node: &Node, ages: &Ages, now: Now) -> Vec<String> {
+fn expired_by(node: &Node, ages: &WriteAges, now: Now) -> Vec<String> {
     next_expired(&node.data().inner.replica.read(), ages, "c", None, now)
         .selected
         .iter()
@@ -94,7 +94,7 @@ async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
         let membership = replica.membership();
         let state = replica.state();
         let has_all = membership.cleanup_clock().covers_all(state.clock());
-        membership.synced(node.data().now()).is_some() && (has_all || !membership.has_quorum())
+        membership.synced_until(node.data().now()).is_some() && (has_all || !membership.has_quorum())
     };
     // Nothing tells a waiter that the clean-up clock has moved.
     let began = std::time::Instant::now();
@@ -110,8 +110,10 @@ async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
             stamp
         });
         let now = now.unwrap();
-        wait(node, |replica| replica.unheard(now).next().is_none() || !replica.membership().unreachable().is_empty())
-            .await;
+        wait(node, |replica| {
+            replica.members_with_unknown_ops(now).next().is_none() || !replica.membership().unreachable().is_empty()
+        })
+        .await;
     }
 }
 
@@ -145,15 +147,15 @@ async fn the_running_time_before_a_restart_counts() {
     declare(&node).await;
     put(&node, "c/old", json!({ "beat": 1 })).await;
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
-    let mut ages = Ages::default();
-    ages.note(&node.data().inner.replica.read(), node.data().now());
+    let mut ages = WriteAges::default();
+    ages.record_sample(&node.data().inner.replica.read(), node.data().now());
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
     let mut saved = ages.encode(later(&node, 0, HOUR_MS * 3 / 4));
     node.shutdown().await;
 
     let node = builder().data_dir(data.path()).start().await.unwrap();
     let expired = |saved: &[u8], ms| {
-        expired_by(&node, &Ages::decode(Some(saved.to_vec()), node.data().now()), later(&node, 0, ms))
+        expired_by(&node, &WriteAges::decode(Some(saved.to_vec()), node.data().now()), later(&node, 0, ms))
     };
     assert_eq!((expired(&saved, HOUR_MS / 8), expired(&saved, HOUR_MS / 2)), (vec![], vec!["old".to_owned()]));
     saved[r#"{"earlier_ms":"#.len()] = b'9';
@@ -197,7 +199,7 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
     let versions = node.history().versions(&address("c/a"), None, 10).await.unwrap().items;
     assert_eq!(Vec::from_iter(versions.iter().map(|it| json!(it.fields))), [Json::Null, json!({ "owner": "ada" })]);
     let has_values = |replica: &Replica| {
-        replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.valued().next().is_some()))
+        replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.live_entries().next().is_some()))
     };
     assert!(!has_values(&node.data().inner.replica.read()));
     node.shutdown().await;
@@ -264,13 +266,13 @@ async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
     ];
     put(&node, "c/a", json!({ "set": ["a", "b"], "map": { "a": 1, "b": 1 } })).await;
     for edit in edits {
-        let mut ages = Ages::default();
-        ages.note(&node.data().inner.replica.read(), node.data().now());
+        let mut ages = WriteAges::default();
+        ages.record_sample(&node.data().inner.replica.read(), node.data().now());
         // These are the notes of a start that has run for another hour.
-        let ages = Ages::decode(Some(ages.encode(later(&node, 0, HOUR_MS))), node.data().now());
+        let ages = WriteAges::decode(Some(ages.encode(later(&node, 0, HOUR_MS))), node.data().now());
         let age_ms = |field: &str| {
             let replica = node.data().inner.replica.read();
-            ages.of(&replica, replica.state().document("c/a").unwrap(), field, node.data().now()).unwrap()
+            ages.field_age_ms(&replica, replica.state().document("c/a").unwrap(), field, node.data().now()).unwrap()
         };
         assert!(age_ms(edit.field()) >= HOUR_MS);
         write(&node, "c/a", WriteBody::Edits(vec![edit.clone()])).await;
@@ -439,7 +441,9 @@ async fn reports_stay_for_a_month_and_notes_for_a_year_or_while_their_conflict_i
     }
     let are_old = |replica: &Replica, wall_days: u64, days: u64| {
         let now = later(&oak, wall_days * 24 * HOUR_MS, days * 24 * HOUR_MS);
-        names.map(|name| records::is_old(replica, &Ages::default(), name, replica.state().document(name).unwrap(), now))
+        names.map(|name| {
+            records::is_old(replica, &WriteAges::default(), name, replica.state().document(name).unwrap(), now)
+        })
     };
     wait(&oak, |replica| are_old(replica, 0, 365) == [true, true, false]).await;
     assert_eq!(are_old(&oak.data().inner.replica.read(), 0, 31), [true, false, false]);

@@ -11,20 +11,20 @@ use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::session::SessionToken;
-use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
-use folkmoot_fleet::upkeep::Tables;
+use folkmoot_fleet::upkeep::UpkeepState;
 use futures::future::BoxFuture;
 use serde_json::Value as Json;
 use tokio::time::Interval;
 
-use super::advisor::Training;
-use super::conflicts::Tracker;
-use super::drafting::Drafting;
-use super::filtered::Sessions;
-use super::find::Searches;
-use super::idempotency::{KeyBudget, KeyRetention, KeyedRequest};
-use super::write::{DocumentWrite, OpenGroup};
+use super::advisor::TrainingLock;
+use super::conflicts::ConflictTracker;
+use super::filtered::WatchSessions;
+use super::find::SharedSearchState;
+use super::idempotency::{IdempotentRequest, KeyBudget, KeyRetention};
+use super::plan_queues::PlanQueues;
+use super::write::{DocumentWrite, OpenCommitGroup};
 #[cfg(doc)]
 use crate::Node;
 use crate::runtime::driver::ConflictListener;
@@ -39,7 +39,7 @@ pub struct DataNode {
     pub(crate) inner: Arc<Runtime>,
     pub(crate) state: Arc<DataState>,
     /// Set in the handle of one request that has an idempotency key.
-    pub(super) keyed: Option<Arc<KeyedRequest>>,
+    pub(super) keyed: Option<Arc<IdempotentRequest>>,
     /// Set in the handle of one request that has a session token. The next holder of the request's lock or task waits
     /// for the writes of this session.
     pub(super) session: Option<Arc<SessionToken>>,
@@ -48,28 +48,28 @@ pub struct DataNode {
 /// What the data layer keeps in memory outside the replica, such as the queues of writes, the filtered watches and the
 /// caches of searches. All clones of a [`DataNode`] share it.
 pub(crate) struct DataState {
-    pub drafting: Drafting,
-    pub conflicts: Tracker,
+    pub plan_queues: PlanQueues,
+    pub conflicts: ConflictTracker,
     /// Weak, because the directory must be unlocked when the node has stopped.
     pub(super) dir: Weak<DataDir>,
-    /// Locked while a background task saves its own state (a `Note`) to a file. The data directory stays locked for
+    /// Locked while a background task saves its own state (a `StateFile`) to a file. The data directory stays locked for
     /// that time.
     pub saving: Arc<tokio::sync::Mutex<()>>,
-    pub filtered: Sessions,
-    pub tables: Tables,
-    pub(super) open_group: OpenGroup,
-    pub(super) training: Training,
+    pub filtered: WatchSessions,
+    pub tables: UpkeepState,
+    pub(super) open_group: OpenCommitGroup,
+    pub(super) training: TrainingLock,
     pub(super) idempotency: KeyBudget,
-    pub(super) searches: Searches,
+    pub(super) searches: SharedSearchState,
     /// Workflows get these two from their [`Host`](folkmoot_fleet::Host).
     pub(super) queue_index: Mutex<QueueIndex>,
-    pub(super) accounts: Accounts<Instant>,
-    pub(super) extensions: Extensions,
+    pub(super) accounts: EscrowAccounts<Instant>,
+    pub(super) hooks: UpperLayerHooks,
 }
 
 /// The callbacks through which the data layer uses checkpoints and the shared knowledge of agents. These belong to
 /// higher layers, which the data layer must not import, so the builder passes the callbacks in.
-pub(crate) struct Extensions {
+pub(crate) struct UpperLayerHooks {
     /// Finds a checkpoint by its id, because a request about the past can name its time by a checkpoint.
     pub find_checkpoint: FindCheckpoint,
     /// Further writes for the transaction that resolves a conflict with a value.
@@ -79,24 +79,24 @@ pub(crate) struct Extensions {
 pub(crate) type FindCheckpoint = Box<dyn Fn(String) -> BoxFuture<'static, Option<CheckpointView>> + Send + Sync>;
 
 impl DataState {
-    pub fn new(key_retention: KeyRetention, extensions: Extensions, dir: Weak<DataDir>) -> Arc<Self> {
+    pub fn new(key_retention: KeyRetention, extensions: UpperLayerHooks, dir: Weak<DataDir>) -> Arc<Self> {
         let (drafting, conflicts, saving, filtered) = Default::default();
         let (training, searches, queue_index, accounts) = Default::default();
         let idempotency = KeyBudget::new(key_retention);
         Arc::new(Self {
-            drafting,
-            tables: Tables::default(),
+            plan_queues: drafting,
+            tables: UpkeepState::default(),
             conflicts,
             dir,
             saving,
             filtered,
-            open_group: OpenGroup::default(),
+            open_group: OpenCommitGroup::default(),
             training,
             idempotency,
             searches,
             queue_index,
             accounts,
-            extensions,
+            hooks: extensions,
         })
     }
 
@@ -111,7 +111,7 @@ impl DataNode {
     }
 
     /// The same node, for the writes of another request or of none.
-    pub(crate) fn with_request(&self, keyed: Option<KeyedRequest>) -> Self {
+    pub(crate) fn with_request(&self, keyed: Option<IdempotentRequest>) -> Self {
         Self {
             inner: self.inner.clone(),
             state: self.state.clone(),
@@ -142,7 +142,7 @@ impl DataNode {
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
-        self.inner.effects.net.as_ref().map(crate::net::Handle::addresses).unwrap_or_default()
+        self.inner.io.net.as_ref().map(crate::net::TransportHandle::addresses).unwrap_or_default()
     }
 
     pub(crate) fn now(&self) -> Now {

@@ -12,27 +12,27 @@ use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::{Now, Replica, write};
 use folkmoot_fleet::Host;
-use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::host::FellBehind;
-use folkmoot_fleet::leases::LeaseNews;
+use folkmoot_fleet::leases::LeaseLogRecord;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
-use folkmoot_fleet::upkeep::{Note, Tables, UpkeepHost};
+use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use futures::FutureExt;
 
 use crate::data::DataNode;
-use crate::data::write::{DocumentWrite, Durability, Origin, WriteError};
+use crate::data::write::{DocumentWrite, Durability, WriteError, WriteOrigin};
 use crate::runtime::supervisor::run_blocking;
 use crate::store::durable;
 use crate::{Broken, SessionToken};
 
-/// The file of [`Note::Namesakes`] in the data directory.
+/// The file of [`StateFile::Namesakes`] in the data directory.
 const NAMESAKES: &str = "namesakes";
 const FOLDING: &str = "folding";
 
 impl Host for DataNode {
     type Time = Instant;
 
-    fn clock(&self) -> Instant {
+    fn monotonic_now(&self) -> Instant {
         Instant::now()
     }
 
@@ -44,11 +44,11 @@ impl Host for DataNode {
         tokio::time::sleep_until(at.into())
     }
 
-    fn draw(&self) -> RequestId {
+    fn new_request_id(&self) -> RequestId {
         RequestId(rand::random())
     }
 
-    fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
+    fn read_replica<R>(&self, look: impl FnOnce(&Replica) -> R) -> R {
         look(&self.inner.replica.read())
     }
 
@@ -56,44 +56,45 @@ impl Host for DataNode {
         self.session.as_deref()
     }
 
-    async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
+    async fn propose(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         let takes = matches!(&request, QuorumRequest::Fields(change) if change.take.is_some());
-        let reply = self.inner.ask(move |replica, now| replica.ask_about(name, request, now)).await?;
-        if tracing::enabled!(target: LeaseNews::LOG_TARGET, tracing::Level::DEBUG)
-            && let Some(news) = LeaseNews::of(name, takes, &reply)
+        let reply = self.inner.request_quorum(move |replica, now| replica.propose(name, request, now)).await?;
+        if tracing::enabled!(target: LeaseLogRecord::LOG_TARGET, tracing::Level::DEBUG)
+            && let Some(news) = LeaseLogRecord::of(name, takes, &reply)
         {
-            tracing::debug!(target: LeaseNews::LOG_TARGET, "{}", serde_json::json!(news));
+            tracing::debug!(target: LeaseLogRecord::LOG_TARGET, "{}", serde_json::json!(news));
         }
         Ok(reply)
     }
 
-    fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
+    fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
         let compute = |replica: &Replica, _| Ok(vec![DocumentWrite::edit(address.clone(), edits(replica))]);
-        self.apply_now(Origin::Owner, Durability::Local, compute).map(drop)
+        self.apply_now(WriteOrigin::Owner, Durability::Local, compute).map(drop)
     }
 
-    fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        let compute = |replica: &Replica, _| Ok(writes(replica).into_iter().map(DocumentWrite::of_workflow).collect());
-        self.apply_now(Origin::Upkeep, Durability::Local, compute).map(drop)
+    fn write_with(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
+        let compute =
+            |replica: &Replica, _| Ok(writes(replica).into_iter().map(DocumentWrite::from_workflow).collect());
+        self.apply_now(WriteOrigin::Upkeep, Durability::Local, compute).map(drop)
     }
 
-    async fn durable(&self) -> Result<(), WriteError> {
+    async fn wait_durable(&self) -> Result<(), WriteError> {
         let seq = self.inner.replica.read().own_seq();
-        self.reach_disk(seq).await
+        self.wait_seq_on_disk(seq).await
     }
 
-    fn changes(&self) -> u64 {
-        self.inner.ring.count()
+    fn change_count(&self) -> u64 {
+        self.inner.ring.newest_position()
     }
 
-    async fn changed_since(&self, changes: u64) {
+    async fn wait_for_change(&self, changes: u64) {
         // This fails only if the node is gone.
-        let _ = self.inner.ring.moved().wait_for(|count| *count != changes).await;
+        let _ = self.inner.ring.subscribe().wait_for(|count| *count != changes).await;
     }
 
-    async fn changed_in(&self, changes: u64, prefix: &str) {
+    async fn wait_for_change_in(&self, changes: u64, prefix: &str) {
         let prefix = prefix.to_owned();
-        let changed = self.inner.ring.changed_after(changes, move |name| name.starts_with(&prefix));
+        let changed = self.inner.ring.wait_for_change_after(changes, move |name| name.starts_with(&prefix));
         self.inner.unless_stopping(changed).await;
     }
 
@@ -105,11 +106,11 @@ impl Host for DataNode {
         &self.state.queue_index
     }
 
-    fn accounts(&self) -> &Accounts<Instant> {
+    fn escrow_accounts(&self) -> &EscrowAccounts<Instant> {
         &self.state.accounts
     }
 
-    async fn to_end<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
+    async fn run_to_completion<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
         match tokio::spawn(work.boxed()).await {
             Ok(done) => done,
             Err(failed) => match failed.try_into_panic() {
@@ -125,7 +126,7 @@ impl Host for DataNode {
     }
 
     fn check_intact(&self) -> Result<(), Broken> {
-        self.inner.supervisor.check()
+        self.inner.supervisor.check_intact()
     }
 
     fn planted(&self, _: Mutant) -> bool {
@@ -134,27 +135,27 @@ impl Host for DataNode {
 }
 
 impl UpkeepHost for DataNode {
-    fn tables(&self) -> &Tables {
+    fn upkeep_state(&self) -> &UpkeepState {
         &self.state.tables
     }
 
-    fn member_changes(&self) -> u64 {
-        self.inner.member_changes()
+    fn member_change_count(&self) -> u64 {
+        self.inner.member_change_count()
     }
 
-    async fn members_changed_since(&self, changes: u64) {
+    async fn wait_for_member_change(&self, changes: u64) {
         // This cannot fail, because the runtime has a sender.
         let _ = self.inner.members_changed.subscribe().wait_for(|count| *count != changes).await;
     }
 
-    async fn changed_among(
+    async fn wait_for_matching_changes(
         &self,
         changes: &mut u64,
         is_wanted: fn(&str) -> bool,
         wait: Duration,
     ) -> Option<BTreeSet<Arc<str>>> {
         // Other documents neither wake a follower, nor make it lose its position while it sleeps.
-        let follower = self.inner.ring.follow(is_wanted);
+        let follower = self.inner.ring.add_follower(is_wanted);
         let (mut position, mut names) = self.inner.ring.documents_since(Some(*changes), &follower);
         if !wait.is_zero() && names.as_ref().is_some_and(BTreeSet::is_empty) {
             _ = tokio::time::timeout(wait, follower.changed()).await;
@@ -168,8 +169,8 @@ impl UpkeepHost for DataNode {
         Some(self.read(&Address::parse(name).ok()?).ok()?.document?.view)
     }
 
-    fn takes_writes(&self) -> bool {
-        self.check_node().is_ok()
+    fn can_write(&self) -> bool {
+        self.check_accepts_writes().is_ok()
     }
 
     #[track_caller]
@@ -178,7 +179,7 @@ impl UpkeepHost for DataNode {
     }
 
     #[track_caller]
-    fn remove_by(
+    fn remove_with(
         &self,
         select: impl FnOnce(&mut Replica, Now) -> Vec<Address>,
         remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), write::WriteError>,
@@ -190,24 +191,24 @@ impl UpkeepHost for DataNode {
         })?
     }
 
-    fn load(&self, note: Note) -> Option<Vec<u8>> {
+    fn load(&self, note: StateFile) -> Option<Vec<u8>> {
         let dir = self.state.dir.upgrade()?;
         match note {
-            Note::Ages => dir.ages().ok()?,
-            Note::Namesakes => std::fs::read(dir.path().join(NAMESAKES)).ok(),
-            Note::Folding => std::fs::read(dir.path().join(FOLDING)).ok(),
+            StateFile::Ages => dir.read_ages().ok()?,
+            StateFile::Namesakes => std::fs::read(dir.path().join(NAMESAKES)).ok(),
+            StateFile::Folding => std::fs::read(dir.path().join(FOLDING)).ok(),
         }
     }
 
-    async fn save(&self, note: Note, bytes: Vec<u8>) -> Result<(), String> {
+    async fn save(&self, note: StateFile, bytes: Vec<u8>) -> Result<(), String> {
         let saving = self.state.saving.clone().lock_owned().await;
         let Some(dir) = self.state.dir.upgrade().filter(|_| !self.inner.is_stopping()) else { return Ok(()) };
         run_blocking(move || {
             let write = |name| durable::write_file(&dir.path().join(name), &bytes, 0o600).map_err(|it| it.to_string());
             let saved = match note {
-                Note::Ages => dir.save_ages(&bytes).map_err(|error| error.to_string()),
-                Note::Namesakes => write(NAMESAKES),
-                Note::Folding => write(FOLDING),
+                StateFile::Ages => dir.save_ages(&bytes).map_err(|error| error.to_string()),
+                StateFile::Namesakes => write(NAMESAKES),
+                StateFile::Folding => write(FOLDING),
             };
             drop((dir, saving));
             saved

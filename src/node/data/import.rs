@@ -8,21 +8,21 @@
 use std::collections::BTreeSet;
 
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::{Address, PlanError, path};
 use folkmoot_fleet::capacity::CapacityError;
-use folkmoot_fleet::deciding::{decide_ahead, read_decided};
-use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::deciding::{decide_before_creation, read_decided};
+use folkmoot_fleet::presence::PresenceFields;
 use folkmoot_fleet::{Host, broken_as_write_error, cache, runs, tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::parts::write_whole;
-use crate::data::reserved::{Plain, check_plain, check_schema_change, is_revocation};
+use crate::data::multipart::restore_document;
+use crate::data::reserved::{WriteExtent, check_client_write, check_schema_change, is_revocation};
 use crate::data::write::decision::{DecideError, Decision};
-use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, Origin, TRIES_MAX, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError, WriteOrigin};
 
 /// The reason why a document was not imported completely.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,13 +88,13 @@ impl DataNode {
         if cache::is_copy(address.as_str()) {
             return Ok(Vec::new());
         }
-        check_plain(self, 0, address, Plain::Whole(&exported))?;
+        check_client_write(self, 0, address, WriteExtent::Whole(&exported))?;
         // An older schema would undo a rename, also in the documents that are not in the backup.
-        check_schema_change(self, 0, address, Plain::Whole(&exported))?;
-        self.check_effect(0, address, Plain::Whole(&exported)).await?;
+        check_schema_change(self, 0, address, WriteExtent::Whole(&exported))?;
+        self.check_effect(0, address, WriteExtent::Whole(&exported)).await?;
         // An older invalidation would make invalid cache entries valid again.
         if address.collection() == cache::INVALIDATIONS {
-            return Ok(differing(&exported, &fields_here(self, address)));
+            return Ok(differing_fields(&exported, &current_fields(self, address)));
         }
         let schema = self.schema_of(address.collection());
         let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
@@ -103,13 +103,13 @@ impl DataNode {
             tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),
             _ => exported,
         };
-        let decision = decision_of_backup(self, address, &wanted, &fields_here(self, address));
-        let request = self.draw();
+        let decision = decision_of_backup(self, address, &wanted, &current_fields(self, address));
+        let request = self.new_request_id();
         let decide = || async {
             if decision.set.is_empty() {
                 return Ok(());
             }
-            match decide_ahead(self, request, address, &decision).await {
+            match decide_before_creation(self, request, address, &decision).await {
                 // This cluster has made another decision since the backup. That decision stays.
                 Ok(_) | Err(DecideError::Held { .. } | DecideError::Differs { .. }) => Ok(()),
                 Err(error) => Err(error),
@@ -121,26 +121,26 @@ impl DataNode {
             Err(DecideError::NotFound(_)) => _ = read_decided(self, address).await?,
             decided => decided?,
         }
-        let wanted = with_grown(self, address, wanted);
-        write_whole(self, address, &wanted, &BTreeSet::new(), None).await?;
+        let wanted = with_grow_only_elements(self, address, wanted);
+        restore_document(self, address, &wanted, &BTreeSet::new(), None).await?;
         // Decide again now that the document exists. This writes the decided fields into the document, even if the
         // voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-        let mut here = self.if_intact(|| fields_here(self, address))?;
+        let mut here = self.if_intact(|| current_fields(self, address))?;
         here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
-        let mut kept = differing(&wanted, &here);
-        kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
+        let mut kept = differing_fields(&wanted, &here);
+        kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_self_reported(field));
         Ok(kept)
     }
 }
 
-pub(crate) fn fields_here(node: &DataNode, address: &Address) -> Map<String, Json> {
+pub(crate) fn current_fields(node: &DataNode, address: &Address) -> Map<String, Json> {
     node.read(address).ok().and_then(|read| read.document).map(|resolved| resolved.view.fields).unwrap_or_default()
 }
 
 /// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
 /// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
-pub(crate) async fn write_back(
+pub(crate) async fn restore_fields(
     node: &DataNode,
     address: &Address,
     wanted: &Map<String, Json>,
@@ -166,10 +166,10 @@ pub(crate) async fn write_back(
             missing: Missing::Create,
             diff: true,
         };
-        match node.write_as(Origin::Owner, vec![write], Durability::Memory).await {
+        match node.write_as(WriteOrigin::Owner, vec![write], Durability::Memory).await {
             Ok(_) => return Ok(()),
             Err(WriteError::Precondition { .. }) => tries += 1,
-            Err(error) => match not_taken_back(&error, &here) {
+            Err(error) => match irreversible_field(&error, &here) {
                 Some(field) if stays.insert(field.clone()) => {}
                 _ => return Err(error.into()),
             },
@@ -179,8 +179,8 @@ pub(crate) async fn write_back(
 }
 
 /// Adds the present elements of grow-only sets to `wanted`, because no write can remove them.
-fn with_grown(node: &DataNode, address: &Address, mut wanted: Map<String, Json>) -> Map<String, Json> {
-    let here = fields_here(node, address);
+fn with_grow_only_elements(node: &DataNode, address: &Address, mut wanted: Map<String, Json>) -> Map<String, Json> {
+    let here = current_fields(node, address);
     for field in fields_of(node, address, |kind| kind == FieldKind::GSet) {
         if let (Some(Json::Array(wanted)), Some(Json::Array(here))) = (wanted.get_mut(&field), here.get(&field)) {
             let known: BTreeSet<String> = wanted.iter().map(Json::to_string).collect();
@@ -228,17 +228,17 @@ fn decision_of_backup(
 /// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
 fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
     match address.collection() {
-        collection if !Property::OwnFields.holds_for(collection) => false,
-        vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
+        collection if !CollectionProperty::OwnFields.holds_for(collection) => false,
+        vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::has_host(here),
         // A heartbeat or a metric from a backup would look fresh.
         workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,
-        _ if Presence::of(address.as_str()).is_some_and(|presence| presence.nodes == field) => true,
-        workers::COLLECTION => !here.is_empty() && workers::is_own(field),
+        _ if PresenceFields::of(address.as_str()).is_some_and(|presence| presence.nodes == field) => true,
+        workers::COLLECTION => !here.is_empty() && workers::is_self_reported(field),
         _ => is_revocation(address, field, here),
     }
 }
 
-/// True if `old` and `here` differ in a field that [`write_back`] would write.
+/// True if `old` and `here` differ in a field that [`restore_fields`] would write.
 pub(crate) fn has_changed(
     address: &Address,
     stays: &BTreeSet<String>,
@@ -251,7 +251,7 @@ pub(crate) fn has_changed(
 
 /// If a write failed because a field does not accept an older value, returns that field. Returns `None` for all other
 /// errors.
-fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String> {
+fn irreversible_field(error: &WriteError, here: &Map<String, Json>) -> Option<String> {
     let path = match error {
         WriteError::Frozen { field, .. }
         | WriteError::Plan {
@@ -268,7 +268,7 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
 }
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.
-pub(crate) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
+pub(crate) fn differing_fields(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
     let names: BTreeSet<&String> = wanted.keys().chain(here.keys()).collect();
     let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
         // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.

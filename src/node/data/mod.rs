@@ -5,8 +5,6 @@
 pub(crate) mod advisor;
 pub(crate) mod collection;
 pub mod conflicts;
-pub(crate) mod drafting;
-mod effect;
 #[cfg(test)]
 mod expiry_tests;
 pub mod filtered;
@@ -14,10 +12,12 @@ pub mod find;
 mod handle;
 mod host;
 pub mod idempotency;
+mod impact;
 pub(crate) mod import;
-mod parts;
+mod multipart;
 pub mod past;
 pub(crate) mod plan;
+pub(crate) mod plan_queues;
 pub mod read;
 pub(crate) mod reserved;
 pub mod schemas;
@@ -26,4 +26,4 @@ pub mod watch;
 pub mod write;
 
 pub use handle::DataNode;
-pub(crate) use handle::{DataState, Extensions, FindCheckpoint};
+pub(crate) use handle::{DataState, FindCheckpoint, UpperLayerHooks};

@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
 
-use super::read::{Copied, ResolvedDocument, show};
+use super::read::{DetachedDocument, ResolvedDocument, resolve_document};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
@@ -57,7 +57,7 @@ pub(crate) fn refuse_frozen(
 
 /// Refuses to list a VM as stopped while a worker holds it, because the write would not stop it. A missing or unknown
 /// power state reads as stopped too.
-pub(crate) fn refuse_false_stop(replica: &Replica, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
+pub(crate) fn refuse_stop_of_held_vm(replica: &Replica, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
     const FIELD: &str = "power_state";
     if !replica.vms().may_run(write.address.as_str()) {
         return Ok(());
@@ -127,41 +127,48 @@ pub(crate) fn refuse_new_prerequisites(
 
 /// Gives access to a document as it was before a write, for checking preconditions and applying patches. It reads
 /// either the locked replica or a copy.
-pub(crate) struct Before<'a> {
+pub(crate) struct DocumentBeforeWrite<'a> {
     exists: bool,
     schema: &'a Schema,
-    source: Source<'a>,
+    source: PriorSource<'a>,
 }
 
-enum Source<'a> {
+enum PriorSource<'a> {
     Here(&'a Replica, &'a str, Now),
-    Copied(&'a DataNode, Option<&'a Copied>),
+    Copied(&'a DataNode, Option<&'a DetachedDocument>),
 }
 
-impl<'a> Before<'a> {
-    pub fn here(replica: &'a Replica, address: &'a Address, now: Now) -> Self {
+impl<'a> DocumentBeforeWrite<'a> {
+    pub fn from_replica(replica: &'a Replica, address: &'a Address, now: Now) -> Self {
         let name = address.as_str();
         let schema = replica.schemas().of(address.collection()).0;
-        Self { exists: replica.state().is_visible(name), schema, source: Source::Here(replica, name, now) }
+        Self { exists: replica.state().is_visible(name), schema, source: PriorSource::Here(replica, name, now) }
     }
 
     /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
-    pub fn copied(node: &'a DataNode, exists: bool, schema: &'a Schema, copied: Option<&'a Copied>) -> Self {
-        Self { exists, schema, source: Source::Copied(node, copied) }
+    pub fn from_copy(
+        node: &'a DataNode,
+        exists: bool,
+        schema: &'a Schema,
+        copied: Option<&'a DetachedDocument>,
+    ) -> Self {
+        Self { exists, schema, source: PriorSource::Copied(node, copied) }
     }
 
     /// The document as readers see it.
-    fn shown(&self) -> Option<ResolvedDocument> {
+    fn resolved(&self) -> Option<ResolvedDocument> {
         match self.source {
-            Source::Here(replica, name, now) => show(replica, name, replica.state().document(name)?, now),
-            Source::Copied(node, copied) => node.show_copied(copied?, node.now()),
+            PriorSource::Here(replica, name, now) => {
+                resolve_document(replica, name, replica.state().document(name)?, now)
+            }
+            PriorSource::Copied(node, copied) => node.resolve_detached(copied?, node.now()),
         }
     }
 
     /// The fields that a merge patch names, as readers see them. `None` if the caller must read the whole document: a
     /// resolver may look at any field, and the fields of a knowledge conflict depend on each other.
     fn named_by(&self, patch: &Patch) -> Option<DocumentView> {
-        let (Source::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
+        let (PriorSource::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
             return None;
         };
         let document = replica.state().document(name).filter(|_| !is_knowledge_conflict(name))?;
@@ -174,7 +181,7 @@ impl<'a> Before<'a> {
 /// Says whether the earlier writes of the same transaction have written or deleted a document. The stored state does
 /// not show these writes yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Earlier {
+pub(crate) enum EarlierInTransaction {
     #[default]
     Nothing,
     Written,
@@ -182,17 +189,17 @@ pub(crate) enum Earlier {
 }
 
 /// Checks the preconditions of a write, and applies its patch.
-pub(crate) fn resolve(
-    before: &Before<'_>,
+pub(crate) fn to_engine_write(
+    before: &DocumentBeforeWrite<'_>,
     index: usize,
     write: &DocumentWrite,
-    earlier: Earlier,
+    earlier: EarlierInTransaction,
 ) -> Result<Write, WriteError> {
     let address = &write.address;
     // A large document is slow to read, so it is read at most once.
     let read = OnceCell::new();
-    let shown = || read.get_or_init(|| before.shown()).as_ref();
-    let exists = before.exists || earlier == Earlier::Written;
+    let shown = || read.get_or_init(|| before.resolved()).as_ref();
+    let exists = before.exists || earlier == EarlierInTransaction::Written;
     let etag = || shown().map(|resolved| resolved.etag.clone());
     let meets = match &write.if_match {
         None => true,
@@ -209,7 +216,7 @@ pub(crate) fn resolve(
     let refused = |reason: String| WriteError::Patch { index, reason: format!("{address}: {reason}") };
     let body = match write.body.clone() {
         WriteBody::Put(fields) if exists && address.collection() == vms::COLLECTION => {
-            WriteBody::Put(vms::put_over(fields, shown().map_or(&Map::new(), |resolved| &resolved.view.fields)))
+            WriteBody::Put(vms::keep_host_fields(fields, shown().map_or(&Map::new(), |resolved| &resolved.view.fields)))
         }
         body => body,
     };
@@ -218,14 +225,14 @@ pub(crate) fn resolve(
         WriteBody::Edits(edits) if create => return Ok(with_flag(Write::Upsert(edits))),
         WriteBody::Edits(edits) => return Ok(with_flag(Write::Edits(edits))),
         WriteBody::Delete => return Ok(Write::Delete),
-        WriteBody::Put(fields) if !write.is_edit() || !exists => return Ok(Write::Put(fields)),
+        WriteBody::Put(fields) if !write.writes_only_differences() || !exists => return Ok(Write::Put(fields)),
         // `shown` lacks the earlier writes. Only the planner knows them.
         WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields)
-            if earlier != Earlier::Nothing =>
+            if earlier != EarlierInTransaction::Nothing =>
         {
             return Ok(Write::Put(fields).diff());
         }
-        WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) if earlier == Earlier::Written => {
+        WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) if earlier == EarlierInTransaction::Written => {
             let reason =
                 "a patch in a batch cannot build on an earlier write of the same batch: combine the two writes";
             return Err(refused(reason.to_owned()));
@@ -237,9 +244,9 @@ pub(crate) fn resolve(
         WriteBody::MergePatch(patch) => Patch::Merge(patch),
     };
     let view = match read.into_inner() {
-        _ if create && earlier == Earlier::Deleted => None,
+        _ if create && earlier == EarlierInTransaction::Deleted => None,
         Some(shown) => shown.map(|resolved| resolved.view),
-        None => before.named_by(&patch).or_else(|| Some(before.shown()?.view)),
+        None => before.named_by(&patch).or_else(|| Some(before.resolved()?.view)),
     };
     Revision::new(patch, view, before.schema, write.diff).map(Write::Revision).map_err(|error| match error {
         PatchError::Names(error) => WriteError::Plan { index, error },

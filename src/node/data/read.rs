@@ -8,19 +8,19 @@ use folkmoot_core::clock::ReplicaTable;
 use folkmoot_core::conflict::knowledge;
 use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::cold::{is_cold, load};
+use folkmoot_core::document::cold::{is_cold, warm_cache};
 use folkmoot_core::document::{Address, Document, DocumentView, Schema, path};
 use folkmoot_core::engine::session::token_of_document;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
-use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::presence::PresenceFields;
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 use crate::{Broken, SessionToken};
 
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
@@ -81,7 +81,7 @@ const RESOLVING_US_MAX: u64 = 5_000;
 
 /// A copy of a document with everything that is needed to decode it without the replica's lock. Copying is cheap,
 /// because the copy shares its pages with the original.
-pub(crate) struct Copied {
+pub(crate) struct DetachedDocument {
     name: String,
     document: Document,
     schema: Arc<Schema>,
@@ -90,18 +90,18 @@ pub(crate) struct Copied {
 }
 
 /// The reason why `list_some` stopped adding documents to a page of a list, and released the replica's lock.
-enum Stop {
+enum ListStopReason {
     End,
     /// Writers need the lock. Continue after this name.
     Pause(String),
     /// The next document is large, and must be read from this copy.
-    Large(Copied),
+    Large(DetachedDocument),
     /// The next document does not fit.
     Full,
 }
 
 /// The documents that a list request has collected.
-struct Page {
+struct ListPageBuilder {
     resolved: Vec<(String, ResolvedDocument)>,
     limit: usize,
     /// The size of these documents, as stored.
@@ -109,7 +109,7 @@ struct Page {
     bytes_max: usize,
 }
 
-impl Page {
+impl ListPageBuilder {
     fn is_full(&self) -> bool {
         self.resolved.len() >= self.limit || self.bytes >= self.bytes_max
     }
@@ -124,7 +124,7 @@ impl Page {
 impl DataNode {
     /// Loads the texts and JSON values of a document if needed. Call this function before you read these values under
     /// the replica's lock.
-    pub(crate) fn warm(&self, name: &str) {
+    pub(crate) fn preload_document(&self, name: &str) {
         let replica = self.inner.replica.read();
         let replica_table = replica.state().replica_table();
         let Some(document) = replica.state().document(name).filter(|document| is_cold(document, replica_table)) else {
@@ -133,20 +133,20 @@ impl DataNode {
         let document = document.clone();
         let replica_table = replica_table.clone();
         drop(replica);
-        block_in_place(|| load(&document, &replica_table));
+        block_in_place(|| warm_cache(&document, &replica_table));
     }
 
     /// Reads a copied document without the lock, so that writers do not wait.
-    pub(crate) fn show_copied(&self, copied: &Copied, now: Now) -> Option<ResolvedDocument> {
-        let Copied { name, document, schema_hash, replica_table, .. } = copied;
+    pub(crate) fn resolve_detached(&self, copied: &DetachedDocument, now: Now) -> Option<ResolvedDocument> {
+        let DetachedDocument { name, document, schema_hash, replica_table, .. } = copied;
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = block_in_place(read)?;
         let held = entries.wrapping_add(*schema_hash);
-        Some(show_merged(&self.inner.replica.read(), name, document, merged, held, now))
+        Some(resolve_merged(&self.inner.replica.read(), name, document, merged, held, now))
     }
 }
 
-impl Copied {
+impl DetachedDocument {
     pub(crate) fn new(replica: &Replica, name: &str, document: &Document) -> Self {
         let collection = collection_of(name);
         Self {
@@ -160,14 +160,17 @@ impl Copied {
 
     /// The fields before their conflicts are resolved. `None` if the document is hidden.
     pub(crate) fn merged(&self) -> Option<DocumentView> {
-        Some(knowledge::expand(&self.name, DocumentView::of(&self.document, &self.schema, &self.replica_table)?))
+        Some(knowledge::expand_into_siblings(
+            &self.name,
+            DocumentView::of(&self.document, &self.schema, &self.replica_table)?,
+        ))
     }
 }
 
 /// Copies a document if it is slow to read. Returns `None` for all other documents.
-pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<Copied> {
+pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) -> Option<DetachedDocument> {
     let takes_long = document.live_bytes() > BYTES_AT_ONCE || is_cold(document, replica.state().replica_table());
-    takes_long.then(|| Copied::new(replica, name, document))
+    takes_long.then(|| DetachedDocument::new(replica, name, document))
 }
 
 impl DataNode {
@@ -184,7 +187,7 @@ impl DataNode {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Listed, Broken> {
-        list_within(self, collection, prefix, after, limit, LISTING_BYTES_MAX)
+        list_with_byte_limit(self, collection, prefix, after, limit, LISTING_BYTES_MAX)
     }
 
     /// Iterates over the documents of a collection, sorted by id. Starts after the id `after`. The documents are read
@@ -206,27 +209,27 @@ impl DataNode {
         pages.flatten()
     }
 
-    fn list_some(&self, wanted: &str, after: Option<&str>, page: &mut Page) -> Stop {
+    fn list_some(&self, wanted: &str, after: Option<&str>, page: &mut ListPageBuilder) -> ListStopReason {
         let now = self.now();
         let replica = self.inner.replica.read();
         let documents = replica.state().visible(wanted, after);
         let before = page.bytes;
         for (n, (name, document)) in documents.enumerate() {
             if page.is_full() {
-                return Stop::Full;
+                return ListStopReason::Full;
             }
             if let Some(copied) = copy_if_large(&replica, name, document) {
-                return Stop::Large(copied);
+                return ListStopReason::Large(copied);
             }
-            let resolved = show(&replica, name, document, now);
+            let resolved = resolve_document(&replica, name, document, now);
             let is_late = resolved.as_ref().is_some_and(|it| !it.view.siblings.is_empty())
                 && self.now().mono_us > now.mono_us + RESOLVING_US_MAX;
             page.push(name, document, resolved);
             if is_late || n + 1 == LISTED_AT_ONCE || page.bytes - before > BYTES_AT_ONCE {
-                return Stop::Pause(name.to_string());
+                return ListStopReason::Pause(name.to_string());
             }
         }
-        Stop::End
+        ListStopReason::End
     }
 
     /// See [`Node::token`].
@@ -247,7 +250,7 @@ impl DataNode {
         }
         self.check_intact().map_err(|broken| Behind { reason: broken.to_string() })?;
         let replica = self.inner.replica.read();
-        let reason = match replica.sessions().missing_of(token) {
+        let reason = match replica.sessions().missing_replica_count(token) {
             0 if !replica.membership().has_caught_up() => {
                 "this node has not caught up with any other member since its start, so it may lack some writes".into()
             }
@@ -269,7 +272,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
     let replica = node.inner.replica.read_intact()?;
     let stored = replica.state().document(name);
     if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
-        let has_removed_pages = copied.document.has_removed_pages();
+        let has_removed_pages = copied.document.has_tombstone_only_pages();
         let stable = node.inner.stable.read().clone();
         let mut token = replica.sessions().token_of(stored.filter(|_| has_removed_pages), &stable);
         drop(replica);
@@ -277,18 +280,18 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
             if !has_removed_pages {
                 token.merge(&token_of_document(&copied.document, &copied.replica_table, &stable));
             }
-            let document = node.if_intact(|| node.show_copied(&copied, now))?;
+            let document = node.if_intact(|| node.resolve_detached(&copied, now))?;
             Ok(then(Read { document, token }))
         });
     }
     let token = replica.sessions().token_of(stored, &node.inner.stable.read());
-    let document = stored.and_then(|document| show(&replica, name, document, now));
+    let document = stored.and_then(|document| resolve_document(&replica, name, document, now));
     drop(replica);
     Ok(then(Read { document, token }))
 }
 
 /// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
-pub fn list_within(
+pub fn list_with_byte_limit(
     node: &DataNode,
     collection: &str,
     prefix: &str,
@@ -298,14 +301,14 @@ pub fn list_within(
 ) -> Result<Listed, Broken> {
     let wanted = format!("{collection}/{prefix}");
     let mut after = after.map(|after| format!("{collection}/{after}")).filter(|after| *after >= wanted);
-    let mut page = Page { resolved: Vec::new(), limit, bytes: 0, bytes_max };
+    let mut page = ListPageBuilder { resolved: Vec::new(), limit, bytes: 0, bytes_max };
     let has_more = loop {
         match node.if_intact(|| node.list_some(&wanted, after.as_deref(), &mut page))? {
-            Stop::End => break false,
-            Stop::Full => break true,
-            Stop::Pause(last) => after = Some(last),
-            Stop::Large(copied) => {
-                let large = node.show_copied(&copied, node.now());
+            ListStopReason::End => break false,
+            ListStopReason::Full => break true,
+            ListStopReason::Pause(last) => after = Some(last),
+            ListStopReason::Large(copied) => {
+                let large = node.resolve_detached(&copied, node.now());
                 page.push(&copied.name, &copied.document, large);
                 after = Some(copied.name);
             }
@@ -318,7 +321,7 @@ pub fn list_within(
 }
 
 /// Returns the first `limit` items. If more items follow, also returns the id of the last returned item.
-pub(crate) fn page<T>(
+pub(crate) fn paginate<T>(
     items: impl IntoIterator<Item = T>,
     limit: usize,
     id: impl Fn(&T) -> &str,
@@ -330,13 +333,18 @@ pub(crate) fn page<T>(
 }
 
 /// A document as readers see it. `None` if it is hidden.
-pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<ResolvedDocument> {
+pub(crate) fn resolve_document(
+    replica: &Replica,
+    name: &str,
+    document: &Document,
+    now: Now,
+) -> Option<ResolvedDocument> {
     let merged = replica.documents().merged(name, document)?;
-    Some(show_merged(replica, name, document, merged, held(replica, name, document), now))
+    Some(resolve_merged(replica, name, document, merged, content_hash(replica, name, document), now))
 }
 
-/// Like [`show`], for a document whose fields are already merged. `held` identifies its content: see [`held`].
-fn show_merged(
+/// Like [`resolve_document`], for a document whose fields are already merged. `held` identifies its content: see [`content_hash`].
+fn resolve_merged(
     replica: &Replica,
     name: &str,
     document: &Document,
@@ -344,20 +352,22 @@ fn show_merged(
     held: u64,
     now: Now,
 ) -> ResolvedDocument {
-    let view = replica.documents().settled(name, document, merged);
+    let view = replica.documents().resolved(name, document, merged);
     let stale =
         if view.decided.is_empty() || replica.membership().has_quorum() { Vec::new() } else { view.decided.clone() };
     let mut expired = view.expired(|field| {
         let names = replica.schemas().of(collection_of(name)).0.names(field);
-        names.filter_map(|field| replica.arrivals().age_ms(document, field, now)).min()
+        names.filter_map(|field| replica.arrival_times().age_ms(document, field, now)).min()
     });
     // The heartbeats of a worker or an agent are not written.
-    expired.retain(|field| !Presence::of(name).is_some_and(|it| it.heartbeat == field && it.is_held(replica, name)));
+    expired.retain(|field| {
+        !PresenceFields::of(name).is_some_and(|it| it.heartbeat == field && it.has_live_receiver(replica, name))
+    });
     ResolvedDocument { expired, etag: tag(held, &view), view, stale }
 }
 
 /// A hash of the document's entries and of the schema that they are read with.
-fn held(replica: &Replica, name: &str, document: &Document) -> u64 {
+fn content_hash(replica: &Replica, name: &str, document: &Document) -> u64 {
     let schema = replica.schemas().hash(collection_of(name));
     document::etag(document, replica.state().replica_table()).wrapping_add(schema)
 }

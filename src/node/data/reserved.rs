@@ -8,7 +8,7 @@ use folkmoot_core::conflict::policies::ENFORCED_MAX;
 use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::TOKENS;
-use folkmoot_core::document::collections::{Property, Writes};
+use folkmoot_core::document::collections::{AllowedWrites, CollectionProperty};
 use folkmoot_core::document::{Address, Schema, builtin, collections};
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
 use folkmoot_fleet::write::DefinitionError::{Form, Invalid, Unusable};
@@ -25,13 +25,13 @@ use crate::{WriteBody, WriteError};
 /// Says whether a write through the general API for documents replaces the whole document, changes a part of it, or
 /// deletes it. The rules that protect the built-in collections depend on this.
 #[derive(Clone, Copy)]
-pub(crate) enum Plain<'a> {
+pub(crate) enum WriteExtent<'a> {
     Whole(&'a Map<String, Json>),
     Part,
     Deletion,
 }
 
-impl<'a> From<&'a WriteBody> for Plain<'a> {
+impl<'a> From<&'a WriteBody> for WriteExtent<'a> {
     fn from(body: &'a WriteBody) -> Self {
         match body {
             WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => Self::Whole(fields),
@@ -42,16 +42,16 @@ impl<'a> From<&'a WriteBody> for Plain<'a> {
 }
 
 /// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
-pub(crate) fn check_plain(
+pub(crate) fn check_client_write(
     node: &DataNode,
     index: usize,
     address: &Address,
-    write: Plain<'_>,
+    write: WriteExtent<'_>,
 ) -> Result<(), WriteError> {
-    let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
-    match (writes, matches!(write, Plain::Deletion)) {
-        (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
-        (Writes::Definitions, _) => {
+    let Some((writes, owner)) = write_rule_of(address) else { return Ok(()) };
+    match (writes, matches!(write, WriteExtent::Deletion)) {
+        (AllowedWrites::Any, _) | (AllowedWrites::OnlyDeletions, true) | (AllowedWrites::NoDeletions, false) => Ok(()),
+        (AllowedWrites::Definitions, _) => {
             let checked = check_definition(node, address, write, owner);
             checked.map_err(|error| WriteError::Definition { index, address: address.clone(), error })
         }
@@ -65,9 +65,9 @@ pub(crate) fn check_schema_change(
     node: &DataNode,
     index: usize,
     address: &Address,
-    write: Plain<'_>,
+    write: WriteExtent<'_>,
 ) -> Result<(), WriteError> {
-    let (SCHEMAS, Plain::Whole(fields)) = (address.collection(), write) else { return Ok(()) };
+    let (SCHEMAS, WriteExtent::Whole(fields)) = (address.collection(), write) else { return Ok(()) };
     let Some(new) = fields.get(DEFINITION).and_then(|it| Schema::from_json(&it.to_string()).ok()) else {
         return Ok(());
     };
@@ -78,12 +78,17 @@ pub(crate) fn check_schema_change(
     })
 }
 
-fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
+fn check_definition(
+    node: &DataNode,
+    address: &Address,
+    write: WriteExtent<'_>,
+    owner: &str,
+) -> Result<(), DefinitionError> {
     check_name(address)?;
     let text = match write {
-        Plain::Deletion => return Ok(()),
-        Plain::Part => return Err(Form(format!("can only be replaced as a whole: use {owner}"))),
-        Plain::Whole(fields) => fields.get(DEFINITION).filter(|_| fields.len() == 1).map(Json::to_string),
+        WriteExtent::Deletion => return Ok(()),
+        WriteExtent::Part => return Err(Form(format!("can only be replaced as a whole: use {owner}"))),
+        WriteExtent::Whole(fields) => fields.get(DEFINITION).filter(|_| fields.len() == 1).map(Json::to_string),
     };
     let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
     match address.collection() {
@@ -98,7 +103,7 @@ fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), Defi
     let expressions = policy.rules.iter().flat_map(|rule| rule.when.iter().chain(&rule.settings.expr));
     schemas::check_expressions(expressions).map_err(|cause| Unusable(format!("is too large: {cause}")))?;
     let rules = policy.rules.len();
-    let beside = node.conflicts().rules_beside(name);
+    let beside = node.conflicts().rule_count_except(name);
     if rules + beside <= ENFORCED_MAX {
         return Ok(());
     }
@@ -110,9 +115,9 @@ fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), Defi
 
 /// Refuses a plain change of quorum fields that belong to a built-in command.
 pub(crate) fn check_decision(address: &Address) -> Result<(), Reserved> {
-    let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
-    let takes_edits = matches!(writes, Writes::Any | Writes::NoDeletions);
-    if takes_edits && !Property::OwnDecisions.holds_for(address.collection()) {
+    let Some((writes, owner)) = write_rule_of(address) else { return Ok(()) };
+    let takes_edits = matches!(writes, AllowedWrites::Any | AllowedWrites::NoDeletions);
+    if takes_edits && !CollectionProperty::OwnDecisions.holds_for(address.collection()) {
         return Ok(());
     }
     Err(Reserved { address: address.clone(), owner })
@@ -120,24 +125,25 @@ pub(crate) fn check_decision(address: &Address) -> Result<(), Reserved> {
 
 /// Refuses the direct use of a lock that belongs to a document, such as a VM.
 pub(crate) fn check_lock(name: &str) -> Result<(), Reserved> {
-    let owned = Address::parse(name).ok().filter(|address| Property::OwnDecisions.holds_for(address.collection()));
+    let owned =
+        Address::parse(name).ok().filter(|address| CollectionProperty::OwnDecisions.holds_for(address.collection()));
     owned.as_ref().map_or(Ok(()), check_decision)
 }
 
 /// The plain writes that a document takes, and its owner. `None` for a document of the user.
-pub(crate) fn rule_of(address: &Address) -> Option<(Writes, &'static str)> {
+pub(crate) fn write_rule_of(address: &Address) -> Option<(AllowedWrites, &'static str)> {
     let row = collections::find(address.collection())?;
     match row.name {
         cache::COLLECTION if !cache::is_copy(address.as_str()) => None,
         // Without the counter, new messages could get numbers that receivers have already passed.
-        messages::COLLECTION if address.id() == messages::COUNTER => Some((Writes::Never, row.owner)),
+        messages::COLLECTION if address.id() == messages::COUNTER => Some((AllowedWrites::Never, row.owner)),
         _ => Some((row.writes, row.owner)),
     }
 }
 
 fn check_name(address: &Address) -> Result<(), DefinitionError> {
     match (address.collection(), address.id()) {
-        (SCHEMAS, id) if check_collection(id).is_err() || Property::System.holds_for(id) => Err(Form(
+        (SCHEMAS, id) if check_collection(id).is_err() || CollectionProperty::System.holds_for(id) => Err(Form(
             "cannot be a schema: its id must be the name of a collection whose types are not fixed".to_owned(),
         )),
         (ADVISOR, id) if id != ADVISOR_MODEL => {
@@ -191,7 +197,7 @@ mod tests {
     fn the_table_has_each_built_in_schema_and_the_manual_has_the_table() {
         assert!(builtins().keys().all(|name| collections::find(name).is_some()));
         for row in &collections::ALL {
-            let kind = if Property::AdminsOnly.holds_for(row.name) { "| system" } else { "| built-in" };
+            let kind = if CollectionProperty::AdminsOnly.holds_for(row.name) { "| system" } else { "| built-in" };
             let line =
                 include_str!("../../../docs/data/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
             assert!(line.contains(&format!("`{}`", row.name)), "{}", row.name);

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use folkmoot_contract::SchemaEffect;
-use folkmoot_core::conflict::detect::within;
-use folkmoot_core::conflict::variables::Spent;
+use folkmoot_core::conflict::detect::conflicts_within;
+use folkmoot_core::conflict::variables::StepBudget;
 use folkmoot_core::conflict::{Conflict, ConflictDetector};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
-use folkmoot_core::query::Path;
-use folkmoot_fleet::upkeep::marking::check_ttl_delete;
+use folkmoot_core::query::FieldPath;
+use folkmoot_fleet::upkeep::expiry::check_ttl_delete;
 use serde_json::{Map, Value as Json};
 
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::effect::times_to_live;
+use crate::data::impact::times_to_live;
 use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 
 /// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which
@@ -87,7 +87,7 @@ fn declaration(collection: &str, schema: &Schema) -> Result<Vec<DocumentWrite>, 
 /// Checks that a schema works for its collection. `text` is the source of the schema: errors name a line in it.
 pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), SchemaError> {
     let error = |line: Option<usize>, cause: String| SchemaError { line: line.unwrap_or(1), column: 1, cause };
-    if Property::System.holds_for(collection) {
+    if CollectionProperty::System.holds_for(collection) {
         let cause = format!(
             "the types of `{collection}` are fixed, because all nodes depend on them: declare a schema for another \
              collection"
@@ -101,7 +101,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     builtin::check(collection, schema).map_err(|bad| error(line_of(text, &bad.field), bad.to_string()))?;
     // A name like `host,size` is nearly always a mistake: the index would be on one field with a comma in its name.
     let is_mistake = |name: &&String| {
-        !name.starts_with("doc[") && Path::dotted(name).field().is_some_and(|field| field.contains([',', '[']))
+        !name.starts_with("doc[") && FieldPath::parse(name).field().is_some_and(|field| field.contains([',', '[']))
     };
     if let Some(name) = schema.index.iter().find(is_mistake) {
         let cause = format!(
@@ -118,7 +118,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         let cause = "`embed` must name a field with a text, in a collection of your own";
         return Err(error(line_of(text, "embed"), cause.to_owned()));
     }
-    let detector = ConflictDetector::of(&Arc::new(schema.clone()));
+    let detector = ConflictDetector::new(&Arc::new(schema.clone()));
     let embedded = schema.embed.as_deref().filter(|name| schema.current_name(name) != *name);
     if let Some((place, name)) = detector.rule_with_former_name().or(embedded.map(|name| ("embed", name))) {
         let cause = format!("`{place}` uses the former name `{name}`: write `{}` there", schema.current_name(name));
@@ -147,7 +147,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
         );
         return Err(error(None, cause));
     }
-    ConflictDetector::check(schema).map_err(|bad| {
+    ConflictDetector::check_expressions(schema).map_err(|bad| {
         let begin = bad.text.lines().next().unwrap_or_default();
         error(text.lines().position(|line| line.contains(begin)).map(|line| line + 1), bad.to_string())
     })
@@ -167,22 +167,22 @@ pub(super) fn check_expressions<'a>(expressions: impl Iterator<Item = &'a String
 /// A dry run of a schema that is not declared yet. It finds the values of existing documents that would not fit their
 /// types, and the rules that the documents would break.
 #[derive(Debug)]
-pub struct Trial {
+pub struct SchemaDryRun {
     schema: Arc<Schema>,
     detector: ConflictDetector,
 }
 
-impl Trial {
+impl SchemaDryRun {
     /// Prepares `schema` as if it were declared for `collection`.
     pub fn new(collection: &str, schema: Schema) -> Self {
-        let schema = Arc::new(builtin::in_force(collection, schema));
-        Self { detector: ConflictDetector::of(&schema), schema }
+        let schema = Arc::new(builtin::effective_schema(collection, schema));
+        Self { detector: ConflictDetector::new(&schema), schema }
     }
 
     /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
-    pub fn misfits(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
+    pub fn violations(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
         let mut found = Vec::new();
-        let Some(fields) = self.shown(fields) else {
+        let Some(fields) = self.with_names_and_defaults(fields) else {
             return vec!["it has values under two names of a renamed field, which would merge".to_owned()];
         };
         for (field, value) in &fields {
@@ -194,20 +194,20 @@ impl Trial {
                 );
             }
         }
-        found.extend(self.broken(name, fields, &Spent::default()).into_iter().map(|it| {
+        found.extend(self.broken_rules(name, fields, &StepBudget::default()).into_iter().map(|it| {
             format!("the rule `{}` is broken: {}", it.rule.unwrap_or_default(), it.cause.unwrap_or_default())
         }));
         found
     }
 
     /// The conflicts of a document with the rules for single documents.
-    pub(super) fn broken(&self, name: &str, fields: Map<String, Json>, spent: &Spent) -> Vec<Conflict> {
-        let Some(fields) = self.shown(fields) else { return Vec::new() };
-        within(name, &DocumentView { fields, ..DocumentView::default() }, &[], &self.detector, spent)
+    pub(super) fn broken_rules(&self, name: &str, fields: Map<String, Json>, spent: &StepBudget) -> Vec<Conflict> {
+        let Some(fields) = self.with_names_and_defaults(fields) else { return Vec::new() };
+        conflicts_within(name, &DocumentView { fields, ..DocumentView::default() }, &[], &self.detector, spent)
     }
 
     /// The fields with the names and defaults of the schema. `None` if the values of two names would merge.
-    pub(super) fn shown(&self, fields: Map<String, Json>) -> Option<Map<String, Json>> {
+    pub(super) fn with_names_and_defaults(&self, fields: Map<String, Json>) -> Option<Map<String, Json>> {
         let mut fields = self.schema.with_current_names(fields).ok()?;
         for name in self.schema.fields.keys() {
             if let Some(default) = self.schema.default_of(name) {

@@ -23,8 +23,8 @@ use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::runtime::ring::{Entry, WATCHES_MAX, document_of, note_of};
-use crate::runtime::watchers::{Wants, Watcher};
+use crate::runtime::ring::{RingEntry, WATCHES_MAX, conflict_note, document_of};
+use crate::runtime::watchers::{WatchInterest, Watcher};
 
 /// A position in a node's sequence of changes, from which a watch can resume. It is valid only at that node, and only
 /// until the node restarts.
@@ -122,14 +122,14 @@ pub enum WatchEvent {
 
 /// The registration of an open watch with the node's ring buffer of recent changes. The watch gets the names of changed
 /// documents through it, and dropping it removes the registration.
-pub(crate) struct Open(DataNode, Arc<Watcher>);
+pub(crate) struct WatchRegistration(DataNode, Arc<Watcher>);
 
-impl Open {
+impl WatchRegistration {
     /// A star in `prefix` is an ordinary character.
-    pub fn new(node: &DataNode, prefix: &str, wants: Wants) -> Result<Self, WatchError> {
-        node.supervisor().check()?;
+    pub fn new(node: &DataNode, prefix: &str, wants: WatchInterest) -> Result<Self, WatchError> {
+        node.supervisor().check_intact()?;
         let watcher = Arc::new(Watcher::new(prefix, wants));
-        if !node.inner.ring.insert(&watcher) {
+        if !node.inner.ring.add_watcher(&watcher) {
             return Err(WatchError::TooMany);
         }
         Ok(Self(node.clone(), watcher))
@@ -146,9 +146,9 @@ impl Open {
     }
 }
 
-impl Drop for Open {
+impl Drop for WatchRegistration {
     fn drop(&mut self) {
-        self.0.inner.ring.remove(&self.1);
+        self.0.inner.ring.remove_watcher(&self.1);
     }
 }
 
@@ -174,24 +174,24 @@ impl DataNode {
         since: Option<Position>,
         conflicts: bool,
     ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        watch_of(self, |_| true, prefix, since, conflicts)
+        watch_names_where(self, |_| true, prefix, since, conflicts)
     }
 
     /// See [`Node::newest_position`].
     pub(crate) fn newest_position(&self) -> Position {
-        Position { run: self.inner.ring.run, count: self.inner.ring.count() }
+        Position { run: self.inner.ring.incarnation_tag, count: self.inner.ring.newest_position() }
     }
 }
 
 /// Like [`Node::watch_all`], but reads a changed document only if `is_wanted` accepts its name.
-pub fn watch_of(
+pub fn watch_names_where(
     node: &DataNode,
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
     prefix: &str,
     since: Option<Position>,
     conflicts: bool,
 ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-    let wants = if conflicts { Wants::DocumentsAndConflicts } else { Wants::Documents };
+    let wants = if conflicts { WatchInterest::DocumentsAndConflicts } else { WatchInterest::Documents };
     watch_ring(node, is_wanted, prefix, since, wants)
 }
 
@@ -201,27 +201,27 @@ pub fn watch_conflicts(
     prefix: &str,
     since: Position,
 ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-    watch_ring(node, |_| true, prefix, Some(since), Wants::Conflicts)
+    watch_ring(node, |_| true, prefix, Some(since), WatchInterest::Conflicts)
 }
 
 /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
 /// changes so far. The stream reads no document, and ends only if the node is broken.
-pub fn watch_any(
+pub fn watch_change_signal(
     node: &DataNode,
     prefix: &str,
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
 ) -> Result<BoxStream<'static, ()>, WatchError> {
     let names = NamePattern::new(prefix);
-    let open = Open::new(node, names.start(), Wants::Documents)?;
-    let mut count = node.inner.ring.count();
+    let open = WatchRegistration::new(node, names.start(), WatchInterest::Documents)?;
+    let mut count = node.inner.ring.newest_position();
     let is_wanted = move |name: &str| names.matches(name) && is_wanted(name);
     let changes = async_stream::stream! {
-        while open.0.supervisor().check().is_ok() {
+        while open.0.supervisor().check_intact().is_ok() {
             match open.next_document(&mut count) {
                 Ok(None) => open.changed().await,
                 Ok(Some(name)) if !is_wanted(&name) => tokio::task::coop::consume_budget().await,
                 Ok(Some(_)) | Err(FellBehind) => {
-                    count = open.0.inner.ring.count();
+                    count = open.0.inner.ring.newest_position();
                     yield;
                 }
             }
@@ -233,8 +233,8 @@ pub fn watch_any(
 /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
 pub fn conflict_notes(node: &DataNode, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
     let replica = node.inner.replica.read();
-    let conflicts = replica.conflicts().above(Some(after)).take(limit);
-    conflicts.map(|conflict| (note_of(conflict), node.state.conflicts.sources(&replica, conflict))).collect()
+    let conflicts = replica.conflicts().iter_after(Some(after)).take(limit);
+    conflicts.map(|conflict| (conflict_note(conflict), node.state.conflicts.sources(&replica, conflict))).collect()
 }
 
 fn watch_ring(
@@ -242,30 +242,32 @@ fn watch_ring(
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
     prefix: &str,
     since: Option<Position>,
-    wants: Wants,
+    wants: WatchInterest,
 ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
     let ring = &node.inner.ring;
     let (oldest, newest) = ring.bounds();
     let mut count = match since {
         None => newest,
-        Some(at) if at.run == ring.run && (oldest..=newest).contains(&at.count) => at.count,
-        Some(_) => return Err(WatchError::Expired { oldest: Some(Position { run: ring.run, count: oldest }) }),
+        Some(at) if at.run == ring.incarnation_tag && (oldest..=newest).contains(&at.count) => at.count,
+        Some(_) => {
+            return Err(WatchError::Expired { oldest: Some(Position { run: ring.incarnation_tag, count: oldest }) });
+        }
     };
     let names = NamePattern::new(prefix);
-    let open = Open::new(node, names.start(), wants)?;
+    let open = WatchRegistration::new(node, names.start(), wants)?;
     let events = async_stream::stream! {
         let ring = &open.0.inner.ring;
-        while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check()) {
-            let position = Position { run: ring.run, count };
+        while let (Ok(entry), Ok(())) = (ring.next(&mut count, &open.1), open.0.supervisor().check_intact()) {
+            let position = Position { run: ring.incarnation_tag, count };
             match entry {
                 Some(entry) if !names.matches(entry.name()) => {}
-                Some(Entry::Document(name)) if !is_wanted(&name) => {}
-                Some(Entry::Document(name)) => {
+                Some(RingEntry::Document(name)) if !is_wanted(&name) => {}
+                Some(RingEntry::Document(name)) => {
                     let Ok(address) = Address::parse(&name) else { continue };
                     let Ok(Read { document, .. }) = open.0.read(&address) else { break };
                     yield WatchEvent::Change(Change { position, address, document });
                 }
-                Some(Entry::Conflict { note, ended }) => {
+                Some(RingEntry::Conflict { note, ended }) => {
                     let (note, sources) = Arc::unwrap_or_clone(note);
                     let note = ConflictNote { position: position.to_string(), ..note };
                     yield WatchEvent::Conflict { position, note, sources, ended };
@@ -279,7 +281,7 @@ fn watch_ring(
 
 /// Makes the ring drop all changes so far, for the tests of watches.
 pub fn overflow_ring(node: &DataNode) {
-    node.inner.ring.push(&vec![Arc::from("other/1"); node.inner.ring.len_max + 1]);
+    node.inner.ring.push_documents(&vec![Arc::from("other/1"); node.inner.ring.len_max + 1]);
 }
 
 #[cfg(test)]

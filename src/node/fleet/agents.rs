@@ -8,10 +8,10 @@ use folkmoot_fleet::agents::{
     AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
 use folkmoot_fleet::messages::sent_by;
-use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::presence::PresenceFields;
 
 use crate::data::DataNode;
-use crate::data::read::{ResolvedDocument, show};
+use crate::data::read::{ResolvedDocument, resolve_document};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
 use crate::fleet::presence::Heartbeat;
 
@@ -36,27 +36,27 @@ impl Agents {
     pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentError> {
         let address = address(&self.task, agent)?;
         let now_ms = self.node.wall_ms();
-        let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
+        let beat = Heartbeat::new(&self.node, PresenceFields::AGENT, &address);
         let change = |_| {
             let others = self.list()?.iter().filter(|other| other.agent != agent).count();
-            Ok(WriteBody::Edits(beat.count(join(role, others, now_ms)?)))
+            Ok(WriteBody::Edits(beat.record(join(role, others, now_ms)?)))
         };
-        self.node.change(&address, Missing::Create, Durability::Local, change).await
+        self.node.read_modify_write(&address, Missing::Create, Durability::Local, change).await
     }
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
     pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentError> {
         let address = address(&self.task, agent)?;
         let now_ms = self.node.wall_ms();
-        let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
-        self.edit(agent, |now| Ok(beat.count(agents::change(now, change, now_ms)?))).await
+        let beat = Heartbeat::new(&self.node, PresenceFields::AGENT, &address);
+        self.edit(agent, |now| Ok(beat.record(agents::change(now, change, now_ms)?))).await
     }
 
     /// Counts a heartbeat of an agent that has joined and not left. Returns its write, if it needs one.
     pub(crate) fn heartbeat(&self, agent: &str) -> Option<DocumentWrite> {
         let edits = agents::change(&self.get(agent).ok()?, &AgentChange::default(), self.node.wall_ms()).ok()?;
         let address = address(&self.task, agent).ok()?;
-        let edits = Heartbeat::new(&self.node, Presence::AGENT, &address).count(edits);
+        let edits = Heartbeat::new(&self.node, PresenceFields::AGENT, &address).record(edits);
         (!edits.is_empty()).then(|| DocumentWrite::edit(address, edits))
     }
 
@@ -68,7 +68,7 @@ impl Agents {
     /// Deletes the agent and its messages.
     pub async fn forget(&self, agent: &str) -> Result<Receipt, AgentError> {
         let mut addresses = vec![address(&self.task, agent)?];
-        let written = self.node.write_planned(Durability::Local, |replica, _| {
+        let written = self.node.write_from_state(Durability::Local, |replica, _| {
             addresses.extend(sent_by(replica, &self.task, agent));
             Ok(addresses.into_iter().map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect())
         });
@@ -89,7 +89,7 @@ impl Agents {
         let now = self.node.now();
         let replica = self.node.inner.replica.read_intact()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
-            show(&replica, name, document, now).map(|resolved| self.read(agent, &resolved))
+            resolve_document(&replica, name, document, now).map(|resolved| self.read(agent, &resolved))
         };
         Ok(self.documents(replica.state()).into_iter().filter_map(read).collect())
     }
@@ -104,11 +104,12 @@ impl Agents {
 
     fn read(&self, agent: &str, resolved: &ResolvedDocument) -> Agent {
         let fields = &resolved.view.fields;
-        let presence = Presence::AGENT;
-        let contact =
-            address(&self.task, agent).ok().and_then(|address| self.node.state.tables.contacts.last(&address));
+        let presence = PresenceFields::AGENT;
+        let contact = address(&self.task, agent)
+            .ok()
+            .and_then(|address| self.node.state.tables.heartbeats.last_heartbeat(&address));
         let mut agent = Agent::of(&self.task, agent, fields, resolved.is_current(presence.heartbeat));
-        agent.heartbeat_ms = presence.recorded_ms(fields).max(contact.map(|at| at.wall_ms));
+        agent.heartbeat_ms = presence.last_heartbeat_ms(fields).max(contact.map(|at| at.wall_ms));
         agent
     }
 
@@ -126,6 +127,6 @@ impl Agents {
             let resolved = resolved.ok_or_else(|| self.not_found(agent))?;
             Ok(WriteBody::Edits(edits(&self.read(agent, &resolved))?))
         };
-        self.node.change(&address(&self.task, agent)?, Missing::Refuse, Durability::Local, change).await
+        self.node.read_modify_write(&address(&self.task, agent)?, Missing::Refuse, Durability::Local, change).await
     }
 }

@@ -7,7 +7,7 @@ use folkmoot_core::engine::Replica;
 
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{Reclaimed, Released};
-use folkmoot_fleet::upkeep::free_name;
+use folkmoot_fleet::upkeep::free_worker_name;
 use folkmoot_fleet::workers::{declared_capacity, node_of};
 use folkmoot_fleet::{Host, capacity};
 use serde_json::{Map, Value as Json, json};
@@ -39,7 +39,8 @@ impl Capacities {
         // The capacity of an expired host is hidden, like its worker.
         let has_expired =
             |replica: &Replica, id: &str| node_of(replica, id).is_some_and(|it| replica.members().is_hidden(&it));
-        let items = items.iter().filter(|(worker, _)| !self.0.host.look(|replica| has_expired(replica, worker)));
+        let items =
+            items.iter().filter(|(worker, _)| !self.0.host.read_replica(|replica| has_expired(replica, worker)));
 
         let read =
             items.map(|(worker, resolved)| Capacity::of(worker, &resolved.view.fields, !resolved.stale.is_empty()));
@@ -48,7 +49,7 @@ impl Capacities {
 
     /// Like [`Capacities::read`], but also shows the capacity of a worker that has no reservation yet.
     pub fn show(&self, worker: &str) -> Result<Capacity, CapacityError> {
-        let declared = self.0.host.look(|replica| declared_capacity(replica, worker));
+        let declared = self.0.host.read_replica(|replica| declared_capacity(replica, worker));
         match self.read(worker) {
             Err(CapacityError::NoWorker(_)) if !declared.0.is_empty() => {
                 let fields = Map::from_iter([(capacity::ESCROW.to_owned(), json!({ "limits": declared }))]);
@@ -62,13 +63,13 @@ impl Capacities {
     /// allotted.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         capacity::check_amounts(limits)?;
-        free_name(&self.0.host, worker, false).await?;
+        free_worker_name(&self.0.host, worker, false).await?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
             self.0.host.inner.replica.read().membership().check_quorum().map_err(DecideError::from)?;
-            self.0.host.create(Address::new(COLLECTION, worker)?, Map::new()).await?;
+            self.0.host.create_if_absent(Address::new(COLLECTION, worker)?, Map::new()).await?;
         }
-        self.0.limit(worker, limits).await
+        self.0.set_limits(worker, limits).await
     }
 
     /// Restores the limits of a worker from an exported document. The nodes request new rights within these limits.
@@ -83,7 +84,7 @@ impl Capacities {
     }
 
     pub(crate) fn metrics(&self) -> Vec<Metric> {
-        let unspent = self.0.host.accounts().unspent();
+        let unspent = self.0.host.escrow_accounts().unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])

@@ -1,7 +1,7 @@
 //! Measures the CPU, memory and disk of this host through the operating system, so that the node can report the host as
 //! the worker `workers/<name>`.
 
-use folkmoot_fleet::upkeep::workers::{Machine, report_host};
+use folkmoot_fleet::upkeep::workers::{HostMetricsSource, report_host};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
@@ -19,7 +19,7 @@ struct ThisMachine {
     measurements: usize,
 }
 
-impl Machine for ThisMachine {
+impl HostMetricsSource for ThisMachine {
     async fn measure(&mut self) -> Values {
         if self.measurements.is_multiple_of(DISKS_EVERY) {
             self.disk = run_blocking(read_disk).await;
@@ -34,7 +34,7 @@ impl Machine for ThisMachine {
 }
 
 /// Measures this host and reports it as a worker, until the node stops.
-pub(crate) async fn report(node: DataNode) {
+pub(crate) async fn report_this_host(node: DataNode) {
     match System::new() {
         Ok(system) => {
             let machine = ThisMachine { system, disk: Vec::new(), measurements: 0 };

@@ -3,7 +3,7 @@
 
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::Host;
-use folkmoot_fleet::presence::{Due, Presence};
+use folkmoot_fleet::presence::{PresenceFields, PresenceUpdate};
 
 use crate::data::DataNode;
 
@@ -12,16 +12,16 @@ use crate::data::DataNode;
 pub(super) struct Heartbeat<'a> {
     node: &'a DataNode,
     address: &'a Address,
-    due: Due,
+    due: PresenceUpdate,
 }
 
 impl<'a> Heartbeat<'a> {
-    pub fn new(node: &'a DataNode, presence: Presence, address: &'a Address) -> Self {
-        Self { node, address, due: node.look(|replica| presence.due(replica, address.as_str())) }
+    pub fn new(node: &'a DataNode, presence: PresenceFields, address: &'a Address) -> Self {
+        Self { node, address, due: node.read_replica(|replica| presence.plan_update(replica, address.as_str())) }
     }
 
     /// Call this once the request is known to be valid. Returns the edits to write in place of `edits`.
-    pub fn count(&self, edits: Vec<Edit>) -> Vec<Edit> {
-        self.node.state.tables.contacts.note(self.address, &self.due, edits, self.node.now())
+    pub fn record(&self, edits: Vec<Edit>) -> Vec<Edit> {
+        self.node.state.tables.heartbeats.record(self.address, &self.due, edits, self.node.now())
     }
 }

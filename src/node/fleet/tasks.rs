@@ -11,7 +11,7 @@ use folkmoot_core::document::Address;
 use folkmoot_fleet::leases::read_lock;
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
-use folkmoot_fleet::tasks::working::address;
+use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
     DECIDED_AT_ONCE, Ended, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
     is_task, retention,
@@ -20,13 +20,13 @@ use folkmoot_fleet::{Host, tasks};
 use futures::future::join_all;
 use serde_json::Value as Json;
 
-use crate::cluster::lock::{LockGuard, keep};
+use crate::cluster::lock::{LockGuard, spawn_renewal};
 use crate::data::DataNode;
-use crate::data::read::page;
-use crate::data::watch::{Open, WatchError};
+use crate::data::read::paginate;
+use crate::data::watch::{WatchError, WatchRegistration};
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
-use crate::runtime::watchers::Wants;
+use crate::runtime::watchers::WatchInterest;
 
 /// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
@@ -54,7 +54,7 @@ impl Queue {
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TaskError> {
         let id = format!("{:032x}", rand::random::<u128>());
-        self.0.host.remember_id(&id);
+        self.0.host.record_created_id(&id);
         let spec = TaskSpec { queue: self.0.name.clone(), ..spec.clone() };
         let receipt = Tasks::of(&self.0.host).create(&id, &spec).await?;
         Ok((id, receipt))
@@ -75,14 +75,18 @@ impl Queue {
 
     /// How long this queue keeps finished tasks.
     pub fn retention(&self) -> Result<Retention, TaskError> {
-        Ok(self.0.host.if_intact(|| self.0.host.look(|replica| retention::read(replica, &self.0.name)))?)
+        Ok(self.0.host.if_intact(|| self.0.host.read_replica(|replica| retention::read(replica, &self.0.name)))?)
     }
 
     /// Changes how long this queue keeps finished tasks. This works without a quorum.
     pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TaskError> {
         check_queue(&self.0.name)?;
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
-        Ok(self.0.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
+        Ok(self
+            .0
+            .host
+            .write_differences(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local)
+            .await?)
     }
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is
@@ -125,7 +129,7 @@ impl Tasks {
             return Err(TaskError::NotATask(id.to_owned()));
         }
         let fields = self.0.new_fields(id, spec).await?;
-        self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
+        self.0.host.create_if_absent(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
     }
 
     /// Lists the tasks that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value of
@@ -154,7 +158,7 @@ impl Tasks {
         after: Option<&str>,
         limit: usize,
     ) -> (Vec<Arc<str>>, Option<String>) {
-        page(self.0.with_index(|index| index.ids(filter, after, limit.saturating_add(1))), limit, |id| id)
+        paginate(self.0.with_index(|index| index.ids(filter, after, limit.saturating_add(1))), limit, |id| id)
     }
 
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
@@ -180,9 +184,9 @@ impl Tasks {
     pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
         let node = &self.0.host;
         let prefix = format!("{}/", tasks::COLLECTION);
-        let watch = Open::new(node, &prefix, Wants::Documents)?;
+        let watch = WatchRegistration::new(node, &prefix, WatchInterest::Documents)?;
         loop {
-            let mut position = node.changes();
+            let mut position = node.change_count();
             let finished: Vec<String> = node.if_intact(|| {
                 self.0.with_index(|index| ids.iter().filter(|id| index.is_finished(id)).cloned().collect())
             })?;
@@ -204,7 +208,7 @@ impl Tasks {
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
     pub fn keep(&self, claim: &Claim) -> LockGuard {
-        keep(&self.0.host, &claim.grant, claim.lease)
+        spawn_renewal(&self.0.host, &claim.grant, claim.lease)
     }
 
     /// Reports the progress of a task, as any JSON value. With the `token` of the claim, this first asks a quorum, and
@@ -220,7 +224,7 @@ impl Tasks {
             }
         }
         let write = DocumentWrite::edit(address, vec![Task::progress(progress)]);
-        Ok(self.0.host.keep_up(vec![write], Durability::Local).await?)
+        Ok(self.0.host.write_differences(vec![write], Durability::Local).await?)
     }
 }
 

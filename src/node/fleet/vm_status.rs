@@ -5,14 +5,14 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
-use folkmoot_fleet::presence::Presence;
+use folkmoot_fleet::presence::PresenceFields;
 use folkmoot_fleet::vms::{Power, VmError};
 use folkmoot_fleet::{Host, vms, workers};
 
 use crate::Vms;
 use crate::cluster::lag::silent_since_ms;
 use crate::data::DataNode;
-use crate::data::read::page;
+use crate::data::read::paginate;
 use crate::fleet::workers::Workers;
 
 /// A summary has this many examples. Its counts are complete.
@@ -21,7 +21,7 @@ const FAILING_MAX: usize = 5;
 impl Vms {
     /// A VM with its condition.
     pub fn status(&self, id: &str) -> Result<Vm, VmError> {
-        Ok(Hosts::of(&self.0.host).status(self.get(id)?))
+        Ok(VmStatusReader::of(&self.0.host).status(self.get(id)?))
     }
 
     /// Lists the wanted VMs with their conditions, sorted by id. Starts after the id `after`.
@@ -31,7 +31,7 @@ impl Vms {
         after: Option<&str>,
         limit: usize,
     ) -> Result<(Vec<Vm>, Option<String>), VmError> {
-        Ok(self.0.host.if_intact(|| page(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))?)
+        Ok(self.0.host.if_intact(|| paginate(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))?)
     }
 
     /// Counts the VMs by their conditions. This call visits every VM.
@@ -52,30 +52,30 @@ impl Vms {
 
     /// The VMs with these ids, unless they are gone.
     pub(crate) fn statuses_of(&self, ids: &[String]) -> Vec<Vm> {
-        let mut hosts = LazyCell::new(|| Hosts::of(&self.0.host));
+        let mut hosts = LazyCell::new(|| VmStatusReader::of(&self.0.host));
         ids.iter().filter_map(|id| Some(hosts.status(self.get(id).ok()?))).collect()
     }
 
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {
-        let mut hosts = Hosts::of(&self.0.host);
+        let mut hosts = VmStatusReader::of(&self.0.host);
         let documents = self.0.host.documents(vms::COLLECTION, after);
-        documents.map(move |(id, resolved)| hosts.status(self.0.vm(&id, &resolved.view.fields, resolved.stale)))
+        documents.map(move |(id, resolved)| hosts.status(self.0.parse_vm(&id, &resolved.view.fields, resolved.stale)))
     }
 }
 
 /// Computes the status of VMs for one request. It caches whether each host is unreachable, because many VMs share a
 /// host.
-struct Hosts<'a> {
+struct VmStatusReader<'a> {
     node: &'a DataNode,
     unreachable: BTreeMap<String, bool>,
 }
 
-impl<'a> Hosts<'a> {
+impl<'a> VmStatusReader<'a> {
     fn of(node: &'a DataNode) -> Self {
         let replica = node.inner.replica.read();
         let mut unreachable = BTreeMap::new();
         // The worker of a host has the name of its node. A reinstalled host can be two members for a while.
-        for (id, member) in replica.members().current() {
+        for (id, member) in replica.members().present_entries() {
             *unreachable.entry(member.name.clone()).or_insert(true) &= replica.membership().unreachable().contains(id);
         }
         Self { node, unreachable }
@@ -98,9 +98,11 @@ impl<'a> Hosts<'a> {
     /// The worker with the beginning of its silence, unless something suggests that it still runs the VM.
     fn silence(&mut self, vm: &vms::Vm, worker: &str) -> Option<(String, Option<u64>)> {
         let known = Workers::of(self.node).get(worker).ok();
-        let (is_lost, since_ms) = self.node.look(|replica| {
-            let holders = Presence::WORKER.holders(replica, &format!("{}/{worker}", workers::COLLECTION));
-            let members = replica.members().current().filter(|(_, member)| member.name == worker).map(|(id, _)| *id);
+        let (is_lost, since_ms) = self.node.read_replica(|replica| {
+            let holders =
+                PresenceFields::WORKER.heartbeat_receivers(replica, &format!("{}/{worker}", workers::COLLECTION));
+            let members =
+                replica.members().present_entries().filter(|(_, member)| member.name == worker).map(|(id, _)| *id);
             let nodes = holders.iter().map(|holder| holder.node).chain(members);
             let lost = Vec::from_iter(nodes.filter(|node| !replica.membership().is_reached(node)));
             // While a node gets the heartbeats, the document has only the time of the first one.

@@ -9,7 +9,7 @@ use folkmoot_fleet::vms::running::address;
 use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Vm, VmCaller, VmError, VmRenewer, VmSpec};
 use folkmoot_fleet::{Host, vms};
 
-use crate::cluster::lock::{Grant, LockGuard, keep_with};
+use crate::cluster::lock::{Grant, LockGuard, spawn_renewal_with};
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt};
 use crate::fleet::workers::Workers;
@@ -36,7 +36,8 @@ impl Vms {
         if is_manual {
             self.0.check_quorum()?;
         }
-        let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmError::Exists(id.to_owned()))?;
+        let receipt =
+            self.0.host.create_if_absent(address(id)?, fields).await?.ok_or_else(|| VmError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
         let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_orders(id)).await;
         if is_manual {
@@ -49,7 +50,11 @@ impl Vms {
     /// this id. A node that is behind leaves them, because that VM may still exist.
     async fn end_old_orders(&self, id: &str) -> Result<(), VmError> {
         let now = self.0.host.now();
-        if !self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now)) {
+        if !self
+            .0
+            .host
+            .read_replica(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now))
+        {
             return Ok(());
         }
         let old = Vm::of(id, &read_decided(&self.0.host, &address(id)?).await?.fields, Vec::new());
@@ -66,7 +71,10 @@ impl Vms {
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), VmError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         Ok((
-            items.into_iter().map(|(id, resolved)| self.0.vm(&id, &resolved.view.fields, resolved.stale)).collect(),
+            items
+                .into_iter()
+                .map(|(id, resolved)| self.0.parse_vm(&id, &resolved.view.fields, resolved.stale))
+                .collect(),
             next,
         ))
     }
@@ -74,7 +82,7 @@ impl Vms {
     /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop. For a supervisor,
     /// it follows the failover: with `Manual`, the VM need not stop when its lease ends.
     pub fn keep(&self, run: &VmRun) -> LockGuard {
-        keep_with(VmRenewer::new(self.0.clone(), run.failover), &run.grant, run.lease)
+        spawn_renewal_with(VmRenewer::new(self.0.clone(), run.failover), &run.grant, run.lease)
     }
 
     /// Creates a disk, or makes it larger.
@@ -93,7 +101,7 @@ impl Vms {
     }
 
     async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmError> {
-        Ok(self.0.host.keep_up(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
+        Ok(self.0.host.write_differences(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
     }
 }
 
@@ -139,7 +147,7 @@ impl Vms {
         token: u64,
         followed: FailoverMode,
     ) -> Result<(Grant, FailoverMode), VmError> {
-        self.0.renew_following(id, token, followed).await
+        self.0.renew_supervised(id, token, followed).await
     }
 
     /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
@@ -151,7 +159,7 @@ impl Vms {
     /// Shows that a standby on this worker waits for the VM. Call this every second, or a supervised VM cannot migrate
     /// to the worker. A waiting [`Vms::run`] does it too.
     pub fn stand_by(&self, id: &str, worker: &str) {
-        self.0.answer_call(id, worker);
+        self.0.answer_standby_ping(id, worker);
     }
 
     /// Reports that the worker has stopped the VM, and releases the VM for others. The release needs a quorum. Pass the
@@ -188,7 +196,7 @@ impl Vms {
                 return Err(VmError::NoStandby(to.to_owned()));
             }
             if workers.withheld(to).is_none() {
-                self.0.call_standby(id, to).await?;
+                self.0.ping_standby(id, to).await?;
             }
         }
         self.0.migrate(id, token, to).await
@@ -300,7 +308,7 @@ mod tests {
     async fn a_deletion_that_waited_does_not_delete_a_vm_that_started_meanwhile() {
         let node = Node::builder().start().await.unwrap();
         node.vms().create("7", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
-        let turn = node.data().state.drafting.turn(0, 0, false).await.unwrap();
+        let turn = node.data().state.plan_queues.acquire(0, 0, false).await.unwrap();
         let other = node.clone();
         let delete = DocumentWrite::new(address("7").unwrap(), WriteBody::Delete);
         let deletion = tokio::spawn(async move { other.write(vec![delete], Durability::Memory).await });

@@ -10,14 +10,14 @@ use folkmoot_contract::WorkerWork;
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::capacity::Amounts;
-use folkmoot_fleet::presence::Presence;
-use folkmoot_fleet::upkeep::free_name;
-pub use folkmoot_fleet::upkeep::workers::note_worker;
-use folkmoot_fleet::workers::automatic::Contact;
+use folkmoot_fleet::presence::PresenceFields;
+use folkmoot_fleet::upkeep::free_worker_name;
+pub use folkmoot_fleet::upkeep::workers::record_implicit_heartbeat;
+use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
 use folkmoot_fleet::workers::{
     Assignment, COLLECTION, HOST_METRICS, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError,
-    WorkerSpec, assign, become_status, check_takes_work, heartbeat, leave, measured, metrics, register, update,
+    WorkerSpec, assign, change_status, check_takes_work, heartbeat, leave, measurements, metrics, register, update,
     worker_of,
 };
 use folkmoot_fleet::{Host, vms};
@@ -74,20 +74,20 @@ impl Workers {
         let now_ms = self.node.wall_ms();
         // A wrong `spec` must remove nothing.
         update(None, spec)?;
-        free_name(&self.node, id, true).await?;
+        free_worker_name(&self.node, id, true).await?;
         self.change_limits(id, spec).await?;
-        let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
+        let beat = Heartbeat::new(&self.node, PresenceFields::WORKER, &address);
         let change = |resolved: Option<ResolvedDocument>| {
             let worker = resolved.map(|resolved| self.worker(id, &resolved));
-            Ok(WriteBody::Edits(beat.count(register(worker.as_ref(), spec, now_ms)?)))
+            Ok(WriteBody::Edits(beat.record(register(worker.as_ref(), spec, now_ms)?)))
         };
-        self.node.change(&address, Missing::Create, Durability::Local, change).await
+        self.node.read_modify_write(&address, Missing::Create, Durability::Local, change).await
     }
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
     pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
         update(None, spec)?;
-        free_name(&self.node, id, false).await?;
+        free_worker_name(&self.node, id, false).await?;
         self.get(id)?;
         self.change_limits(id, spec).await?;
         self.edit(id, |worker| update(Some(worker), spec)).await
@@ -111,11 +111,11 @@ impl Workers {
     pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkerError> {
         let address = address(id)?;
         let now_ms = self.node.wall_ms();
-        let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
+        let beat = Heartbeat::new(&self.node, PresenceFields::WORKER, &address);
         if running.is_some() {
-            return self.edit(id, |worker| Ok(beat.count(heartbeat(worker, running, now_ms)?))).await;
+            return self.edit(id, |worker| Ok(beat.record(heartbeat(worker, running, now_ms)?))).await;
         }
-        let edits = beat.count(heartbeat(&self.get(id)?, None, now_ms)?);
+        let edits = beat.record(heartbeat(&self.get(id)?, None, now_ms)?);
         Ok(self.node.write(vec![DocumentWrite::edit(address.clone(), edits)], Durability::Memory).await?)
     }
 
@@ -123,15 +123,15 @@ impl Workers {
     /// cluster of over five members, a node gets them only on request. It waits for a second at most, and each
     /// measurement that you read afterwards says how old it is.
     pub async fn fetch_measurements(&self) {
-        self.ask_for_measurements();
-        let has_all = || !self.node.look(|replica| replica.membership().awaits_host_metrics());
+        self.request_measurements();
+        let has_all = || !self.node.read_replica(|replica| replica.membership().awaits_host_metrics());
         self.node.inner.wait_until(MEASUREMENTS_WAIT, has_all).await;
     }
 
     /// Like [`Workers::fetch_measurements`], for a caller that reads them again soon.
-    pub(crate) fn ask_for_measurements(&self) {
-        if self.node.look(|replica| replica.membership().may_ask_for_host_metrics(self.node.now())) {
-            let _ = self.node.inner.with_replica(Replica::ask_for_host_metrics);
+    pub(crate) fn request_measurements(&self) {
+        if self.node.read_replica(|replica| replica.membership().may_request_host_metrics(self.node.now())) {
+            let _ = self.node.inner.with_replica(Replica::request_host_metrics);
         }
     }
 
@@ -143,7 +143,7 @@ impl Workers {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(metrics::publish(&resolved.view.fields, values, now_ms)?))
         };
-        self.node.change(&address(id)?, Missing::Refuse, Durability::Memory, change).await
+        self.node.read_modify_write(&address(id)?, Missing::Refuse, Durability::Memory, change).await
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
@@ -155,14 +155,14 @@ impl Workers {
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkerError> {
-        free_name(&self.node, id, false).await?;
+        free_worker_name(&self.node, id, false).await?;
         // A host without a node is known only through its workers.
         let is_on_it =
             |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
-            note_worker(&self.node, Contact { worker: id, host: None, may_write: true });
+            record_implicit_heartbeat(&self.node, ImplicitHeartbeat { worker: id, host: None, may_write: true });
         }
-        self.edit(id, |worker| become_status(worker, Status::Draining)).await
+        self.edit(id, |worker| change_status(worker, Status::Draining)).await
     }
 
     /// Lets a drained worker take work again.
@@ -170,20 +170,20 @@ impl Workers {
         if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
             return Err(WorkerError::HostDrained(host));
         }
-        self.edit(id, |worker| become_status(worker, Status::Active)).await
+        self.edit(id, |worker| change_status(worker, Status::Active)).await
     }
 
     /// The reason why a worker gets no new work, if there is one.
     pub fn withheld(&self, id: &str) -> Option<Withheld> {
-        self.node.look(|replica| check_takes_work(replica, id)).err()
+        self.node.read_replica(|replica| check_takes_work(replica, id)).err()
     }
 
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
     pub fn work(&self, id: &str) -> Result<WorkerWork, WorkerError> {
         self.get(id)?;
-        let stale = !self
-            .node
-            .look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now()));
+        let stale = !self.node.read_replica(|replica| {
+            replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now())
+        });
         let mut names = BTreeSet::new();
         let mut tasks = BTreeSet::new();
         for (name, resolved) in self.node.documents(COLLECTION, None) {
@@ -244,7 +244,7 @@ impl Workers {
     /// of an expired host stays, so that the host is still drained if it returns.
     fn has_expired(&self, worker: &Worker) -> bool {
         let node = worker.node.as_ref().filter(|_| !worker.alive).and_then(|node| node.parse().ok());
-        node.is_some_and(|node| self.node.look(|replica| replica.members().is_hidden(&node)))
+        node.is_some_and(|node| self.node.read_replica(|replica| replica.members().is_hidden(&node)))
     }
 
     fn claimed_by(&self, id: &str) -> BTreeSet<String> {
@@ -253,11 +253,12 @@ impl Workers {
 
     /// Locks the replica, so a write must not call it while it plans its edits.
     fn with_metrics(&self, mut worker: Worker, resolved: &ResolvedDocument) -> Worker {
-        let contact = address(&worker.id).ok().and_then(|address| self.node.state.tables.contacts.last(&address));
+        let contact =
+            address(&worker.id).ok().and_then(|address| self.node.state.tables.heartbeats.last_heartbeat(&address));
         worker.heartbeat_ms = worker.heartbeat_ms.max(contact.map(|at| at.wall_ms));
-        self.node.look(|replica| {
+        self.node.read_replica(|replica| {
             worker.metrics = metrics::read(replica, &worker.id, &resolved.view.fields, self.node.now());
-            measured::add_to(&mut worker, replica, self.node.now());
+            measurements::add_to(&mut worker, replica, self.node.now());
         });
         worker
     }
@@ -297,7 +298,7 @@ impl Workers {
     /// reserved: two requests at the same time may get the same worker.
     pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkerError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        assign(&workers, &self.node.if_intact(|| self.taken())?, needs, limit)
+        assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, limit)
     }
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
@@ -307,7 +308,7 @@ impl Workers {
             self.fetch_measurements().await;
         }
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken())?, needs, SCANNED_MAX)?;
+        let mut assignment = assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, SCANNED_MAX)?;
         rank(ranking, &mut assignment, &workers, rand::random())?;
         assignment.candidates.truncate(limit);
         Ok(assignment)
@@ -326,11 +327,11 @@ impl Workers {
     }
 
     /// The resources that VMs and other reservations use on each worker.
-    fn taken(&self) -> BTreeMap<String, Resources> {
+    fn used_resources(&self) -> BTreeMap<String, Resources> {
         let vms = Vms::of(&self.node);
         let mut taken = BTreeMap::<String, Resources>::new();
         for (id, resolved) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
-            let vm = vms.0.vm(&id, &resolved.view.fields, resolved.stale);
+            let vm = vms.0.parse_vm(&id, &resolved.view.fields, resolved.stale);
             if let (true, Some(host), Some(size)) = (vm.is_held(), vm.host, vm.size) {
                 taken.entry(host).or_default().add(&size.into());
             }
@@ -352,7 +353,7 @@ impl Workers {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(edits(&self.worker(id, &resolved))?))
         };
-        self.node.change(&address(id)?, Missing::Refuse, Durability::Local, change).await
+        self.node.read_modify_write(&address(id)?, Missing::Refuse, Durability::Local, change).await
     }
 }
 

@@ -6,7 +6,7 @@ use folkmoot_core::query::Filter;
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
-use crate::net::Claim;
+use crate::net::AddressClaim;
 use crate::{Durability, Node};
 
 const LONG: Duration = Duration::from_secs(500);
@@ -25,7 +25,7 @@ async fn check_restart_after_drop() {
     let mut handles = Vec::new();
     for round in 0..3 {
         let node = Node::builder().data_dir(dir.path()).listen(&address).start().await.unwrap();
-        address = Claim::sockets(&node.listen_addresses())[0].to_string();
+        address = AddressClaim::target_sockets(&node.listen_addresses())[0].to_string();
         let notes = node.collection::<Json>("notes").unwrap();
         assert_eq!(notes.list().unwrap().len(), 2 * round);
         notes.put(&format!("saved-{round}"), &json!({})).await.unwrap();

@@ -8,21 +8,21 @@ use folkmoot_contract::{GateView, Lag, Rotation, Voters};
 use folkmoot_core::clock::NodeId;
 
 use crate::cluster::error::ClusterError;
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::cluster::keys::KeysError;
 use crate::monitoring::Monitor;
-use crate::runtime::settings::RunError;
+use crate::runtime::startup::RunError;
 
 /// Shows the members of the cluster as one node sees them, with their state and their replication lag. It also lets
 /// this node leave, and lets an operator evict members or replace lost voters.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    members: Members,
+    members: MembershipHandle,
     pub(super) monitor: Arc<Monitor>,
 }
 
 impl Cluster {
-    pub(crate) fn new(members: Members, monitor: Arc<Monitor>) -> Self {
+    pub(crate) fn new(members: MembershipHandle, monitor: Arc<Monitor>) -> Self {
         Self { members, monitor }
     }
 

@@ -12,15 +12,15 @@ use folkmoot_core::crdt::{FieldKind, Resolver};
 use folkmoot_core::document::rule::Severity;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::escalation::ESCALATED;
-use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_core::history::audit;
 use folkmoot_fleet::repeats;
 use folkmoot_fleet::tasks::TaskState;
 
 #[cfg(doc)]
 use crate::Node;
-use crate::cluster::membership::state_of;
-use crate::data::conflicts::Recovery;
+use crate::cluster::membership::member_state_name;
+use crate::data::conflicts::RecoveryKind;
 use crate::fleet::capacity::Capacities;
 use crate::fleet::tasks::Tasks;
 use crate::fleet::workers::Workers;
@@ -57,16 +57,16 @@ impl Monitor {
             "VMs that started before their old host reported a stop",
             splits,
         ));
-        metrics.extend(Recovery::ALL.map(|kind| {
+        metrics.extend(RecoveryKind::ALL.map(|kind| {
             let help = "Requests to this node that brought back earlier values";
             let count = self.node.state.conflicts.recoveries(kind);
             labelled(counter("folkmoot_recoveries_total", help, count), [("kind", kind.name())])
         }));
-        metrics.extend(self.node.inner.replica.held().into_iter().map(|(mode, held)| {
+        metrics.extend(self.node.inner.replica.hold_times().into_iter().map(|(mode, held)| {
             let help = "Time that one reader or writer held the replica's lock";
             labelled(timing("folkmoot_replica_lock_seconds", help, &held), [("mode", mode)])
         }));
-        let longest = self.node.inner.replica.longest().as_secs_f64();
+        let longest = self.node.inner.replica.longest_hold().as_secs_f64();
         let help = "The longest time that the replica's lock was held since the start";
         metrics.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
         let memory = &self.node.inner.memory;
@@ -87,7 +87,7 @@ impl Monitor {
         metrics.extend(self.fleet.cache.metrics());
         metrics.extend(self.checkpoints.metrics());
         metrics.extend(Alerts::of(self).metrics());
-        if let Some(net) = &self.node.inner.effects.net {
+        if let Some(net) = &self.node.inner.io.net {
             metrics.extend(network_metrics(&net.statistics()));
         }
         metrics
@@ -105,7 +105,7 @@ fn queue_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
 
 /// Leaves out stale values, so that the last value of a dead worker keeps no alert firing.
 fn worker_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
-    Workers::of(&monitor.node).ask_for_measurements();
+    Workers::of(&monitor.node).request_measurements();
     Workers::of(&monitor.node).metrics(&Default::default()).unwrap_or_default().into_iter().flat_map(
         |(name, summary)| {
             summary.workers.into_iter().filter(|(_, metric)| !metric.stale).map(move |(worker, metric)| {
@@ -120,14 +120,14 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
     let replica = monitor.node.inner.replica.read();
     let counts = replica.state().counts();
     let state = replica.state();
-    let keys = crate::data::idempotency::count(&replica);
-    let clients = repeats::count(&replica);
+    let keys = crate::data::idempotency::record_count(&replica);
+    let clients = repeats::client_count(&replica);
     let records =
         keys + state.collections().find(|(name, _)| *name == repeats::COLLECTION).map_or(0, |(_, count)| count);
-    let lock_waits = monitor.node.inner.asks.lock_waits();
-    let storage_failed = replica.disk().storage_failed() || monitor.node.inner.storage_trouble().is_some();
+    let lock_waits = monitor.node.inner.quorum_requests.lock_waits();
+    let storage_failed = replica.disk().has_storage_failed() || monitor.node.inner.storage_trouble().is_some();
     let members = |state: &str| {
-        let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
+        let count = replica.members().present().filter(|id| member_state_name(&replica, id) == state).count();
         let help = "Members by state, as this node sees them";
         labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
     };
@@ -140,7 +140,7 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
         gauge("folkmoot_removal_records", "Tombstones that a member may lack", counts.tombstones as f64),
         gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
         gauge("folkmoot_replicas", "Replicas in the clock", state.writer_count() as f64),
-        gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
+        gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked_batches().len() as f64),
         flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.membership().unreachable().is_empty()),
         members("alive"),
         members("suspect"),
@@ -150,7 +150,7 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
         gauge(
             "folkmoot_history_bytes",
             "Size of the history",
-            monitor.node.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
+            monitor.node.inner.io.history.bytes.load(Ordering::Relaxed) as f64,
         ),
         counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.statistics().commits),
         counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.statistics().flushes),
@@ -218,7 +218,7 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
         counter(
             "folkmoot_overruled_writes_total",
             "Values that lost against a concurrent write",
-            replica.conflicts().ledger().overruled(),
+            replica.conflicts().ledger().overruled_count(),
         ),
         counter("folkmoot_invariant_violations_total", "Violated invariants", counts.invariants),
         gauge(
@@ -283,8 +283,8 @@ fn resolutions() -> impl Iterator<Item = (&'static str, &'static str)> {
 
 /// Counts the quorum requests that this node has made since it started.
 fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
-    let consensus = replica.ballots();
-    let statistics = replica.ballots().statistics();
+    let consensus = replica.consensus();
+    let statistics = replica.consensus().statistics();
     let outcome = |outcome: &str, count: u64| {
         let help = "Ballots that this node started, by result";
         labelled(counter("folkmoot_ballots_total", help, count), [("outcome", outcome)])
@@ -304,7 +304,7 @@ fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
             "Ballots that lost to another node's ballot and were tried again",
             statistics.lost,
         ),
-        timing("folkmoot_ballot_seconds", "Time from a request to its decision", consensus.took()),
+        timing("folkmoot_ballot_seconds", "Time from a request to its decision", consensus.latency()),
         gauge("folkmoot_locks_held", held, consensus.locks_held().len() as f64),
         gauge("folkmoot_ballot_registers", registers, consensus.acceptor().len() as f64),
     ]
@@ -351,9 +351,9 @@ fn flag(name: &'static str, help: &'static str, is_on: bool) -> Metric {
     gauge(name, help, f64::from(u8::from(is_on)))
 }
 
-fn timing(name: &'static str, help: &'static str, timing: &Timing) -> Metric {
+fn timing(name: &'static str, help: &'static str, timing: &DurationHistogram) -> Metric {
     let seconds = |us: u64| us as f64 / 1e6;
-    let buckets = timing.ranges().map(|(end_us, count)| (end_us.map_or(f64::INFINITY, seconds), count)).collect();
+    let buckets = timing.buckets().map(|(end_us, count)| (end_us.map_or(f64::INFINITY, seconds), count)).collect();
     let value = seconds(timing.sum_us());
     Metric { name, help, kind: MetricKind::Histogram { buckets }, labels: Vec::new(), value }
 }

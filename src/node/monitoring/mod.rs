@@ -9,7 +9,7 @@ pub(crate) mod trends;
 
 use std::sync::Arc;
 
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::data::DataNode;
 use crate::fleet::Fleet;
 use crate::recovery::checkpoints::Checkpoints;
@@ -18,11 +18,11 @@ use crate::recovery::checkpoints::Checkpoints;
 /// state of the alerts and the trends.
 pub(crate) struct Monitor {
     pub node: DataNode,
-    pub members: Members,
+    pub members: MembershipHandle,
     pub fleet: Fleet,
     pub checkpoints: Checkpoints,
-    pub alerting: Arc<alerts::Alerting>,
-    pub trends: trends::Samples,
+    pub alerting: Arc<alerts::SharedAlerts>,
+    pub trends: trends::TrendSamples,
 }
 
 impl std::fmt::Debug for Monitor {

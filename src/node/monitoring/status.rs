@@ -8,9 +8,9 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::inquiry;
 
 use crate::cluster::gate;
-use crate::cluster::membership::{liveness_name, state_of};
+use crate::cluster::membership::{liveness_name, member_state_name};
 use crate::monitoring::alerts::Alerts;
-use crate::runtime::names::{is_internal, name_of};
+use crate::runtime::names::{is_internal, member_name};
 use crate::{Cluster, net};
 
 impl Cluster {
@@ -33,15 +33,15 @@ impl Cluster {
         let listed = BTreeSet::from_iter(replica.members().listed().chain([replica.id().node]));
         let members = listed.iter().filter_map(|id| replica.members().get_key_value(id)).map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();
-            let has = if is_self { own } else { replica.membership().reported_of_us(id) };
+            let has = if is_self { own } else { replica.membership().own_seq_durable_at(id) };
             // A quiet member reports rarely. Its report says nothing about later writes.
             let reported_ms = replica.peers().get(id).map(|it| it.durable_at_ms(now)).filter(|ms| *ms < now.mono_ms());
             let slot = state.replica_table().slot(&replica.id());
-            let due = reported_ms.zip(slot).map_or(own, |(at_ms, slot)| replica.arrivals().seq_at(slot, at_ms));
+            let due = reported_ms.zip(slot).map_or(own, |(at_ms, slot)| replica.arrival_times().seq_at(slot, at_ms));
             MemberView {
                 node: id.to_string(),
                 name: member.name.clone(),
-                state: if member.left { "left" } else { state_of(&replica, id) }.to_owned(),
+                state: if member.left { "left" } else { member_state_name(&replica, id) }.to_owned(),
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
@@ -51,12 +51,12 @@ impl Cluster {
                 lacks_of_us: due.saturating_sub(has),
             }
         });
-        let incompatible = self.monitor.node.inner.effects.net.iter().flat_map(net::Handle::incompatible_peers);
+        let incompatible = self.monitor.node.inner.io.net.iter().flat_map(net::TransportHandle::incompatible_peers);
         let incompatible = incompatible.map(|(id, mismatch)| (id, mismatch.to_string()));
         let closed = replica.peers().with_closed_gate().map(|id| (id, inquiry::CLOSED.to_owned()));
         let incompatible = incompatible.chain(closed).map(|(id, reason)| IncompatiblePeer {
             node: id.to_string(),
-            name: name_of(&replica, &id),
+            name: member_name(&replica, &id),
             reason,
         });
         ClusterView {
@@ -67,7 +67,7 @@ impl Cluster {
             cluster_id: replica.cluster().map(|id| id.to_string()),
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
             incompatible: incompatible.collect(),
-            gate: gate::view(&replica),
+            gate: gate::gate_view(&replica),
             partitioned: !replica.membership().unreachable().is_empty(),
             unreachable: replica.membership().unreachable().iter().map(NodeId::to_string).collect(),
             clock_digest: format!("{:032x}", digests.clock),
@@ -83,7 +83,7 @@ impl Cluster {
             entries: counts.entries as u64,
             removal_records: counts.tombstones as u64,
             bytes: 0,
-            parked_batches: replica.parked().len() as u64,
+            parked_batches: replica.parked_batches().len() as u64,
             replicas: state.writer_count() as u64,
             lacks_data: self.monitor.node.lacks_data().is_some(),
             pulling: replica.sync().puller().current().is_some(),
@@ -94,7 +94,7 @@ impl Cluster {
                 left_ms: progress.left_ms,
             }),
             serving: replica.sync().server().len() as u64,
-            storage_failed: replica.disk().storage_failed() || self.monitor.node.inner.storage_trouble().is_some(),
+            storage_failed: replica.disk().has_storage_failed() || self.monitor.node.inner.storage_trouble().is_some(),
             checkpoints: self.monitor.checkpoints.status_in(&replica),
             alerts,
             uptime_ms: now.mono_ms(),
@@ -102,13 +102,13 @@ impl Cluster {
     }
 
     fn joining(&self) -> Vec<JoiningView> {
-        let seeds = self.monitor.node.inner.effects.net.as_ref().map(net::Handle::seeds).unwrap_or_default();
+        let seeds = self.monitor.node.inner.io.net.as_ref().map(net::TransportHandle::seed_errors).unwrap_or_default();
         seeds.into_iter().map(|(address, last_error)| JoiningView { address, last_error }).collect()
     }
 
     /// All peers that the transport knows, in the order of their ids.
     pub fn peers(&self) -> Vec<PeerView> {
-        let known = self.monitor.node.inner.effects.net.as_ref().map(net::Handle::peers).unwrap_or_default();
+        let known = self.monitor.node.inner.io.net.as_ref().map(net::TransportHandle::peers).unwrap_or_default();
         let replica = self.monitor.node.inner.replica.read();
         let row = |info: net::PeerInfo| {
             let peer = replica.peers().get(&info.peer);
@@ -125,7 +125,7 @@ impl Cluster {
                 }
                 .to_owned(),
                 liveness: liveness_name(replica.membership().link_liveness(&info.peer)).to_owned(),
-                relay: info.relay.map(|relay| name_of(&replica, &relay)),
+                relay: info.relay.map(|relay| member_name(&replica, &relay)),
                 version: info.version,
                 protocol: info.protocol,
                 blocked: info.blocked,

@@ -25,7 +25,7 @@ const REPORT_AGE_MS_MAX: u64 = 1_000;
 /// The recent samples of the write rate, the replication lag and the number of tasks, for charts. Each has its time,
 /// and the oldest comes first.
 #[derive(Debug, Default)]
-pub(crate) struct Samples(Mutex<VecDeque<(Instant, TrendSample)>>);
+pub(crate) struct TrendSamples(Mutex<VecDeque<(Instant, TrendSample)>>);
 
 impl Cluster {
     /// The writes, the lag and the tasks of the last 30 minutes. A restart of the node clears them.
@@ -38,7 +38,7 @@ impl Cluster {
 }
 
 /// Takes the samples until the node stops.
-pub(crate) async fn sample(monitor: Arc<Monitor>) {
+pub(crate) async fn sample_regularly(monitor: Arc<Monitor>) {
     let mut due = tokio::time::interval(SAMPLE_EVERY);
     let mut previous = None;
     while monitor.node.tick(&mut due).await {
@@ -46,10 +46,10 @@ pub(crate) async fn sample(monitor: Arc<Monitor>) {
         if monitor.node.lacks_data().is_some() {
             continue;
         }
-        let clock = monitor.node.look(|replica| replica.state().clock().clone());
+        let clock = monitor.node.read_replica(|replica| replica.state().clock().clone());
         let now = Instant::now();
         let Some((then, before)) = previous.replace((now, clock.clone())) else { continue };
-        let write_rate = lacked(&before, &clock, None) as f64 / now.duration_since(then).as_secs_f64();
+        let write_rate = count_missing_writes(&before, &clock, None) as f64 / now.duration_since(then).as_secs_f64();
         let sample = measure(&monitor, write_rate.round() as u64);
         let mut samples = monitor.trends.0.lock();
         if samples.len() == SAMPLES_MAX {
@@ -65,7 +65,7 @@ fn measure(monitor: &Monitor, write_rate: u64) -> TrendSample {
     TrendSample {
         age_ms: 0,
         write_rate,
-        lag: monitor.node.look(|replica| largest_lag(replica, monitor.node.now())),
+        lag: monitor.node.read_replica(|replica| largest_lag(replica, monitor.node.now())),
         pending_tasks: tasks(TaskState::Pending),
         running_tasks: tasks(TaskState::Claimed) + tasks(TaskState::Running),
     }
@@ -86,12 +86,12 @@ fn largest_lag(replica: &Replica, now: Now) -> u64 {
             linked.push((&peer.durable, peer.replica.and_then(|own| state.replica_table().slot(&own))));
         }
     }
-    let lags = linked.into_iter().map(|(clock, own)| lacked(clock, &newest, own));
-    lags.fold(lacked(state.clock(), &newest, None), u64::max)
+    let lags = linked.into_iter().map(|(clock, own)| count_missing_writes(clock, &newest, own));
+    lags.fold(count_missing_writes(state.clock(), &newest, None), u64::max)
 }
 
 /// The number of writes in `newest` that `clock` lacks, without those of the replica `except`.
-fn lacked(clock: &Clock, newest: &Clock, except: Option<Slot>) -> u64 {
+fn count_missing_writes(clock: &Clock, newest: &Clock, except: Option<Slot>) -> u64 {
     let above = newest.above(clock).filter(|(slot, _)| Some(*slot) != except);
     above.map(|(slot, seq)| seq.saturating_sub(clock.get(slot))).fold(0, u64::saturating_add)
 }

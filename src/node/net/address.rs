@@ -19,14 +19,14 @@ const ADDRESS_BYTES_MAX: usize = 512;
 
 /// Checks the address of a peer, and returns it as a multiaddr. Accepts `10.0.0.5:7118`, `[fd00::5]:7118`, `name:7118`
 /// and multiaddrs.
-pub fn peer_address(text: &str) -> Result<String, Error> {
+pub fn parse_peer_address(text: &str) -> Result<String, Error> {
     let (address, peer) = parse(text)?;
     Ok(peer.map_or_else(|| address.to_string(), |peer| with_peer(&address, &peer)))
 }
 
-/// Like [`peer_address`], for an address to listen on. The only valid name is `localhost`. Many systems resolve their
+/// Like [`parse_peer_address`], for an address to listen on. The only valid name is `localhost`. Many systems resolve their
 /// own name to a loopback address, and no other host could then connect.
-pub fn listen_address(text: &str) -> Result<String, Error> {
+pub fn parse_listen_address(text: &str) -> Result<String, Error> {
     let (address, _) = parse(text)?;
     match address.iter().next() {
         Some(Protocol::Dns(name)) if name == "localhost" => {
@@ -39,15 +39,15 @@ pub fn listen_address(text: &str) -> Result<String, Error> {
     }
 }
 
-/// Like [`peer_address`], for an address that this node announces as its own. Without a port, the result has port 0.
-pub fn advertised_address(text: &str) -> Result<String, Error> {
+/// Like [`parse_peer_address`], for an address that this node announces as its own. Without a port, the result has port 0.
+pub fn parse_advertised_address(text: &str) -> Result<String, Error> {
     let whole = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, 0).to_string(),
         Err(_) if is_host_name(text) => format!("{text}:0"),
         Err(_) => text.to_owned(),
     };
     let (address, _) = parse(&whole)?;
-    let is_dialable = host(&address).is_some() && dialable(&with_port(&address, 1).to_string()).is_some();
+    let is_dialable = host(&address).is_some() && to_dialable(&with_port(&address, 1).to_string()).is_some();
     if is_dialable { Ok(address.to_string()) } else { Err(Error::Advertise { address: text.to_owned() }) }
 }
 
@@ -140,7 +140,7 @@ pub(super) fn is_loopback(address: &Multiaddr) -> bool {
 }
 
 /// True if other hosts can reach a node that listens on this address. An invalid address counts as reachable.
-pub fn is_open(listen: &str) -> bool {
+pub fn is_exposed(listen: &str) -> bool {
     parse(listen).map_or(true, |(address, _)| !is_loopback(&address))
 }
 
@@ -150,8 +150,8 @@ pub fn has_fixed_port(listen: &str) -> bool {
 }
 
 /// Returns the address without the id of its node. Returns `None` if no node can dial it.
-pub fn dialable(text: &str) -> Option<String> {
-    let address = worth_dialling([parse(text).ok()?.0], None).pop()?;
+pub fn to_dialable(text: &str) -> Option<String> {
+    let address = filter_dialable([parse(text).ok()?.0], None).pop()?;
     let is_link_local = matches!(ip(&address), Some(IpAddr::V6(ip)) if ip.is_unicast_link_local());
     (!is_link_local && port(&address).is_some_and(|port| port != 0)).then(|| address.to_string())
 }
@@ -159,7 +159,7 @@ pub fn dialable(text: &str) -> Option<String> {
 /// Filters the addresses that a peer announces, and keeps the ones that this node can dial. `seen_at` is the address
 /// that the peer connected from. If the peer is on another host, its loopback addresses are dropped: they would lead
 /// back to this host.
-pub(super) fn worth_dialling(
+pub(super) fn filter_dialable(
     claimed: impl IntoIterator<Item = Multiaddr>,
     seen_at: Option<&Multiaddr>,
 ) -> Vec<Multiaddr> {
@@ -234,11 +234,13 @@ mod tests {
             ("[fd00::5]:0", "/ip6/fd00::5/tcp/0"),
             ("H1.example.:1", "/dns/h1.example./tcp/1"),
         ] {
-            assert_eq!([short, long].map(|text| peer_address(text).unwrap()), [long; 2]);
+            assert_eq!([short, long].map(|text| parse_peer_address(text).unwrap()), [long; 2]);
         }
-        assert_eq!(listen_address("localhost:1").unwrap(), "/ip4/127.0.0.1/tcp/1");
-        assert!(matches!(listen_address("h1:1"), Err(Error::ListenOnName { .. })));
-        assert!(is_open("0.0.0.0:1") && is_open("[::]:1") && !is_open("127.0.0.1:1") && !is_open("[::1]:1"));
+        assert_eq!(parse_listen_address("localhost:1").unwrap(), "/ip4/127.0.0.1/tcp/1");
+        assert!(matches!(parse_listen_address("h1:1"), Err(Error::ListenOnName { .. })));
+        assert!(
+            is_exposed("0.0.0.0:1") && is_exposed("[::]:1") && !is_exposed("127.0.0.1:1") && !is_exposed("[::1]:1")
+        );
     }
 
     #[test]
@@ -271,9 +273,9 @@ mod tests {
     fn the_loopback_address_of_another_host_is_not_dialled() {
         let claimed = ["/ip4/127.0.0.1/tcp/1", "/ip4/10.0.0.7/tcp/1", "/ip4/0.0.0.0/tcp/1", "/ip4/10.0.0.7/tcp/1"];
         let claimed = || claimed.map(addr);
-        let far = worth_dialling(claimed(), Some(&addr("/ip4/10.0.0.7/tcp/999")));
+        let far = filter_dialable(claimed(), Some(&addr("/ip4/10.0.0.7/tcp/999")));
         assert_eq!(far, [addr("/ip4/10.0.0.7/tcp/1")]);
-        let near = worth_dialling(claimed(), Some(&addr("/ip4/127.0.0.1/tcp/999")));
+        let near = filter_dialable(claimed(), Some(&addr("/ip4/127.0.0.1/tcp/999")));
         assert_eq!(near, [addr("/ip4/127.0.0.1/tcp/1"), addr("/ip4/10.0.0.7/tcp/1")]);
     }
 
@@ -282,10 +284,10 @@ mod tests {
         for open in
             ["/ip4/0.0.0.0/tcp/1", "/ip4/10.0.0.7/tcp/1", "/ip6/::/tcp/1", "/ip6/fe80::1/tcp/1", "/dns/oak/tcp/1", "x"]
         {
-            assert!(is_open(open), "{open}");
+            assert!(is_exposed(open), "{open}");
         }
         for closed in ["/ip4/127.0.0.1/tcp/1", "/ip4/127.9.9.9/tcp/0", "/ip6/::1/tcp/1", "/ip6/0:0:0:0:0:0:0:1/tcp/1"] {
-            assert!(!is_open(closed), "{closed}");
+            assert!(!is_exposed(closed), "{closed}");
         }
     }
 
@@ -294,10 +296,10 @@ mod tests {
         for (short, long) in
             [("h1", "/dns/h1/tcp/0"), ("fd00::5", "/ip6/fd00::5/tcp/0"), ("[fd00::5]:9", "/ip6/fd00::5/tcp/9")]
         {
-            assert_eq!([short, long].map(|text| advertised_address(text).unwrap()), [long; 2]);
+            assert_eq!([short, long].map(|text| parse_advertised_address(text).unwrap()), [long; 2]);
         }
         for text in ["", "0.0.0.0", "[::]:7118", "fe80::1", "/tcp/1", "/ip4/10.0.0.1", "https://h1"] {
-            assert!(advertised_address(text).is_err(), "{text}");
+            assert!(parse_advertised_address(text).is_err(), "{text}");
         }
     }
 

@@ -38,7 +38,7 @@ impl Backoff {
     }
 
     /// The time to wait, in ms. `failures` is the number of consecutive failed attempts.
-    pub fn wait(&mut self, failures: u32, urgency: Urgency) -> u64 {
+    pub fn next_delay_ms(&mut self, failures: u32, urgency: Urgency) -> u64 {
         if failures == 0 {
             return self.random.random_range(0..FIRST_JITTER_MS);
         }

@@ -13,8 +13,8 @@ const TRY_EVERY: u32 = 32;
 pub(super) enum CompressOutcome {
     /// Compression was skipped because the frame is too small, or recent frames did not shrink.
     Skipped,
-    DidNotPay,
-    Paid(Vec<u8>),
+    Incompressible,
+    Compressed(Vec<u8>),
 }
 
 /// Compresses the frames of one link with LZ4. It remembers whether recent frames shrank, and rarely tries while they
@@ -38,17 +38,17 @@ impl Compressor {
         let block = lz4_flex::block::compress(raw);
         if block.len() <= raw.len() / 10 * 9 {
             self.misses = 0;
-            CompressOutcome::Paid(block)
+            CompressOutcome::Compressed(block)
         } else {
             self.misses = self.misses.saturating_add(1);
-            CompressOutcome::DidNotPay
+            CompressOutcome::Incompressible
         }
     }
 }
 
 /// The maximum size of an LZ4 block after decompression. Each compressed byte can expand to at most 255 bytes. A frame
 /// that claims a larger size is refused before memory is allocated for it.
-pub(super) fn raw_bytes_possible(compressed: usize) -> usize {
+pub(super) fn decompressed_bytes_max(compressed: usize) -> usize {
     compressed.saturating_mul(255).saturating_add(64)
 }
 
@@ -64,7 +64,7 @@ mod tests {
     fn compression_is_rarely_tried_after_several_misses() {
         let mut compressor = Compressor::default();
         let outcomes: Vec<bool> =
-            (0..100).map(|i| compressor.compress(&noise(i)) == CompressOutcome::DidNotPay).collect();
+            (0..100).map(|i| compressor.compress(&noise(i)) == CompressOutcome::Incompressible).collect();
         assert!(outcomes[..8].iter().all(|tried| *tried));
         assert_eq!(outcomes[8..].iter().filter(|tried| **tried).count(), 2);
     }
@@ -76,14 +76,14 @@ mod tests {
             compressor.compress(&noise(i));
         }
         let text = b"restarts=1 status=idle ".repeat(200);
-        let first = (0..TRY_EVERY).find(|_| matches!(compressor.compress(&text), CompressOutcome::Paid(_)));
+        let first = (0..TRY_EVERY).find(|_| matches!(compressor.compress(&text), CompressOutcome::Compressed(_)));
         assert!(first.is_some());
-        assert!(matches!(compressor.compress(&text), CompressOutcome::Paid(_)), "compression stays on");
+        assert!(matches!(compressor.compress(&text), CompressOutcome::Compressed(_)), "compression stays on");
     }
 
     #[test]
     fn small_frames_are_never_compressed() {
         assert_eq!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN]), CompressOutcome::Skipped);
-        assert!(matches!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN + 1]), CompressOutcome::Paid(_)));
+        assert!(matches!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN + 1]), CompressOutcome::Compressed(_)));
     }
 }

@@ -9,7 +9,7 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::limits::STRANGERS_MAX;
 
 use super::network_keys::NetworkKeys;
-use super::protocol::Protocols;
+use super::protocol::ProtocolRange;
 use crate::secret::Secret;
 
 /// The settings of one transport.
@@ -37,9 +37,9 @@ pub struct Config {
     /// Find nodes beyond the local network through the nodes that are already connected.
     pub kademlia: bool,
     /// The limits on messages and queues.
-    pub limits: Limits,
+    pub limits: TransportLimits,
     /// The protocol versions that the user of this transport speaks.
-    pub protocols: Protocols,
+    pub protocols: ProtocolRange,
     /// A file in which a test keeps the faults of the links.
     pub faults_file: Option<PathBuf>,
 }
@@ -56,8 +56,8 @@ impl Config {
             allow: None,
             mdns: false,
             kademlia: false,
-            limits: Limits::default(),
-            protocols: Protocols::SUPPORTED,
+            limits: TransportLimits::default(),
+            protocols: ProtocolRange::SUPPORTED,
             faults_file: None,
         }
     }
@@ -98,9 +98,9 @@ pub(super) const PEERS_KNOWN_MAX: usize = 8_192;
 /// per connection for this window, and the limit cannot be lowered. So a hostile peer could make the window grow and
 /// then fill it. The pre-shared key and the allow list restrict who can try this attack.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct TransportLimits {
     /// The maximum number of connections to *strangers*: peers that the node has not named as members, with
-    /// `Handle::set_book` or `Handle::set_spared`. Further strangers are refused. The transport lowers the limit to an
+    /// `TransportHandle::set_address_book` or `TransportHandle::set_passive_members`. Further strangers are refused. The transport lowers the limit to an
     /// eighth of the files that the process may open.
     pub strangers_max: usize,
     /// The maximum size of a sent or received message. If a peer sends a larger one, its link is closed. Keep this
@@ -124,7 +124,7 @@ pub struct Limits {
     pub backoff_ms_max: u64,
 }
 
-impl Default for Limits {
+impl Default for TransportLimits {
     fn default() -> Self {
         Self {
             strangers_max: STRANGERS_MAX,

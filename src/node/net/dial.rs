@@ -20,7 +20,7 @@ use libp2p::multiaddr::Protocol;
 
 use super::address::{ADDRESSES_MAX, with_peer};
 use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX, Urgency};
-use super::config::{Limits, PEERS_KNOWN_MAX};
+use super::config::{PEERS_KNOWN_MAX, TransportLimits};
 use super::event::{PeerInfo, PeerState};
 use super::protocol::ProtocolMismatch;
 
@@ -42,7 +42,7 @@ const LOG_EVERY_MS: u64 = 10_000;
 
 /// Whom an attempt to connect is for: a peer with a known id, or whichever node answers at a seed address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Target {
+pub(super) enum DialTarget {
     Peer(NodeId),
     /// A seed whose id is unknown. The value is its index in the configuration.
     Seed(usize),
@@ -50,21 +50,21 @@ pub(super) enum Target {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Dial {
-    pub target: Target,
+    pub target: DialTarget,
     pub addresses: Vec<Multiaddr>,
 }
 
 /// The dial planner. It tracks the known peers and seed addresses with their backoff, and says which of them to dial
 /// now. It also says which peers may connect.
 #[derive(Debug)]
-pub(super) struct Planner {
+pub(super) struct DialPlanner {
     local: NodeId,
     /// The nodes that this node dials and accepts. `None` allows every node.
     pub allow: Option<BTreeSet<NodeId>>,
     blocked: BTreeSet<NodeId>,
     /// Members that this node needs no link with. It dials a few of them, if it has no link at all and the
     /// members in the book do not answer.
-    pub spared: BTreeSet<NodeId>,
+    pub passive_members: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
     seeds: Vec<Seed>,
     urgent: bool,
@@ -73,7 +73,7 @@ pub(super) struct Planner {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum DialState {
     /// The next attempt is due at the given time.
     Waiting { at: u64 },
     /// An attempt is under way.
@@ -85,8 +85,8 @@ enum Progress {
 }
 
 #[derive(Debug)]
-struct Attempts {
-    progress: Progress,
+struct DialAttempts {
+    progress: DialState,
     failures: u32,
     /// True if another node has answered the current attempt at the peer's only address.
     is_displaced: bool,
@@ -96,15 +96,15 @@ struct Attempts {
 
 #[derive(Debug)]
 struct Peer {
-    book: Option<Vec<Multiaddr>>,
+    book_addresses: Option<Vec<Multiaddr>>,
     /// True if the peer has been removed from the book or from the spared members. While it is in neither, this node no
     /// longer dials it, so the peer has to dial this node.
     was_member: bool,
-    found: Vec<Multiaddr>,
+    discovered_addresses: Vec<Multiaddr>,
     relay: Option<NodeId>,
     /// The result of the last greeting.
     protocol: Option<Result<u16, ProtocolMismatch>>,
-    attempts: Attempts,
+    attempts: DialAttempts,
     /// The time when the peer's last link ended, or when this node first learned of the peer.
     seen_at: u64,
 }
@@ -117,7 +117,7 @@ struct Seed {
     /// The id of the node that last answered at this address.
     learned: Option<NodeId>,
     is_self: bool,
-    attempts: Attempts,
+    attempts: DialAttempts,
 }
 
 impl Seed {
@@ -127,26 +127,26 @@ impl Seed {
 
     /// True if this node dials the address without knowing which peer is there. A node without links (`alone`) also
     /// retries a host name that led back to itself, because a name can stand for several hosts.
-    fn is_sought(&self, alone: bool) -> bool {
+    fn needs_anonymous_dial(&self, alone: bool) -> bool {
         let is_name = |part| matches!(part, Protocol::Dns(_) | Protocol::Dns4(_) | Protocol::Dns6(_));
         self.peer().is_none() && (!self.is_self || alone && self.address.iter().any(is_name))
     }
 }
 
-impl Planner {
-    pub fn new(local: NodeId, seeds: Vec<(Multiaddr, Option<NodeId>)>, limits: &Limits, random: u64) -> Self {
+impl DialPlanner {
+    pub fn new(local: NodeId, seeds: Vec<(Multiaddr, Option<NodeId>)>, limits: &TransportLimits, random: u64) -> Self {
         let seeds: Vec<_> = seeds
             .into_iter()
             .map(|(address, configured)| {
                 let is_self = configured == Some(local);
-                Seed { address, configured, learned: None, is_self, attempts: Attempts::at(0) }
+                Seed { address, configured, learned: None, is_self, attempts: DialAttempts::at(0) }
             })
             .collect();
         let mut planner = Self {
             local,
             allow: None,
             blocked: BTreeSet::new(),
-            spared: BTreeSet::new(),
+            passive_members: BTreeSet::new(),
             peers: BTreeMap::new(),
             seeds,
             urgent: false,
@@ -161,10 +161,10 @@ impl Planner {
 
     // Settings of the node.
 
-    pub fn set_book(&mut self, book: BTreeMap<NodeId, Vec<Multiaddr>>, now: u64) {
+    pub fn set_address_book(&mut self, book: BTreeMap<NodeId, Vec<Multiaddr>>, now: u64) {
         for (id, peer) in &mut self.peers {
-            if peer.book.is_some() && !book.contains_key(id) {
-                peer.book = None;
+            if peer.book_addresses.is_some() && !book.contains_key(id) {
+                peer.book_addresses = None;
                 peer.was_member = true;
                 peer.seen_at = now;
             }
@@ -174,18 +174,18 @@ impl Planner {
                 // Try a new address at once, even if the old ones failed.
                 let fresh = addresses.iter().any(|address| !peer.addresses().contains(&address));
                 if fresh {
-                    peer.attempts.hasten(now);
+                    peer.attempts.bring_forward(now);
                 }
-                peer.book = Some(addresses);
+                peer.book_addresses = Some(addresses);
             }
         }
     }
 
-    pub fn set_spared(&mut self, spared: BTreeSet<NodeId>) {
-        for id in self.spared.difference(&spared) {
+    pub fn set_passive_members(&mut self, spared: BTreeSet<NodeId>) {
+        for id in self.passive_members.difference(&spared) {
             self.peers.get_mut(id).into_iter().for_each(|peer| peer.was_member = true);
         }
-        self.spared = spared;
+        self.passive_members = spared;
     }
 
     pub fn set_blocked(&mut self, blocked: BTreeSet<NodeId>, now: u64) {
@@ -194,12 +194,12 @@ impl Planner {
         for id in released {
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.attempts.failures = 0;
-                peer.attempts.hasten(now);
+                peer.attempts.bring_forward(now);
             }
         }
         // A seed with an unknown id may be a peer that was just unblocked.
         for seed in &mut self.seeds {
-            seed.attempts.hasten(now + FIRST_JITTER_MS);
+            seed.attempts.bring_forward(now + FIRST_JITTER_MS);
         }
     }
 
@@ -212,13 +212,13 @@ impl Planner {
         for attempts in self.all_attempts() {
             if let Some(at) = attempts.waits_until() {
                 // The planned times are already random. So the modulo spreads the attempts over the next second.
-                attempts.hasten(now + at % URGENT_MS_MAX);
+                attempts.bring_forward(now + at % URGENT_MS_MAX);
             }
         }
     }
 
     /// Returns why this node refuses links with the peer, or `None` if the peer is allowed.
-    pub fn refusal(&self, peer: &NodeId) -> Option<&'static str> {
+    pub fn refusal_reason(&self, peer: &NodeId) -> Option<&'static str> {
         if *peer == self.local {
             Some("is this node itself")
         } else if self.blocked.contains(peer) {
@@ -231,26 +231,27 @@ impl Planner {
     }
 
     pub fn admits(&self, peer: &NodeId) -> bool {
-        self.refusal(peer).is_none()
+        self.refusal_reason(peer).is_none()
     }
 
     /// True if this node wants to open a link to the peer. A node without any link also dials the members in `spared`.
     pub fn wants_link(&self, peer: &NodeId) -> bool {
-        self.admits(peer) && (!self.spared.contains(peer) || self.is_alone())
+        self.admits(peer) && (!self.passive_members.contains(peer) || self.is_alone())
     }
 
     /// Like [`Self::wants_link`], but stricter, for dials that Kademlia may have started. A peer that is neither in the
     /// book nor a seed is wanted only if this planner has begun an attempt for it, or while the node searches for
     /// peers.
     pub fn wants_connection(&self, id: &NodeId) -> bool {
-        let is_planned = self.peers.get(id).is_some_and(|it| it.book.is_some() || it.attempts.waits_until().is_none());
+        let is_planned =
+            self.peers.get(id).is_some_and(|it| it.book_addresses.is_some() || it.attempts.waits_until().is_none());
         self.wants_link(id) && (is_planned || self.is_seed(id) || self.may_search())
     }
 
     /// True while this node has so few connections that it may search for more peers. Without a limit, many nodes that
     /// join at once would each connect to all the others, because they are still strangers to each other.
     pub fn may_search(&self) -> bool {
-        let is_open = |peer: &&Peer| peer.is_linked() || matches!(peer.attempts.progress, Progress::Connected { .. });
+        let is_open = |peer: &&Peer| peer.is_linked() || matches!(peer.attempts.progress, DialState::Connected { .. });
         self.peers.values().filter(is_open).count() < SEARCH_CONNECTIONS_MAX
     }
 
@@ -259,7 +260,7 @@ impl Planner {
     }
 
     pub fn is_member(&self, id: &NodeId) -> bool {
-        self.peers.get(id).is_some_and(|peer| peer.book.is_some()) || self.spared.contains(id)
+        self.peers.get(id).is_some_and(|peer| peer.book_addresses.is_some()) || self.passive_members.contains(id)
     }
 
     /// Drops what the planner knows about nodes that can never be members again, unless they are connected.
@@ -270,7 +271,7 @@ impl Planner {
     }
 
     pub fn member_count(&self) -> usize {
-        self.peers.values().filter(|peer| peer.book.is_some()).count() + self.spared.len()
+        self.peers.values().filter(|peer| peer.book_addresses.is_some()).count() + self.passive_members.len()
     }
 
     pub fn is_linked_member(&self, id: &NodeId) -> bool {
@@ -280,8 +281,10 @@ impl Planner {
     /// The peers of the book that lack a direct link. Each has a flag that is true if such a link is unlikely, because
     /// a dial has failed or no address is known.
     pub fn unlinked_members(&self) -> Vec<(NodeId, bool)> {
-        let unlinked =
-            self.peers.iter().filter(|(id, peer)| peer.book.is_some() && !peer.is_linked() && self.admits(id));
+        let unlinked = self
+            .peers
+            .iter()
+            .filter(|(id, peer)| peer.book_addresses.is_some() && !peer.is_linked() && self.admits(id));
         unlinked.map(|(id, peer)| (*id, peer.attempts.failures > 0 || peer.addresses().is_empty())).collect()
     }
 
@@ -292,7 +295,7 @@ impl Planner {
         if let Some(peer) = self.entry(id, now)
             && std::mem::replace(&mut peer.relay, relay).is_some()
         {
-            peer.attempts.hasten(now + URGENT_MS_MAX);
+            peer.attempts.bring_forward(now + URGENT_MS_MAX);
         }
     }
 
@@ -308,29 +311,30 @@ impl Planner {
             return;
         }
         let Some(peer) = self.entry(id, now) else { return };
-        let fresh: Vec<_> = addresses.into_iter().filter(|address| !peer.found.contains(address)).collect();
+        let fresh: Vec<_> =
+            addresses.into_iter().filter(|address| !peer.discovered_addresses.contains(address)).collect();
         if fresh.is_empty() {
             return;
         }
         // Put the newest addresses first, because a peer can move.
-        peer.found.splice(0..0, fresh);
-        peer.found.truncate(ADDRESSES_MAX);
-        peer.attempts.hasten(now + FIRST_JITTER_MS);
+        peer.discovered_addresses.splice(0..0, fresh);
+        peer.discovered_addresses.truncate(ADDRESSES_MAX);
+        peer.attempts.bring_forward(now + FIRST_JITTER_MS);
     }
 
     /// A connection is open. If this node dialled, `target` is the target of that attempt.
-    pub fn on_connected(&mut self, id: NodeId, target: Option<&Target>, now: u64) {
-        if let Some(Target::Seed(index)) = target
+    pub fn on_connected(&mut self, id: NodeId, target: Option<&DialTarget>, now: u64) {
+        if let Some(DialTarget::Seed(index)) = target
             && let Some(seed) = self.seeds.get_mut(*index)
         {
             seed.learned = Some(id);
             seed.is_self = false;
-            seed.attempts = Attempts::at(now);
+            seed.attempts = DialAttempts::at(now);
         }
         if let Some(peer) = self.entry(id, now)
             && !peer.is_linked()
         {
-            peer.attempts.progress = Progress::Connected { lost: false };
+            peer.attempts.progress = DialState::Connected { lost: false };
         }
     }
 
@@ -341,21 +345,21 @@ impl Planner {
 
     pub fn on_link_up(&mut self, id: NodeId, now: u64) {
         if let Some(peer) = self.entry(id, now) {
-            peer.attempts.progress = Progress::Linked { since: now };
+            peer.attempts.progress = DialState::Linked { since: now };
         }
     }
 
     /// The link ended. If the connection is still open, the next link uses it.
     pub fn on_link_down(&mut self, id: NodeId, connected: bool, reason: &str, now: u64) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        if let Progress::Linked { since } = peer.attempts.progress {
+        if let DialState::Linked { since } = peer.attempts.progress {
             peer.seen_at = now;
             peer.attempts.last_error = Some(reason.to_owned());
             peer.attempts.failures = if now - since >= STABLE_MS { 0 } else { peer.attempts.failures + 1 };
-            peer.attempts.progress = Progress::Connected { lost: true };
+            peer.attempts.progress = DialState::Connected { lost: true };
         }
-        if !connected && matches!(peer.attempts.progress, Progress::Connected { .. }) {
-            self.wait(id, now);
+        if !connected && matches!(peer.attempts.progress, DialState::Connected { .. }) {
+            self.schedule_redial(id, now);
         }
     }
 
@@ -363,14 +367,14 @@ impl Planner {
     pub fn on_disconnected(&mut self, id: NodeId, reason: &str, now: u64) {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         match peer.attempts.progress {
-            Progress::Linked { .. } => self.on_link_down(id, false, reason, now),
-            Progress::Connected { lost } => {
+            DialState::Linked { .. } => self.on_link_down(id, false, reason, now),
+            DialState::Connected { lost } => {
                 // If the connection had a link, `on_link_down` has already updated the count.
                 peer.attempts.failures += u32::from(!lost);
                 peer.attempts.last_error = Some(reason.to_owned());
-                self.wait(id, now);
+                self.schedule_redial(id, now);
             }
-            Progress::Waiting { .. } | Progress::Dialling { .. } => {}
+            DialState::Waiting { .. } | DialState::Dialling { .. } => {}
         }
     }
 
@@ -378,41 +382,43 @@ impl Planner {
         if self.urgent { Urgency::Partition } else { Urgency::None }
     }
 
-    fn wait(&mut self, id: NodeId, now: u64) {
+    fn schedule_redial(&mut self, id: NodeId, now: u64) {
         let urgency = self.urgency();
         let Some(peer) = self.peers.get_mut(&id) else { return };
-        let at = now + self.backoff.wait(peer.attempts.failures, urgency);
-        peer.attempts.progress = Progress::Waiting { at };
+        let at = now + self.backoff.next_delay_ms(peer.attempts.failures, urgency);
+        peer.attempts.progress = DialState::Waiting { at };
     }
 
     /// An attempt failed. Returns `true` if the failure should be logged. Reaching this node itself is not logged,
     /// because a list of seeds often contains the node's own address.
-    pub fn on_failed(&mut self, target: &Target, reason: &str, now: u64) -> bool {
-        let is_self = matches!(target, Target::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
-        let is_relayed = matches!(target, Target::Peer(id) if self.peers.get(id).is_some_and(|it| it.relay.is_some()));
+    pub fn on_dial_failed(&mut self, target: &DialTarget, reason: &str, now: u64) -> bool {
+        let is_self =
+            matches!(target, DialTarget::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
+        let is_relayed =
+            matches!(target, DialTarget::Peer(id) if self.peers.get(id).is_some_and(|it| it.relay.is_some()));
         let urgency = match target {
             _ if is_relayed => Urgency::None,
-            Target::Peer(id) if !self.is_seed(id) => self.urgency(),
+            DialTarget::Peer(id) if !self.is_seed(id) => self.urgency(),
             // Seeds are retried quickly: if all seeds lose their disks and no member dials them, they create a new
             // cluster.
             _ => Urgency::Seed,
         };
         let attempts = match target {
-            Target::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
-            Target::Seed(index) => self.seeds.get_mut(*index).map(|seed| &mut seed.attempts),
+            DialTarget::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
+            DialTarget::Seed(index) => self.seeds.get_mut(*index).map(|seed| &mut seed.attempts),
         };
         let Some(attempts) = attempts else { return false };
-        let Progress::Dialling { since } = attempts.progress else { return false };
+        let DialState::Dialling { since } = attempts.progress else { return false };
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
         let at = match std::mem::take(&mut attempts.is_displaced) {
             // Another node has the peer's address now, so wait as long as possible. Each attempt costs that node a
             // handshake, and all members may try.
-            true => since + self.backoff.wait(u32::MAX, Urgency::None),
-            false => since + self.backoff.wait(attempts.failures, urgency),
+            true => since + self.backoff.next_delay_ms(u32::MAX, Urgency::None),
+            false => since + self.backoff.next_delay_ms(attempts.failures, urgency),
         };
-        attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
+        attempts.progress = DialState::Waiting { at: at.max(now + FIRST_JITTER_MS) };
         let should_log =
             !is_self && !is_relayed && attempts.logged_at.is_none_or(|logged| now >= logged + LOG_EVERY_MS);
         if should_log {
@@ -424,10 +430,13 @@ impl Planner {
     /// Another node answered at this address. It may be a host that lost its disk and now has a new id.
     pub fn on_wrong_peer(&mut self, expected: NodeId, address: &Multiaddr, obtained: NodeId, now: u64) {
         if let Some(peer) = self.peers.get_mut(&expected) {
-            peer.found.retain(|found| found != address);
+            peer.discovered_addresses.retain(|found| found != address);
             // Drop the address, because private addresses repeat in other networks. The wrong host would answer first
             // at each dial.
-            peer.book.iter_mut().filter(|book| book.len() > 1).for_each(|book| book.retain(|known| known != address));
+            peer.book_addresses
+                .iter_mut()
+                .filter(|book| book.len() > 1)
+                .for_each(|book| book.retain(|known| known != address));
         }
         for seed in self.seeds.iter_mut().filter(|seed| seed.address == *address) {
             seed.learned = None;
@@ -439,9 +448,9 @@ impl Planner {
     }
 
     /// This node dialled the address and reached itself.
-    pub fn on_self(&mut self, address: &Multiaddr) {
+    pub fn on_dialled_self(&mut self, address: &Multiaddr) {
         for peer in self.peers.values_mut() {
-            peer.found.retain(|found| found != address);
+            peer.discovered_addresses.retain(|found| found != address);
         }
         for seed in self.seeds.iter_mut().filter(|seed| seed.address == *address) {
             seed.is_self = true;
@@ -452,7 +461,7 @@ impl Planner {
     pub fn reset(&mut self, now: u64) {
         self.peers.values_mut().for_each(|peer| peer.relay = None);
         for attempts in self.all_attempts() {
-            attempts.progress = Progress::Waiting { at: now };
+            attempts.progress = DialState::Waiting { at: now };
         }
     }
 
@@ -460,54 +469,54 @@ impl Planner {
 
     /// Returns the dials that are due, and marks them as in progress. The targets that have waited longest come first,
     /// so that unreachable peers cannot use up the limit on concurrent dials.
-    pub fn due(&mut self, now: u64) -> Vec<Dial> {
-        self.forget(now);
+    pub fn start_due_dials(&mut self, now: u64) -> Vec<Dial> {
+        self.forget_stale_peers(now);
         let mut due: Vec<_> = self.waiting().filter(|(at, _)| *at <= now).collect();
         due.sort_unstable();
-        let mut spared = 0..self.free_spared_dials();
+        let mut spared = 0..self.free_passive_dials();
         due.retain(|(_, target)| {
-            !matches!(target, Target::Peer(id) if self.spared.contains(id)) || spared.next().is_some()
+            !matches!(target, DialTarget::Peer(id) if self.passive_members.contains(id)) || spared.next().is_some()
         });
         due.truncate(self.free_dials());
         due.into_iter().filter_map(|(_, target)| self.start(target, now)).collect()
     }
 
-    fn start(&mut self, target: Target, now: u64) -> Option<Dial> {
+    fn start(&mut self, target: DialTarget, now: u64) -> Option<Dial> {
         let (addresses, attempts) = match &target {
-            Target::Peer(id) => (self.addresses(id), &mut self.peers.get_mut(id)?.attempts),
-            Target::Seed(index) => {
+            DialTarget::Peer(id) => (self.addresses(id), &mut self.peers.get_mut(id)?.attempts),
+            DialTarget::Seed(index) => {
                 self.seeds.get_mut(*index).map(|seed| (vec![seed.address.clone()], &mut seed.attempts))?
             }
         };
-        attempts.progress = Progress::Dialling { since: now };
+        attempts.progress = DialState::Dialling { since: now };
         Some(Dial { target, addresses })
     }
 
-    /// The time of the next call to [`due`](Self::due), if nothing else happens.
-    pub fn next_at(&self) -> Option<u64> {
+    /// The time of the next call to [`start_due_dials`](Self::due), if nothing else happens.
+    pub fn next_due_ms(&self) -> Option<u64> {
         self.waiting().map(|(at, _)| at).min().filter(|_| self.free_dials() > 0)
     }
 
     /// The targets that wait for an attempt, each with its time.
-    fn waiting(&self) -> impl Iterator<Item = (u64, Target)> {
-        let dialable = self.dialable();
+    fn waiting(&self) -> impl Iterator<Item = (u64, DialTarget)> {
+        let dialable = self.dial_filter();
         let alone = self.is_alone();
         let peers = self.peers.iter().filter_map(move |(id, peer)| {
             let at = peer.attempts.waits_until()?;
-            dialable(id, peer).then_some((at, Target::Peer(*id)))
+            dialable(id, peer).then_some((at, DialTarget::Peer(*id)))
         });
-        let seeds = self.seeds.iter().enumerate().filter(move |(_, seed)| seed.is_sought(alone));
-        peers.chain(seeds.filter_map(|(index, seed)| Some((seed.attempts.waits_until()?, Target::Seed(index)))))
+        let seeds = self.seeds.iter().enumerate().filter(move |(_, seed)| seed.needs_anonymous_dial(alone));
+        peers.chain(seeds.filter_map(|(index, seed)| Some((seed.attempts.waits_until()?, DialTarget::Seed(index)))))
     }
 
     fn free_dials(&self) -> usize {
         let all = self.peers.values().map(|peer| &peer.attempts).chain(self.seeds.iter().map(|seed| &seed.attempts));
-        DIALS_MAX.saturating_sub(all.filter(|it| matches!(it.progress, Progress::Dialling { .. })).count())
+        DIALS_MAX.saturating_sub(all.filter(|it| matches!(it.progress, DialState::Dialling { .. })).count())
     }
 
-    fn free_spared_dials(&self) -> usize {
+    fn free_passive_dials(&self) -> usize {
         let is_busy = |id: &&NodeId| self.peers.get(id).is_some_and(|peer| peer.attempts.waits_until().is_none());
-        SEARCH_CONNECTIONS_MAX.saturating_sub(self.spared.iter().filter(is_busy).count())
+        SEARCH_CONNECTIONS_MAX.saturating_sub(self.passive_members.iter().filter(is_busy).count())
     }
 
     /// The ids of all seeds except this node. Returns `None` until this node has a link to each of them.
@@ -518,7 +527,7 @@ impl Planner {
 
     /// The seeds with their last errors. If the id of a seed is known, errors of that peer count, too. This node's own
     /// address is left out, unless it is the only seed.
-    pub fn seeds(&self) -> Vec<(String, Option<String>)> {
+    pub fn seed_errors(&self) -> Vec<(String, Option<String>)> {
         let error = |seed: &Seed| {
             let peer = seed.peer().and_then(|id| self.peers.get(&id)).and_then(Peer::error);
             let own = seed.is_self.then(|| "this node itself listens there".to_owned());
@@ -540,14 +549,14 @@ impl Planner {
 
     /// The table of peers. The caller adds the versions, and the byte counts of the links.
     pub fn peers(&self) -> Vec<PeerInfo> {
-        let dialable = self.dialable();
+        let dialable = self.dial_filter();
         let rows = self.peers.iter().map(|(id, peer)| PeerInfo {
             peer: *id,
             state: match peer.attempts.progress {
-                Progress::Linked { .. } => PeerState::Linked,
-                Progress::Dialling { .. } | Progress::Connected { .. } => PeerState::Dialling,
-                Progress::Waiting { .. } if dialable(id, peer) => PeerState::Waiting,
-                Progress::Waiting { .. } => PeerState::Idle,
+                DialState::Linked { .. } => PeerState::Linked,
+                DialState::Dialling { .. } | DialState::Connected { .. } => PeerState::Dialling,
+                DialState::Waiting { .. } if dialable(id, peer) => PeerState::Waiting,
+                DialState::Waiting { .. } => PeerState::Idle,
             },
             relay: peer.relay,
             version: None,
@@ -563,20 +572,24 @@ impl Planner {
     }
 
     /// Returns a test for the peers that this node dials. It counts the links once for all peers.
-    fn dialable(&self) -> impl Fn(&NodeId, &Peer) -> bool {
+    fn dial_filter(&self) -> impl Fn(&NodeId, &Peer) -> bool {
         // Dial spared members only when no peer of the book is left to try. After a power cut, all members are alone
         // for a moment, and each would otherwise dial all the others.
         let has_hope = |(id, peer): (&NodeId, &Peer)| {
-            peer.book.is_some() && peer.attempts.failures == 0 && self.admits(id) && !peer.addresses().is_empty()
+            peer.book_addresses.is_some()
+                && peer.attempts.failures == 0
+                && self.admits(id)
+                && !peer.addresses().is_empty()
         };
-        let wants_spared = self.is_alone() && !self.peers.iter().any(has_hope) && self.free_spared_dials() > 0;
-        let wants_strangers = self.linked().filter(|peer| peer.book.is_none()).count() < STRANGER_LINKS_MAX;
+        let wants_spared = self.is_alone() && !self.peers.iter().any(has_hope) && self.free_passive_dials() > 0;
+        let wants_strangers = self.linked().filter(|peer| peer.book_addresses.is_none()).count() < STRANGER_LINKS_MAX;
         move |id: &NodeId, peer: &Peer| {
-            let has_departed = peer.was_member && peer.book.is_none() && !self.spared.contains(id);
+            let has_departed = peer.was_member && peer.book_addresses.is_none() && !self.passive_members.contains(id);
             self.admits(id)
                 && (!has_departed || self.is_seed(id))
-                && (wants_spared || !self.spared.contains(id))
-                && (self.is_seed(id) || (peer.book.is_some() || wants_strangers) && !peer.addresses().is_empty())
+                && (wants_spared || !self.passive_members.contains(id))
+                && (self.is_seed(id)
+                    || (peer.book_addresses.is_some() || wants_strangers) && !peer.addresses().is_empty())
         }
     }
 
@@ -607,7 +620,7 @@ impl Planner {
             return None;
         }
         if !self.peers.contains_key(&id) && self.peers.len() >= self.peers_max {
-            let unlinked = |peer: &Peer| peer.book.is_none() && peer.attempts.waits_until().is_some();
+            let unlinked = |peer: &Peer| peer.book_addresses.is_none() && peer.attempts.waits_until().is_some();
             let victim = self
                 .peers
                 .iter()
@@ -616,16 +629,24 @@ impl Planner {
                 .map(|(id, _)| *id);
             self.peers.remove(&victim?);
         }
-        let attempts = Attempts::at(now);
+        let attempts = DialAttempts::at(now);
         let (book, was_member, found, relay, protocol) = Default::default();
-        let fresh = || Peer { book, was_member, found, relay, protocol, attempts, seen_at: now };
+        let fresh = || Peer {
+            book_addresses: book,
+            was_member,
+            discovered_addresses: found,
+            relay,
+            protocol,
+            attempts,
+            seen_at: now,
+        };
         Some(self.peers.entry(id).or_insert_with(fresh))
     }
 
-    fn forget(&mut self, now: u64) {
+    fn forget_stale_peers(&mut self, now: u64) {
         let Self { peers, seeds, blocked, .. } = self;
         peers.retain(|id, peer| {
-            peer.book.is_some()
+            peer.book_addresses.is_some()
                 || peer.attempts.waits_until().is_none()
                 || now < peer.seen_at + STRANGER_MS_MAX
                 || blocked.contains(id)
@@ -633,7 +654,7 @@ impl Planner {
         });
     }
 
-    fn all_attempts(&mut self) -> impl Iterator<Item = &mut Attempts> {
+    fn all_attempts(&mut self) -> impl Iterator<Item = &mut DialAttempts> {
         let peers = self.peers.values_mut().map(|peer| &mut peer.attempts);
         peers.chain(self.seeds.iter_mut().map(|seed| &mut seed.attempts))
     }
@@ -646,29 +667,35 @@ impl Peer {
     }
 
     fn addresses(&self) -> Vec<&Multiaddr> {
-        self.found.iter().chain(self.book.iter().flatten()).collect()
+        self.discovered_addresses.iter().chain(self.book_addresses.iter().flatten()).collect()
     }
 
     fn is_linked(&self) -> bool {
-        matches!(self.attempts.progress, Progress::Linked { .. })
+        matches!(self.attempts.progress, DialState::Linked { .. })
     }
 }
 
-impl Attempts {
+impl DialAttempts {
     fn at(at: u64) -> Self {
-        Self { progress: Progress::Waiting { at }, failures: 0, is_displaced: false, last_error: None, logged_at: None }
+        Self {
+            progress: DialState::Waiting { at },
+            failures: 0,
+            is_displaced: false,
+            last_error: None,
+            logged_at: None,
+        }
     }
 
     fn waits_until(&self) -> Option<u64> {
         match self.progress {
-            Progress::Waiting { at } => Some(at),
+            DialState::Waiting { at } => Some(at),
             _ => None,
         }
     }
 
     /// Ensures that a waiting attempt is due no later than `to`.
-    fn hasten(&mut self, to: u64) {
-        if let Progress::Waiting { at } = &mut self.progress {
+    fn bring_forward(&mut self, to: u64) {
+        if let DialState::Waiting { at } = &mut self.progress {
             *at = to.min(*at);
         }
     }

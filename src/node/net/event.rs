@@ -11,7 +11,7 @@ pub use folkmoot_core::engine::LinkId;
 /// never reuses a link id, even after a restart of the transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// [`Handle::addresses`](super::Handle::addresses) has changed.
+    /// [`TransportHandle::addresses`](super::TransportHandle::addresses) has changed.
     Listening,
     /// A link has opened. `address` is the peer's end of the connection. If the peer dialled, the address does not
     /// contain the peer's listening port.

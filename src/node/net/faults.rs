@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::event::Event;
-use super::link_sender::{Closing, ask_to_close};
-use super::shared::Shared;
+use super::link_sender::{CloseRequest, request_close};
+use super::shared::TransportState;
 
 /// When a message arrives, the node reads its file of faults again if the last read is at least this old.
 pub const FAULTS_FILE_AGE_MAX: Duration = Duration::from_millis(20);
@@ -66,7 +66,7 @@ fn ids<'a>(field: &str, texts: impl ExactSizeIterator<Item = &'a String>) -> Res
 /// What the injected faults do to the messages that now arrive from a peer: end the link, drop the messages, or deliver
 /// them, perhaps with a delay.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Fate {
+pub(super) enum FaultAction {
     Blocked,
     Muted,
     /// The delay is zero if the peer has no fault.
@@ -76,20 +76,20 @@ pub(super) enum Fate {
 /// The network faults that a test has currently injected into this transport, and the file, if any, from which they are
 /// reloaded.
 #[derive(Debug)]
-pub(super) struct Injected {
+pub(super) struct FaultInjector {
     /// False if there is neither a fault nor a file. The links then take no lock.
     is_active: AtomicBool,
     state: Mutex<(LinkFaults, Option<FaultsFile>)>,
 }
 
-impl Injected {
+impl FaultInjector {
     pub fn new(path: Option<PathBuf>) -> Self {
         let file = path.map(|path| FaultsFile { path, bytes: Vec::new(), read_at: Instant::now() });
         Self { is_active: AtomicBool::new(file.is_some()), state: Mutex::new((LinkFaults::default(), file)) }
     }
 
     /// Reads the file, if there is one, and then changes the faults.
-    pub fn change(&self, shared: &Shared, change: impl FnOnce(&mut LinkFaults)) {
+    pub fn change(&self, shared: &TransportState, change: impl FnOnce(&mut LinkFaults)) {
         let (faults, file) = &mut *self.state.lock();
         let mut new = file.as_mut().and_then(FaultsFile::read_if_changed).unwrap_or_else(|| faults.clone());
         change(&mut new);
@@ -97,9 +97,9 @@ impl Injected {
         replace(faults, new, shared);
     }
 
-    pub fn fate(&self, shared: &Shared, peer: &NodeId) -> Fate {
+    pub fn action_for(&self, shared: &TransportState, peer: &NodeId) -> FaultAction {
         if !self.is_active.load(Ordering::SeqCst) {
-            return Fate::Delivered(Duration::ZERO);
+            return FaultAction::Delivered(Duration::ZERO);
         }
         let (faults, file) = &mut *self.state.lock();
         let due = file.as_mut().filter(|file| file.read_at.elapsed() >= FAULTS_FILE_AGE_MAX);
@@ -107,21 +107,21 @@ impl Injected {
             replace(faults, new, shared);
         }
         if faults.blocked.contains(peer) {
-            Fate::Blocked
+            FaultAction::Blocked
         } else if faults.muted.contains(peer) {
-            Fate::Muted
+            FaultAction::Muted
         } else {
             let delay = faults.delays.get(peer).copied().unwrap_or_default();
-            Fate::Delivered(delay.min(Duration::from_millis(DELAY_MS_MAX)))
+            FaultAction::Delivered(delay.min(Duration::from_millis(DELAY_MS_MAX)))
         }
     }
 }
 
-fn replace(faults: &mut LinkFaults, new: LinkFaults, shared: &Shared) {
+fn replace(faults: &mut LinkFaults, new: LinkFaults, shared: &TransportState) {
     let blocked = new.blocked.iter().map(|peer| (peer, BLOCKED));
     for (peer, reason) in blocked.chain(faults.muted.difference(&new.muted).map(|peer| (peer, UNMUTED))) {
         if let Some(sender) = shared.sender(peer) {
-            ask_to_close(&sender.closing, Closing::Now(reason.to_owned()));
+            request_close(&sender.closing, CloseRequest::Now(reason.to_owned()));
         }
     }
     if new.blocked != faults.blocked {
@@ -153,13 +153,13 @@ impl FaultsFile {
 /// The received messages of one link that an injected delay holds back. They are delivered in order, each when its
 /// delay has passed.
 #[derive(Debug, Default)]
-pub(super) struct Delayed {
+pub(super) struct DelayedMessages {
     /// Each event has its time and its size.
     events: VecDeque<(Instant, usize, Event)>,
     bytes: usize,
 }
 
-impl Delayed {
+impl DelayedMessages {
     pub fn push(&mut self, event: Event, message_bytes: usize, delay: Duration) {
         let bytes = message_bytes + size_of::<(Instant, usize, Event)>();
         self.bytes += bytes;

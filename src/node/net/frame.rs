@@ -15,7 +15,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compress::{CompressOutcome, Compressor, raw_bytes_possible};
+use super::compress::{CompressOutcome, Compressor, decompressed_bytes_max};
 
 /// The maximum payload size of a frame that contains several messages. A larger frame would only delay its first
 /// message.
@@ -23,12 +23,12 @@ pub(super) const FRAME_BYTES: usize = 16 << 10;
 pub(super) const HEADER_BYTES: usize = 5;
 const PREFIX_BYTES: usize = 4;
 const COMPRESSED_HEADER_BYTES: usize = 12;
-const COMPRESSED: u8 = Kind::Compressed as u8;
+const COMPRESSED: u8 = FrameKind::Compressed as u8;
 
 /// The type of a frame, as the flags byte in its header gives it: messages, a piece of a larger frame, or a signal for
 /// flow control.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum FrameKind {
     Plain,
     Compressed,
     /// A part of a frame. Other frames can pass between two pieces.
@@ -40,7 +40,7 @@ pub(super) enum Kind {
     Backlog,
 }
 
-pub(super) fn write_frame(wire: &mut Vec<u8>, kind: Kind, body: &[u8]) {
+pub(super) fn write_frame(wire: &mut Vec<u8>, kind: FrameKind, body: &[u8]) {
     wire.reserve(HEADER_BYTES + body.len());
     wire.extend_from_slice(&(body.len() as u32).to_le_bytes());
     wire.push(kind as u8);
@@ -49,7 +49,7 @@ pub(super) fn write_frame(wire: &mut Vec<u8>, kind: Kind, body: &[u8]) {
 
 /// The reason why a frame is invalid. The peer is disconnected, and nothing of the frame is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Malformed {
+pub(super) enum FrameError {
     #[error("a frame of {bytes} bytes where at most {max} are allowed")]
     FrameTooLarge { bytes: usize, max: usize },
     #[error("a frame with unknown flags {flags:#04x}")]
@@ -74,7 +74,7 @@ pub(super) enum Malformed {
 
 /// Collects messages for one frame at a time.
 #[derive(Debug, Default)]
-pub(super) struct Encoder {
+pub(super) struct FrameEncoder {
     payload: Vec<u8>,
     compressor: Compressor,
 }
@@ -82,14 +82,14 @@ pub(super) struct Encoder {
 /// The sizes of an encoded frame, and whether compression was tried and made it smaller. The traffic statistics add
 /// these up.
 #[derive(Debug)]
-pub(super) struct Encoded {
+pub(super) struct EncodedFrameStats {
     pub wire_bytes: usize,
     pub payload_bytes: usize,
     pub compression_tried: bool,
     pub compression_paid: bool,
 }
 
-impl Encoder {
+impl FrameEncoder {
     /// True if `message` fits into this frame. An empty frame takes any message.
     pub fn has_room(&self, message: &[u8]) -> bool {
         self.payload.is_empty() || self.payload.len() + PREFIX_BYTES + message.len() <= FRAME_BYTES
@@ -102,11 +102,11 @@ impl Encoder {
     }
 
     /// Appends a frame with the messages that were pushed since the previous call.
-    pub fn finish(&mut self, wire: &mut Vec<u8>) -> Encoded {
+    pub fn finish(&mut self, wire: &mut Vec<u8>) -> EncodedFrameStats {
         let payload = std::mem::take(&mut self.payload);
         let start = wire.len();
         let outcome = self.compressor.compress(&payload);
-        if let CompressOutcome::Paid(block) = &outcome {
+        if let CompressOutcome::Compressed(block) = &outcome {
             let length = (COMPRESSED_HEADER_BYTES + block.len()) as u32;
             wire.extend_from_slice(&length.to_le_bytes());
             wire.push(COMPRESSED);
@@ -114,54 +114,54 @@ impl Encoder {
             wire.extend_from_slice(&xxh3_64(&payload).to_le_bytes());
             wire.extend_from_slice(block);
         } else {
-            write_frame(wire, Kind::Plain, &payload);
+            write_frame(wire, FrameKind::Plain, &payload);
         }
-        Encoded {
+        EncodedFrameStats {
             wire_bytes: wire.len() - start,
             payload_bytes: payload.len(),
             compression_tried: outcome != CompressOutcome::Skipped,
-            compression_paid: matches!(outcome, CompressOutcome::Paid(_)),
+            compression_paid: matches!(outcome, CompressOutcome::Compressed(_)),
         }
     }
 }
 
 /// The validated header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Header {
+pub(super) struct FrameHeader {
     /// The number of bytes after the header.
     pub body_bytes: usize,
-    pub kind: Kind,
+    pub kind: FrameKind,
 }
 
-impl Header {
-    pub fn parse(bytes: [u8; HEADER_BYTES], message_bytes_max: usize) -> Result<Self, Malformed> {
+impl FrameHeader {
+    pub fn parse(bytes: [u8; HEADER_BYTES], message_bytes_max: usize) -> Result<Self, FrameError> {
         let [a, b, c, d, flags] = bytes;
         let body_bytes = u32::from_le_bytes([a, b, c, d]) as usize;
         let max = payload_bytes_max(message_bytes_max);
         let (kind, min, max) = match flags {
-            0 => (Kind::Plain, PREFIX_BYTES, max),
-            1 => (Kind::Compressed, COMPRESSED_HEADER_BYTES, max),
-            2 => (Kind::Piece, 1, HEADER_BYTES + max),
-            3 => (Kind::Probe, 0, 0),
-            4 => (Kind::Echo, 0, 0),
-            5 => (Kind::Backlog, 0, 0),
-            _ => return Err(Malformed::Flags { flags }),
+            0 => (FrameKind::Plain, PREFIX_BYTES, max),
+            1 => (FrameKind::Compressed, COMPRESSED_HEADER_BYTES, max),
+            2 => (FrameKind::Piece, 1, HEADER_BYTES + max),
+            3 => (FrameKind::Probe, 0, 0),
+            4 => (FrameKind::Echo, 0, 0),
+            5 => (FrameKind::Backlog, 0, 0),
+            _ => return Err(FrameError::Flags { flags }),
         };
         if body_bytes > max {
-            return Err(Malformed::FrameTooLarge { bytes: body_bytes, max });
+            return Err(FrameError::FrameTooLarge { bytes: body_bytes, max });
         }
         if body_bytes < min {
-            return Err(Malformed::Empty);
+            return Err(FrameError::Empty);
         }
         Ok(Self { body_bytes, kind })
     }
 
     /// The header of the frame in `pieces`, once that frame is complete.
-    pub fn of_pieces(pieces: &[u8], message_bytes_max: usize) -> Result<Option<Self>, Malformed> {
+    pub fn of_pieces(pieces: &[u8], message_bytes_max: usize) -> Result<Option<Self>, FrameError> {
         let Some((head, body)) = pieces.split_first_chunk() else { return Ok(None) };
         let header = Self::parse(*head, message_bytes_max)?;
-        if body.len() > header.body_bytes || !matches!(header.kind, Kind::Plain | Kind::Compressed) {
-            return Err(Malformed::Pieces);
+        if body.len() > header.body_bytes || !matches!(header.kind, FrameKind::Plain | FrameKind::Compressed) {
+            return Err(FrameError::Pieces);
         }
         Ok((body.len() == header.body_bytes).then_some(header))
     }
@@ -173,52 +173,53 @@ fn payload_bytes_max(message_bytes_max: usize) -> usize {
 }
 
 /// Checks all messages of a frame and returns its payload. `scratch` holds the payload if it was compressed.
-pub(super) fn open<'a>(
-    header: Header,
+pub(super) fn decode_payload<'a>(
+    header: FrameHeader,
     body: &'a [u8],
     scratch: &'a mut Vec<u8>,
     message_bytes_max: usize,
-) -> Result<&'a [u8], Malformed> {
-    let payload = if header.kind == Kind::Compressed { decompress(body, scratch, message_bytes_max)? } else { body };
+) -> Result<&'a [u8], FrameError> {
+    let payload =
+        if header.kind == FrameKind::Compressed { decompress(body, scratch, message_bytes_max)? } else { body };
     let mut rest = payload;
     while !rest.is_empty() {
         (_, rest) = split(rest, message_bytes_max)?;
     }
     if payload.is_empty() {
-        return Err(Malformed::Empty);
+        return Err(FrameError::Empty);
     }
     Ok(payload)
 }
 
-fn decompress<'a>(body: &[u8], scratch: &'a mut Vec<u8>, message_bytes_max: usize) -> Result<&'a [u8], Malformed> {
+fn decompress<'a>(body: &[u8], scratch: &'a mut Vec<u8>, message_bytes_max: usize) -> Result<&'a [u8], FrameError> {
     let Some((head, block)) = body.split_first_chunk::<COMPRESSED_HEADER_BYTES>() else {
-        return Err(Malformed::Truncated { beyond: COMPRESSED_HEADER_BYTES - body.len() });
+        return Err(FrameError::Truncated { beyond: COMPRESSED_HEADER_BYTES - body.len() });
     };
     let [a, b, c, d, checksum @ ..] = *head;
     let claimed = u32::from_le_bytes([a, b, c, d]) as usize;
-    if claimed > payload_bytes_max(message_bytes_max) || claimed > raw_bytes_possible(block.len()) {
-        return Err(Malformed::RawLength { claimed });
+    if claimed > payload_bytes_max(message_bytes_max) || claimed > decompressed_bytes_max(block.len()) {
+        return Err(FrameError::RawLength { claimed });
     }
     *scratch = vec![0; claimed];
-    let written = lz4_flex::block::decompress_into(block, scratch).map_err(|_| Malformed::Compression)?;
+    let written = lz4_flex::block::decompress_into(block, scratch).map_err(|_| FrameError::Compression)?;
     if written != claimed {
-        return Err(Malformed::Compression);
+        return Err(FrameError::Compression);
     }
     if xxh3_64(scratch) != u64::from_le_bytes(checksum) {
-        return Err(Malformed::Checksum);
+        return Err(FrameError::Checksum);
     }
     Ok(scratch)
 }
 
-fn split(payload: &[u8], message_bytes_max: usize) -> Result<(&[u8], &[u8]), Malformed> {
+fn split(payload: &[u8], message_bytes_max: usize) -> Result<(&[u8], &[u8]), FrameError> {
     let Some((prefix, rest)) = payload.split_first_chunk::<PREFIX_BYTES>() else {
-        return Err(Malformed::Truncated { beyond: PREFIX_BYTES - payload.len() });
+        return Err(FrameError::Truncated { beyond: PREFIX_BYTES - payload.len() });
     };
     let bytes = u32::from_le_bytes(*prefix) as usize;
     if bytes > message_bytes_max {
-        return Err(Malformed::MessageTooLarge { bytes, max: message_bytes_max });
+        return Err(FrameError::MessageTooLarge { bytes, max: message_bytes_max });
     }
-    rest.split_at_checked(bytes).ok_or(Malformed::Truncated { beyond: bytes.saturating_sub(rest.len()) })
+    rest.split_at_checked(bytes).ok_or(FrameError::Truncated { beyond: bytes.saturating_sub(rest.len()) })
 }
 
 /// The messages of a payload, in the order they were sent. The iterator stops at the first malformed message.
@@ -238,19 +239,19 @@ mod tests {
 
     const MAX: usize = 1 << 20;
 
-    fn decode(wire: &[u8]) -> Result<Vec<Vec<u8>>, Malformed> {
-        let (head, body) = wire.split_first_chunk().ok_or(Malformed::Truncated { beyond: 0 })?;
-        let header = Header::parse(*head, MAX)?;
-        let body = body.get(..header.body_bytes).ok_or(Malformed::Truncated { beyond: 0 })?;
+    fn decode(wire: &[u8]) -> Result<Vec<Vec<u8>>, FrameError> {
+        let (head, body) = wire.split_first_chunk().ok_or(FrameError::Truncated { beyond: 0 })?;
+        let header = FrameHeader::parse(*head, MAX)?;
+        let body = body.get(..header.body_bytes).ok_or(FrameError::Truncated { beyond: 0 })?;
         let mut scratch = Vec::new();
-        let decoded = messages(open(header, body, &mut scratch, MAX)?, MAX).map(<[u8]>::to_vec).collect();
+        let decoded = messages(decode_payload(header, body, &mut scratch, MAX)?, MAX).map(<[u8]>::to_vec).collect();
         // The allocated memory depends on the actual size of the body, not on the claimed length.
-        assert!(scratch.capacity() <= raw_bytes_possible(body.len()));
+        assert!(scratch.capacity() <= decompressed_bytes_max(body.len()));
         Ok(decoded)
     }
 
     fn encode(messages: &[Vec<u8>]) -> Vec<u8> {
-        let mut encoder = Encoder::default();
+        let mut encoder = FrameEncoder::default();
         messages.iter().for_each(|message| encoder.push(message));
         let mut wire = Vec::new();
         encoder.finish(&mut wire);
@@ -269,15 +270,15 @@ mod tests {
         let mut damaged = encode(&[vec![7; 4_000]]);
         damaged[HEADER_BYTES + 5] ^= 1;
         let cases = [
-            (frame(u32::MAX, 0, &[]), Malformed::FrameTooLarge { bytes: u32::MAX as usize, max: MAX + 4 }),
-            (frame(4, 6, &[0; 4]), Malformed::Flags { flags: 6 }),
-            (frame(4, 3, &[0; 4]), Malformed::FrameTooLarge { bytes: 4, max: 0 }),
-            (frame(0, 0, &[]), Malformed::Empty),
-            (frame(4, 0, &u32::MAX.to_le_bytes()), Malformed::MessageTooLarge { bytes: u32::MAX as usize, max: MAX }),
-            (frame(4, 0, &9u32.to_le_bytes()), Malformed::Truncated { beyond: 9 }),
-            (frame(6, 0, &[0; 6]), Malformed::Truncated { beyond: 2 }),
-            (frame(16, 1, &bomb), Malformed::RawLength { claimed: 1 << 19 }),
-            (damaged, Malformed::Checksum),
+            (frame(u32::MAX, 0, &[]), FrameError::FrameTooLarge { bytes: u32::MAX as usize, max: MAX + 4 }),
+            (frame(4, 6, &[0; 4]), FrameError::Flags { flags: 6 }),
+            (frame(4, 3, &[0; 4]), FrameError::FrameTooLarge { bytes: 4, max: 0 }),
+            (frame(0, 0, &[]), FrameError::Empty),
+            (frame(4, 0, &u32::MAX.to_le_bytes()), FrameError::MessageTooLarge { bytes: u32::MAX as usize, max: MAX }),
+            (frame(4, 0, &9u32.to_le_bytes()), FrameError::Truncated { beyond: 9 }),
+            (frame(6, 0, &[0; 6]), FrameError::Truncated { beyond: 2 }),
+            (frame(16, 1, &bomb), FrameError::RawLength { claimed: 1 << 19 }),
+            (damaged, FrameError::Checksum),
         ];
         for (wire, expected) in cases {
             assert_eq!(decode(&wire), Err(expected));
@@ -287,16 +288,16 @@ mod tests {
     #[test]
     fn pieces_must_form_exactly_one_frame_of_messages() {
         let mut wire = encode(&[vec![1, 2, 3]]);
-        assert!((0..wire.len()).all(|end| Header::of_pieces(&wire[..end], MAX) == Ok(None)));
-        assert_eq!(Header::of_pieces(&wire, MAX), Ok(Some(Header { body_bytes: 7, kind: Kind::Plain })));
-        assert_eq!(Header::of_pieces(&[&wire[..], &[0]].concat(), MAX), Err(Malformed::Pieces));
-        wire[4] = Kind::Piece as u8;
-        assert_eq!(Header::of_pieces(&wire, MAX), Err(Malformed::Pieces));
+        assert!((0..wire.len()).all(|end| FrameHeader::of_pieces(&wire[..end], MAX) == Ok(None)));
+        assert_eq!(FrameHeader::of_pieces(&wire, MAX), Ok(Some(FrameHeader { body_bytes: 7, kind: FrameKind::Plain })));
+        assert_eq!(FrameHeader::of_pieces(&[&wire[..], &[0]].concat(), MAX), Err(FrameError::Pieces));
+        wire[4] = FrameKind::Piece as u8;
+        assert_eq!(FrameHeader::of_pieces(&wire, MAX), Err(FrameError::Pieces));
     }
 
     #[test]
     fn a_frame_takes_any_first_message_and_then_only_what_fits() {
-        let mut encoder = Encoder::default();
+        let mut encoder = FrameEncoder::default();
         assert!(encoder.has_room(&[0; MAX]));
         encoder.push(&[0; 10_000]);
         assert!(encoder.has_room(&[0; 6_000]));

@@ -9,14 +9,14 @@ use folkmoot_core::engine::message::{Lane, Reachability};
 use tokio::sync::watch;
 
 use super::address;
-use super::claim::Claimed;
+use super::claim::LatestClaim;
 use super::event::{LinkId, PeerInfo, PeerState};
 use super::faults::LinkFaults;
-use super::link_sender::{Closing, LinkSender, MESSAGE_BYTES, ask_to_close};
+use super::link_sender::{CloseRequest, LinkSender, MESSAGE_BYTES, request_close};
 use super::nat::routes::RelayRank;
 use super::network_keys::{NetworkKeys, SharedKeys};
 use super::protocol::ProtocolMismatch;
-use super::shared::Shared;
+use super::shared::TransportState;
 use super::statistics::Statistics;
 
 /// The node's handle to the running transport. With it, the node sends messages, closes links, says which peers to
@@ -25,8 +25,8 @@ use super::statistics::Statistics;
 /// A handle is cheap to clone. All its methods except `shutdown` return at once. The transport stops when the receiver
 /// of its events is dropped, not when the handles are dropped.
 #[derive(Debug, Clone)]
-pub struct Handle {
-    pub(super) shared: Arc<Shared>,
+pub struct TransportHandle {
+    pub(super) shared: Arc<TransportState>,
     pub(super) stopped: watch::Receiver<bool>,
 }
 
@@ -59,19 +59,19 @@ pub enum SendError {
     },
 }
 
-impl Handle {
+impl TransportHandle {
     /// This node's own id.
-    pub fn local(&self) -> NodeId {
+    pub fn local_id(&self) -> NodeId {
         self.shared.local
     }
 
     /// Queues a control message.
     pub fn send(&self, peer: NodeId, link: LinkId, message: impl Into<Arc<[u8]>>) -> Result<(), SendError> {
-        self.send_in(Lane::Control, peer, link, message.into())
+        self.send_in_lane(Lane::Control, peer, link, message.into())
     }
 
     /// Queues a message in a lane. A shared message goes to many peers without a copy.
-    pub fn send_in(&self, lane: Lane, peer: NodeId, link: LinkId, message: Arc<[u8]>) -> Result<(), SendError> {
+    pub fn send_in_lane(&self, lane: Lane, peer: NodeId, link: LinkId, message: Arc<[u8]>) -> Result<(), SendError> {
         let max = self.shared.config.limits.message_bytes_max;
         if message.len() > max {
             return Err(SendError::TooLarge { bytes: message.len(), max });
@@ -81,7 +81,7 @@ impl Handle {
         let bytes = message.len() + MESSAGE_BYTES;
         let sent = sender.push(peer, lane, message);
         match &sent {
-            Ok(()) => self.keep_budget(bytes),
+            Ok(()) => self.enforce_queue_budget(bytes),
             Err(SendError::QueueFull { queued, .. }) => {
                 self.close_slow(peer, &sender, format!("{queued} bytes waited for the peer, which is too slow"));
             }
@@ -92,7 +92,7 @@ impl Handle {
 
     /// Closes the links with the longest queues until all queues fit into their budget. It adds up the queues only when
     /// the bytes that were queued since the last count could exceed the budget.
-    fn keep_budget(&self, added: usize) {
+    fn enforce_queue_budget(&self, added: usize) {
         let max = self.shared.config.limits.queues_bytes_max;
         let mut total = self.shared.queued_bytes_bound.lock();
         *total += added;
@@ -114,25 +114,25 @@ impl Handle {
     }
 
     fn close_slow(&self, peer: NodeId, sender: &LinkSender, reason: String) {
-        self.shared.close(peer, sender.link);
+        self.shared.unregister_link(peer, sender.link);
         self.shared.counters.queue_overflows.add(1);
-        ask_to_close(&sender.closing, Closing::Now(reason));
+        request_close(&sender.closing, CloseRequest::Now(reason));
     }
 
     /// Closes a link, and also its connection, which may be dead. `LinkDown` follows. A peer that this node wants is
     /// dialled again at once, unless the link was new. Does nothing if the link has ended.
     pub fn close(&self, peer: NodeId, link: LinkId, reason: &str) {
         if let Some(sender) = self.shared.sender(&peer).filter(|sender| sender.link == link) {
-            ask_to_close(&sender.closing, Closing::Now(reason.to_owned()));
+            request_close(&sender.closing, CloseRequest::Now(reason.to_owned()));
         }
     }
 
     /// Replaces the address book, which maps peers to their multiaddrs. This node never gives up dialling these peers.
     /// A peer needs no address in the book, because this node also tries the addresses that it discovers. Invalid
     /// addresses are ignored.
-    pub fn set_book(&self, peers: BTreeMap<NodeId, Vec<String>>) {
+    pub fn set_address_book(&self, peers: BTreeMap<NodeId, Vec<String>>) {
         // The node calls this for each change of a member's document, and hardly any of them changes an address.
-        let mut known = self.shared.book.lock();
+        let mut known = self.shared.address_book.lock();
         known.retain(|peer, (texts, _)| peers.get(peer) == Some(&*texts));
         for (peer, texts) in peers {
             known.entry(peer).or_insert_with(|| {
@@ -143,26 +143,26 @@ impl Handle {
                         None
                     }
                 });
-                let addresses = address::worth_dialling(parsed, None);
+                let addresses = address::filter_dialable(parsed, None);
                 (texts, addresses)
             });
         }
         let book = known.iter().map(|(peer, (_, addresses))| (*peer, addresses.clone())).collect();
-        self.shared.planner.lock().set_book(book, self.shared.now_ms());
+        self.shared.planner.lock().set_address_book(book, self.shared.now_ms());
         self.shared.wake.notify_one();
     }
 
     /// Sets the members that this node normally does not dial. It dials them only while it has no link to any peer.
     /// They can still connect to this node.
-    pub fn set_spared(&self, peers: BTreeSet<NodeId>) {
-        self.shared.planner.lock().set_spared(peers);
+    pub fn set_passive_members(&self, peers: BTreeSet<NodeId>) {
+        self.shared.planner.lock().set_passive_members(peers);
         self.shared.wake.notify_one();
     }
 
     /// Drops the addresses and the counters of nodes that can never be members again.
-    pub fn forget(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
+    pub fn forget_nodes(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
         self.shared.planner.lock().forget_nodes(is_forgotten);
-        self.shared.forget(is_forgotten);
+        self.shared.forget_nodes(is_forgotten);
     }
 
     /// Replaces the set of blocked peers. Their connections are closed at once, and new connections are refused in both
@@ -207,13 +207,13 @@ impl Handle {
     }
 
     /// Follows the claims that other hosts send to the addresses of this node.
-    pub fn claims(&self) -> watch::Receiver<Claimed> {
-        self.shared.claimed.subscribe()
+    pub fn subscribe_claims(&self) -> watch::Receiver<LatestClaim> {
+        self.shared.latest_claim.subscribe()
     }
 
     /// Turns urgent mode on or off. In this mode, a failed dial is retried within 1 s, or 10 s after hours. The node
     /// uses the mode while it knows of a partition.
-    pub fn urgent(&self, urgent: bool) {
+    pub fn set_urgent(&self, urgent: bool) {
         self.shared.planner.lock().set_urgent(urgent, self.shared.now_ms());
         self.shared.wake.notify_one();
     }
@@ -235,12 +235,12 @@ impl Handle {
     }
 
     /// True if the configuration names the addresses that others should dial.
-    pub fn advertises(&self) -> bool {
+    pub fn has_advertised_addresses(&self) -> bool {
         !self.shared.config.advertise.is_empty()
     }
 
     /// Follows whether the peers can dial this node.
-    pub fn reachability(&self) -> watch::Receiver<Reachability> {
+    pub fn subscribe_reachability(&self) -> watch::Receiver<Reachability> {
         self.shared.reachability.subscribe()
     }
 
@@ -255,8 +255,8 @@ impl Handle {
 
     /// Sets the members that a voter reaches, although this node does not. This node connects to them through a relay,
     /// even if it is not behind a NAT.
-    pub fn set_hidden(&self, members: BTreeSet<NodeId>) {
-        let mut known = self.shared.hidden.lock();
+    pub fn set_relay_only_members(&self, members: BTreeSet<NodeId>) {
+        let mut known = self.shared.relay_only_members.lock();
         if *known != members {
             *known = members;
             self.shared.wake.notify_one();
@@ -268,7 +268,7 @@ impl Handle {
         let mut peers = self.shared.planner.lock().peers();
         for info in &mut peers {
             info.version = self.shared.version(&info.peer);
-            let Some((traffic, sender)) = self.shared.seen(&info.peer) else { continue };
+            let Some((traffic, sender)) = self.shared.traffic_and_sender(&info.peer) else { continue };
             info.bytes_in = traffic.bytes_in.get();
             info.bytes_out = traffic.bytes_out.get();
             match sender {
@@ -290,8 +290,8 @@ impl Handle {
     }
 
     /// The addresses where this node tries to join. If the last attempt at an address failed, its error is included.
-    pub fn seeds(&self) -> Vec<(String, Option<String>)> {
-        self.shared.planner.lock().seeds()
+    pub fn seed_errors(&self) -> Vec<(String, Option<String>)> {
+        self.shared.planner.lock().seed_errors()
     }
 
     /// The peers that had no protocol version in common with this node at their last connection.
@@ -305,7 +305,7 @@ impl Handle {
     }
 
     /// The number of connections to peers that are not members, and its limit.
-    pub(crate) fn strangers(&self) -> (usize, usize) {
+    pub(crate) fn stranger_usage(&self) -> (usize, usize) {
         (self.shared.strangers.load(Relaxed), self.shared.config.limits.strangers_max)
     }
 
@@ -320,7 +320,7 @@ impl Handle {
         let _ = self.begin_shutdown().wait_for(|stopped| *stopped).await;
     }
 
-    /// Like [`Handle::shutdown`], without waiting. The result becomes true when the transport has ended.
+    /// Like [`TransportHandle::shutdown`], without waiting. The result becomes true when the transport has ended.
     pub fn begin_shutdown(&self) -> watch::Receiver<bool> {
         self.shared.stop.store(true, Relaxed);
         self.shared.wake.notify_one();

@@ -19,23 +19,23 @@ use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportE
 use tokio::sync::oneshot;
 
 use super::address::ip;
-use super::shared::Shared;
+use super::shared::TransportState;
 
 /// A wrapper around a libp2p transport that limits the concurrent incoming handshakes. It ends those that exceed
-/// [`Shared::handshakes_max`], and passes everything else on to `inner`.
-pub(super) struct Limited<O> {
+/// [`TransportState::handshakes_max`], and passes everything else on to `inner`.
+pub(super) struct HandshakeLimiter<O> {
     inner: Boxed<O>,
     running: Handshakes,
-    shared: Arc<Shared>,
+    shared: Arc<TransportState>,
 }
 
-impl<O> Limited<O> {
-    pub fn new(inner: Boxed<O>, shared: Arc<Shared>) -> Self {
+impl<O> HandshakeLimiter<O> {
+    pub fn new(inner: Boxed<O>, shared: Arc<TransportState>) -> Self {
         Self { inner, running: Handshakes::default(), shared }
     }
 }
 
-impl<O: Send + 'static> Transport for Limited<O> {
+impl<O: Send + 'static> Transport for HandshakeLimiter<O> {
     type Output = O;
     type Error = io::Error;
     type ListenerUpgrade = BoxFuture<'static, io::Result<O>>;

@@ -22,7 +22,7 @@ use futures::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::{Stream, StreamProtocol};
 
-use super::protocol::{OFFER_BYTES, ProtocolMismatch, Protocols};
+use super::protocol::{OFFER_BYTES, ProtocolMismatch, ProtocolRange};
 
 /// The libp2p protocol name of a link. It has no version, because if libp2p refused a name, neither node would learn
 /// the versions of the other.
@@ -33,18 +33,18 @@ const HELLO_BYTES: usize = 24;
 pub(super) const GREETING_MAX: Duration = Duration::from_secs(5);
 
 /// A random name for a link, chosen by the opener and known to both ends. 0 stands for no link.
-pub(super) type Nonce = u64;
+pub(super) type LinkNonce = u64;
 
 /// A message of the greeting in which two nodes agree whether a new stream becomes their link, or their current link
 /// stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hello {
     /// From the opener: `nonce` names the new link, and `current` names the link that it would replace.
-    Open { nonce: Nonce, current: Nonce },
+    Open { nonce: LinkNonce, current: LinkNonce },
     /// From the acceptor: the new link replaces the old one.
-    Accept { nonce: Nonce },
+    Accept { nonce: LinkNonce },
     /// From the acceptor: the old link stays.
-    Keep { nonce: Nonce },
+    Keep { nonce: LinkNonce },
 }
 
 impl Hello {
@@ -81,7 +81,7 @@ impl Hello {
     }
 
     /// The acceptor's answer to `Open`. `my_current` names the acceptor's open link with that peer, if there is one.
-    pub fn answer(nonce: Nonce, their_current: Nonce, my_current: Option<Nonce>) -> Self {
+    pub fn answer(nonce: LinkNonce, their_current: LinkNonce, my_current: Option<LinkNonce>) -> Self {
         match my_current {
             Some(mine) if mine == their_current => Self::Keep { nonce },
             _ => Self::Accept { nonce },
@@ -98,22 +98,22 @@ impl Hello {
 /// other end. It does not report on which connection a stream arrived. It drops streams that are not accepted quickly.
 /// It also never frees the senders of closed connections.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Greet {
-    pub protocols: Protocols,
-    pub nonce: Nonce,
-    pub current: Nonce,
+pub(super) struct GreetingUpgrade {
+    pub protocols: ProtocolRange,
+    pub nonce: LinkNonce,
+    pub current: LinkNonce,
 }
 
 /// The outcome of the greeting on a new stream: the peer's valid message with the agreed protocol version, no common
 /// version, or invalid bytes.
 #[derive(Debug)]
-pub(super) enum Greeting {
+pub(super) enum GreetingOutcome {
     Valid { stream: Stream, hello: Hello, protocol: u16 },
     Incompatible(ProtocolMismatch),
     Malformed,
 }
 
-impl UpgradeInfo for Greet {
+impl UpgradeInfo for GreetingUpgrade {
     type Info = StreamProtocol;
     type InfoIter = Once<StreamProtocol>;
 
@@ -122,24 +122,24 @@ impl UpgradeInfo for Greet {
     }
 }
 
-impl InboundUpgrade<Stream> for Greet {
-    type Output = Greeting;
+impl InboundUpgrade<Stream> for GreetingUpgrade {
+    type Output = GreetingOutcome;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Greeting>>;
+    type Future = BoxFuture<'static, io::Result<GreetingOutcome>>;
 
     fn upgrade_inbound(self, mut stream: Stream, _: StreamProtocol) -> Self::Future {
         async move {
             stream.write_all(&self.protocols.to_bytes()).await?;
-            hear(stream, self.protocols, |hello| matches!(hello, Hello::Open { .. })).await
+            read_greeting(stream, self.protocols, |hello| matches!(hello, Hello::Open { .. })).await
         }
         .boxed()
     }
 }
 
-impl OutboundUpgrade<Stream> for Greet {
-    type Output = Greeting;
+impl OutboundUpgrade<Stream> for GreetingUpgrade {
+    type Output = GreetingOutcome;
     type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Greeting>>;
+    type Future = BoxFuture<'static, io::Result<GreetingOutcome>>;
 
     fn upgrade_outbound(self, mut stream: Stream, _: StreamProtocol) -> Self::Future {
         let Self { protocols, nonce, current } = self;
@@ -147,29 +147,33 @@ impl OutboundUpgrade<Stream> for Greet {
         async move {
             let greeting = [protocols.to_bytes(), Hello::Open { nonce, current }.to_bytes().to_vec()].concat();
             stream.write_all(&greeting).await?;
-            hear(stream, protocols, |hello| answers.contains(hello)).await
+            read_greeting(stream, protocols, |hello| answers.contains(hello)).await
         }
         .boxed()
     }
 }
 
-async fn hear(mut stream: Stream, ours: Protocols, is_valid: impl Fn(&Hello) -> bool) -> io::Result<Greeting> {
+async fn read_greeting(
+    mut stream: Stream,
+    ours: ProtocolRange,
+    is_valid: impl Fn(&Hello) -> bool,
+) -> io::Result<GreetingOutcome> {
     stream.flush().await?;
     let mut offer = [0; OFFER_BYTES];
     stream.read_exact(&mut offer).await?;
-    let protocol = match Protocols::parse(offer).map(|theirs| ours.negotiate(theirs)) {
+    let protocol = match ProtocolRange::parse(offer).map(|theirs| ours.negotiate(theirs)) {
         Some(Ok(protocol)) => protocol,
         Some(Err(mismatch)) => {
             // Dropping an open stream resets it, and the peer might not get our offer.
             let _ = stream.close().await;
-            return Ok(Greeting::Incompatible(mismatch));
+            return Ok(GreetingOutcome::Incompatible(mismatch));
         }
-        None => return Ok(Greeting::Malformed),
+        None => return Ok(GreetingOutcome::Malformed),
     };
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes).await?;
     let hello = Hello::parse(&bytes).filter(is_valid);
-    Ok(hello.map_or(Greeting::Malformed, |hello| Greeting::Valid { stream, hello, protocol }))
+    Ok(hello.map_or(GreetingOutcome::Malformed, |hello| GreetingOutcome::Valid { stream, hello, protocol }))
 }
 
 #[cfg(test)]

@@ -10,12 +10,12 @@ use super::event::Event;
 const EVENT_BYTES: usize = 128;
 
 /// An event and a permit. The permit reserves space in the inbox until the node receives the event.
-type Waiting = (Event, Option<OwnedSemaphorePermit>);
+type QueuedEvent = (Event, Option<OwnedSemaphorePermit>);
 
 /// The sending end of the bounded channel on which the links pass their events to the node.
 #[derive(Debug)]
-pub(super) struct Inbox {
-    sender: mpsc::Sender<Waiting>,
+pub(super) struct EventSender {
+    sender: mpsc::Sender<QueuedEvent>,
     free_bytes: Arc<Semaphore>,
     bytes_max: usize,
 }
@@ -23,11 +23,11 @@ pub(super) struct Inbox {
 /// The receiving end of the transport's event channel. The node reads received messages and the changes of its links
 /// from it.
 #[derive(Debug)]
-pub struct Events {
-    pub(super) receiver: mpsc::Receiver<Waiting>,
+pub struct EventReceiver {
+    pub(super) receiver: mpsc::Receiver<QueuedEvent>,
 }
 
-impl Events {
+impl EventReceiver {
     /// The next event. Returns `None` after the transport has stopped.
     pub async fn recv(&mut self) -> Option<Event> {
         self.receiver.recv().await.map(|(event, _)| event)
@@ -36,18 +36,18 @@ impl Events {
 
 /// The error that an event cannot be queued, because the node has dropped the receiving end of the event channel.
 #[derive(Debug)]
-pub(super) struct Closed;
+pub(super) struct InboxClosed;
 
-impl Inbox {
-    pub fn new(events_max: usize, bytes_max: usize) -> (Self, Events) {
+impl EventSender {
+    pub fn new(events_max: usize, bytes_max: usize) -> (Self, EventReceiver) {
         let (sender, receiver) = mpsc::channel(events_max);
         let bytes_max = bytes_max.min(u32::MAX as usize);
-        (Self { sender, free_bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max }, Events { receiver })
+        (Self { sender, free_bytes: Arc::new(Semaphore::new(bytes_max)), bytes_max }, EventReceiver { receiver })
     }
 
     /// Queues the event, and waits if the inbox is full. If the future is dropped, the event is lost. The other events
     /// keep their order.
-    pub async fn push(&self, event: Event) -> Result<(), Closed> {
+    pub async fn push(&self, event: Event) -> Result<(), InboxClosed> {
         let size = match &event {
             Event::Message { bytes, .. } => EVENT_BYTES + bytes.len(),
             _ => EVENT_BYTES,
@@ -56,10 +56,10 @@ impl Inbox {
         let size = size.min(self.bytes_max) as u32;
         let taken = tokio::select! {
             biased;
-            taken = self.free_bytes.clone().acquire_many_owned(size) => taken.map_err(|_| Closed)?,
-            () = self.closed() => return Err(Closed),
+            taken = self.free_bytes.clone().acquire_many_owned(size) => taken.map_err(|_| InboxClosed)?,
+            () = self.closed() => return Err(InboxClosed),
         };
-        self.sender.send((event, Some(taken))).await.map_err(|_| Closed)
+        self.sender.send((event, Some(taken))).await.map_err(|_| InboxClosed)
     }
 
     /// Queues a small event without waiting, and ignores the limit on bytes. Returns false if the inbox is full or
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_inbox_waits_for_the_reader_and_goes_on() {
-        let (inbox, mut events) = Inbox::new(100, 10_000);
+        let (inbox, mut events) = EventSender::new(100, 10_000);
         for _ in 0..10 {
             inbox.push(message(1_000 - EVENT_BYTES)).await.unwrap();
         }
@@ -99,7 +99,7 @@ mod tests {
 
     #[tokio::test]
     async fn one_message_larger_than_the_bound_still_passes() {
-        let (inbox, mut events) = Inbox::new(100, 10);
+        let (inbox, mut events) = EventSender::new(100, 10);
         inbox.push(message(1_000)).await.unwrap();
         assert!(inbox.push(message(1)).now_or_never().is_none());
         events.recv().await.unwrap();
@@ -108,7 +108,7 @@ mod tests {
 
     #[tokio::test]
     async fn events_are_bounded_too() {
-        let (inbox, _events) = Inbox::new(2, 1 << 20);
+        let (inbox, _events) = EventSender::new(2, 1 << 20);
         assert!(inbox.try_push(message(0)));
         assert!(inbox.try_push(message(0)));
         assert!(!inbox.try_push(message(0)));

@@ -23,14 +23,14 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::event::{Event, LinkId};
-use super::faults::{BLOCKED, Delayed, Fate, UNMUTED};
-use super::frame::{self, HEADER_BYTES, Header, Kind, write_frame};
+use super::faults::{BLOCKED, DelayedMessages, FaultAction, UNMUTED};
+use super::frame::{self, FrameHeader, FrameKind, HEADER_BYTES, write_frame};
 use super::hello::{GREETING_MAX, Hello};
-use super::inbox::{Closed, Inbox};
-use super::link_sender::{Closing, LinkSender, Queued};
-use super::outbox::Outbox;
-use super::shared::Shared;
-use super::window::Turn;
+use super::inbox::{EventSender, InboxClosed};
+use super::link_sender::{CloseRequest, LinkSender, QueuedMessage};
+use super::outbox::FrameScheduler;
+use super::shared::TransportState;
+use super::window::SendAction;
 
 /// The reader takes at most this many bytes from the stream at once. The multiplexer passes on no more than that.
 const READ_BYTES: usize = 16 << 10;
@@ -41,14 +41,14 @@ const PROBES_MAX: usize = 4_096;
 const CLOSED: &str = "the peer closed the link";
 
 /// The context that the tasks of all links share: the transport's state, the channels on which they report, and the
-/// signal that closes them. Each restart of the transport creates a new `Run`.
+/// signal that closes them. Each restart of the transport creates a new `LinkTaskContext`.
 #[derive(Debug, Clone)]
-pub(super) struct Run {
-    pub shared: Arc<Shared>,
-    pub inbox: Arc<Inbox>,
-    pub ended: mpsc::Sender<Ended>,
+pub(super) struct LinkTaskContext {
+    pub shared: Arc<TransportState>,
+    pub inbox: Arc<EventSender>,
+    pub ended: mpsc::Sender<EndedLink>,
     /// Ends every link of the run.
-    pub closing: watch::Receiver<Closing>,
+    pub closing: watch::Receiver<CloseRequest>,
     /// Each link holds a clone until it has reported its end. This lets the supervisor wait for all links.
     pub _alive: mpsc::Sender<()>,
 }
@@ -56,7 +56,7 @@ pub(super) struct Run {
 /// Everything that is needed to start a link: the stream that both nodes have agreed to use for it, the peer, and the
 /// protocol version.
 #[derive(Debug)]
-pub(super) struct Start {
+pub(super) struct LinkSetup {
     pub peer: NodeId,
     pub address: String,
     pub stream: Stream,
@@ -68,53 +68,53 @@ pub(super) struct Start {
 }
 
 /// Tells the swarm loop that a link has ended.
-pub(super) type Ended = (NodeId, LinkId, End);
+pub(super) type EndedLink = (NodeId, LinkId, LinkEndReason);
 
 /// How a link ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct End {
+pub(super) struct LinkEndReason {
     pub reason: String,
     /// True if the peer violated the protocol. In that case, the connection is closed together with the link.
     pub hostile: bool,
 }
 
-impl End {
+impl LinkEndReason {
     fn plain(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), hostile: false }
     }
 }
 
 /// Starts a link. Its task ends after `LinkDown` was reported.
-pub(super) fn spawn(start: Start, run: Run) -> (Arc<LinkSender>, JoinHandle<()>) {
+pub(super) fn spawn(start: LinkSetup, run: LinkTaskContext) -> (Arc<LinkSender>, JoinHandle<()>) {
     let shared = &run.shared;
     let traffic = shared.traffic(start.peer);
-    let (sender, queue) = LinkSender::new(shared.next_link(), traffic, shared.config.limits.queue_bytes_max);
+    let (sender, queue) = LinkSender::new(shared.new_link_id(), traffic, shared.config.limits.queue_bytes_max);
     let sender = Arc::new(sender);
-    let task = tokio::spawn(watch_over(start, run, sender.clone(), queue));
+    let task = tokio::spawn(supervise_link(start, run, sender.clone(), queue));
     (sender, task)
 }
 
-type Queue = mpsc::UnboundedReceiver<Queued>;
+type Queue = mpsc::UnboundedReceiver<QueuedMessage>;
 
-async fn watch_over(start: Start, run: Run, sender: Arc<LinkSender>, queue: Queue) {
+async fn supervise_link(start: LinkSetup, run: LinkTaskContext, sender: Arc<LinkSender>, queue: Queue) {
     let peer = start.peer;
     let link = sender.link;
-    let end = match AssertUnwindSafe(live(start, &run, &sender, queue)).catch_unwind().await {
+    let end = match AssertUnwindSafe(run_link(start, &run, &sender, queue)).catch_unwind().await {
         Ok(end) => end,
         // Without these reports, the link would count as up, and nobody would dial the peer again.
         Err(_) => {
             let reason = "a bug ended the link";
-            run.shared.close(peer, link);
+            run.shared.unregister_link(peer, link);
             let _ = run.inbox.push(Event::LinkDown { peer, link, reason: reason.to_owned() }).await;
-            End::plain(reason)
+            LinkEndReason::plain(reason)
         }
     };
     tracing::debug!(peer = %peer.short(), ?link, reason = %end.reason, "link ended");
     let _ = run.ended.send((peer, link, end)).await;
 }
 
-async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -> End {
-    let Start { peer, address, stream, protocol, greeting, after } = start;
+async fn run_link(start: LinkSetup, run: &LinkTaskContext, sender: &Arc<LinkSender>, queue: Queue) -> LinkEndReason {
+    let LinkSetup { peer, address, stream, protocol, greeting, after } = start;
     if let Some(after) = after {
         let _ = after.await;
     }
@@ -125,20 +125,20 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
             writer.flush().await
         };
         if let Err(error) = within(GREETING_MAX, answer).await {
-            return End::plain(format!("the stream broke before the link was ready: {error}"));
+            return LinkEndReason::plain(format!("the stream broke before the link was ready: {error}"));
         }
     }
     let mut closing = sender.closing.subscribe();
     let mut run_closing = run.closing.clone();
-    if matches!(*closing.borrow(), Closing::Now(_)) || *run_closing.borrow() != Closing::No {
-        return End::plain("the link was closed before it was ready");
+    if matches!(*closing.borrow(), CloseRequest::Now(_)) || *run_closing.borrow() != CloseRequest::No {
+        return LinkEndReason::plain("the link was closed before it was ready");
     }
     let shared = &run.shared;
     let link = sender.link;
-    shared.open(peer, sender.clone());
+    shared.register_link(peer, sender.clone());
     if run.inbox.push(Event::LinkUp { peer, link, address, protocol }).await.is_err() {
-        shared.close(peer, link);
-        return End::plain("the node no longer listens");
+        shared.unregister_link(peer, link);
+        return LinkEndReason::plain("the node no longer listens");
     }
     shared.counters.links_up.add(1);
     let mut tasks = JoinSet::new();
@@ -146,17 +146,17 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
     tasks.spawn(write(writer, queue, sender.clone(), run.clone()));
     let end = tokio::select! {
         Some(end) = tasks.join_next() => {
-            end.unwrap_or_else(|error| End::plain(format!("a bug ended the link: {error}")))
+            end.unwrap_or_else(|error| LinkEndReason::plain(format!("a bug ended the link: {error}")))
         }
-        reason = end_requested(&mut closing) => End::plain(reason),
-        reason = end_requested(&mut run_closing) => End::plain(reason),
+        reason = end_requested(&mut closing) => LinkEndReason::plain(reason),
+        reason = end_requested(&mut run_closing) => LinkEndReason::plain(reason),
     };
-    shared.close(peer, link);
+    shared.unregister_link(peer, link);
     // Stop both tasks before `LinkDown` is reported: no message of the link may follow it.
     tasks.shutdown().await;
     shared.counters.links_down.add(1);
-    let end = match lost_because(sender) {
-        Some(reason) if end.reason != CLOSED && !end.hostile => End::plain(reason),
+    let end = match requested_close_reason(sender) {
+        Some(reason) if end.reason != CLOSED && !end.hostile => LinkEndReason::plain(reason),
         _ => end,
     };
     let _ = run.inbox.push(Event::LinkDown { peer, link, reason: end.reason.clone() }).await;
@@ -165,23 +165,23 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
 
 /// If the link was asked to close, returns the reason given. This reason is more precise than the error of the broken
 /// stream.
-fn lost_because(sender: &LinkSender) -> Option<String> {
+fn requested_close_reason(sender: &LinkSender) -> Option<String> {
     match &*sender.closing.borrow() {
-        Closing::Lost(reason) | Closing::Now(reason) => Some(reason.clone()),
+        CloseRequest::Lost(reason) | CloseRequest::Now(reason) => Some(reason.clone()),
         _ => None,
     }
 }
 
-async fn end_requested(closing: &mut watch::Receiver<Closing>) -> String {
+async fn end_requested(closing: &mut watch::Receiver<CloseRequest>) -> String {
     loop {
         let request = closing.borrow_and_update().clone();
         match request {
-            Closing::Now(reason) => return reason,
-            Closing::Lost(reason) => {
+            CloseRequest::Now(reason) => return reason,
+            CloseRequest::Lost(reason) => {
                 tokio::time::sleep(LOST_GRACE).await;
                 return reason;
             }
-            Closing::No | Closing::Flush => {}
+            CloseRequest::No | CloseRequest::Flush => {}
         }
         if closing.changed().await.is_err() {
             return "the transport ended".to_owned();
@@ -191,65 +191,66 @@ async fn end_requested(closing: &mut watch::Receiver<Closing>) -> String {
 
 /// Reads until the stream ends or the peer violates the protocol. Reading pauses while the inbox is full, so the peer's
 /// writer must wait too.
-async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, run: Run) -> End {
+async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, run: LinkTaskContext) -> LinkEndReason {
     let counters = &run.shared.counters;
     let max = run.shared.config.limits.message_bytes_max;
     let mut reader = BufReader::with_capacity(READ_BYTES, reader);
     let mut pieces = Vec::new();
-    let mut delayed = Delayed::default();
+    let mut delayed = DelayedMessages::default();
     let mut has_dropped = false;
-    let fate = || run.shared.faults.fate(&run.shared, &peer);
+    let fate = || run.shared.faults.action_for(&run.shared, &peer);
     let on_backlog = || {
-        if matches!(fate(), Fate::Delivered(_)) {
+        if matches!(fate(), FaultAction::Delivered(_)) {
             run.inbox.try_push(Event::Backlog { peer, link: sender.link });
         }
     };
-    let lie = |error: frame::Malformed| {
+    let lie = |error: frame::FrameError| {
         run.shared.counters.malformed.add(1);
-        End { reason: format!("the peer sent {error}"), hostile: true }
+        LinkEndReason { reason: format!("the peer sent {error}"), hostile: true }
     };
     loop {
         if deliver_delayed(&mut delayed, &mut reader, &run.inbox).await.is_err() {
-            return End::plain("the node no longer listens");
+            return LinkEndReason::plain("the node no longer listens");
         }
         let mut head = [0; HEADER_BYTES];
         match read_head(&mut reader, &mut head).await {
             Ok(true) => {}
-            Ok(false) => return End::plain(CLOSED),
-            Err(error) => return broke(&error),
+            Ok(false) => return LinkEndReason::plain(CLOSED),
+            Err(error) => return end_from_io_error(&error),
         }
-        let header = match Header::parse(head, max) {
+        let header = match FrameHeader::parse(head, max) {
             Ok(header) => header,
             Err(error) => return lie(error),
         };
         let mut whole = Vec::new();
         let mut scratch = Vec::new();
         let buffer = match header.kind {
-            Kind::Plain | Kind::Compressed => &mut whole,
-            Kind::Piece => &mut pieces,
-            Kind::Backlog => {
+            FrameKind::Plain | FrameKind::Compressed => &mut whole,
+            FrameKind::Piece => &mut pieces,
+            FrameKind::Backlog => {
                 on_backlog();
                 continue;
             }
-            Kind::Probe | Kind::Echo => {
-                let count = if header.kind == Kind::Probe { &sender.signals.probes } else { &sender.signals.echoes };
+            FrameKind::Probe | FrameKind::Echo => {
+                let count =
+                    if header.kind == FrameKind::Probe { &sender.signals.probes } else { &sender.signals.echoes };
                 if count.fetch_add(1, Ordering::Relaxed) >= PROBES_MAX {
-                    return lie(frame::Malformed::Probes);
+                    return lie(frame::FrameError::Probes);
                 }
                 sender.signals.arrived.notify_one();
                 continue;
             }
         };
         if let Err(error) = read_body(&mut reader, buffer, header.body_bytes, on_backlog).await {
-            return broke(&error);
+            return end_from_io_error(&error);
         }
-        let (header, body) = match (header.kind == Kind::Piece).then(|| Header::of_pieces(buffer, max)) {
+        let (header, body) = match (header.kind == FrameKind::Piece).then(|| FrameHeader::of_pieces(buffer, max)) {
             None => (header, &buffer[..]),
             Some(Ok(Some(header))) => (header, &buffer[HEADER_BYTES..]),
             Some(Ok(None)) => continue,
             Some(Err(error)) => return lie(error),
         };
-        let payload = match frame::open(header, body, &mut scratch, max) {
+        let payload = match frame::decode_payload(header, body, &mut scratch, max) {
             Ok(payload) => payload,
             Err(error) => return lie(error),
         };
@@ -257,11 +258,11 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
         counters.bytes_in.add(HEADER_BYTES + body.len());
         counters.payload_bytes_in.add(payload.len());
         let delay = match fate() {
-            Fate::Blocked => return End::plain(BLOCKED),
-            Fate::Muted => None,
+            FaultAction::Blocked => return LinkEndReason::plain(BLOCKED),
+            FaultAction::Muted => None,
             // A link must not deliver messages after a gap, so it ends once it has dropped some.
-            Fate::Delivered(_) if has_dropped => return End::plain(UNMUTED),
-            Fate::Delivered(delay) => Some(delay),
+            FaultAction::Delivered(_) if has_dropped => return LinkEndReason::plain(UNMUTED),
+            FaultAction::Delivered(delay) => Some(delay),
         };
         has_dropped = delay.is_none();
         for message in frame::messages(payload, max) {
@@ -272,7 +273,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             if !delay.is_zero() || delayed.next_due().is_some() {
                 delayed.push(event, message.len(), delay);
             } else if run.inbox.push(event).await.is_err() {
-                return End::plain("the node no longer listens");
+                return LinkEndReason::plain("the node no longer listens");
             }
         }
         *buffer = Vec::new();
@@ -281,10 +282,10 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
 
 /// Delivers each delayed message at its time. Returns when none is left, or when there is more to read.
 async fn deliver_delayed(
-    delayed: &mut Delayed,
+    delayed: &mut DelayedMessages,
     reader: &mut BufReader<ReadHalf<Stream>>,
-    inbox: &Inbox,
-) -> Result<(), Closed> {
+    inbox: &EventSender,
+) -> Result<(), InboxClosed> {
     while let Some(due) = delayed.next_due() {
         if due > Instant::now() {
             tokio::select! {
@@ -299,8 +300,8 @@ async fn deliver_delayed(
     Ok(())
 }
 
-fn broke(error: &std::io::Error) -> End {
-    End::plain(match error.kind() {
+fn end_from_io_error(error: &std::io::Error) -> LinkEndReason {
+    LinkEndReason::plain(match error.kind() {
         std::io::ErrorKind::UnexpectedEof => "the stream ended inside a frame".to_owned(),
         _ => format!("the stream broke: {error}"),
     })
@@ -342,18 +343,23 @@ async fn read_body(
 }
 
 /// Writes frames until the link closes.
-async fn write(mut writer: WriteHalf<Stream>, queue: Queue, sender: Arc<LinkSender>, run: Run) -> End {
+async fn write(
+    mut writer: WriteHalf<Stream>,
+    queue: Queue,
+    sender: Arc<LinkSender>,
+    run: LinkTaskContext,
+) -> LinkEndReason {
     let stall_max = run.shared.config.limits.write_stall_max;
     match write_queue(&mut writer, queue, &sender, &run).await {
         Ok(()) => {
             let _ = timeout(stall_max, writer.close()).await;
-            End::plain("this node shuts down")
+            LinkEndReason::plain("this node shuts down")
         }
         Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
             run.shared.counters.write_stalls.add(1);
-            End::plain(format!("the peer read nothing for {} s", stall_max.as_secs_f32()))
+            LinkEndReason::plain(format!("the peer read nothing for {} s", stall_max.as_secs_f32()))
         }
-        Err(error) => broke(&error),
+        Err(error) => end_from_io_error(&error),
     }
 }
 
@@ -363,7 +369,7 @@ async fn write_queue(
     writer: &mut WriteHalf<Stream>,
     mut queue: Queue,
     sender: &LinkSender,
-    run: &Run,
+    run: &LinkTaskContext,
 ) -> std::io::Result<()> {
     let stall_max = run.shared.config.limits.write_stall_max;
     let signals = &sender.signals;
@@ -371,14 +377,15 @@ async fn write_queue(
     let started_us = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64;
     let now_us = || started_us + started.elapsed().as_micros() as u64;
     let instant = |at_us: u64| started + Duration::from_micros(at_us.saturating_sub(started_us));
-    let mut outbox = Outbox::new(run.shared.clone(), sender.traffic.clone());
+    let mut outbox = FrameScheduler::new(run.shared.clone(), sender.traffic.clone());
     let mut run_closing = run.closing.clone();
     let mut is_open = true;
     let mut first = None;
     loop {
         let now_us = now_us();
         (0..signals.echoes.swap(0, Ordering::Relaxed)).for_each(|_| outbox.window.on_echo(now_us));
-        (0..signals.probes.swap(0, Ordering::Relaxed)).for_each(|_| write_frame(&mut outbox.wire, Kind::Echo, &[]));
+        (0..signals.probes.swap(0, Ordering::Relaxed))
+            .for_each(|_| write_frame(&mut outbox.wire, FrameKind::Echo, &[]));
         // Echoes alone never fill the outbox, so `first` is always taken.
         while !outbox.is_full()
             && let Some(queued) = first.take().or_else(|| queue.try_recv().ok())
@@ -391,12 +398,12 @@ async fn write_queue(
             within(stall_max, writer.flush()).await?;
         }
         let wake = match turn {
-            Some(Turn::Send(_) | Turn::Probe) => continue,
-            Some(Turn::Pause { until_us }) => Some(instant(until_us)),
-            Some(Turn::Full { since_us }) if instant(now_us) >= instant(since_us) + stall_max => {
+            Some(SendAction::Send(_) | SendAction::Probe) => continue,
+            Some(SendAction::Pause { until_us }) => Some(instant(until_us)),
+            Some(SendAction::Full { since_us }) if instant(now_us) >= instant(since_us) + stall_max => {
                 return Err(std::io::ErrorKind::TimedOut.into());
             }
-            Some(Turn::Full { since_us }) => Some(instant(since_us) + stall_max),
+            Some(SendAction::Full { since_us }) => Some(instant(since_us) + stall_max),
             // An echo to a closed socket would reset the connection, and the peer could lose the last messages.
             None if !is_open && !outbox.window.awaits_echo() => return Ok(()),
             None => None,
@@ -411,8 +418,8 @@ async fn write_queue(
 }
 
 /// The next message; `None` once the transport shuts down and the queue is empty.
-async fn next(queue: &mut Queue, run_closing: &mut watch::Receiver<Closing>) -> Option<Queued> {
-    if *run_closing.borrow_and_update() == Closing::Flush {
+async fn next(queue: &mut Queue, run_closing: &mut watch::Receiver<CloseRequest>) -> Option<QueuedMessage> {
+    if *run_closing.borrow_and_update() == CloseRequest::Flush {
         queue.close();
     }
     tokio::select! {
@@ -425,8 +432,8 @@ async fn next(queue: &mut Queue, run_closing: &mut watch::Receiver<Closing>) -> 
     }
 }
 
-async fn flush_requested(run_closing: &mut watch::Receiver<Closing>) {
-    let _ = run_closing.wait_for(|closing| *closing != Closing::No).await;
+async fn flush_requested(run_closing: &mut watch::Receiver<CloseRequest>) {
+    let _ = run_closing.wait_for(|closing| *closing != CloseRequest::No).await;
 }
 
 async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8], stall_max: Duration) -> std::io::Result<()> {

@@ -16,7 +16,7 @@ pub(super) const MESSAGE_BYTES: usize = 64;
 
 /// A request to close a link. The variants are ordered from weakest to strongest. A request replaces only a weaker one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Closing {
+pub(super) enum CloseRequest {
     #[default]
     No,
     /// Send the queued messages, then end.
@@ -28,7 +28,7 @@ pub(super) enum Closing {
 
 /// Asks a link to close. A request cannot be taken back. If two requests have the same kind, the link keeps the reason
 /// of the first request.
-pub(super) fn ask_to_close(switch: &watch::Sender<Closing>, closing: Closing) {
+pub(super) fn request_close(switch: &watch::Sender<CloseRequest>, closing: CloseRequest) {
     switch.send_if_modified(|current| {
         let stronger = std::mem::discriminant(current) != std::mem::discriminant(&closing) && closing > *current;
         if stronger {
@@ -40,7 +40,7 @@ pub(super) fn ask_to_close(switch: &watch::Sender<Closing>, closing: Closing) {
 
 /// The total size of the messages exchanged with one peer. It includes earlier links with that peer.
 #[derive(Debug, Default)]
-pub(super) struct Traffic {
+pub(super) struct PeerTraffic {
     pub bytes_in: Counter,
     pub bytes_out: Counter,
 }
@@ -49,10 +49,10 @@ pub(super) struct Traffic {
 #[derive(Debug)]
 pub(super) struct LinkSender {
     pub link: LinkId,
-    pub closing: watch::Sender<Closing>,
-    pub traffic: Arc<Traffic>,
-    pub signals: Signals,
-    queue: mpsc::UnboundedSender<Queued>,
+    pub closing: watch::Sender<CloseRequest>,
+    pub traffic: Arc<PeerTraffic>,
+    pub signals: FlowControlSignals,
+    queue: mpsc::UnboundedSender<QueuedMessage>,
     free_bytes: Arc<Semaphore>,
     queue_bytes_max: usize,
 }
@@ -60,14 +60,14 @@ pub(super) struct LinkSender {
 /// Counts the flow control frames that a link's reader task has received, and its writer task has not handled yet. The
 /// writer answers each probe with an echo, and uses each echo to adjust its send window.
 #[derive(Debug, Default)]
-pub(super) struct Signals {
+pub(super) struct FlowControlSignals {
     pub probes: AtomicUsize,
     pub echoes: AtomicUsize,
     pub arrived: Notify,
 }
 
 #[derive(Debug)]
-pub(super) struct Queued {
+pub(super) struct QueuedMessage {
     pub lane: Lane,
     pub message: Arc<[u8]>,
     /// Reserves space in the queue until the message is written.
@@ -75,7 +75,11 @@ pub(super) struct Queued {
 }
 
 impl LinkSender {
-    pub fn new(link: LinkId, traffic: Arc<Traffic>, queue_bytes_max: usize) -> (Self, mpsc::UnboundedReceiver<Queued>) {
+    pub fn new(
+        link: LinkId,
+        traffic: Arc<PeerTraffic>,
+        queue_bytes_max: usize,
+    ) -> (Self, mpsc::UnboundedReceiver<QueuedMessage>) {
         let (queue, receiver) = mpsc::unbounded_channel();
         let queue_bytes_max = queue_bytes_max.min(u32::MAX as usize);
         let free_bytes = Arc::new(Semaphore::new(queue_bytes_max));
@@ -89,7 +93,7 @@ impl LinkSender {
         let cost = (message.len() + MESSAGE_BYTES).min(self.queue_bytes_max) as u32;
         let taken = self.free_bytes.clone().try_acquire_many_owned(cost);
         let permit = taken.map_err(|_| SendError::QueueFull { peer, queued: self.queued_bytes() })?;
-        self.queue.send(Queued { lane, message, permit }).map_err(|_| SendError::UnknownLink { peer })
+        self.queue.send(QueuedMessage { lane, message, permit }).map_err(|_| SendError::UnknownLink { peer })
     }
 
     pub fn queued_bytes(&self) -> usize {
@@ -120,14 +124,14 @@ mod tests {
     fn closing_only_gets_stronger_and_keeps_its_first_reason() {
         let switch = watch::Sender::default();
         for request in [
-            Closing::Flush,
-            Closing::Now("first".into()),
-            Closing::Now("second".into()),
-            Closing::Lost("late".into()),
-            Closing::Flush,
+            CloseRequest::Flush,
+            CloseRequest::Now("first".into()),
+            CloseRequest::Now("second".into()),
+            CloseRequest::Lost("late".into()),
+            CloseRequest::Flush,
         ] {
-            ask_to_close(&switch, request);
+            request_close(&switch, request);
         }
-        assert_eq!(*switch.borrow(), Closing::Now("first".into()));
+        assert_eq!(*switch.borrow(), CloseRequest::Now("first".into()));
     }
 }

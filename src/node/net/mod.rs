@@ -11,11 +11,11 @@
 //! lost, and the layer above asks for them again.
 //!
 //! An idle link sends almost nothing, so the transport does not notice that its connection is dead. The node must send
-//! something from time to time, and call [`Handle::close`] if the peer stays silent.
+//! something from time to time, and call [`TransportHandle::close`] if the peer stays silent.
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
-//! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
+//! [`dns`] (host names in addresses), [`pnet`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
 //! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 //! [`nat`] and [`own_addresses`] serve hosts that cannot be dialled, or not at the address that they bind.
 //! [`protocol`] chooses the version of a link. [`faults`] cuts and delays links for tests.
@@ -26,6 +26,7 @@ mod claim;
 mod compress;
 mod config;
 mod dial;
+mod dns;
 mod event;
 mod faults;
 mod frame;
@@ -36,13 +37,12 @@ mod inbox;
 mod key;
 mod link;
 mod link_sender;
-mod names;
 mod nat;
 mod network_keys;
 mod outbox;
 mod own_addresses;
 mod pairing;
-mod private;
+mod pnet;
 mod probe;
 mod protocol;
 mod shared;
@@ -60,18 +60,19 @@ mod silence_tests;
 mod tests;
 
 pub use address::{
-    OWN_ADDRESSES_MAX, advertised_address, dialable, has_fixed_port, is_open, listen_address, peer_address,
+    OWN_ADDRESSES_MAX, has_fixed_port, is_exposed, parse_advertised_address, parse_listen_address, parse_peer_address,
+    to_dialable,
 };
-pub use claim::{Claim, Claimed};
-pub use config::{Config, Error, Limits};
+pub use claim::{AddressClaim, LatestClaim};
+pub use config::{Config, Error, TransportLimits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use faults::{FAULTS_FILE_AGE_MAX, LinkFaults};
-pub use handle::{Handle, SendError};
-pub use inbox::Events;
+pub use handle::{SendError, TransportHandle};
+pub use inbox::EventReceiver;
 pub use key::{SwarmKeyError, parse_swarm_key};
 pub use nat::routes::RelayRank;
 pub use network_keys::NetworkKeys;
 pub(crate) use probe::is_listening;
-pub use protocol::{ProtocolMismatch, Protocols};
+pub use protocol::{ProtocolMismatch, ProtocolRange};
 pub use statistics::Statistics;
 pub use supervisor::start;

@@ -29,9 +29,9 @@ pub struct NetworkKeys {
 }
 
 #[derive(Clone)]
-pub(super) struct SharedKeys(Arc<Mutex<State>>);
+pub(super) struct SharedKeys(Arc<Mutex<SharedKeysState>>);
 
-struct State {
+struct SharedKeysState {
     keys: NetworkKeys,
     /// The last time that a peer said that the current key is retired.
     noticed: Option<Instant>,
@@ -43,7 +43,7 @@ struct State {
 
 impl SharedKeys {
     pub fn new(keys: NetworkKeys) -> Self {
-        Self(Arc::new(Mutex::new(State { keys, noticed: None, old_key: None, kept: None })))
+        Self(Arc::new(Mutex::new(SharedKeysState { keys, noticed: None, old_key: None, kept: None })))
     }
 
     pub fn get(&self) -> NetworkKeys {
@@ -60,7 +60,7 @@ impl SharedKeys {
     }
 
     /// Returns the peers whose connections may stay open, once after each change of the current key.
-    pub fn take_kept(&self) -> Option<BTreeSet<NodeId>> {
+    pub fn take_kept_peers(&self) -> Option<BTreeSet<NodeId>> {
         self.0.lock().kept.take()
     }
 
@@ -72,7 +72,7 @@ impl SharedKeys {
     }
 
     /// A peer said that `key` is retired.
-    pub fn on_notice(&self, key: &Secret) {
+    pub fn on_retired_notice(&self, key: &Secret) {
         let mut state = self.0.lock();
         if state.keys.current == *key {
             state.noticed = Some(Instant::now());

@@ -1,5 +1,5 @@
 //! Decides which bytes a link writes next, so that control messages such as heartbeats and votes do not wait behind
-//! bulk data. Control messages leave at once. Data leaves as the send [`Window`] allows, in pieces if necessary, so
+//! bulk data. Control messages leave at once. Data leaves as the send [`SendWindow`] allows, in pieces if necessary, so
 //! that control messages can pass between the pieces.
 
 use std::collections::VecDeque;
@@ -9,46 +9,46 @@ use folkmoot_core::engine::limits::BACKLOG_MS;
 use folkmoot_core::engine::message::Lane;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::frame::{Encoder, Kind, write_frame};
-use super::link_sender::{Queued, Traffic};
-use super::shared::Shared;
-use super::window::{Turn, Window};
+use super::frame::{FrameEncoder, FrameKind, write_frame};
+use super::link_sender::{PeerTraffic, QueuedMessage};
+use super::shared::TransportState;
+use super::window::{SendAction, SendWindow};
 
 /// Turns the queued messages of one link into the frames to write next. It sends control messages at once, and holds
 /// data back until the send window has room.
 #[derive(Debug)]
-pub(super) struct Outbox {
-    pub window: Window,
+pub(super) struct FrameScheduler {
+    pub window: SendWindow,
     /// The bytes to write next.
     pub wire: Vec<u8>,
-    encoder: Encoder,
+    encoder: FrameEncoder,
     /// The number of messages in the encoder.
     messages: usize,
     /// Data that waits for the window.
-    waiting: VecDeque<Queued>,
+    waiting: VecDeque<QueuedMessage>,
     /// The frame of data that is being sent in pieces.
-    begun: Option<Begun>,
+    partly_sent: Option<PartlySentFrame>,
     /// The time at which the peer must learn that data still waits.
     backlog_due_us: u64,
-    shared: Arc<Shared>,
-    traffic: Arc<Traffic>,
+    shared: Arc<TransportState>,
+    traffic: Arc<PeerTraffic>,
 }
 
 #[derive(Debug)]
-struct Begun {
+struct PartlySentFrame {
     frame: Vec<u8>,
     sent: usize,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Outbox {
-    pub fn new(shared: Arc<Shared>, traffic: Arc<Traffic>) -> Self {
+impl FrameScheduler {
+    pub fn new(shared: Arc<TransportState>, traffic: Arc<PeerTraffic>) -> Self {
         let (wire, encoder, waiting) = Default::default();
-        let window = Window::new();
-        Self { window, wire, encoder, messages: 0, waiting, begun: None, backlog_due_us: 0, shared, traffic }
+        let window = SendWindow::new();
+        Self { window, wire, encoder, messages: 0, waiting, partly_sent: None, backlog_due_us: 0, shared, traffic }
     }
 
-    pub fn push(&mut self, queued: Queued, now_us: u64) {
+    pub fn push(&mut self, queued: QueuedMessage, now_us: u64) {
         if queued.lane == Lane::Data {
             if !self.has_data() {
                 self.backlog_due_us = now_us + BACKLOG_MS * 1_000;
@@ -64,7 +64,7 @@ impl Outbox {
     }
 
     /// Completes `wire`. Returns the window's last answer, or `None` if no data waits.
-    pub fn fill(&mut self, now_us: u64) -> Option<Turn> {
+    pub fn fill(&mut self, now_us: u64) -> Option<SendAction> {
         self.seal_control();
         self.send_data(now_us)
     }
@@ -75,19 +75,19 @@ impl Outbox {
     }
 
     fn has_data(&self) -> bool {
-        self.begun.is_some() || !self.waiting.is_empty()
+        self.partly_sent.is_some() || !self.waiting.is_empty()
     }
 
-    fn send_data(&mut self, now_us: u64) -> Option<Turn> {
+    fn send_data(&mut self, now_us: u64) -> Option<SendAction> {
         while self.has_data() {
-            let has_probe = match self.window.turn(now_us) {
-                Turn::Probe => true,
-                Turn::Send(room) if !self.is_full() => {
+            let has_probe = match self.window.next_action(now_us) {
+                SendAction::Probe => true,
+                SendAction::Send(room) if !self.is_full() => {
                     // Data must not overtake control.
                     self.seal_control();
                     if now_us >= self.backlog_due_us {
                         self.backlog_due_us = now_us + BACKLOG_MS * 1_000;
-                        write_frame(&mut self.wire, Kind::Backlog, &[]);
+                        write_frame(&mut self.wire, FrameKind::Backlog, &[]);
                     }
                     let mut sent = 0;
                     while sent < room
@@ -100,7 +100,7 @@ impl Outbox {
                 turn => return Some(turn),
             };
             if has_probe {
-                write_frame(&mut self.wire, Kind::Probe, &[]);
+                write_frame(&mut self.wire, FrameKind::Probe, &[]);
             }
         }
         None
@@ -108,22 +108,22 @@ impl Outbox {
 
     /// Returns the size of the piece, or `None` if no data is left.
     fn send_piece(&mut self, room: usize) -> Option<usize> {
-        let mut begun = self.begun.take().or_else(|| self.begin_frame(room))?;
+        let mut begun = self.partly_sent.take().or_else(|| self.begin_frame(room))?;
         let piece = &begun.frame[begun.sent..begun.frame.len().min(begun.sent + room)];
         let bytes = piece.len();
         match bytes == begun.frame.len() {
             true => self.wire.extend_from_slice(piece),
-            false => write_frame(&mut self.wire, Kind::Piece, piece),
+            false => write_frame(&mut self.wire, FrameKind::Piece, piece),
         }
         begun.sent += bytes;
-        self.begun = (begun.sent < begun.frame.len()).then_some(begun);
+        self.partly_sent = (begun.sent < begun.frame.len()).then_some(begun);
         Some(bytes)
     }
 
     /// Encodes the next waiting messages as one frame. A large frame compresses better, but the peer gets no message
     /// before the whole frame has arrived. So messages are added only up to the size of a few pieces.
-    fn begin_frame(&mut self, room: usize) -> Option<Begun> {
-        let Queued { message, mut permit, .. } = self.waiting.pop_front()?;
+    fn begin_frame(&mut self, room: usize) -> Option<PartlySentFrame> {
+        let QueuedMessage { message, mut permit, .. } = self.waiting.pop_front()?;
         self.encode(&message);
         let mut bytes = message.len();
         while let Some(next) = self.waiting.pop_front_if(|next| {
@@ -135,7 +135,7 @@ impl Outbox {
         }
         let mut frame = Vec::new();
         self.seal(&mut frame);
-        Some(Begun { frame, sent: 0, _permit: permit })
+        Some(PartlySentFrame { frame, sent: 0, _permit: permit })
     }
 
     fn encode(&mut self, message: &[u8]) {

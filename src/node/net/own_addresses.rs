@@ -25,7 +25,7 @@ pub(super) struct OwnAddresses {
     /// True if a peer has reached this node at the address of a listener.
     is_listener_reached: bool,
     /// True if the node has not been told about a change.
-    pub has_news: bool,
+    pub has_unreported_change: bool,
 }
 
 impl OwnAddresses {
@@ -56,14 +56,14 @@ impl OwnAddresses {
 
     /// The addresses at which a peer should dial this node back. They include the listeners even if addresses are
     /// advertised, because many routers forward no port from the inside.
-    pub fn to_test(&self) -> Vec<String> {
+    pub fn dial_back_candidates(&self) -> Vec<String> {
         self.external().iter().chain(self.listening()).map(Multiaddr::to_string).collect()
     }
 
     pub fn on_listening(&mut self, listener: usize, address: Multiaddr) {
         self.listening.push((listener, address));
         self.has_changed = true;
-        self.tell();
+        self.mark_if_changed();
     }
 
     pub fn on_expired(&mut self, address: &Multiaddr) {
@@ -73,19 +73,19 @@ impl OwnAddresses {
 
     /// Puts the addresses back into the order of the host's interfaces. Discovery and join strings prefer the first
     /// address, so a new DHCP address of the uplink must not stay behind the addresses of container bridges.
-    pub fn settle(&mut self, interfaces: impl FnOnce() -> Vec<IpAddr>) {
+    pub fn sort_by_interface(&mut self, interfaces: impl FnOnce() -> Vec<IpAddr>) {
         if !std::mem::take(&mut self.has_changed) {
             return;
         }
         let places: HashMap<IpAddr, usize> = interfaces().into_iter().zip(0..).collect();
         let place = |own: &Multiaddr| address::ip(own).and_then(|ip| places.get(&ip).copied()).unwrap_or(usize::MAX);
         self.listening.sort_by_cached_key(|(listener, own)| (*listener, place(own)));
-        self.tell();
+        self.mark_if_changed();
     }
 
     /// True if the node knows the addresses in their final order.
     pub fn is_settled(&self) -> bool {
-        !self.has_changed && !self.has_news
+        !self.has_changed && !self.has_unreported_change
     }
 
     pub fn on_stopped(&mut self) {
@@ -96,24 +96,24 @@ impl OwnAddresses {
     /// Notes that a peer has reached this node at this address. A name or a loopback address is not announced, because
     /// it may mean another host elsewhere.
     pub fn on_observed(&mut self, text: &str) {
-        let Some(Ok((address, _))) = address::dialable(text).as_deref().map(address::parse) else { return };
+        let Some(Ok((address, _))) = address::to_dialable(text).as_deref().map(address::parse) else { return };
         if self.listens_on(&address) && !is_loopback(&address) && !self.is_listener_reached {
             self.is_listener_reached = true;
-            self.has_news |= !self.observed.is_empty();
+            self.has_unreported_change |= !self.observed.is_empty();
         }
         let is_known = self.listens_on(&address) || self.observed.contains(&address);
         if self.advertised.is_empty() && !is_known && address::ip(&address).is_some() && !is_loopback(&address) {
             tracing::info!(%address, "a peer has reached this node at another address; announcing it");
             self.observed.insert(0, address);
             self.observed.truncate(OBSERVED_MAX);
-            self.has_news = true;
+            self.has_unreported_change = true;
         }
     }
 
-    fn tell(&mut self) {
+    fn mark_if_changed(&mut self) {
         if !self.listening().eq(&self.reported) {
             self.reported = self.listening().cloned().collect();
-            self.has_news = true;
+            self.has_unreported_change = true;
         }
     }
 }

@@ -29,16 +29,16 @@ use tokio::time::timeout;
 
 use super::address::without_peer;
 use super::config::{CONNECTIONS_PER_PEER_MAX, PENDING_MAX};
-use super::dial::Planner;
+use super::dial::DialPlanner;
 use super::event::LinkId;
-use super::hello::{GREETING_MAX, Greet, Greeting, Hello, Nonce};
+use super::hello::{GREETING_MAX, GreetingOutcome, GreetingUpgrade, Hello, LinkNonce};
 use super::key;
-use super::link::{self, Ended, Run, Start};
-use super::link_sender::{Closing, LinkSender, ask_to_close};
+use super::link::{self, EndedLink, LinkSetup, LinkTaskContext};
+use super::link_sender::{CloseRequest, LinkSender, request_close};
 use super::nat::circuit::relay_of;
 use super::network_keys::SharedKeys;
 use super::protocol::ProtocolMismatch;
-use super::swarm::chain;
+use super::swarm::format_error_chain;
 
 /// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);
@@ -63,7 +63,7 @@ struct Connection {
 
 /// The peer at the other end of a connection: its ids, its address, and whether this node has dialled it directly.
 #[derive(Debug)]
-pub(super) struct Remote {
+pub(super) struct RemotePeer {
     pub peer: NodeId,
     pub peer_id: PeerId,
     pub address: Multiaddr,
@@ -73,7 +73,7 @@ pub(super) struct Remote {
 
 #[derive(Debug)]
 struct Link {
-    nonce: Nonce,
+    nonce: LinkNonce,
     connection: ConnectionId,
     since: Instant,
     sender: Arc<LinkSender>,
@@ -83,22 +83,22 @@ struct Link {
 #[derive(Debug)]
 struct Attempt {
     connection: ConnectionId,
-    nonce: Nonce,
+    nonce: LinkNonce,
     since: Instant,
 }
 
 /// A stream on which the two nodes have exchanged their greetings, with the protocol version that they agreed on.
-type Greeted = (Stream, u16);
+type GreetedStream = (Stream, u16);
 
 /// The libp2p handler of one connection. It opens and accepts the streams for links, and exchanges the greetings on
 /// them.
-type Handler = OneShotHandler<Greet, Greet, Greeting>;
+type Handler = OneShotHandler<GreetingUpgrade, GreetingUpgrade, GreetingOutcome>;
 
 /// The libp2p behaviour that admits or refuses connections, and chooses for each peer the one connection that carries
 /// the link.
 #[derive(Debug)]
 pub(super) struct Pairing {
-    run: Run,
+    context: LinkTaskContext,
     /// The connections whose handshakes have not ended yet.
     accepting: BTreeSet<ConnectionId>,
     dialling: BTreeSet<ConnectionId>,
@@ -106,7 +106,7 @@ pub(super) struct Pairing {
     attempts: BTreeMap<NodeId, Attempt>,
     links: BTreeMap<NodeId, Link>,
     /// Commands for libp2p. They need no waker, because the same task queues them and then polls the swarm.
-    orders: VecDeque<ToSwarm<Infallible, Greet>>,
+    pending_commands: VecDeque<ToSwarm<Infallible, GreetingUpgrade>>,
     /// The connection whose handshake began last. libp2p numbers its connections in ascending order.
     newest: Option<ConnectionId>,
     /// The newest connection at the last change of the key, and the peers that may keep such old connections.
@@ -123,8 +123,8 @@ impl NetworkBehaviour for Pairing {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
-        // The margin is for the handshakes that `Limited` has ended, until their tasks have closed the sockets.
-        let max = self.run.shared.handshakes_max.load(Relaxed) + PENDING_MAX as usize;
+        // The margin is for the handshakes that `HandshakeLimiter` has ended, until their tasks have closed the sockets.
+        let max = self.context.shared.handshakes_max.load(Relaxed) + PENDING_MAX as usize;
         has_room(self.accepting.len(), max, "incoming handshakes")?;
         self.accepting.insert(id);
         self.on_pending(id);
@@ -159,7 +159,7 @@ impl NetworkBehaviour for Pairing {
     ) -> Result<Handler, ConnectionDenied> {
         self.on_handshake(id, &peer)?;
         let is_member = key::node_id(&peer).is_some_and(|node| self.planner().is_member(&node));
-        let max = self.run.shared.config.limits.strangers_max;
+        let max = self.context.shared.config.limits.strangers_max;
         if !is_member && self.stranger_count() >= max {
             return Err(ConnectionDenied::new(format!("{max} nodes that are not members are connected already")));
         }
@@ -184,7 +184,8 @@ impl NetworkBehaviour for Pairing {
                 self.on_connected(connection_id, peer_id, endpoint);
             }
             FromSwarm::ConnectionClosed(ConnectionClosed { connection_id, cause, .. }) => {
-                let reason = cause.map_or_else(|| "the connection was closed".to_owned(), |cause| chain(cause));
+                let reason =
+                    cause.map_or_else(|| "the connection was closed".to_owned(), |cause| format_error_chain(cause));
                 self.on_disconnected(connection_id, &reason);
             }
             FromSwarm::DialFailure(DialFailure { connection_id, .. }) => _ = self.dialling.remove(&connection_id),
@@ -196,30 +197,30 @@ impl NetworkBehaviour for Pairing {
     fn on_connection_handler_event(&mut self, _: PeerId, id: ConnectionId, greeted: THandlerOutEvent<Self>) {
         let Some(peer) = self.connections.get(&id).map(|connection| connection.peer) else { return };
         match greeted {
-            Ok(Greeting::Valid { stream, hello, protocol }) => {
-                self.planner().on_negotiated(peer, Ok(protocol), self.run.shared.now_ms());
+            Ok(GreetingOutcome::Valid { stream, hello, protocol }) => {
+                self.planner().on_negotiated(peer, Ok(protocol), self.context.shared.now_ms());
                 let stream = (stream, protocol);
                 match hello {
-                    Hello::Open { nonce, current } => self.on_asked(id, peer, stream, nonce, current),
-                    Hello::Accept { nonce } => self.on_answered(id, peer, stream, nonce, false),
-                    Hello::Keep { nonce } => self.on_answered(id, peer, stream, nonce, true),
+                    Hello::Open { nonce, current } => self.on_open_request(id, peer, stream, nonce, current),
+                    Hello::Accept { nonce } => self.on_open_response(id, peer, stream, nonce, false),
+                    Hello::Keep { nonce } => self.on_open_response(id, peer, stream, nonce, true),
                 }
             }
-            Ok(Greeting::Incompatible(mismatch)) => self.on_incompatible(id, peer, mismatch),
-            Ok(Greeting::Malformed) => self.on_protocol_error(id),
+            Ok(GreetingOutcome::Incompatible(mismatch)) => self.on_incompatible(id, peer, mismatch),
+            Ok(GreetingOutcome::Malformed) => self.on_protocol_error(id),
             Err(error) => {
                 tracing::debug!(connection = ?id, %error, "greeting failed");
                 self.drop_attempt(id);
                 // A failed attempt proves nothing about the link that this connection already carries.
-                if self.living(&peer).is_none_or(|link| link.connection != id) {
+                if self.live_link(&peer).is_none_or(|link| link.connection != id) {
                     self.close(id);
                 }
             }
         }
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Infallible, Greet>> {
-        self.orders.pop_front().map_or(Poll::Pending, Poll::Ready)
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Infallible, GreetingUpgrade>> {
+        self.pending_commands.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
@@ -228,15 +229,15 @@ fn has_room(count: usize, max: usize, what: &str) -> Result<(), ConnectionDenied
 }
 
 impl Pairing {
-    pub fn new(run: Run) -> Self {
+    pub fn new(run: LinkTaskContext) -> Self {
         Self {
-            run,
+            context: run,
             accepting: BTreeSet::new(),
             dialling: BTreeSet::new(),
             connections: BTreeMap::new(),
             attempts: BTreeMap::new(),
             links: BTreeMap::new(),
-            orders: VecDeque::new(),
+            pending_commands: VecDeque::new(),
             newest: None,
             key_change: None,
         }
@@ -247,15 +248,15 @@ impl Pairing {
         self.connections.get(id).map(|connection| &connection.address)
     }
 
-    pub fn remote(&self, id: &ConnectionId) -> Option<Remote> {
+    pub fn remote(&self, id: &ConnectionId) -> Option<RemotePeer> {
         let one = self.connections.get(id)?;
         let was_dialled = one.is_outgoing && one.relay.is_none();
-        Some(Remote { peer: one.peer, peer_id: one.peer_id, address: one.address.clone(), was_dialled })
+        Some(RemotePeer { peer: one.peer, peer_id: one.peer_id, address: one.address.clone(), was_dialled })
     }
 
     /// The connection that carries the link with `peer`.
-    pub fn carrier(&self, peer: &NodeId) -> Option<(PeerId, ConnectionId)> {
-        let id = self.living(peer)?.connection;
+    pub fn link_connection(&self, peer: &NodeId) -> Option<(PeerId, ConnectionId)> {
+        let id = self.live_link(peer)?.connection;
         Some((self.connections.get(&id)?.peer_id, id))
     }
 
@@ -293,8 +294,8 @@ impl Pairing {
         self.links.len()
     }
 
-    fn planner(&self) -> MutexGuard<'_, Planner> {
-        self.run.shared.planner.lock()
+    fn planner(&self) -> MutexGuard<'_, DialPlanner> {
+        self.context.shared.planner.lock()
     }
 
     fn on_pending(&mut self, id: ConnectionId) {
@@ -310,8 +311,8 @@ impl Pairing {
 
     fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
         let Some(node) = key::node_id(peer) else { return Err(ConnectionDenied::new("its key is not ed25519")) };
-        let greet = Greet { protocols: self.run.shared.config.protocols, nonce: 0, current: 0 };
-        match self.refusal(id, &node) {
+        let greet = GreetingUpgrade { protocols: self.context.shared.config.protocols, nonce: 0, current: 0 };
+        match self.refusal_reason(id, &node) {
             None => Ok(Handler::new(SubstreamProtocol::new(greet, ()), OneShotHandlerConfig::default())),
             Some(reason) => Err(ConnectionDenied::new(format!("peer {peer} {reason}"))),
         }
@@ -319,27 +320,27 @@ impl Pairing {
 
     /// Returns why this node does not admit the connection. The rule for keys also covers a handshake that was still
     /// running when the key changed.
-    fn refusal(&self, id: ConnectionId, peer: &NodeId) -> Option<&'static str> {
+    fn refusal_reason(&self, id: ConnectionId, peer: &NodeId) -> Option<&'static str> {
         let has_old_key = self.key_change.as_ref().is_some_and(|(newest, kept)| id <= *newest && !kept.contains(peer));
-        self.planner().refusal(peer).or(has_old_key.then_some("connected before the cluster key changed"))
+        self.planner().refusal_reason(peer).or(has_old_key.then_some("connected before the cluster key changed"))
     }
 
     /// Closes the connections that this node no longer admits.
-    pub fn drop_unwanted(&mut self) {
-        if let Some(kept) = self.run.shared.keys.as_ref().and_then(SharedKeys::take_kept) {
+    pub fn close_refused_connections(&mut self) {
+        if let Some(kept) = self.context.shared.keys.as_ref().and_then(SharedKeys::take_kept_peers) {
             self.key_change = self.newest.map(|newest| (newest, kept));
         }
-        for (_, link) in self.links.iter().filter(|(peer, link)| self.refusal(link.connection, peer).is_some()) {
-            ask_to_close(&link.sender.closing, Closing::Now("this node does not allow it to connect".to_owned()));
+        for (_, link) in self.links.iter().filter(|(peer, link)| self.refusal_reason(link.connection, peer).is_some()) {
+            request_close(&link.sender.closing, CloseRequest::Now("this node does not allow it to connect".to_owned()));
         }
-        let unwanted = self.connections.iter().filter(|(id, one)| self.refusal(**id, &one.peer).is_some());
+        let unwanted = self.connections.iter().filter(|(id, one)| self.refusal_reason(**id, &one.peer).is_some());
         unwanted.map(|(id, _)| *id).collect::<Vec<_>>().into_iter().for_each(|id| self.close(id));
     }
 
     fn close(&mut self, id: ConnectionId) {
         if let Some(Connection { peer_id, .. }) = self.connections.get(&id) {
             let connection = CloseConnection::One(id);
-            self.orders.push_back(ToSwarm::CloseConnection { peer_id: *peer_id, connection });
+            self.pending_commands.push_back(ToSwarm::CloseConnection { peer_id: *peer_id, connection });
         }
     }
 
@@ -368,10 +369,10 @@ impl Pairing {
         let Some(Connection { peer, .. }) = self.connections.remove(&id) else { return };
         self.drop_attempt(id);
         if let Some(link) = self.links.get(&peer).filter(|link| link.connection == id) {
-            ask_to_close(&link.sender.closing, Closing::Lost(reason.to_owned()));
+            request_close(&link.sender.closing, CloseRequest::Lost(reason.to_owned()));
         }
         if !self.has_direct_connection(peer) {
-            self.planner().on_disconnected(peer, reason, self.run.shared.now_ms());
+            self.planner().on_disconnected(peer, reason, self.context.shared.now_ms());
         }
         self.next_attempt(peer);
     }
@@ -382,21 +383,21 @@ impl Pairing {
 
     /// Opens links on connections that were not tried yet. This is needed because a peer may connect before this node
     /// wants a link with it.
-    pub fn try_wanted(&mut self) {
+    pub fn open_wanted_links(&mut self) {
         let untried = self.connections.values().filter(|one| !one.tried).map(|connection| connection.peer);
-        let peers: BTreeSet<NodeId> = untried.filter(|peer| self.living(peer).is_none()).collect();
+        let peers: BTreeSet<NodeId> = untried.filter(|peer| self.live_link(peer).is_none()).collect();
         peers.into_iter().for_each(|peer| self.next_attempt(peer));
     }
 
     /// Opens a link with `peer` if this node has the smaller id and there is a connection that was not tried yet.
     fn next_attempt(&mut self, peer: NodeId) {
-        if self.run.shared.local > peer || !self.planner().wants_link(&peer) {
+        if self.context.shared.local > peer || !self.planner().wants_link(&peer) {
             return;
         }
         if self.attempts.get(&peer).is_some_and(|attempt| attempt.since.elapsed() < ATTEMPT_PATIENCE) {
             return;
         }
-        let (carrying, current) = self.living(&peer).map_or((None, 0), |link| (Some(link.connection), link.nonce));
+        let (carrying, current) = self.live_link(&peer).map_or((None, 0), |link| (Some(link.connection), link.nonce));
         let is_relayed = carrying.is_some_and(|id| self.relay(&id).is_some());
         let untried = |(id, connection): &(&ConnectionId, &mut Connection)| {
             connection.peer == peer && !connection.tried && carrying != Some(**id)
@@ -409,10 +410,10 @@ impl Pairing {
         // A direct link replaces a relayed one.
         let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
-        let event = Greet { protocols: self.run.shared.config.protocols, nonce, current };
+        let event = GreetingUpgrade { protocols: self.context.shared.config.protocols, nonce, current };
         let peer_id = connection.peer_id;
         let handler = NotifyHandler::One(*id);
-        self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
+        self.pending_commands.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
     }
 
@@ -420,8 +421,8 @@ impl Pairing {
     /// peer can read this node's versions, and so that the next attempt waits.
     fn on_incompatible(&mut self, id: ConnectionId, peer: NodeId, mismatch: ProtocolMismatch) {
         self.drop_attempt(id);
-        self.run.shared.counters.refused.add(1);
-        let is_new = self.planner().on_negotiated(peer, Err(mismatch), self.run.shared.now_ms());
+        self.context.shared.counters.refused.add(1);
+        let is_new = self.planner().on_negotiated(peer, Err(mismatch), self.context.shared.now_ms());
         if is_new {
             let address = self.address(&id).map(Multiaddr::to_string);
             tracing::warn!(peer = %peer.short(), address, "refused a peer: {mismatch}");
@@ -429,28 +430,36 @@ impl Pairing {
     }
 
     fn on_protocol_error(&mut self, id: ConnectionId) {
-        self.run.shared.counters.malformed.add(1);
+        self.context.shared.counters.malformed.add(1);
         self.drop_attempt(id);
         self.close(id);
     }
 
     /// The link with `peer`, unless it has lost its connection or was asked to end.
-    fn living(&self, peer: &NodeId) -> Option<&Link> {
+    fn live_link(&self, peer: &NodeId) -> Option<&Link> {
         let link = self.links.get(peer)?;
-        let lives = self.connections.contains_key(&link.connection) && *link.sender.closing.borrow() == Closing::No;
+        let lives =
+            self.connections.contains_key(&link.connection) && *link.sender.closing.borrow() == CloseRequest::No;
         lives.then_some(link)
     }
 
     /// The peer wants to open a link.
-    fn on_asked(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, current: Nonce) {
-        if self.run.shared.local < peer {
+    fn on_open_request(
+        &mut self,
+        id: ConnectionId,
+        peer: NodeId,
+        stream: GreetedStream,
+        nonce: LinkNonce,
+        current: LinkNonce,
+    ) {
+        if self.context.shared.local < peer {
             // Only the node with the smaller id opens links.
             return self.on_protocol_error(id);
         }
-        if self.refusal(id, &peer).is_some() {
+        if self.refusal_reason(id, &peer).is_some() {
             return self.close(id);
         }
-        let answer = Hello::answer(nonce, current, self.living(&peer).map(|link| link.nonce));
+        let answer = Hello::answer(nonce, current, self.live_link(&peer).map(|link| link.nonce));
         if answer != (Hello::Keep { nonce }) {
             return self.establish(id, peer, stream, nonce, Some(answer));
         }
@@ -462,7 +471,14 @@ impl Pairing {
     }
 
     /// The peer answered an attempt.
-    fn on_answered(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, kept: bool) {
+    fn on_open_response(
+        &mut self,
+        id: ConnectionId,
+        peer: NodeId,
+        stream: GreetedStream,
+        nonce: LinkNonce,
+        kept: bool,
+    ) {
         if !self.attempts.get(&peer).is_some_and(|attempt| attempt.connection == id && attempt.nonce == nonce) {
             return;
         }
@@ -478,7 +494,7 @@ impl Pairing {
             let spare: Vec<_> = of_peer.map(|(other, _)| *other).collect();
             return spare.into_iter().for_each(|other| self.close(other));
         }
-        if self.living(&peer).is_some() {
+        if self.live_link(&peer).is_some() {
             self.close(id);
         } else if let Some(connection) = self.connections.get_mut(&id) {
             // The old link broke during the greeting. Try again without it.
@@ -488,17 +504,25 @@ impl Pairing {
     }
 
     /// Starts a link on this stream. If this node is the acceptor, `greeting` is the answer that it must still send.
-    fn establish(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, greeting: Option<Hello>) {
+    fn establish(
+        &mut self,
+        id: ConnectionId,
+        peer: NodeId,
+        stream: GreetedStream,
+        nonce: LinkNonce,
+        greeting: Option<Hello>,
+    ) {
         let address = self.address(&id).map(Multiaddr::to_string).unwrap_or_default();
-        let now = self.run.shared.now_ms();
+        let now = self.context.shared.now_ms();
         let after = self.links.remove(&peer).map(|old| {
             let reason = "replaced by a newer link";
-            ask_to_close(&old.sender.closing, Closing::Now(reason.to_owned()));
+            request_close(&old.sender.closing, CloseRequest::Now(reason.to_owned()));
             self.planner().on_link_down(peer, true, reason, now);
             old.task
         });
         let (stream, protocol) = stream;
-        let (sender, task) = link::spawn(Start { peer, address, stream, protocol, greeting, after }, self.run.clone());
+        let (sender, task) =
+            link::spawn(LinkSetup { peer, address, stream, protocol, greeting, after }, self.context.clone());
         self.links.insert(peer, Link { nonce, connection: id, since: Instant::now(), sender, task });
         let relay = self.relay(&id);
         self.planner().set_relay(peer, relay, now);
@@ -506,17 +530,17 @@ impl Pairing {
             self.planner().on_link_up(peer, now);
         }
         // The loop asks the peer to dial back.
-        self.run.shared.wake.notify_one();
+        self.context.shared.wake.notify_one();
     }
 
-    pub fn on_ended(&mut self, (peer, id, end): Ended) {
+    pub fn on_link_ended(&mut self, (peer, id, end): EndedLink) {
         let Some(link) = self.links.get(&peer).filter(|link| link.sender.link == id) else { return };
         let carrier = link.connection;
         let lived = link.since.elapsed();
-        let was_closed_here = matches!(*link.sender.closing.borrow(), Closing::Now(_));
+        let was_closed_here = matches!(*link.sender.closing.borrow(), CloseRequest::Now(_));
         self.links.remove(&peer);
-        self.planner().set_relay(peer, None, self.run.shared.now_ms());
-        self.planner().on_link_down(peer, self.has_direct_connection(peer), &end.reason, self.run.shared.now_ms());
+        self.planner().set_relay(peer, None, self.context.shared.now_ms());
+        self.planner().on_link_down(peer, self.has_direct_connection(peer), &end.reason, self.context.shared.now_ms());
         if was_closed_here {
             return self.abandon(carrier, &end.reason);
         }

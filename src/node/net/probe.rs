@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::{address, names};
+use super::{address, dns};
 
 /// Enough for a lookup of the name, and for one lost packet.
 const CONNECT_WAIT: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(super) async fn connect(address: &Multiaddr) -> Option<TcpStream> {
     let port = address::port(address)?;
     let ips = match address::ip(address) {
         Some(ip) => vec![ip],
-        None => names::look_up(&address::host(address)?).await.ok()?,
+        None => dns::resolve_host(&address::host(address)?).await.ok()?,
     };
     let sockets: Vec<SocketAddr> = ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
     TcpStream::connect(&sockets[..]).await.ok()

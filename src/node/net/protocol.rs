@@ -14,14 +14,14 @@ pub(super) const OFFER_BYTES: usize = 8;
 /// The range of versions of the peer protocol that a node speaks, including both ends. Two nodes use the highest
 /// version in both of their ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Protocols {
+pub struct ProtocolRange {
     /// The lowest version.
     pub oldest: u16,
     /// The highest version.
     pub newest: u16,
 }
 
-impl Protocols {
+impl ProtocolRange {
     /// The versions that this program speaks.
     pub const SUPPORTED: Self = Self { oldest: PROTOCOL_OF_0_4, newest: PROTOCOL };
 
@@ -45,7 +45,7 @@ impl Protocols {
     }
 }
 
-impl fmt::Display for Protocols {
+impl fmt::Display for ProtocolRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.oldest == self.newest {
             true => write!(f, "protocol version {}", self.newest),
@@ -59,9 +59,9 @@ impl fmt::Display for Protocols {
 #[error("it speaks {theirs}, but this node speaks {ours}: upgrade Folkmoot on {} host", self.older())]
 pub struct ProtocolMismatch {
     /// The offer of this node.
-    pub ours: Protocols,
+    pub ours: ProtocolRange,
     /// The offer of the peer.
-    pub theirs: Protocols,
+    pub theirs: ProtocolRange,
 }
 
 impl ProtocolMismatch {
@@ -76,10 +76,10 @@ mod tests {
 
     #[test]
     fn the_bytes_of_an_offer_never_change() {
-        let offer = Protocols { oldest: 1, newest: 258 };
+        let offer = ProtocolRange { oldest: 1, newest: 258 };
         let bytes = *b"fkmv\x01\x00\x02\x01";
-        assert_eq!((offer.to_bytes(), Protocols::parse(bytes)), (bytes.to_vec(), Some(offer)));
-        assert_eq!(Protocols::parse(*b"fkmv\x02\x00\x01\x00"), None);
-        assert_eq!(Protocols::parse([0; OFFER_BYTES]), None);
+        assert_eq!((offer.to_bytes(), ProtocolRange::parse(bytes)), (bytes.to_vec(), Some(offer)));
+        assert_eq!(ProtocolRange::parse(*b"fkmv\x02\x00\x01\x00"), None);
+        assert_eq!(ProtocolRange::parse([0; OFFER_BYTES]), None);
     }
 }

@@ -14,14 +14,14 @@ use libp2p::Multiaddr;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
-use super::claim::Claimed;
+use super::claim::LatestClaim;
 use super::config::{Config, PEERS_KNOWN_MAX, PENDING_MAX};
-use super::dial::Planner;
+use super::dial::DialPlanner;
 use super::event::LinkId;
-use super::faults::Injected;
-use super::link_sender::{LinkSender, Traffic};
-use super::nat::dial_back::Token;
-use super::nat::reach::Reach;
+use super::faults::FaultInjector;
+use super::link_sender::{LinkSender, PeerTraffic};
+use super::nat::dial_back::DialBackToken;
+use super::nat::reachability::ReachabilityTracker;
 use super::nat::routes::RelayRank;
 use super::network_keys::SharedKeys;
 use super::own_addresses::OwnAddresses;
@@ -35,26 +35,26 @@ const VERSION_BYTES_MAX: usize = 64;
 type BookEntry = (Vec<String>, Vec<Multiaddr>);
 
 /// The state that the transport's handle, its swarm loop and its links share. It survives a restart of the loop.
-pub(super) struct Shared {
+pub(super) struct TransportState {
     pub config: Config,
     /// `None` if this network has no key. A running transport can replace its key, but cannot add or remove it.
     pub keys: Option<SharedKeys>,
     pub local: NodeId,
-    pub planner: Mutex<Planner>,
+    pub planner: Mutex<DialPlanner>,
     /// The listen addresses of the configuration. A port 0 is replaced by the port that the system chose, so that a
     /// restarted listener uses the same port.
     pub listen: Mutex<Vec<Multiaddr>>,
     pub addresses: Mutex<OwnAddresses>,
     /// Identifies this process when a peer dials it back.
-    pub token: Token,
-    pub reach: Mutex<Reach>,
+    pub dial_back_token: DialBackToken,
+    pub reachability_tracker: Mutex<ReachabilityTracker>,
     /// Publishes the conclusion of `reach`.
     pub reachability: watch::Sender<Reachability>,
     /// The address book, as the node gave it last.
-    pub book: Mutex<BTreeMap<NodeId, BookEntry>>,
+    pub address_book: Mutex<BTreeMap<NodeId, BookEntry>>,
     pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
     /// The members that a voter reaches, although this node does not.
-    pub hidden: Mutex<BTreeSet<NodeId>>,
+    pub relay_only_members: Mutex<BTreeSet<NodeId>>,
     /// The number of connections to peers that are not members. The loop updates it.
     pub strangers: AtomicUsize,
     /// The current limit of incoming handshakes. The loop updates it.
@@ -63,8 +63,8 @@ pub(super) struct Shared {
     /// are counted again.
     pub queued_bytes_bound: Mutex<usize>,
     pub counters: Counters,
-    pub faults: Injected,
-    pub claimed: watch::Sender<Claimed>,
+    pub faults: FaultInjector,
+    pub latest_claim: watch::Sender<LatestClaim>,
     /// Wakes the loop after a setting here has changed.
     pub wake: Notify,
     pub stop: AtomicBool,
@@ -75,7 +75,7 @@ pub(super) struct Shared {
 }
 
 /// Does not print the key, so that it cannot get into a log.
-impl fmt::Debug for Shared {
+impl fmt::Debug for TransportState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shared").field("config", &self.config).field("local", &self.local).finish_non_exhaustive()
     }
@@ -83,38 +83,38 @@ impl fmt::Debug for Shared {
 
 #[derive(Debug, Default)]
 struct Peer {
-    traffic: Arc<Traffic>,
+    traffic: Arc<PeerTraffic>,
     sender: Option<Arc<LinkSender>>,
     version: Option<String>,
 }
 
-impl Shared {
+impl TransportState {
     pub fn new(
         config: Config,
         listen: Vec<Multiaddr>,
         advertised: Vec<Multiaddr>,
         local: NodeId,
-        planner: Planner,
+        planner: DialPlanner,
     ) -> Self {
         Self {
             keys: config.keys.clone().map(SharedKeys::new),
-            faults: Injected::new(config.faults_file.clone()),
+            faults: FaultInjector::new(config.faults_file.clone()),
             config,
             local,
             planner: Mutex::new(planner),
             listen: Mutex::new(listen),
             addresses: Mutex::new(OwnAddresses::new(advertised)),
-            token: rand::random(),
-            reach: Mutex::default(),
+            dial_back_token: rand::random(),
+            reachability_tracker: Mutex::default(),
             reachability: watch::Sender::default(),
-            book: Mutex::default(),
+            address_book: Mutex::default(),
             relays: Mutex::default(),
-            hidden: Mutex::default(),
+            relay_only_members: Mutex::default(),
             strangers: AtomicUsize::new(0),
             handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
             queued_bytes_bound: Mutex::new(0),
             counters: Counters::default(),
-            claimed: watch::Sender::default(),
+            latest_claim: watch::Sender::default(),
             wake: Notify::new(),
             stop: AtomicBool::new(false),
             crash: AtomicBool::new(false),
@@ -129,11 +129,11 @@ impl Shared {
         self.started.elapsed().as_millis() as u64
     }
 
-    pub fn next_link(&self) -> LinkId {
+    pub fn new_link_id(&self) -> LinkId {
         LinkId(self.last_link.fetch_add(1, Relaxed) + 1)
     }
 
-    pub fn traffic(&self, peer: NodeId) -> Arc<Traffic> {
+    pub fn traffic(&self, peer: NodeId) -> Arc<PeerTraffic> {
         self.with_peer(peer, |peer| peer.traffic.clone())
     }
 
@@ -154,17 +154,17 @@ impl Shared {
         change(peers.entry(peer).or_default())
     }
 
-    pub fn forget(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
+    pub fn forget_nodes(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
         self.peers.write().retain(|id, peer| peer.sender.is_some() || !is_forgotten(id));
     }
 
     /// From now on messages may be sent on this link.
-    pub fn open(&self, peer: NodeId, sender: Arc<LinkSender>) {
+    pub fn register_link(&self, peer: NodeId, sender: Arc<LinkSender>) {
         self.peers.write().entry(peer).or_default().sender = Some(sender);
     }
 
     /// From now on no messages may be sent on this link. Does nothing if another link has replaced it.
-    pub fn close(&self, peer: NodeId, link: LinkId) {
+    pub fn unregister_link(&self, peer: NodeId, link: LinkId) {
         if let Some(peer) = self.peers.write().get_mut(&peer)
             && peer.sender.as_ref().is_some_and(|sender| sender.link == link)
         {
@@ -182,7 +182,7 @@ impl Shared {
     }
 
     /// Returns the traffic counters of `peer`, and the sender of its link if a link is open.
-    pub fn seen(&self, peer: &NodeId) -> Option<(Arc<Traffic>, Option<Arc<LinkSender>>)> {
+    pub fn traffic_and_sender(&self, peer: &NodeId) -> Option<(Arc<PeerTraffic>, Option<Arc<LinkSender>>)> {
         self.peers.read().get(peer).map(|peer| (peer.traffic.clone(), peer.sender.clone()))
     }
 }

@@ -8,13 +8,13 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::{mpsc, watch};
 
 use super::config::{Config, Error, INBOX_EVENTS_MAX};
-use super::dial::Planner;
-use super::handle::Handle;
-use super::inbox::{Events, Inbox};
-use super::link::Run;
-use super::link_sender::{Closing, ask_to_close};
-use super::shared::Shared;
-use super::swarm::{Loop, check_free};
+use super::dial::DialPlanner;
+use super::handle::TransportHandle;
+use super::inbox::{EventReceiver, EventSender};
+use super::link::LinkTaskContext;
+use super::link_sender::{CloseRequest, request_close};
+use super::shared::TransportState;
+use super::swarm::{SwarmLoop, check_ports_free};
 use super::{address, key};
 
 /// The capacity of the channel on which links report their end. The loop never waits for the links, so there is no
@@ -30,7 +30,7 @@ const LAST_WORDS: Duration = Duration::from_millis(200);
 
 /// Starts the transport on the current tokio runtime. Returns an error if the configuration is wrong or a port is
 /// taken. Errors after the start are logged.
-pub fn start(mut config: Config) -> Result<(Handle, Events), Error> {
+pub fn start(mut config: Config) -> Result<(TransportHandle, EventReceiver), Error> {
     tokio::runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
     // Strangers must not take the file descriptors of the members.
     let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
@@ -42,21 +42,26 @@ pub fn start(mut config: Config) -> Result<(Handle, Events), Error> {
     let seeds = config.seeds.iter().map(|text| address::parse(text)).collect::<Result<Vec<_>, Error>>()?;
     let keypair = key::keypair(&config.secret_key).ok_or(Error::SecretKey)?;
     let local = key::node_id(&keypair.public().to_peer_id()).ok_or(Error::SecretKey)?;
-    let mut planner = Planner::new(local, seeds, &config.limits, rand::random());
+    let mut planner = DialPlanner::new(local, seeds, &config.limits, rand::random());
     planner.allow.clone_from(&config.allow);
-    let (inbox, events) = Inbox::new(INBOX_EVENTS_MAX, config.limits.inbox_bytes_max);
-    check_free(&listen)?;
-    let shared = Arc::new(Shared::new(config, listen, advertised, local, planner));
+    let (inbox, events) = EventSender::new(INBOX_EVENTS_MAX, config.limits.inbox_bytes_max);
+    check_ports_free(&listen)?;
+    let shared = Arc::new(TransportState::new(config, listen, advertised, local, planner));
     let inbox = Arc::new(inbox);
     // The faults in the file hold from the first link on.
     shared.faults.change(&shared, |_| {});
     let first = TransportRun::new(&shared, &inbox)?;
     let (stopped, stopped_seen) = watch::channel(false);
     tokio::spawn(supervise(shared.clone(), inbox, first, stopped));
-    Ok((Handle { shared, stopped: stopped_seen }, events))
+    Ok((TransportHandle { shared, stopped: stopped_seen }, events))
 }
 
-async fn supervise(shared: Arc<Shared>, inbox: Arc<Inbox>, first: TransportRun, stopped: watch::Sender<bool>) {
+async fn supervise(
+    shared: Arc<TransportState>,
+    inbox: Arc<EventSender>,
+    first: TransportRun,
+    stopped: watch::Sender<bool>,
+) {
     let mut failures = 0u32;
     let mut next: Result<TransportRun, Error> = Ok(first);
     loop {
@@ -85,7 +90,7 @@ async fn supervise(shared: Arc<Shared>, inbox: Arc<Inbox>, first: TransportRun, 
 }
 
 /// Returns `false` if the node asked to stop or dropped its receiver in the meantime.
-async fn wait(shared: &Shared, inbox: &Inbox, ms: u64) -> bool {
+async fn wait(shared: &TransportState, inbox: &EventSender, ms: u64) -> bool {
     let until = tokio::time::Instant::now() + Duration::from_millis(ms);
     while !shared.stop.load(Relaxed) {
         tokio::select! {
@@ -99,22 +104,22 @@ async fn wait(shared: &Shared, inbox: &Inbox, ms: u64) -> bool {
 
 /// A single run of the transport, from its start to a shutdown or a panic.
 struct TransportRun {
-    body: Loop,
+    body: SwarmLoop,
     /// Ends all links.
-    closing: Arc<watch::Sender<Closing>>,
+    closing: Arc<watch::Sender<CloseRequest>>,
     /// This channel closes when the last link has reported its end.
     last_alive: mpsc::Receiver<()>,
 }
 
 impl TransportRun {
-    fn new(shared: &Arc<Shared>, inbox: &Arc<Inbox>) -> Result<Self, Error> {
+    fn new(shared: &Arc<TransportState>, inbox: &Arc<EventSender>) -> Result<Self, Error> {
         let (ended, ended_seen) = mpsc::channel(ENDED_MAX);
         let (alive, last_alive) = mpsc::channel(1);
         let closing = Arc::new(watch::Sender::default());
         let shared = shared.clone();
         let inbox = inbox.clone();
-        let run = Run { shared, inbox, ended, closing: closing.subscribe(), _alive: alive };
-        Ok(Self { body: Loop::new(run, ended_seen, closing.clone())?, closing, last_alive })
+        let run = LinkTaskContext { shared, inbox, ended, closing: closing.subscribe(), _alive: alive };
+        Ok(Self { body: SwarmLoop::new(run, ended_seen, closing.clone())?, closing, last_alive })
     }
 
     /// Runs the loop. If the loop panics, waits until every link is reported as down, and returns the reason for the
@@ -127,7 +132,7 @@ impl TransportRun {
             Ok(()) => "this node shuts down".to_owned(),
             Err(reason) => format!("the transport restarts: {reason}"),
         };
-        ask_to_close(&self.closing, Closing::Now(reason));
+        request_close(&self.closing, CloseRequest::Now(reason));
         let all_ended = self.last_alive.recv();
         match end {
             Ok(()) => drop(tokio::time::timeout(LAST_WORDS, all_ended).await),

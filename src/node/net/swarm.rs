@@ -15,22 +15,22 @@ use libp2p::swarm::{ConnectionId, DialError, Swarm, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, identify, kad, mdns};
 use tokio::sync::{mpsc, watch};
 
-use super::address::{self, is_loopback, with_peer, without_peer, worth_dialling};
+use super::address::{self, filter_dialable, is_loopback, with_peer, without_peer};
 use super::config::{Error, PENDING_MAX};
-use super::dial::{Dial, Target};
+use super::dial::{Dial, DialTarget};
 use super::event::Event;
-use super::inbox::Inbox;
+use super::inbox::EventSender;
 use super::key;
-use super::link::{Ended, Run};
-use super::link_sender::{Closing, ask_to_close};
+use super::link::{EndedLink, LinkTaskContext};
+use super::link_sender::{CloseRequest, request_close};
 use super::nat::circuit::relay_of;
 use super::nat::dial_back::KNOCKED;
-use super::nat::request::Open;
-use super::nat::traversal::Traversal;
+use super::nat::request::OpenStream;
+use super::nat::traversal::NatTraversal;
 use super::pairing::Pairing;
-use super::private::HAS_RETIRED;
-use super::private::RETIRED;
-use super::shared::Shared;
+use super::pnet::HAS_RETIRED;
+use super::pnet::RETIRED;
+use super::shared::TransportState;
 use super::transport::{self, Behaviour, BehaviourEvent};
 
 /// The interval of the upkeep while something is unfinished, such as a connection without a link.
@@ -44,17 +44,17 @@ const FLUSH_MAX: Duration = Duration::from_secs(2);
 /// The interval between two Kademlia searches for more peers.
 const WALK_EVERY: Duration = Duration::from_secs(60);
 
-pub(super) struct Loop {
+pub(super) struct SwarmLoop {
     swarm: Swarm<Behaviour>,
-    shared: Arc<Shared>,
-    inbox: Arc<Inbox>,
-    closing: Arc<watch::Sender<Closing>>,
-    ended: mpsc::Receiver<Ended>,
+    shared: Arc<TransportState>,
+    inbox: Arc<EventSender>,
+    closing: Arc<watch::Sender<CloseRequest>>,
+    ended: mpsc::Receiver<EndedLink>,
     dials: HashMap<ConnectionId, Dial>,
-    /// Maps each open listener to its index in [`Shared::listen`].
+    /// Maps each open listener to its index in [`TransportState::listen`].
     listeners: HashMap<ListenerId, usize>,
-    traversal: Traversal,
-    /// The time of the last upkeep. All times in ms are those of [`Shared::now_ms`].
+    traversal: NatTraversal,
+    /// The time of the last upkeep. All times in ms are those of [`TransportState::now_ms`].
     ticked_ms: u64,
     /// The next plan is due at this time, if nothing happens.
     plan_ms: u64,
@@ -66,7 +66,7 @@ pub(super) struct Loop {
 
 /// Fails if a port is in use. libp2p listens with `SO_REUSEPORT`, so two processes on one port would share their
 /// connections without an error. To detect a used port, this function binds each port once without that option.
-pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
+pub(super) fn check_ports_free(addresses: &[Multiaddr]) -> Result<(), Error> {
     for address in addresses {
         if let Some(socket) = address::tcp_socket(address).filter(|socket| socket.port() != 0) {
             let refuse = |error: std::io::Error| match error.kind() {
@@ -79,10 +79,14 @@ pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
     Ok(())
 }
 
-impl Loop {
+impl SwarmLoop {
     /// Builds the swarm and opens its listeners.
-    pub fn new(run: Run, ended: mpsc::Receiver<Ended>, closing: Arc<watch::Sender<Closing>>) -> Result<Self, Error> {
-        let (traversal, circuits) = Traversal::new(run.shared.clone());
+    pub fn new(
+        run: LinkTaskContext,
+        ended: mpsc::Receiver<EndedLink>,
+        closing: Arc<watch::Sender<CloseRequest>>,
+    ) -> Result<Self, Error> {
+        let (traversal, circuits) = NatTraversal::new(run.shared.clone());
         let mut assembled = Self {
             shared: run.shared.clone(),
             inbox: run.inbox.clone(),
@@ -113,7 +117,8 @@ impl Loop {
             match self.swarm.listen_on(address.clone()) {
                 Ok(id) => drop(self.listeners.insert(id, index)),
                 Err(error) => {
-                    result = result.and(Err(Error::Listen { address: address.to_string(), reason: chain(&error) }));
+                    result = result
+                        .and(Err(Error::Listen { address: address.to_string(), reason: format_error_chain(&error) }));
                 }
             }
         }
@@ -136,8 +141,8 @@ impl Loop {
             let idle = Duration::from_millis(self.plan_ms.saturating_sub(shared.now_ms()));
             tokio::select! {
                 event = self.swarm.select_next_some() => self.on_event(event),
-                Some(ended) = self.ended.recv() => self.pairing().on_ended(ended),
-                Some((peer, open)) = self.traversal.opens.recv() => self.open_stream(&peer, open),
+                Some(ended) = self.ended.recv() => self.pairing().on_link_ended(ended),
+                Some((peer, open)) = self.traversal.stream_requests.recv() => self.open_stream(&peer, open),
                 () = shared.wake.notified() => {}
                 () = tokio::time::sleep(idle) => {}
                 () = inbox.closed() => return,
@@ -150,13 +155,13 @@ impl Loop {
     fn plan(&mut self) {
         let now = self.shared.now_ms();
         // The node may have changed the peers that it admits.
-        self.pairing().drop_unwanted();
+        self.pairing().close_refused_connections();
         if now >= self.ticked_ms + TICK_MS {
             self.ticked_ms = now;
             self.on_tick();
         }
         let dial_ms = if self.flushing_since.is_none() { self.dial_due(now) } else { None };
-        self.tell_news();
+        self.publish_addresses();
         let members = self.shared.planner.lock().member_count();
         let connections = self.pairing().connection_count();
         self.set_limits(members, connections);
@@ -186,16 +191,16 @@ impl Loop {
     }
 
     /// Tells the node at which addresses it can be dialled, and whether it can be dialled at all.
-    fn tell_news(&self) {
-        let reachability = self.shared.reach.lock().reachability();
+    fn publish_addresses(&self) {
+        let reachability = self.shared.reachability_tracker.lock().reachability();
         self.shared.reachability.send_if_modified(|known| std::mem::replace(known, reachability) != reachability);
         let mut addresses = self.shared.addresses.lock();
-        addresses.has_news = addresses.has_news && !self.inbox.try_push(Event::Listening);
+        addresses.has_unreported_change = addresses.has_unreported_change && !self.inbox.try_push(Event::Listening);
     }
 
-    fn open_stream(&mut self, peer: &NodeId, open: Open) {
-        if let Some((peer_id, connection)) = self.pairing().carrier(peer) {
-            self.swarm.behaviour_mut().requests.open(peer_id, connection, open);
+    fn open_stream(&mut self, peer: &NodeId, open: OpenStream) {
+        if let Some((peer_id, connection)) = self.pairing().link_connection(peer) {
+            self.swarm.behaviour_mut().requests.open_stream(peer_id, connection, open);
         }
     }
 
@@ -208,7 +213,7 @@ impl Loop {
             for id in std::mem::take(&mut self.listeners).into_keys() {
                 self.swarm.remove_listener(id);
             }
-            ask_to_close(&self.closing, Closing::Flush);
+            request_close(&self.closing, CloseRequest::Flush);
         }
         let Some(since) = self.flushing_since else { return false };
         let is_flushed = self.pairing().link_count() == 0;
@@ -224,17 +229,17 @@ impl Loop {
 
     /// Starts the dials that are due. Returns the time of the next one.
     fn dial_due(&mut self, now: u64) -> Option<u64> {
-        self.pairing().try_wanted();
+        self.pairing().open_wanted_links();
         self.traversal.start_due(&mut self.swarm, now);
-        let due = self.shared.planner.lock().due(now);
+        let due = self.shared.planner.lock().start_due_dials(now);
         for dial in due {
             let opts = match &dial.target {
-                Target::Peer(node) => key::peer_id(node).map(|peer| {
+                DialTarget::Peer(node) => key::peer_id(node).map(|peer| {
                     let opts = DialOpts::peer_id(peer).condition(PeerCondition::Always);
                     // If both nodes dialled from their listeners' ports, their connections would collide.
                     opts.addresses(dial.addresses.clone()).allocate_new_port().build()
                 }),
-                Target::Seed(_) => dial
+                DialTarget::Seed(_) => dial
                     .addresses
                     .first()
                     .map(|address| DialOpts::unknown_peer_id().address(address.clone()).allocate_new_port().build()),
@@ -250,8 +255,8 @@ impl Loop {
                 Err(error) => self.on_dial_error(dial, &error),
             }
         }
-        let next = self.shared.planner.lock().next_at();
-        next.into_iter().chain(self.traversal.next_at(now)).min()
+        let next = self.shared.planner.lock().next_due_ms();
+        next.into_iter().chain(self.traversal.next_due_ms(now)).min()
     }
 
     fn on_event(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -260,7 +265,7 @@ impl Loop {
             SwarmEvent::ConnectionEstablished { connection_id, endpoint, .. }
                 if relay_of(endpoint.get_remote_address()).is_some() =>
             {
-                self.traversal.on_dialled(&connection_id);
+                self.traversal.on_dial_ended(&connection_id);
             }
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, .. } => {
                 let target = self.dials.remove(&connection_id).map(|dial| dial.target);
@@ -271,19 +276,21 @@ impl Loop {
             SwarmEvent::OutgoingConnectionError { connection_id, error, .. } => {
                 if let Some(dial) = self.dials.remove(&connection_id) {
                     self.on_dial_error(dial, &error);
-                } else if let Some(peer) = self.traversal.on_dialled(&connection_id) {
-                    let reason = explain(&error);
+                } else if let Some(peer) = self.traversal.on_dial_ended(&connection_id) {
+                    let reason = describe_dial_error(&error);
                     tracing::debug!(peer = %peer.short(), reason, "could not connect through a relay");
                     self.shared.planner.lock().on_circuit_failed(&peer, reason);
                 }
             }
-            SwarmEvent::IncomingConnectionError { error, .. } if chain(&error).contains(KNOCKED) => {}
+            SwarmEvent::IncomingConnectionError { error, .. } if format_error_chain(&error).contains(KNOCKED) => {}
             SwarmEvent::IncomingConnectionError { send_back_addr, error, .. } => {
                 self.shared.counters.refused.add(1);
-                if let Some(keys) = self.shared.keys.as_ref().filter(|_| chain(&error).contains(HAS_RETIRED)) {
+                if let Some(keys) =
+                    self.shared.keys.as_ref().filter(|_| format_error_chain(&error).contains(HAS_RETIRED))
+                {
                     super::address::ip(&send_back_addr).into_iter().for_each(|host| keys.on_old_key(host));
                 }
-                tracing::debug!(address = %send_back_addr, reason = chain(&error), "refused a connection");
+                tracing::debug!(address = %send_back_addr, reason = format_error_chain(&error), "refused a connection");
             }
             SwarmEvent::NewListenAddr { listener_id, address } => self.on_listening(listener_id, &address),
             SwarmEvent::ExpiredListenAddr { address, .. } => self.shared.addresses.lock().on_expired(&address),
@@ -303,27 +310,27 @@ impl Loop {
         {
             let mut planner = self.shared.planner.lock();
             match (error, &dial.target) {
-                (DialError::WrongPeerId { obtained, address }, Target::Peer(expected)) => {
+                (DialError::WrongPeerId { obtained, address }, DialTarget::Peer(expected)) => {
                     let obtained = key::node_id(obtained).unwrap_or(*expected);
                     planner.on_wrong_peer(*expected, &without_peer(address), obtained, self.shared.now_ms());
                 }
-                (DialError::LocalPeerId { address }, _) => planner.on_self(&without_peer(address)),
+                (DialError::LocalPeerId { address }, _) => planner.on_dialled_self(&without_peer(address)),
                 _ => {}
             }
         }
-        self.on_dial_failed(dial, explain(error));
+        self.on_dial_failed(dial, describe_dial_error(error));
     }
 
     fn on_dial_failed(&mut self, dial: Dial, reason: String) {
         self.shared.counters.dials_failed.add(1);
         let (tell, is_alone) = {
             let mut planner = self.shared.planner.lock();
-            (planner.on_failed(&dial.target, &reason, self.shared.now_ms()), planner.is_alone())
+            (planner.on_dial_failed(&dial.target, &reason, self.shared.now_ms()), planner.is_alone())
         };
         let Some(address) = dial.addresses.first().filter(|_| tell) else { return };
         let address = match &dial.target {
-            Target::Peer(node) => with_peer(address, node),
-            Target::Seed(_) => address.to_string(),
+            DialTarget::Peer(node) => with_peer(address, node),
+            DialTarget::Seed(_) => address.to_string(),
         };
         match is_alone {
             true => tracing::warn!(address, reason, "could not connect, and no other node is connected"),
@@ -353,7 +360,7 @@ impl Loop {
                     self.shared.set_version(node, version);
                 }
                 let seen_at = self.pairing().address(&connection_id).cloned();
-                self.discovered(peer_id, info.listen_addrs, seen_at.as_ref());
+                self.on_discovered(peer_id, info.listen_addrs, seen_at.as_ref());
             }
             BehaviourEvent::Requests((connection, stream)) => {
                 if let Some(remote) = self.pairing().remote(&connection) {
@@ -362,7 +369,7 @@ impl Loop {
             }
             BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => {
                 for (peer, address) in found {
-                    self.discovered(peer, [address], None);
+                    self.on_discovered(peer, [address], None);
                 }
             }
             BehaviourEvent::Kad(kad::Event::OutboundQueryProgressed {
@@ -373,16 +380,21 @@ impl Loop {
                 // only on loopback.
                 let seen_at = self.swarm.listeners().find(|address| !is_loopback(address)).cloned();
                 for peer in found.peers {
-                    self.discovered(peer.peer_id, peer.addrs, seen_at.as_ref());
+                    self.on_discovered(peer.peer_id, peer.addrs, seen_at.as_ref());
                 }
             }
             _ => {}
         }
     }
 
-    fn discovered(&mut self, peer: PeerId, claimed: impl IntoIterator<Item = Multiaddr>, seen_at: Option<&Multiaddr>) {
+    fn on_discovered(
+        &mut self,
+        peer: PeerId,
+        claimed: impl IntoIterator<Item = Multiaddr>,
+        seen_at: Option<&Multiaddr>,
+    ) {
         let Some(node) = key::node_id(&peer) else { return };
-        let addresses = worth_dialling(claimed, seen_at);
+        let addresses = filter_dialable(claimed, seen_at);
         if let Some(kad) = self.swarm.behaviour_mut().kad.as_mut() {
             for address in &addresses {
                 kad.add_address(&peer, address.clone());
@@ -397,16 +409,16 @@ impl Loop {
             // A listener that still fails is tried again at the next tick.
             let _ = self.listen();
             let interfaces = || if_addrs::get_if_addrs().unwrap_or_default().iter().map(|it| it.ip()).collect();
-            self.shared.addresses.lock().settle(interfaces);
+            self.shared.addresses.lock().sort_by_interface(interfaces);
         }
         if self.walked.elapsed() >= WALK_EVERY {
             self.walked = Instant::now();
-            self.walk();
+            self.discover_peers();
         }
     }
 
     /// Asks Kademlia for more peers, unless this node has links to all members that it wants.
-    fn walk(&mut self) {
+    fn discover_peers(&mut self) {
         let misses_peers = {
             let planner = self.shared.planner.lock();
             (planner.member_count() == 0 || !planner.unlinked_members().is_empty()) && planner.may_search()
@@ -418,7 +430,7 @@ impl Loop {
 }
 
 /// Formats an error and its causes as one text. Skips any cause that the text already contains.
-pub(super) fn chain(error: &dyn std::error::Error) -> String {
+pub(super) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
@@ -431,18 +443,21 @@ pub(super) fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-fn explain(error: &DialError) -> String {
-    let DialError::Transport(attempts) = error else { return chain(error) };
-    let reasons: BTreeMap<String, String> =
-        attempts.iter().take(3).map(|(address, error)| (without_peer(address).to_string(), deepest(error))).collect();
+fn describe_dial_error(error: &DialError) -> String {
+    let DialError::Transport(attempts) = error else { return format_error_chain(error) };
+    let reasons: BTreeMap<String, String> = attempts
+        .iter()
+        .take(3)
+        .map(|(address, error)| (without_peer(address).to_string(), describe_transport_error(error)))
+        .collect();
     let lines: Vec<_> = reasons.into_iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
     lines.join("; ")
 }
 
 /// Describes the underlying I/O error. Omits libp2p's wrapper error, which adds no useful detail.
-fn deepest(error: &libp2p::TransportError<std::io::Error>) -> String {
+fn describe_transport_error(error: &libp2p::TransportError<std::io::Error>) -> String {
     let libp2p::TransportError::Other(error) = error else { return error.to_string() };
-    let text = chain(error);
+    let text = format_error_chain(error);
     if text.contains(RETIRED) {
         return RETIRED.to_owned();
     }

@@ -10,7 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::{
-    Config, Error, Event, Events, Handle, Limits, LinkFaults, LinkId, NetworkKeys, PeerState, SendError, start,
+    Config, Error, Event, EventReceiver, LinkFaults, LinkId, NetworkKeys, PeerState, SendError, TransportHandle,
+    TransportLimits, start,
 };
 use crate::secret::Secret;
 
@@ -19,15 +20,15 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 pub(super) struct Node {
     pub id: NodeId,
-    pub handle: Handle,
-    pub events: Events,
+    pub handle: TransportHandle,
+    pub events: EventReceiver,
     pub address: String,
 }
 
 impl Node {
     pub async fn start(config: Config) -> Self {
         let (handle, events) = start(config).unwrap();
-        let mut node = Self { id: handle.local(), handle, events, address: String::new() };
+        let mut node = Self { id: handle.local_id(), handle, events, address: String::new() };
         node.until("Listening", |event| (event == Event::Listening).then_some(())).await;
         node.address = node.handle.listen_addresses().remove(0);
         node
@@ -65,7 +66,7 @@ impl Node {
 
     /// Waits until this node has failed to join. Returns the reason.
     async fn dial_failed(&self) -> String {
-        let reason = || self.handle.seeds().into_iter().find_map(|(_, error)| error);
+        let reason = || self.handle.seed_errors().into_iter().find_map(|(_, error)| error);
         wait_until(|| reason().is_some()).await;
         reason().unwrap()
     }
@@ -119,15 +120,15 @@ pub(super) fn with_seed(seed: u8, of: &Node) -> Config {
 
 /// Two linked nodes, each with the id of its link.
 async fn pair() -> (Node, LinkId, Node, LinkId) {
-    pair_with(Limits::default(), Limits::default()).await
+    pair_with(TransportLimits::default(), TransportLimits::default()).await
 }
 
 /// With these limits, a node dials a lost peer within [`PATIENCE`] only if it has a reason to hurry.
-fn long_backoff() -> Limits {
-    Limits { backoff_ms_min: 3_600_000, backoff_ms_max: 3_600_000, ..Limits::default() }
+fn long_backoff() -> TransportLimits {
+    TransportLimits { backoff_ms_min: 3_600_000, backoff_ms_max: 3_600_000, ..TransportLimits::default() }
 }
 
-async fn pair_with(of_alice: Limits, of_bob: Limits) -> (Node, LinkId, Node, LinkId) {
+async fn pair_with(of_alice: TransportLimits, of_bob: TransportLimits) -> (Node, LinkId, Node, LinkId) {
     let mut alice = Node::start(Config { limits: of_alice, ..config(1) }).await;
     let mut bob = Node::start(Config { limits: of_bob, ..with_seed(2, &alice) }).await;
     let up_alice = alice.link_up(bob.id).await;
@@ -180,7 +181,7 @@ async fn control_overtakes_data_but_data_never_overtakes_control() {
     let data = |n: usize| noise(2 + n * 7_919 % 30_000);
     for n in 0..100 {
         alice.handle.send(bob.id, to_bob, vec![n as u8]).unwrap();
-        alice.handle.send_in(Lane::Data, bob.id, to_bob, data(n)).unwrap();
+        alice.handle.send_in_lane(Lane::Data, bob.id, to_bob, data(n)).unwrap();
     }
     let mut controls = 0;
     let mut datas = 0;
@@ -202,8 +203,8 @@ async fn nodes_that_dial_each_other_at_once_have_one_link_that_stays() {
         let mut alice = Node::start(config(1)).await;
         let mut bob = Node::start(config(2)).await;
         let book = |of: &Node| BTreeMap::from([(of.id, vec![of.address.clone()])]);
-        alice.handle.set_book(book(&bob));
-        bob.handle.set_book(book(&alice));
+        alice.handle.set_address_book(book(&bob));
+        bob.handle.set_address_book(book(&alice));
         let a = alice.link_up(bob.id).await;
         let b = bob.link_up(alice.id).await;
         tokio::join!(alice.no_link_changes(600), bob.no_link_changes(600));
@@ -219,7 +220,7 @@ async fn blocking_cuts_both_ways_and_unblocking_heals_without_a_backoff() {
         let (alice, _, bob, _) = pair_with(long_backoff(), long_backoff()).await;
         let (mut blocker, mut other) = if blocker == 0 { (alice, bob) } else { (bob, alice) };
         blocker.can_dial(other.id).await;
-        other.handle.urgent(true);
+        other.handle.set_urgent(true);
         blocker.handle.set_blocked(BTreeSet::from([other.id]));
         let (_, reason) = blocker.link_down(other.id).await;
         other.link_down(blocker.id).await;
@@ -304,7 +305,7 @@ async fn a_wrong_pre_shared_key_never_links() {
 
 #[tokio::test]
 async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
-    let limits = Limits { strangers_max: 1, ..Limits::default() };
+    let limits = TransportLimits { strangers_max: 1, ..TransportLimits::default() };
     let alice = Node::start(Config { keys: Some(key(1)), limits, ..config(1) }).await;
     let started = std::time::Instant::now();
     let mut idle = Vec::new();
@@ -338,7 +339,7 @@ async fn a_new_key_closes_only_the_links_of_peers_that_are_not_kept() {
 
 #[tokio::test]
 async fn only_allowed_nodes_can_connect() {
-    let friend_id = start(config(3)).unwrap().0.local();
+    let friend_id = start(config(3)).unwrap().0.local_id();
     let mut alice = Node::start(Config { allow: Some(BTreeSet::from([friend_id])), ..config(1) }).await;
     let mut stranger = Node::start(with_seed(2, &alice)).await;
     let mut friend = Node::start(with_seed(3, &alice)).await;
@@ -351,15 +352,15 @@ async fn only_allowed_nodes_can_connect() {
 
 #[tokio::test]
 async fn a_peer_that_restarts_with_its_key_is_linked_again() {
-    let (mut alice, _, bob, _) = pair_with(long_backoff(), Limits::default()).await;
+    let (mut alice, _, bob, _) = pair_with(long_backoff(), TransportLimits::default()).await;
     let id = bob.id;
     let address = bob.address.clone();
-    alice.handle.set_book(BTreeMap::from([(id, vec![address])]));
+    alice.handle.set_address_book(BTreeMap::from([(id, vec![address])]));
     let listen = vec![format!("/ip4/127.0.0.1/tcp/{}", bob.socket().port())];
     bob.handle.shutdown().await;
     let (_, reason) = alice.link_down(id).await;
     assert!(reason.contains("the peer closed the link"), "{reason}");
-    alice.handle.urgent(true);
+    alice.handle.set_urgent(true);
     // Bob has no seeds now, so Alice must dial him.
     let mut again = Node::start(Config { listen, ..config(2) }).await;
     assert_eq!(again.id, id);
@@ -399,8 +400,8 @@ async fn a_crashed_transport_reports_its_links_and_comes_back_on_its_port() {
 async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     const QUEUE: usize = 4 << 20;
     const INBOX: usize = 1 << 20;
-    let of_alice = Limits { queue_bytes_max: QUEUE, ..Limits::default() };
-    let of_bob = Limits { inbox_bytes_max: INBOX, ..Limits::default() };
+    let of_alice = TransportLimits { queue_bytes_max: QUEUE, ..TransportLimits::default() };
+    let of_bob = TransportLimits { inbox_bytes_max: INBOX, ..TransportLimits::default() };
     let (mut alice, to_bob, mut bob, to_alice) = pair_with(of_alice, of_bob).await;
     let mut carol = Node::start(with_seed(3, &alice)).await;
     let to_carol = alice.link_up(carol.id).await;
@@ -454,12 +455,12 @@ async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
 #[tokio::test]
 async fn a_peer_that_reads_nothing_for_too_long_is_dropped() {
     for lane in [Lane::Control, Lane::Data] {
-        let of_alice = Limits { write_stall_max: Duration::from_millis(300), ..Limits::default() };
-        let of_bob = Limits { inbox_bytes_max: 1_000, ..Limits::default() };
+        let of_alice = TransportLimits { write_stall_max: Duration::from_millis(300), ..TransportLimits::default() };
+        let of_bob = TransportLimits { inbox_bytes_max: 1_000, ..TransportLimits::default() };
         let (mut alice, to_bob, bob, _) = pair_with(of_alice, of_bob).await;
         let message = noise(1 << 20);
         for _ in 0..30 {
-            alice.handle.send_in(lane, bob.id, to_bob, message.clone()).unwrap();
+            alice.handle.send_in_lane(lane, bob.id, to_bob, message.clone()).unwrap();
         }
         let (_, reason) = alice.link_down(bob.id).await;
         assert!(reason.contains("read nothing"), "{reason}");
@@ -469,7 +470,7 @@ async fn a_peer_that_reads_nothing_for_too_long_is_dropped() {
 
 #[tokio::test]
 async fn a_message_that_is_too_large_is_refused_and_the_largest_passes() {
-    let limits = Limits { message_bytes_max: 300_000, ..Limits::default() };
+    let limits = TransportLimits { message_bytes_max: 300_000, ..TransportLimits::default() };
     let (alice, to_bob, mut bob, to_alice) = pair_with(limits.clone(), limits).await;
     let refused = alice.handle.send(bob.id, to_bob, vec![0; 300_001]);
     assert_eq!(refused, Err(SendError::TooLarge { bytes: 300_001, max: 300_000 }));
@@ -480,8 +481,8 @@ async fn a_message_that_is_too_large_is_refused_and_the_largest_passes() {
 /// The peer has larger limits, and sends a message that this node does not accept.
 #[tokio::test]
 async fn a_frame_over_the_limit_closes_the_link_and_is_counted() {
-    let of_alice = Limits { message_bytes_max: 1_000, ..Limits::default() };
-    let (mut alice, _, mut bob, to_alice) = pair_with(of_alice, Limits::default()).await;
+    let of_alice = TransportLimits { message_bytes_max: 1_000, ..TransportLimits::default() };
+    let (mut alice, _, mut bob, to_alice) = pair_with(of_alice, TransportLimits::default()).await;
     bob.handle.send(alice.id, to_alice, vec![1; 900]).unwrap();
     assert_eq!(alice.message().await.1.len(), 900);
     bob.handle.send(alice.id, to_alice, vec![1; 1_100]).unwrap();
@@ -497,7 +498,7 @@ async fn a_frame_over_the_limit_closes_the_link_and_is_counted() {
 async fn shutdown_sends_what_is_queued() {
     let (mut alice, to_bob, mut bob, _) = pair().await;
     for n in 0..2_000u32 {
-        alice.handle.send_in(Lane::Data, bob.id, to_bob, n.to_le_bytes().into()).unwrap();
+        alice.handle.send_in_lane(Lane::Data, bob.id, to_bob, n.to_le_bytes().into()).unwrap();
     }
     let began = Instant::now();
     let (_, received) = tokio::join!(alice.handle.clone().shutdown(), async {
@@ -529,7 +530,7 @@ async fn a_seed_without_an_id_is_found_later_and_found_again() {
     let address = format!("/ip4/127.0.0.1/tcp/{port}");
     let mut bob = Node::start(Config { seeds: vec![address.clone()], ..config(2) }).await;
     assert!(bob.dial_failed().await.contains("refused"));
-    bob.handle.urgent(true);
+    bob.handle.set_urgent(true);
     let alice = Node::start(Config { listen: vec![address.clone()], ..config(1) }).await;
     bob.link_up(alice.id).await;
     let old = alice.id;

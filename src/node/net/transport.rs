@@ -18,15 +18,15 @@ use libp2p::{PeerId, StreamProtocol, identify, kad, mdns, noise, tcp, yamux};
 
 use super::address::is_loopback;
 use super::config::Error;
-use super::handshakes::Limited;
-use super::link::Run;
-use super::names::Named;
-use super::nat::circuit::Circuits;
-use super::nat::request::Requests;
+use super::dns::DnsTransport;
+use super::handshakes::HandshakeLimiter;
+use super::link::LinkTaskContext;
+use super::nat::circuit::CircuitTransport;
+use super::nat::request::NatRequestBehaviour;
 use super::nat::{CIRCUITS_PER_MEMBER_MAX, dial_back};
 use super::pairing::Pairing;
-use super::shared::Shared;
-use super::{claim, key, private};
+use super::shared::TransportState;
+use super::{claim, key, pnet};
 
 /// The time limit for opening a TCP connection. The system resends a lost SYN after 1 s, and then at longer intervals.
 /// This limit ends the attempt before the intervals grow. So during a known partition, a SYN is sent about every
@@ -50,17 +50,17 @@ const MDNS_ADDRESSES_MAX: usize = 64;
 pub(super) struct Behaviour {
     // `pairing` can refuse a connection. It comes first, so that the other behaviours never see a refused connection.
     pub pairing: Pairing,
-    pub requests: Requests,
+    pub requests: NatRequestBehaviour,
     identify: identify::Behaviour,
     pub mdns: Toggle<mdns::tokio::Behaviour>,
     pub kad: Toggle<kad::Behaviour<MemoryStore>>,
 }
 
-pub(super) fn build(run: Run, circuits: Circuits) -> Result<Swarm<Behaviour>, Error> {
+pub(super) fn build(run: LinkTaskContext, circuits: CircuitTransport) -> Result<Swarm<Behaviour>, Error> {
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
-    let addressed = addressed(&keypair, &run.shared, circuits).map_err(setup)?;
-    let transport = Named::new(Limited::new(addressed, run.shared.clone()).boxed()).boxed();
+    let addressed = base_transport(&keypair, &run.shared, circuits).map_err(setup)?;
+    let transport = DnsTransport::new(HandshakeLimiter::new(addressed, run.shared.clone()).boxed()).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
         .with_idle_connection_timeout(HANDSHAKE_MAX)
@@ -69,13 +69,17 @@ pub(super) fn build(run: Run, circuits: Circuits) -> Result<Swarm<Behaviour>, Er
 }
 
 /// The transport below [`names`](super::names). It accepts only IP addresses and circuits.
-fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
+fn base_transport(
+    keypair: &Keypair,
+    shared: &TransportState,
+    circuits: CircuitTransport,
+) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
     let keys = shared.keys.clone();
-    let claimed = shared.claimed.clone();
-    let token = shared.token;
+    let claimed = shared.latest_claim.clone();
+    let token = shared.dial_back_token;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
-        .map_err(|error| in_time(error, "no answer to the attempt to connect".to_owned()));
+        .map_err(|error| map_timeout_error(error, "no answer to the attempt to connect".to_owned()));
     let tcp = tcp.and_then(move |mut socket: tcp::tokio::TcpStream, endpoint: ConnectedPoint| async move {
         if endpoint.is_listener() {
             claim::intercept(&socket.0, &claimed).await?;
@@ -91,8 +95,8 @@ fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Resu
         None => secure(plain, keypair)?,
         Some(keys) => {
             let handshake = move |socket, endpoint: ConnectedPoint| match endpoint.is_dialer() {
-                true => private::dial(socket, keys).boxed(),
-                false => private::accept(socket, keys).boxed(),
+                true => pnet::dial(socket, keys).boxed(),
+                false => pnet::accept(socket, keys).boxed(),
             };
             secure(plain.and_then(handshake), keypair)?
         }
@@ -127,11 +131,14 @@ where
     let secured = transport.upgrade(Version::V1Lazy).authenticate(noise).multiplex(multiplexer);
     let boxed = secured.map(|(peer, muxer), _| (peer, StreamMuxerBox::new(muxer)));
     let late = || format!("the handshake did not end within {} s", HANDSHAKE_MAX.as_secs());
-    Ok(TransportTimeout::new(boxed, HANDSHAKE_MAX).map_err(move |error| in_time(error, late())).boxed())
+    Ok(TransportTimeout::new(boxed, HANDSHAKE_MAX).map_err(move |error| map_timeout_error(error, late())).boxed())
 }
 
 /// Converts the error. For a timeout, the message is the argument `late`. It names the step that timed out.
-fn in_time<E: std::error::Error + Send + Sync + 'static>(error: TransportTimeoutError<E>, late: String) -> io::Error {
+fn map_timeout_error<E: std::error::Error + Send + Sync + 'static>(
+    error: TransportTimeoutError<E>,
+    late: String,
+) -> io::Error {
     match error {
         TransportTimeoutError::Timeout => io::Error::new(io::ErrorKind::TimedOut, late),
         TransportTimeoutError::TimerError(error) => error,
@@ -154,7 +161,7 @@ fn with_quic(
     quic.or_transport(tcp).map(|either, _| either.into_inner()).boxed()
 }
 
-fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
+fn behaviour(run: LinkTaskContext, keypair: &Keypair) -> Behaviour {
     let peer = keypair.public().to_peer_id();
     let config = &run.shared.config;
     let identify = identify::Config::new("/folkmoot/1".to_owned(), keypair.public())
@@ -163,7 +170,7 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
         .with_push_listen_addr_updates(true)
         .with_cache_size(0);
     Behaviour {
-        requests: Requests::default(),
+        requests: NatRequestBehaviour::default(),
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),
         kad: config.kademlia.then(|| kademlia(peer)).into(),
@@ -172,7 +179,7 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
     }
 }
 
-fn mdns_behaviour(shared: &Shared, peer: PeerId) -> Option<mdns::tokio::Behaviour> {
+fn mdns_behaviour(shared: &TransportState, peer: PeerId) -> Option<mdns::tokio::Behaviour> {
     if !shared.config.mdns || shared.listen.lock().iter().all(is_loopback) || is_too_large_for_mdns() {
         return None;
     }

@@ -34,7 +34,7 @@ const TIMER_US: u64 = 1_000;
 /// The delay-based send window of one link. It limits the bytes of bulk data in flight, and adapts that limit to the
 /// round-trip time of probes.
 #[derive(Debug)]
-pub(super) struct Window {
+pub(super) struct SendWindow {
     bytes: f64,
     in_flight: usize,
     /// The part of `in_flight` that was sent after the last probe.
@@ -65,8 +65,8 @@ struct Probe {
 /// The send window's answer to a link's writer that has data waiting: send some bytes, send a probe to measure the
 /// round trip, or wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
-    /// Send up to this many bytes, and call [`Window::on_sent`].
+pub(super) enum SendAction {
+    /// Send up to this many bytes, and call [`SendWindow::on_sent`].
     Send(usize),
     /// Send a probe without data, and ask again.
     Probe,
@@ -76,7 +76,7 @@ pub(super) enum Turn {
     Full { since_us: u64 },
 }
 
-impl Window {
+impl SendWindow {
     pub fn new() -> Self {
         Self {
             bytes: FIRST_BYTES as f64,
@@ -97,7 +97,7 @@ impl Window {
     }
 
     /// Call this only while data waits.
-    pub fn turn(&mut self, now_us: u64) -> Turn {
+    pub fn next_action(&mut self, now_us: u64) -> SendAction {
         if now_us > self.needed_us + QUIET_US && self.in_flight <= self.unprobed {
             let decayed = self.bytes as usize >> ((now_us - self.needed_us) / QUIET_US).min(24);
             self.bytes = self.bytes.min(decayed.max(FIRST_BYTES) as f64);
@@ -107,7 +107,7 @@ impl Window {
             self.late = None;
             self.measurement = None;
         }
-        let full = self.probes.front().map(|oldest| Turn::Full { since_us: oldest.sent_us.max(self.echoed_us) });
+        let full = self.probes.front().map(|oldest| SendAction::Full { since_us: oldest.sent_us.max(self.echoed_us) });
         if let Some((_, probes)) = self.measurement.as_mut().filter(|(at_us, _)| now_us >= *at_us) {
             if let Some(full) = full {
                 return full;
@@ -126,9 +126,9 @@ impl Window {
         match full {
             None if self.base_us.is_none() => self.probe(now_us),
             Some(full) if room < piece => full,
-            _ if self.paced_us > now_us + TIMER_US => Turn::Pause { until_us: self.paced_us - TIMER_US },
-            _ if room < 2 * piece => Turn::Send(room.max(piece)),
-            _ => Turn::Send(piece),
+            _ if self.paced_us > now_us + TIMER_US => SendAction::Pause { until_us: self.paced_us - TIMER_US },
+            _ if room < 2 * piece => SendAction::Send(room.max(piece)),
+            _ => SendAction::Send(piece),
         }
     }
 
@@ -177,9 +177,9 @@ impl Window {
         self.bytes = self.bytes.clamp(PIECE_BYTES_MIN as f64, BYTES_MAX as f64);
     }
 
-    fn probe(&mut self, now_us: u64) -> Turn {
+    fn probe(&mut self, now_us: u64) -> SendAction {
         self.probes.push_back(Probe { sent_us: now_us, bytes: std::mem::take(&mut self.unprobed) });
-        Turn::Probe
+        SendAction::Probe
     }
 
     fn piece_bytes(&self) -> usize {
@@ -198,7 +198,7 @@ mod tests {
     /// Links that always have data share one bottleneck for a minute. One link starts every 3 s. For the last 30 s,
     /// returns each link's share of the bottleneck, and the average time in its queue.
     fn share(links: usize, bytes_per_s: u64, round_trip_us: impl Fn(u64) -> u64) -> (Vec<f64>, u64) {
-        let mut links: Vec<_> = (0..links).map(|_| (Window::new(), VecDeque::new(), 0)).collect();
+        let mut links: Vec<_> = (0..links).map(|_| (SendWindow::new(), VecDeque::new(), 0)).collect();
         let mut free_us = 0u64;
         let mut queued_us = 0;
         for now_us in (0..60 * SECOND_US).step_by(1_000) {
@@ -209,10 +209,10 @@ mod tests {
                     window.on_echo(now_us);
                 }
                 loop {
-                    let (bytes, has_probe) = match window.turn(now_us) {
-                        Turn::Send(bytes) => (bytes as u64, window.on_sent(bytes, now_us)),
-                        Turn::Probe => (0, true),
-                        Turn::Pause { .. } | Turn::Full { .. } => break,
+                    let (bytes, has_probe) = match window.next_action(now_us) {
+                        SendAction::Send(bytes) => (bytes as u64, window.on_sent(bytes, now_us)),
+                        SendAction::Probe => (0, true),
+                        SendAction::Pause { .. } | SendAction::Full { .. } => break,
                     };
                     free_us = free_us.max(now_us) + bytes * SECOND_US / bytes_per_s;
                     echoes.extend(has_probe.then(|| free_us + round_trip_us(now_us)));

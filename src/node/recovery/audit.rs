@@ -6,8 +6,8 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::audit::{ChainImportError, Verified};
 use folkmoot_core::history::audit::export::ExportError;
-use folkmoot_core::history::audit::mark::ROLLBACK_KINDS;
-use folkmoot_core::history::audit::survey::Patterns;
+use folkmoot_core::history::audit::pattern_finder::Patterns;
+use folkmoot_core::history::audit::rollback::ROLLBACK_KINDS;
 use folkmoot_core::history::audit::{Imported, Page, Query, Record, SignedHead, Window, rollback_points};
 
 use super::audit_text::describe;

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::engine::checkpoint::{Checkpoint, Header};
-use folkmoot_core::engine::keys::Keys;
-use folkmoot_core::engine::{Config, Loaded, Now, Replica};
+use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointHeader};
+use folkmoot_core::engine::keys::NodeKeys;
+use folkmoot_core::engine::{Config, LoadedStore, Now, Replica};
 use folkmoot_fleet::disaster;
 use futures::future::join_all;
 
@@ -16,8 +16,8 @@ use futures::future::join_all;
 use crate::Builder;
 use crate::data::DataNode;
 use crate::runtime::handle::wall_ms;
-use crate::runtime::settings::RunError;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
+use crate::runtime::startup::RunError;
 use crate::store::durable;
 use crate::{JoinString, net};
 
@@ -38,7 +38,7 @@ pub(crate) fn mark_restored(data_dir: &Path) {
 }
 
 /// Lets a restored node start as usual, unless it would create an empty cluster.
-pub(crate) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
+pub(crate) fn skip_restore(store: &LoadedStore, joins: bool) -> Result<(), RunError> {
     if store.cluster.is_none() && !joins {
         let why = "this data directory was restored before, but has lost its data: use an empty --data-dir";
         return Err(RunError::Denied(why.to_owned()));
@@ -48,13 +48,13 @@ pub(crate) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
 }
 
 /// Checks that the store is empty. Returns `None` if an earlier start has done the restore.
-pub(crate) fn check_empty(checkpoint: Checkpoint, store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
+pub(crate) fn check_empty(checkpoint: Checkpoint, store: &LoadedStore) -> Result<Option<Checkpoint>, RunError> {
     if store.cluster.is_none() && store.state.replica_table().is_empty() {
         return Ok(Some(checkpoint));
     }
     match store.log.restored_from {
         // The node stopped before it wrote the marker.
-        Some(_) => skip(store, false).map(|()| None),
+        Some(_) => skip_restore(store, false).map(|()| None),
         None => Err(RunError::Denied(format!(
             "the data directory already holds data, so checkpoint {} was not restored: use an empty --data-dir, or \
              start without --restore",
@@ -65,7 +65,7 @@ pub(crate) fn check_empty(checkpoint: Checkpoint, store: &Loaded) -> Result<Opti
 
 /// Fails if a node listens at an address of the lost cluster. Clients would trust both clusters, and both would grant
 /// the same locks. Call this before this node listens.
-pub(crate) async fn check_lost(string: &JoinString) -> Result<(), RunError> {
+pub(crate) async fn check_cluster_is_down(string: &JoinString) -> Result<(), RunError> {
     let answers = join_all(string.addresses().iter().map(|address| net::is_listening(address))).await;
     let Some((address, _)) = string.addresses().iter().zip(answers).find(|(_, listens)| *listens) else {
         return Ok(());
@@ -77,7 +77,7 @@ pub(crate) async fn check_lost(string: &JoinString) -> Result<(), RunError> {
     )))
 }
 
-pub(crate) fn tell_about_clients(keeps_ca: bool) {
+pub(crate) fn log_client_advice(keeps_ca: bool) {
     match keeps_ca {
         true => tracing::info!("the restored cluster has the CA of the join string, so client strings stay valid"),
         false => tracing::warn!(
@@ -98,11 +98,15 @@ pub(crate) fn set_old_history_aside(data_dir: &Path) -> Result<(), RunError> {
     Ok(())
 }
 
-pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>) -> Result<Replica, RunError> {
+pub(crate) async fn restore(
+    checkpoint: Checkpoint,
+    config: Config,
+    keys: Arc<dyn NodeKeys>,
+) -> Result<Replica, RunError> {
     let now = Now { wall_ms: wall_ms(), mono_us: 0 };
     // Fencing tokens start at a number that depends on this second. No later restore may begin in the same second.
     let next_second = tokio::time::sleep(Duration::from_millis(1_000 - now.wall_ms % 1_000));
-    let Header { id, documents, quorum, missing, .. } = checkpoint.header();
+    let CheckpointHeader { id, documents, quorum, missing, .. } = checkpoint.header();
     tracing::info!(id, documents, "restoring a checkpoint as a new cluster");
     if !quorum || !missing.is_empty() {
         tracing::warn!(quorum, ?missing, "this checkpoint may lack the last changes of members that did not answer");
@@ -115,9 +119,9 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
 /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
 pub(crate) async fn wait_restored(node: &DataNode) -> Result<(), RunError> {
     let is_stored = || node.inner.replica.read().cluster().is_some();
-    node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().disk().storage_failed()).await;
+    node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().disk().has_storage_failed()).await;
     if is_stored() {
-        node.history().begin().await;
+        node.history().begin_from_current_state().await;
         return Ok(());
     }
     let cause = node.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);

@@ -10,17 +10,18 @@ use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::engine::past::archive_record;
-use folkmoot_core::engine::rows::log::Contents;
+use folkmoot_core::engine::rows::log::LogFileContents;
 use folkmoot_core::history::archive::{
-    Archive, ArchiveError, Cut, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+    Archive, ArchiveDamage, ArchiveError, ArchiveUpkeep, ArchiveView, EarlyTruncation, ExchangeOutput, HistoryExchange,
+    MemoryFiles, Retention, Selection,
 };
 use folkmoot_fleet::alerts::Condition;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::runtime::handle::Runtime;
-use crate::runtime::settings::RunError;
-use crate::runtime::watchdog::{Operation, Watchdog};
+use crate::runtime::startup::RunError;
+use crate::runtime::watchdog::{DiskOperation, DiskWatchdog};
 use crate::store::{DataDir, HistoryDir, LogDir};
 
 const TICK: Duration = Duration::from_secs(1);
@@ -43,50 +44,50 @@ const MEMORY_BYTES_MAX: u64 = 64 << 20;
 const NEW_BYTES: usize = 16 << 20;
 
 /// A request to the history thread, which maintains the archive of past ops.
-pub(crate) enum Request {
+pub(crate) enum HistoryThreadRequest {
     Message {
         peer: NodeId,
         message: Vec<u8>,
     },
     /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
     Fetch(oneshot::Sender<()>),
-    Query(Selection, HybridTime, oneshot::Sender<Result<Box<View>, ArchiveError>>),
+    Query(Selection, HybridTime, oneshot::Sender<Result<Box<ArchiveView>, ArchiveError>>),
     /// A catch-up has left a gap in the history. Fetch the missing ops soon, because their writer may be gone in a
     /// second.
     Gap,
-    /// See [`Exchange::hand_over`].
+    /// See [`HistoryExchange::hand_over`].
     HandOver(Vec<NodeId>, oneshot::Sender<bool>),
     Stop,
 }
 
 /// The runtime's handle to the archive of past ops: the archive itself, its size and current problems, and the channel
 /// to the thread that maintains it.
-pub(crate) struct Archiver {
+pub(crate) struct ArchiveHandle {
     pub archive: Archive,
-    pub requests: mpsc::SyncSender<Request>,
+    pub requests: mpsc::SyncSender<HistoryThreadRequest>,
     pub bytes: AtomicUsize,
     pub unmerged_bytes: AtomicUsize,
-    health: Mutex<Health>,
+    health: Mutex<ArchiveHealth>,
 }
 
 /// The current problems of the archive of past ops, which the node reports in its status: failed saves, damaged files,
 /// and history that was deleted early for lack of room.
 #[derive(Default)]
-struct Health {
+struct ArchiveHealth {
     /// The error of the last save, and the time for the next attempt.
     unsaved: Option<(Instant, ArchiveError)>,
     failure: Option<ArchiveError>,
-    damage: Option<Damage>,
-    cut: Option<Cut>,
+    damage: Option<ArchiveDamage>,
+    cut: Option<EarlyTruncation>,
 }
 
 pub(crate) struct HistoryThread {
-    requests: mpsc::Receiver<Request>,
-    upkeep: Option<Upkeep>,
+    requests: mpsc::Receiver<HistoryThreadRequest>,
+    upkeep: Option<ArchiveUpkeep>,
     files: Option<Arc<HistoryDir>>,
 }
 
-impl Archiver {
+impl ArchiveHandle {
     /// Without a directory, the history is in memory. Without a retention, the node keeps no history.
     pub fn open(
         data_dir: Option<&DataDir>,
@@ -103,7 +104,7 @@ impl Archiver {
         };
         let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
-        let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
+        let upkeep = retention.map(|retention| ArchiveUpkeep::new(retention, PATIENCE_MS));
         let (bytes, unmerged_bytes, health) = Default::default();
         let history = Self { archive, requests: sender, bytes, unmerged_bytes, health };
         Ok((history, HistoryThread { requests, upkeep, files }))
@@ -121,7 +122,7 @@ impl Archiver {
     pub async fn hand_over(&self, heirs: &[NodeId]) {
         loop {
             let (answer, answered) = oneshot::channel();
-            _ = self.requests.try_send(Request::HandOver(heirs.to_vec(), answer));
+            _ = self.requests.try_send(HistoryThreadRequest::HandOver(heirs.to_vec(), answer));
             if answered.await == Ok(true) {
                 return;
             }
@@ -130,15 +131,15 @@ impl Archiver {
     }
 
     /// A high estimate of the size of one write. A merge can rewrite all files, and a save can wait for a merge.
-    pub fn write_bytes(&self) -> usize {
+    pub fn estimated_write_bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed) + NEW_BYTES
     }
 
     /// Repeats a failed save, and notes the problems.
-    fn check_health(&self, node: &Runtime, upkeep: &Upkeep) {
+    fn check_health(&self, node: &Runtime, upkeep: &ArchiveUpkeep) {
         // Only a retry saves these ops, because an idle node does not flush, and the log no longer has them.
         if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
-            node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node, &|| ()));
+            node.watchdog.run_timed(DiskOperation::History, self.estimated_write_bytes(), || self.save(node, &|| ()));
         }
         let space = self.archive.check_space();
         let damage = self.archive.damage();
@@ -152,36 +153,39 @@ impl Archiver {
         }
         health.failure = error;
         health.damage = damage;
-        health.cut = upkeep.cut.clone();
+        health.cut = upkeep.truncation.clone();
     }
 
-    pub fn conditions(&self, watchdog: &Watchdog) -> Vec<Condition> {
+    pub fn alert_conditions(&self, watchdog: &DiskWatchdog) -> Vec<Condition> {
         let health = self.health.lock();
         let failure = health.failure.as_ref().map(ToString::to_string);
-        let failure = failure.or_else(|| watchdog.overdue(&[Operation::History])).into_iter().map(|error| {
-            Condition::new("history_failed", format!("a restart can lose recent history, because {error}"))
-        });
-        let damage = health.damage.iter().map(|Damage { files, last_cause }| {
+        let failure =
+            failure.or_else(|| watchdog.describe_overdue(&[DiskOperation::History])).into_iter().map(|error| {
+                Condition::new("history_failed", format!("a restart can lose recent history, because {error}"))
+            });
+        let damage = health.damage.iter().map(|ArchiveDamage { files, last_cause }| {
             let text = format!(
                 "{files} file(s) of the history are damaged ({last_cause}). If no peer has their contents, answers \
                  about the past are incomplete. Check the disk"
             );
             Condition::new("history_damaged", text)
         });
-        failure.chain(damage).chain(health.cut.iter().map(too_short)).collect()
+        failure.chain(damage).chain(health.cut.iter().map(short_history_condition)).collect()
     }
 
     /// Adds the batches of the write-ahead log, because the node may have crashed before it saved them.
-    pub fn recover(&self, log: &LogDir) {
-        for first in log.files().unwrap_or_default() {
+    pub fn recover_from_log(&self, log: &LogDir) {
+        for first in log.file_numbers().unwrap_or_default() {
             let file = log.read(first).unwrap_or_default();
-            let records = Contents::read_with(first, &file, log.cipher()).records;
+            let records = LogFileContents::read_with(first, &file, log.cipher()).records;
             records.iter().for_each(|record| _ = archive_record(&self.archive, record));
         }
     }
 }
 
-fn too_short(Cut { kept_ms, age_ms, is_for_disk, busiest, .. }: &Cut) -> Condition {
+fn short_history_condition(
+    EarlyTruncation { kept_ms, age_ms, is_for_disk, busiest, .. }: &EarlyTruncation,
+) -> Condition {
     let span = |ms: u64| format!("{:#}", jiff::SignedDuration::from_secs((ms / 1_000).cast_signed()));
     let (limit, remedy) = if *is_for_disk {
         ("its room on the disk", "Free some space")
@@ -201,17 +205,17 @@ fn too_short(Cut { kept_ms, age_ms, is_for_disk, busiest, .. }: &Cut) -> Conditi
 }
 
 impl HistoryThread {
-    /// Runs until [`Request::Stop`], or until the node breaks.
+    /// Runs until [`HistoryThreadRequest::Stop`], or until the node breaks.
     pub fn run(mut self, node: &Arc<Runtime>) {
         self.files.iter().for_each(|files| _ = files.limiter.set(Box::new(Arc::downgrade(node))));
-        let Archiver { archive, bytes, unmerged_bytes, .. } = &node.effects.history;
-        let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
+        let ArchiveHandle { archive, bytes, unmerged_bytes, .. } = &node.io.history;
+        let mut exchange = HistoryExchange::new(PATIENCE_MS, rand::random());
         let mut queries = VecDeque::new();
         let mut readers = Vec::new();
         let mut due = Instant::now() + TICK;
         let mut activity = 0;
         let mut active_at = Instant::now();
-        let mut relief = super::disk_budget::Relief::default();
+        let mut relief = super::disk_budget::SpaceReclaimer::default();
         let mut rests_until = Instant::now();
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
@@ -219,39 +223,41 @@ impl HistoryThread {
                 && !exchange.is_fetching()
                 && active_at.elapsed() >= IDLE_AFTER
                 && Instant::now() < rests_until;
-            let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
+            let Ok(now) = node.replica.read_intact().map(|replica| replica.archive_context(node.now())) else { return };
             match request {
-                Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
-                Ok(Request::Fetch(reader)) => {
-                    exchange.hurry();
+                Ok(HistoryThreadRequest::Message { peer, message }) => {
+                    exchange.handle_message(archive, peer, &message, &now)
+                }
+                Ok(HistoryThreadRequest::Fetch(reader)) => {
+                    exchange.reset_backoff();
                     readers.push(reader);
                 }
-                Ok(Request::Query(selection, from, answer)) => {
+                Ok(HistoryThreadRequest::Query(selection, from, answer)) => {
                     queries.extend(exchange.query(selection, from).then_some(answer))
                 }
-                Ok(Request::HandOver(heirs, answer)) => {
+                Ok(HistoryThreadRequest::HandOver(heirs, answer)) => {
                     let own = node.replica.read().id().node;
                     _ = answer.send(exchange.hand_over(archive, own, &heirs, &now));
                 }
-                Ok(Request::Stop) => return,
-                Ok(Request::Gap) | Err(_) => {}
+                Ok(HistoryThreadRequest::Stop) => return,
+                Ok(HistoryThreadRequest::Gap) | Err(_) => {}
             }
             if !is_at_rest {
                 exchange.tick(archive, &now);
             }
             for output in exchange.take_outputs() {
                 match output {
-                    Output::Send { peer, message } => {
+                    ExchangeOutput::Send { peer, message } => {
                         _ = node.with_replica(|replica, _| replica.send_for_archive(peer, &message))
                     }
-                    Output::Answer(view) => _ = queries.pop_front().map(|answer| answer.send(view)),
+                    ExchangeOutput::Answer(view) => _ = queries.pop_front().map(|answer| answer.send(view)),
                 }
             }
             readers.retain(|reader| exchange.is_fetching() && !reader.is_closed());
             if Instant::now() < due {
                 continue;
             }
-            let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
+            let space = node.watchdog.run_timed(DiskOperation::History, 0, || node.disk_budget.space());
             let is_short = space.is_some_and(|space| space.spare_bytes < 0);
             relief.step(node, is_short);
             if let Some(upkeep) = &mut self.upkeep {
@@ -260,28 +266,29 @@ impl HistoryThread {
                 // The state of a broken node must not become a base. Unwinding ends this thread.
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let snapshot = || state().base_snapshot();
-                let tick = || upkeep.tick(archive, &now, || snapshot().finish(), &|| node.pressure.pause());
+                let tick = || upkeep.tick(archive, &now, || snapshot().finish(), &|| node.pressure.pause_background());
                 if !is_at_rest {
-                    let bytes = node.effects.history.write_bytes();
-                    if let Err(error) = node.watchdog.watch(Operation::History, bytes, tick) {
+                    let bytes = node.io.history.estimated_write_bytes();
+                    if let Err(error) = node.watchdog.run_timed(DiskOperation::History, bytes, tick) {
                         tracing::warn!(%error, "the upkeep of the history failed; trying again later");
                     }
-                    let rest_ms = if upkeep.is_shrinking || upkeep.unmerged_bytes > 0 { 0 } else { upkeep.rest_ms() };
+                    let rest_ms =
+                        if upkeep.is_shrinking || upkeep.unmerged_bytes > 0 { 0 } else { upkeep.idle_interval_ms() };
                     rests_until = Instant::now() + Duration::from_millis(rest_ms);
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
                 unmerged_bytes.store(upkeep.unmerged_bytes, Ordering::Relaxed);
-                node.effects.history.check_health(node, upkeep);
-                node.disk_budget.expect_base(upkeep.base_bytes);
+                node.io.history.check_health(node, upkeep);
+                node.disk_budget.reserve_for_base(upkeep.base_bytes);
                 // After a failure of the store, a base would wait for its commit for ever.
-                if (upkeep.is_shrinking || upkeep.is_behind && !is_short) && node.trouble.lock().is_none() {
+                if (upkeep.is_shrinking || upkeep.is_behind && !is_short) && node.store_error.lock().is_none() {
                     due = Instant::now() + URGENT_TICK;
                     continue;
                 }
             }
             node.disk_budget.shortage.send_replace(is_short);
-            let before = std::mem::replace(&mut activity, node.activity());
-            if before != activity || is_short || node.effects.history.health.lock().failure.is_some() {
+            let before = std::mem::replace(&mut activity, node.activity_count());
+            if before != activity || is_short || node.io.history.health.lock().failure.is_some() {
                 active_at = Instant::now();
             }
             due = Instant::now() + if active_at.elapsed() < IDLE_AFTER { TICK } else { IDLE_TICK };

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::metrics::{Metric, gauge, labelled};
-use super::watchdog::Operation;
+use super::watchdog::DiskOperation;
 use super::{front_thread, process};
 use crate::runtime::handle::Runtime;
 
@@ -21,22 +21,22 @@ static PROCESSORS: LazyLock<u32> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get) as u32);
 
 #[derive(Debug, Default)]
-pub(crate) struct Bottleneck {
+pub(crate) struct BottleneckDetector {
     front: OnceLock<Handle>,
-    last: Mutex<Option<Sample>>,
+    last: Mutex<Option<BusySample>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sample {
+struct BusySample {
     at: Instant,
     busy: [Duration; RESOURCES.len()],
     /// The busy shares since the sample before.
     shares: [f64; RESOURCES.len()],
 }
 
-impl Bottleneck {
+impl BottleneckDetector {
     /// Call this for each write. The node learns from it which thread serves the API.
-    pub fn note_writer(&self) {
+    pub fn record_writer_thread(&self) {
         if self.front.get().is_none()
             && let Some(front) = front_thread::runtime()
         {
@@ -46,16 +46,17 @@ impl Bottleneck {
 
     pub fn sample(&self, node: &Runtime) {
         let busy = [
-            node.pressure.delayed(),
+            node.pressure.total_delay(),
             process::cpu_time() / *PROCESSORS,
-            node.replica.written_for(),
+            node.replica.total_write_hold(),
             self.front.get().map_or(Duration::ZERO, |front| front.metrics().worker_total_busy_duration(0)),
-            node.watchdog.worked(Operation::Commit),
+            node.watchdog.busy_time(DiskOperation::Commit),
         ];
         let mut last = self.last.lock();
-        let share = |n: usize, last: Sample| busy[n].saturating_sub(last.busy[n]).div_duration_f64(last.at.elapsed());
+        let share =
+            |n: usize, last: BusySample| busy[n].saturating_sub(last.busy[n]).div_duration_f64(last.at.elapsed());
         let shares = std::array::from_fn(|n| last.map_or(0.0, |last| share(n, last).min(1.0)));
-        *last = Some(Sample { at: Instant::now(), busy, shares });
+        *last = Some(BusySample { at: Instant::now(), busy, shares });
     }
 
     pub fn metrics(&self, node: &Runtime) -> Vec<Metric> {

@@ -26,14 +26,14 @@ impl Chaos {
 
     /// Replaces the set of peers whose connections are closed and refused.
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
-        if let Some(net) = &self.runtime.effects.net {
+        if let Some(net) = &self.runtime.io.net {
             net.set_blocked(peers.into_iter().collect());
         }
     }
 
     /// Replaces all faults of this node's links: cuts in both directions or in one, and delays.
     pub fn set_link_faults(&self, faults: LinkFaults) {
-        if let Some(net) = &self.runtime.effects.net {
+        if let Some(net) = &self.runtime.io.net {
             net.set_faults(faults);
         }
     }
@@ -45,12 +45,12 @@ impl Chaos {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Faults {
+pub(crate) struct ChaosState {
     is_enabled: bool,
     clock_offset_ms: AtomicI64,
 }
 
-impl Faults {
+impl ChaosState {
     pub fn new(is_enabled: bool) -> Self {
         Self { is_enabled, ..Self::default() }
     }

@@ -7,20 +7,20 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::past::archive_record;
-use folkmoot_core::engine::rows::log::Append;
+use folkmoot_core::engine::rows::log::LogAppend;
 use folkmoot_core::engine::rows::persist::{DiskWrite, Flush};
-use folkmoot_core::engine::{Input, Ticket};
+use folkmoot_core::engine::{DiskWriteId, Input};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::front_thread;
 use super::handle::StorageTrouble;
-use super::supervisor::Ends;
-use super::watchdog::{self, Operation};
-use crate::runtime::archive::{HistoryThread, Request};
+use super::supervisor::TaskLifetime;
+use super::watchdog::{self, DiskOperation};
+use crate::runtime::archive::{HistoryThread, HistoryThreadRequest};
 use crate::runtime::handle::Runtime;
-use crate::store::{DataDir, FlushStep, Log, LogDir, STEP_BYTES, Store, StoreError};
+use crate::store::{DataDir, FlushStep, LogDir, LogWriter, STEP_BYTES, Store, StoreError};
 
 /// After a flush, a compaction may read this many times the size of that flush, even if the next one waits. So it ends
 /// before the store has grown by a quarter, however fast the clients write.
@@ -34,20 +34,20 @@ const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
 
 /// A write that waits for the log thread or the store thread, with the ticket under which its result is reported. A
 /// thread's queue has at most one job, because the replica waits for the result.
-struct Job<T> {
-    ticket: Ticket,
+struct DiskJob<T> {
+    ticket: DiskWriteId,
     write: Arc<T>,
     /// The runtime of the [`front_thread`] that started the write.
     front: Option<Handle>,
 }
 
-impl<T> Job<T> {
-    fn new(ticket: Ticket, write: Arc<T>) -> Self {
+impl<T> DiskJob<T> {
+    fn new(ticket: DiskWriteId, write: Arc<T>) -> Self {
         Self { ticket, write, front: front_thread::runtime() }
     }
 
     fn run(self, node: &Arc<Runtime>, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
-        let done = Done { node: node.clone(), ticket: self.ticket, result: write(&self.write) };
+        let done = WriteCompletionGuard { node: node.clone(), ticket: self.ticket, result: write(&self.write) };
         match self.front {
             Some(front) => _ = front.spawn(async { drop(done) }),
             None => drop(done),
@@ -57,13 +57,13 @@ impl<T> Job<T> {
 
 /// A guard that reports the result of a disk write to the replica when it is dropped. So the result also arrives if the
 /// tokio runtime that should run the reporting task has stopped.
-struct Done {
+struct WriteCompletionGuard {
     node: Arc<Runtime>,
-    ticket: Ticket,
+    ticket: DiskWriteId,
     result: Result<(), StoreError>,
 }
 
-impl Drop for Done {
+impl Drop for WriteCompletionGuard {
     fn drop(&mut self) {
         self.node.on_written(self.ticket, &self.result);
     }
@@ -71,26 +71,26 @@ impl Drop for Done {
 
 /// The runtime's handle to the two disk threads. It queues commits for the thread of the write-ahead log, and flushes
 /// for the thread of the store.
-pub(crate) struct Disk {
+pub(crate) struct DiskHandle {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
     uncompacted_bytes: AtomicU64,
 }
 
 struct Queues {
-    appends: mpsc::Sender<Job<Append>>,
-    flushes: mpsc::Sender<Job<Flush>>,
+    appends: mpsc::Sender<DiskJob<LogAppend>>,
+    flushes: mpsc::Sender<DiskJob<Flush>>,
 }
 
-/// The ends of the channels in [`Disk`] that belong to the log thread and the store thread. `DiskThreads::start` takes
+/// The ends of the channels in [`DiskHandle`] that belong to the log thread and the store thread. `DiskThreads::start` takes
 /// them when it spawns these threads.
 pub(crate) struct DiskThreads {
-    appends: mpsc::Receiver<Job<Append>>,
-    flushes: mpsc::Receiver<Job<Flush>>,
+    appends: mpsc::Receiver<DiskJob<LogAppend>>,
+    flushes: mpsc::Receiver<DiskJob<Flush>>,
     closed: watch::Sender<bool>,
 }
 
-impl Disk {
+impl DiskHandle {
     pub fn new() -> (Self, DiskThreads) {
         let appends = mpsc::channel();
         let flushes = mpsc::channel();
@@ -100,12 +100,12 @@ impl Disk {
         (disk, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
     }
 
-    /// Starts a write. Does nothing after [`Disk::close`].
-    pub fn write(&self, ticket: Ticket, write: DiskWrite) {
+    /// Starts a write. Does nothing after [`DiskHandle::close`].
+    pub fn write(&self, ticket: DiskWriteId, write: DiskWrite) {
         let Some(queues) = &*self.queues.lock() else { return };
         match write {
-            DiskWrite::Append(append) => drop(queues.appends.send(Job::new(ticket, append))),
-            DiskWrite::Flush(flush) => drop(queues.flushes.send(Job::new(ticket, flush))),
+            DiskWrite::Append(append) => drop(queues.appends.send(DiskJob::new(ticket, append))),
+            DiskWrite::Flush(flush) => drop(queues.flushes.send(DiskJob::new(ticket, flush))),
         }
     }
 
@@ -131,43 +131,44 @@ impl DiskThreads {
     pub fn start(
         self,
         inner: &Arc<Runtime>,
-        files: Option<(Store, Log)>,
+        files: Option<(Store, LogWriter)>,
         dir: Option<Arc<DataDir>>,
         history: HistoryThread,
     ) -> io::Result<()> {
         let supervisor = &inner.supervisor;
         if let Some(path) = dir.as_ref().map(|dir| dir.path().to_owned()) {
             let node = inner.clone();
-            supervisor.spawn_thread("disk-probe", Ends::WithNode, move || watchdog::probe(&node, &path))?;
+            supervisor
+                .spawn_thread("disk-probe", TaskLifetime::UntilNodeStops, move || watchdog::probe(&node, &path))?;
         }
         // Each thread keeps the directory locked while it can write, even if another thread has panicked.
         let node = inner.clone();
         let locked = dir.clone();
-        let history_thread = supervisor.spawn_thread("history", Ends::WithNode, move || {
+        let history_thread = supervisor.spawn_thread("history", TaskLifetime::UntilNodeStops, move || {
             history.run(&node);
             drop(locked);
         })?;
         let (mut store, mut log) = files.map(|(store, log)| ((store, log.dir().clone()), log)).unzip();
         let node = inner.clone();
         let locked = dir.clone();
-        let log_thread = supervisor.spawn_thread("log", Ends::WithNode, move || {
+        let log_thread = supervisor.spawn_thread("log", TaskLifetime::UntilNodeStops, move || {
             for job in self.appends {
                 let mut has_gap = false;
                 job.run(&node, |append| {
                     if let Some(log) = &mut log {
-                        node.watchdog.watch(Operation::Commit, append.bytes(), || log.append(append))?;
+                        node.watchdog.run_timed(DiskOperation::Commit, append.bytes(), || log.append(append))?;
                     }
-                    has_gap = archive_record(&node.effects.history.archive, &append.record);
+                    has_gap = archive_record(&node.io.history.archive, &append.record);
                     Ok(())
                 });
                 if has_gap {
-                    _ = node.effects.history.requests.try_send(Request::Gap);
+                    _ = node.io.history.requests.try_send(HistoryThreadRequest::Gap);
                 }
             }
             drop((log, locked));
         })?;
         let node = inner.clone();
-        supervisor.spawn_thread("store", Ends::WithNode, move || {
+        supervisor.spawn_thread("store", TaskLifetime::UntilNodeStops, move || {
             let mut next = self.flushes.recv().ok();
             while let Some(job) = next {
                 let ticket = job.ticket;
@@ -180,12 +181,12 @@ impl DiskThreads {
                     Ok(())
                 });
                 let waiting = match (&mut store, flushed) {
-                    (Some((store, _)), Some(flushed)) => tidy(&node, store, flushed, &self.flushes),
+                    (Some((store, _)), Some(flushed)) => compact_until_next_flush(&node, store, flushed, &self.flushes),
                     _ => None,
                 };
                 next = waiting.or_else(|| self.flushes.recv().ok());
             }
-            let _ = node.effects.history.requests.send(Request::Stop);
+            let _ = node.io.history.requests.send(HistoryThreadRequest::Stop);
             let _ = (log_thread.join(), history_thread.join());
             // The directory stays locked until the log and the store are closed.
             drop((store, dir));
@@ -198,7 +199,7 @@ impl DiskThreads {
 /// The size of a successful flush to the store, and the size of the whole state at that flush. They decide how much
 /// compaction follows.
 #[derive(Clone, Copy)]
-struct Flushed {
+struct FlushSizes {
     bytes: usize,
     state_bytes: usize,
 }
@@ -207,48 +208,48 @@ fn run_flush(
     node: &Runtime,
     store: &mut Store,
     log: &LogDir,
-    ticket: Ticket,
+    ticket: DiskWriteId,
     flush: &Flush,
-) -> Result<Flushed, StoreError> {
+) -> Result<FlushSizes, StoreError> {
     let rows = flush.borrowed_rows();
     let bytes: usize = rows.iter().map(|row| row.bytes()).sum();
     let started = Instant::now();
     let mut since = Instant::now();
     let mut on_step = |step| {
-        node.pressure.note_flush_running(started.elapsed());
+        node.pressure.record_flush_running(started.elapsed());
         if step == FlushStep::Synced && flush.is_commit {
-            node.input(Input::RedoSynced { ticket });
+            node.handle_input(Input::RedoSynced { ticket });
             node.wake_writers();
-            node.moved();
+            node.notify_progress();
         } else if !flush.is_commit && node.pressure.is_low() {
-            node.pressure.pace(since.elapsed());
+            node.pressure.throttle_background(since.elapsed());
         }
         since = Instant::now();
     };
-    node.watchdog.watch(Operation::Flush, bytes, || store.flush(rows, &mut on_step))?;
-    node.pressure.note_flush_ended(started.elapsed());
-    if let Err(error) = node.watchdog.watch(Operation::Flush, bytes, || log.delete_below(flush.keep_from)) {
+    node.watchdog.run_timed(DiskOperation::Flush, bytes, || store.flush(rows, &mut on_step))?;
+    node.pressure.record_flush_ended(started.elapsed());
+    if let Err(error) = node.watchdog.run_timed(DiskOperation::Flush, bytes, || log.delete_below(flush.keep_from)) {
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
-    if node.disk_budget.take_shrink(flush.keep_from) {
+    if node.disk_budget.take_shrink_request(flush.keep_from) {
         // It first compacts the store, and so may read the whole file.
         let live_bytes = flush.state_bytes as u64;
         let read_bytes = store.file_bytes() as usize;
-        match node.watchdog.watch(Operation::Flush, read_bytes, || store.shrink(live_bytes)) {
+        match node.watchdog.run_timed(DiskOperation::Flush, read_bytes, || store.shrink(live_bytes)) {
             Ok(()) => node.disk_budget.shrunk.send_replace(()),
             Err(error) => tracing::warn!(%error, "cannot make the files of the store smaller"),
         }
     }
-    Ok(Flushed { bytes, state_bytes: flush.state_bytes })
+    Ok(FlushSizes { bytes, state_bytes: flush.state_bytes })
 }
 
 /// Compacts and converts the store, until nothing is left or the next flush must run. Returns that flush.
-fn tidy(
+fn compact_until_next_flush(
     node: &Runtime,
     store: &mut Store,
-    flushed: Flushed,
-    flushes: &mpsc::Receiver<Job<Flush>>,
-) -> Option<Job<Flush>> {
+    flushed: FlushSizes,
+    flushes: &mpsc::Receiver<DiskJob<Flush>>,
+) -> Option<DiskJob<Flush>> {
     let mut steps_owed = (COMPACTION_FACTOR * flushed.bytes.min(COUNTED_BYTES_MAX) as u64).div_ceil(STEP_BYTES);
     let mut next = None;
     loop {
@@ -267,10 +268,10 @@ fn tidy(
         let has_room = || node.disk_budget.space().is_none_or(|space| space.spare_bytes > CONVERSION_SPARE_BYTES);
         let step = || -> Result<bool, StoreError> {
             Ok(store.compact(flushed.state_bytes as u64)?
-                || store.has_loose_cells() && has_room() && store.convert()?)
+                || store.has_loose_cells() && has_room() && store.convert_loose_cells()?)
         };
-        let stepped = node.watchdog.watch(Operation::Flush, flushed.state_bytes.min(COUNTED_BYTES_MAX), step);
-        node.effects.disk.uncompacted_bytes.store(store.uncompacted_bytes(), Ordering::Relaxed);
+        let stepped = node.watchdog.run_timed(DiskOperation::Flush, flushed.state_bytes.min(COUNTED_BYTES_MAX), step);
+        node.io.disk.uncompacted_bytes.store(store.uncompacted_bytes(), Ordering::Relaxed);
         match stepped {
             Ok(true) => steps_owed = steps_owed.saturating_sub(1),
             Ok(false) => return next,
@@ -280,7 +281,7 @@ fn tidy(
             }
         }
         if next.is_none() && node.pressure.is_low() {
-            node.pressure.pace(started.elapsed());
+            node.pressure.throttle_background(started.elapsed());
         }
     }
 }
@@ -290,37 +291,37 @@ impl Runtime {
     pub fn backlogs(&self) -> [(&'static str, u64); 3] {
         [
             ("flush", self.pressure.backlog_bytes() as u64),
-            ("compaction", self.effects.disk.uncompacted_bytes.load(Ordering::Relaxed)),
-            ("history", self.effects.history.unmerged_bytes.load(Ordering::Relaxed) as u64),
+            ("compaction", self.io.disk.uncompacted_bytes.load(Ordering::Relaxed)),
+            ("history", self.io.history.unmerged_bytes.load(Ordering::Relaxed) as u64),
         ]
     }
 
     /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
     fn save_history(&self, flush: &Flush) {
-        archive_record(&self.effects.history.archive, &flush.record);
-        let history = &self.effects.history;
+        archive_record(&self.io.history.archive, &flush.record);
+        let history = &self.io.history;
         let pause = || {
             if !flush.is_commit && self.pressure.is_low() {
-                self.pressure.pause();
+                self.pressure.pause_background();
             }
         };
         let save = || history.save(self, &pause);
-        self.watchdog.watch(Operation::Flush, history.write_bytes() + flush.record.len(), save);
+        self.watchdog.run_timed(DiskOperation::Flush, history.estimated_write_bytes() + flush.record.len(), save);
     }
 
-    fn on_written(&self, ticket: Ticket, result: &Result<(), StoreError>) {
+    fn on_written(&self, ticket: DiskWriteId, result: &Result<(), StoreError>) {
         let _ = self.with_replica(|replica, now| match result {
             Ok(()) => {
                 replica.handle(Input::Persisted { ticket }, now);
-                *self.stable.write() = replica.membership().stable();
+                *self.stable.write() = replica.membership().stable_clock();
             }
             Err(error) => {
                 let is_full = matches!(error, StoreError::Full { .. });
-                *self.trouble.lock() = Some(StorageTrouble { is_full, cause: error.cause() });
+                *self.store_error.lock() = Some(StorageTrouble { is_full, cause: error.cause() });
                 replica.handle(Input::PersistFailed { ticket, reason: error.cause() }, now);
             }
         });
         self.wake_writers();
-        self.moved();
+        self.notify_progress();
     }
 }

@@ -4,7 +4,7 @@
 //! disk free for those two, and room for the next full checkpoint. When space is short, old history is deleted first,
 //! and then old checkpoints. The newest good checkpoint stays, even if the node must refuse writes.
 //!
-//! Deleting documents frees no disk space by itself. So once space has been short, a [`Relief`] reclaims it each time
+//! Deleting documents frees no disk space by itself. So once space has been short, a [`SpaceReclaimer`] reclaims it each time
 //! that the state has shrunk by half.
 
 use std::os::unix::fs::MetadataExt;
@@ -15,14 +15,14 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::Clock;
-use folkmoot_core::history::archive::Space;
+use folkmoot_core::history::archive::ArchiveSpace;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::driver::FREE_BYTES_MIN;
 use crate::RunError;
 use crate::runtime::handle::Runtime;
-use crate::store::{Limiter, durable};
+use crate::store::{HistoryLimiter, durable};
 
 /// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
 pub(crate) const DISK_BYTES_MAX: u64 = 5 << 30;
@@ -61,7 +61,7 @@ pub(crate) struct DiskBudget {
 /// shrunk by half, it drops the tombstones, frees the write-ahead log, and has the files of the store rewritten, which
 /// can also lead to a smaller checkpoint.
 #[derive(Debug, Default)]
-pub(super) struct Relief {
+pub(super) struct SpaceReclaimer {
     /// The largest state since the last relief, in bytes. `None` until space has been short.
     peak_bytes: Option<usize>,
     /// The store shrinks when the collection floor covers this clock. Until then, it has tombstones.
@@ -69,7 +69,7 @@ pub(super) struct Relief {
     log_freed: Option<Instant>,
 }
 
-impl Relief {
+impl SpaceReclaimer {
     /// Call this about once a second.
     pub fn step(&mut self, node: &Runtime, is_short: bool) {
         if self.peak_bytes.is_none() && !is_short && !node.memory.is_full() {
@@ -123,23 +123,23 @@ impl DiskBudget {
     }
 
     /// True once, for the flush after which the store must shrink. `keep_from` is its first commit in the log.
-    pub(super) fn take_shrink(&self, keep_from: u64) -> bool {
+    pub(super) fn take_shrink_request(&self, keep_from: u64) -> bool {
         self.shrink_after.lock().take_if(|commit| keep_from > *commit).is_some()
     }
 
     /// Keeps room for a checkpoint of this size.
-    pub fn expect_checkpoint(&self, bytes: u64) {
+    pub fn reserve_for_checkpoint(&self, bytes: u64) {
         self.checkpoint_bytes.store(bytes, Relaxed);
     }
 
     /// Keeps room for a base of this size.
-    pub fn expect_base(&self, bytes: u64) {
+    pub fn reserve_for_base(&self, bytes: u64) {
         self.base_bytes.store(bytes, Relaxed);
     }
 
     /// The space that history and checkpoints may still take. This call waits for the disk.
-    pub fn space(&self) -> Option<Space> {
-        let (free, size) = durable::space(self.dir.as_ref()?).ok()?;
+    pub fn space(&self) -> Option<ArchiveSpace> {
+        let (free, size) = durable::free_and_total_bytes(self.dir.as_ref()?).ok()?;
         self.measure_if_due(free);
         // Nothing is deleted because of an old measurement.
         if self.space_with(free, size).spare_bytes < 0 {
@@ -161,20 +161,20 @@ impl DiskBudget {
         *self.measured.lock() = (free, started + (started.elapsed() * MEASURING_FRACTION).min(Duration::from_secs(10)));
     }
 
-    fn space_with(&self, free: u64, size: u64) -> Space {
+    fn space_with(&self, free: u64, size: u64) -> ArchiveSpace {
         let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         let size = size.min(DISK_BYTES_MAX);
         let of_disk = signed(free) - signed(FREE_BYTES_MIN + (size / 4).max(2 * FREE_BYTES_MIN));
         let of_setting = self.usage().map_or(i64::MAX, |(used, max)| signed(max - max / 4) - signed(used));
         let next = self.checkpoint_bytes.load(Relaxed).max(self.base_bytes.load(Relaxed));
         let kept_bytes = size.min(self.bytes.unwrap_or(u64::MAX)) / KEPT_FRACTION;
-        Space { spare_bytes: of_disk.min(of_setting).saturating_sub(signed(next)), kept_bytes }
+        ArchiveSpace { spare_bytes: of_disk.min(of_setting).saturating_sub(signed(next)), kept_bytes }
     }
 }
 
-impl Limiter for Weak<Runtime> {
-    fn pace(&self, worked: Duration) {
-        self.upgrade().iter().for_each(|node| node.pressure.pace(worked));
+impl HistoryLimiter for Weak<Runtime> {
+    fn throttle(&self, worked: Duration) {
+        self.upgrade().iter().for_each(|node| node.pressure.throttle_background(worked));
     }
 
     fn room_bytes(&self) -> u64 {

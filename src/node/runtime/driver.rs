@@ -9,27 +9,27 @@ use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::conflict::detect::RuleCheck;
+use folkmoot_core::conflict::detect::CrossDocumentCheck;
 use folkmoot_core::conflict::policy::To;
-use folkmoot_core::engine::io::Signed;
-use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::io::UnverifiedSignature;
+use folkmoot_core::engine::keys::NodeKeys;
 use folkmoot_core::engine::members::{forgetting, inquiry};
-use folkmoot_core::engine::message::{Message, Refusal};
+use folkmoot_core::engine::message::{LinkRefusal, Message};
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
 use zeroize::Zeroize;
 
-use super::disk::{Disk, DiskThreads};
-use super::shared::Holder;
+use super::disk::{DiskHandle, DiskThreads};
+use super::replica_lock::LockHolder;
 use super::signatures;
-use super::supervisor::{Ends, close_when_broken};
+use super::supervisor::{TaskLifetime, close_when_broken};
 use crate::net;
-use crate::runtime::archive::{Archiver, HistoryThread, Request};
-use crate::runtime::attributes::relays;
+use crate::runtime::archive::{ArchiveHandle, HistoryThread, HistoryThreadRequest};
 use crate::runtime::handle::Runtime;
-use crate::runtime::log_budget::LogBudget;
-use crate::runtime::names::name_of;
-use crate::store::{DataDir, Log, Store};
+use crate::runtime::log_limiter::LogRateLimiter;
+use crate::runtime::names::member_name;
+use crate::runtime::reachability::rank_relays;
+use crate::store::{DataDir, LogWriter, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
@@ -60,40 +60,40 @@ pub(crate) trait NetworkListener {
 
 /// The handles through which the runtime carries out the replica's outputs: channels to the network, the disk, the
 /// history, the timer, and the checks of signatures and rules.
-pub(crate) struct Effects {
-    pub net: Option<net::Handle>,
-    pub history: Archiver,
-    pub(super) disk: Disk,
+pub(crate) struct IoHandles {
+    pub net: Option<net::TransportHandle>,
+    pub history: ArchiveHandle,
+    pub(super) disk: DiskHandle,
     /// `None` ends the thread.
-    pub(super) signed: mpsc::SyncSender<Option<Signed>>,
+    pub(super) signed: mpsc::SyncSender<Option<UnverifiedSignature>>,
     /// The replica waits for the result of one check before it asks for the next.
-    checks: tokio::sync::mpsc::Sender<Box<RuleCheck>>,
+    checks: tokio::sync::mpsc::Sender<Box<CrossDocumentCheck>>,
     /// The time of the next tick.
     wake_us: watch::Sender<u64>,
     /// The time at which the timer wakes up by itself.
     armed_us: AtomicU64,
-    conflict_warnings: parking_lot::Mutex<LogBudget>,
+    conflict_warnings: parking_lot::Mutex<LogRateLimiter>,
 }
 
-/// The receiving ends of the channels in [`Effects`]. They wait here until the runtime exists, and `Engines::start`
+/// The receiving ends of the channels in [`IoHandles`]. They wait here until the runtime exists, and `IoWorkers::start`
 /// then spawns the threads and tasks that read them.
-pub(crate) struct Engines {
+pub(crate) struct IoWorkers {
     history: HistoryThread,
     disk: DiskThreads,
-    signed: mpsc::Receiver<Option<Signed>>,
-    checks: tokio::sync::mpsc::Receiver<Box<RuleCheck>>,
+    signed: mpsc::Receiver<Option<UnverifiedSignature>>,
+    checks: tokio::sync::mpsc::Receiver<Box<CrossDocumentCheck>>,
     wake_us: watch::Receiver<u64>,
 }
 
-impl Effects {
-    pub fn new(net: Option<net::Handle>, history: (Archiver, HistoryThread)) -> (Self, Engines) {
-        let (disk, threads) = Disk::new();
+impl IoHandles {
+    pub fn new(net: Option<net::TransportHandle>, history: (ArchiveHandle, HistoryThread)) -> (Self, IoWorkers) {
+        let (disk, threads) = DiskHandle::new();
         let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
         let (checks, due) = tokio::sync::mpsc::channel(1);
         let (wake_us, woken) = watch::channel(0);
         let (armed_us, conflict_warnings) = Default::default();
         let effects = Self { net, history: history.0, disk, signed, checks, wake_us, armed_us, conflict_warnings };
-        (effects, Engines { history: history.1, disk: threads, signed: unchecked, checks: due, wake_us: woken })
+        (effects, IoWorkers { history: history.1, disk: threads, signed: unchecked, checks: due, wake_us: woken })
     }
 
     /// Closes the network, and then the store.
@@ -105,31 +105,36 @@ impl Effects {
     }
 }
 
-impl Engines {
+impl IoWorkers {
     /// Starts the disk threads, the signature thread, the timer and the checks of rules.
     pub fn start(
         self,
         inner: &Arc<Runtime>,
-        store: Option<(Store, Log)>,
+        store: Option<(Store, LogWriter)>,
         dir: Option<Arc<DataDir>>,
-        keys: Arc<dyn Keys>,
+        keys: Arc<dyn NodeKeys>,
     ) -> io::Result<()> {
         let Self { history, disk, signed, checks, wake_us } = self;
         close_when_broken(inner);
         disk.start(inner, store, dir, history)?;
         let supervisor = &inner.supervisor;
         let checker = Arc::downgrade(inner);
-        supervisor.spawn_thread("signatures", Ends::WithNode, move || signatures::check(&checker, &signed, &*keys))?;
-        supervisor.spawn("timer", Ends::WithNode, run_timer(Arc::downgrade(inner), wake_us));
-        supervisor.spawn("rules", Ends::WithNode, check_rules(Arc::downgrade(inner), checks));
+        supervisor.spawn_thread("signatures", TaskLifetime::UntilNodeStops, move || {
+            signatures::check(&checker, &signed, &*keys)
+        })?;
+        supervisor.spawn("timer", TaskLifetime::UntilNodeStops, run_timer(Arc::downgrade(inner), wake_us));
+        supervisor.spawn("rules", TaskLifetime::UntilNodeStops, check_rules(Arc::downgrade(inner), checks));
         Ok(())
     }
 }
 
-async fn check_rules(inner: std::sync::Weak<Runtime>, mut checks: tokio::sync::mpsc::Receiver<Box<RuleCheck>>) {
+async fn check_rules(
+    inner: std::sync::Weak<Runtime>,
+    mut checks: tokio::sync::mpsc::Receiver<Box<CrossDocumentCheck>>,
+) {
     while let Some(check) = checks.recv().await {
         match (tokio::task::spawn_blocking(|| check.run()).await, inner.upgrade()) {
-            (Ok(broken), Some(node)) => node.input(Input::Checked(broken)),
+            (Ok(broken), Some(node)) => node.handle_input(Input::Checked(broken)),
             (Err(error), _) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             _ => return,
         }
@@ -139,12 +144,12 @@ async fn check_rules(inner: std::sync::Weak<Runtime>, mut checks: tokio::sync::m
 async fn run_timer(inner: std::sync::Weak<Runtime>, mut wake_us: watch::Receiver<u64>) {
     while let Some(node) = inner.upgrade() {
         if *wake_us.borrow() <= node.now().mono_us {
-            node.input(Input::Tick);
+            node.handle_input(Input::Tick);
         }
         let wait = {
             // The replica cannot schedule another time during this borrow.
             let at_us = wake_us.borrow_and_update();
-            node.effects.armed_us.store(*at_us, Ordering::Relaxed);
+            node.io.armed_us.store(*at_us, Ordering::Relaxed);
             Duration::from_micros(at_us.saturating_sub(node.now().mono_us))
         };
         drop(node);
@@ -153,29 +158,29 @@ async fn run_timer(inner: std::sync::Weak<Runtime>, mut wake_us: watch::Receiver
 }
 
 /// Passes network events to the replica until the transport ends.
-pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::Events, listener: impl NetworkListener) {
+pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::EventReceiver, listener: impl NetworkListener) {
     while let Some(event) = events.recv().await {
         match event {
             net::Event::LinkUp { peer, link, address, protocol } => {
                 tracing::debug!(peer = %peer.short(), address, protocol, "link up");
-                inner.input(Input::LinkUp { peer, link, protocol });
+                inner.handle_input(Input::LinkUp { peer, link, protocol });
                 inner.on_members_changed();
             }
             net::Event::LinkDown { peer, link, reason } => {
                 tracing::info!(peer = %peer.short(), reason, "link down");
-                inner.input(Input::LinkDown { peer, link });
+                inner.handle_input(Input::LinkDown { peer, link });
             }
-            net::Event::Backlog { peer, link } => inner.input(Input::Backlog { peer, link }),
+            net::Event::Backlog { peer, link } => inner.handle_input(Input::Backlog { peer, link }),
             net::Event::Message { peer, link, mut bytes } => {
                 if listener.intercept(peer, link, &bytes) {
                     // The message can contain a cluster key.
                     bytes.zeroize();
                 } else {
-                    inner.input(Input::Message { peer, link, bytes });
+                    inner.handle_input(Input::Message { peer, link, bytes });
                 }
             }
             net::Event::Listening => {
-                inner.moved();
+                inner.notify_progress();
                 listener.on_listening();
             }
         }
@@ -183,16 +188,16 @@ pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::Events, li
 }
 
 impl Runtime {
-    pub fn input(&self, input: Input) {
-        let _ = self.with_replica_for(Holder::of_input(&input), |replica, now| replica.handle(input, now));
+    pub fn handle_input(&self, input: Input) {
+        let _ = self.with_replica_for(LockHolder::of_input(&input), |replica, now| replica.handle(input, now));
     }
 
     /// Carries out one output. The replica is locked during the call, so this function must not block.
     pub fn carry_out(&self, output: Output, replica: &Replica) {
         match output {
             Output::Send { peer, link, message } => {
-                if let Some(net) = &self.effects.net
-                    && let Err(error) = net.send_in(Message::lane(&message), peer, link, message)
+                if let Some(net) = &self.io.net
+                    && let Err(error) = net.send_in_lane(Message::lane(&message), peer, link, message)
                 {
                     tracing::debug!(peer = %peer.short(), %error, "not sent");
                 }
@@ -203,27 +208,27 @@ impl Runtime {
                 if !is_spare && reason != inquiry::ENDED {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
-                if let Some(net) = &self.effects.net {
+                if let Some(net) = &self.io.net {
                     net.close(peer, link, &reason);
                 }
             }
-            Output::Persist { ticket, write } => self.effects.disk.write(ticket, write),
+            Output::Persist { ticket, write } => self.io.disk.write(ticket, write),
             // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it
             // would.
             Output::Schedule { at_us } => {
-                let armed_us = &self.effects.armed_us;
-                self.effects.wake_us.send_if_modified(|wake_us| {
+                let armed_us = &self.io.armed_us;
+                self.io.wake_us.send_if_modified(|wake_us| {
                     *wake_us = at_us;
                     at_us < armed_us.load(Ordering::Relaxed)
                 });
             }
             Output::Archive { peer, message } => {
-                _ = self.effects.history.requests.try_send(Request::Message { peer, message })
+                _ = self.io.history.requests.try_send(HistoryThreadRequest::Message { peer, message })
             }
             Output::Verify(signed) => {
-                let _ = self.effects.signed.try_send(Some(signed));
+                let _ = self.io.signed.try_send(Some(signed));
             }
-            Output::Check(check) => _ = self.effects.checks.try_send(check),
+            Output::Check(check) => _ = self.io.checks.try_send(check),
             Output::Emit(event) => self.on_event(event, replica),
         }
     }
@@ -238,26 +243,26 @@ impl Runtime {
         match event {
             Event::Changed(names) => {
                 if concerns_members {
-                    self.write_book(replica);
+                    self.update_address_book(replica);
                     let has_marks = names.iter().any(|name| name.contains(forgetting::MARKS));
-                    let net = self.effects.net.iter().filter(|_| has_marks);
-                    net.for_each(|net| net.forget(&|node| replica.members().is_forgotten(node)));
+                    let net = self.io.net.iter().filter(|_| has_marks);
+                    net.for_each(|net| net.forget_nodes(&|node| replica.members().is_forgotten(node)));
                 }
-                self.ring.push(&names);
+                self.ring.push_documents(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());
             }
             Event::Durable { seq } => _ = self.durable.fetch_max(seq, Ordering::Release),
             Event::Reported { .. } => {}
             Event::StorageRecovered => {
                 tracing::info!("the store works again");
-                *self.trouble.lock() = None;
+                *self.store_error.lock() = None;
             }
             Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
-                self.effects.net.iter().for_each(|net| net.set_relays(relays(replica)));
+                self.io.net.iter().for_each(|net| net.set_relays(rank_relays(replica)));
                 // A new peer tells its name before this node has its member document.
                 let name = replica.peers().get(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
-                let name = name.unwrap_or_else(|| name_of(replica, &peer));
+                let name = name.unwrap_or_else(|| member_name(replica, &peer));
                 // A member is not down just because a spare link to it was closed.
                 if replica.membership().liveness(&peer) == liveness {
                     tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed");
@@ -268,14 +273,14 @@ impl Runtime {
                     true => tracing::info!("every member can be reached"),
                     false => tracing::warn!(members = ?unreachable, "partitioned: members cannot be reached"),
                 }
-                self.effects.net.iter().for_each(|net| net.urgent(!unreachable.is_empty()));
+                self.io.net.iter().for_each(|net| net.set_urgent(!unreachable.is_empty()));
             }
-            Event::Neighbours => self.write_book(replica),
-            Event::AtWork => {}
+            Event::NeighboursChanged => self.update_address_book(replica),
+            Event::LiveIncarnationChanged => {}
             Event::ClusterKnown(cluster) => tracing::info!(%cluster, "this node is a member of the cluster"),
             Event::Refused { peer, refusal } => {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");
-                if refusal == Refusal::Forgotten {
+                if refusal == LinkRefusal::Forgotten {
                     self.forgotten_by.get_or_init(|| peer);
                 }
                 self.refused.send_replace(Some(refusal));
@@ -285,7 +290,7 @@ impl Runtime {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
             }
             Event::Incident(incident) => tracing::error!("{incident}"),
-            Event::ConflictTurned(conflict) => self.announce_conflict(ConflictEvent::Changed, &conflict, replica),
+            Event::ConflictChanged(conflict) => self.announce_conflict(ConflictEvent::Changed, &conflict, replica),
             Event::ConflictEscalated(conflict) => {
                 let to = conflict.escalated.map_or("", To::name);
                 if self.may_warn_of_conflict() {
@@ -299,19 +304,19 @@ impl Runtime {
             }
             Event::ConflictOverdue(conflict) => self.announce_conflict(ConflictEvent::Overdue, &conflict, replica),
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
-            Event::Answered { id, outcome } => self.asks.on_answer(id, outcome),
-            Event::LockPassed(request) => self.asks.on_lock_passed(request),
+            Event::Answered { id, outcome } => self.quorum_requests.on_answer(id, outcome),
+            Event::LockPassed(request) => self.quorum_requests.on_lock_passed(request),
             Event::VotersChanged(voters) => {
                 let changing = voters.next.is_some();
                 tracing::info!(version = voters.version, voters = voters.set.len(), changing, "the voters changed");
-                self.write_book(replica);
+                self.update_address_book(replica);
             }
             Event::ConflictEnded(conflict) => {
                 self.announce_conflict(ConflictEvent::Ended, &conflict, replica);
                 tracing::debug!(id = conflict.id, document = conflict.document, "a conflict ended");
             }
         }
-        self.moved();
+        self.notify_progress();
     }
 
     fn announce_conflict(&self, event: ConflictEvent, conflict: &Conflict, replica: &Replica) {
@@ -335,13 +340,13 @@ impl Runtime {
 
     fn may_warn_of_conflict(&self) -> bool {
         let notice = "further conflicts of this minute are not logged: see `folkmoot conflicts ls`";
-        self.effects.conflict_warnings.lock().take(self.started.elapsed(), notice)
+        self.io.conflict_warnings.lock().try_acquire(self.started.elapsed(), notice)
     }
 
     /// Passes the members to the transport. The replica selects the members that need a link, and the transport keeps
     /// dialling them. The transport dials the other members only while this node has no link at all.
-    pub fn write_book(&self, replica: &Replica) {
-        let Some(net) = &self.effects.net else { return };
+    pub fn update_address_book(&self, replica: &Replica) {
+        let Some(net) = &self.io.net else { return };
         // Wait until the links are chosen, or a new member would dial the whole cluster after its first catch-up. The
         // tree of links follows with its own event.
         if replica.membership().awaits_tree() {
@@ -349,13 +354,13 @@ impl Runtime {
         }
         // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
         let wanted = replica.membership().wanted_links();
-        let is_voter = replica.ballots().is_voter(&self.id.node);
-        let members = replica.members().current().filter(|(id, _)| **id != self.id.node);
+        let is_voter = replica.consensus().is_voter(&self.id.node);
+        let members = replica.members().present_entries().filter(|(id, _)| **id != self.id.node);
         let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) = members
             .map(|(id, member)| (*id, member.addresses.clone()))
             .partition(|(id, _)| is_voter || wanted.contains(id));
-        net.set_book(book);
-        net.set_relays(relays(replica));
-        net.set_spared(spared.into_keys().collect());
+        net.set_address_book(book);
+        net.set_relays(rank_relays(replica));
+        net.set_passive_members(spared.into_keys().collect());
     }
 }

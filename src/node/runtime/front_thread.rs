@@ -12,7 +12,7 @@ thread_local! {
 }
 
 /// Marks the current thread. It must belong to a multi-threaded runtime.
-pub fn mark() {
+pub fn mark_current() {
     IS_FRONT.set(true);
 }
 
@@ -22,6 +22,6 @@ pub(crate) fn runtime() -> Option<Handle> {
 }
 
 /// Runs `wait`. On a front thread, another thread serves the clients meanwhile.
-pub(crate) fn block<R>(wait: impl FnOnce() -> R) -> R {
+pub(crate) fn run_blocking_wait<R>(wait: impl FnOnce() -> R) -> R {
     if IS_FRONT.get() { tokio::task::block_in_place(wait) } else { wait() }
 }

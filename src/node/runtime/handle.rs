@@ -9,25 +9,25 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
-use folkmoot_core::engine::conflicts::Progress;
-use folkmoot_core::engine::message::Refusal;
+use folkmoot_core::engine::conflicts::DetectionProgress;
+use folkmoot_core::engine::message::LinkRefusal;
 use folkmoot_core::engine::{Now, Replica};
 pub use folkmoot_fleet::write::StorageTrouble;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
-use super::bottleneck::Bottleneck;
-use super::chaos::Faults;
-use super::deadline::within;
+use super::bottleneck::BottleneckDetector;
+use super::chaos::ChaosState;
+use super::deadline::lazy_timeout;
 use super::disk_budget::DiskBudget;
-use super::driver::{ConflictListener, Effects, FREE_BYTES_MIN};
+use super::driver::{ConflictListener, FREE_BYTES_MIN, IoHandles};
 use super::memory::MemoryBudget;
-use super::pressure::Pressure;
-use super::requests::PendingRequests;
-use super::ring::Ring;
-use super::shared::{Holder, Shared};
+use super::pressure::Backpressure;
+use super::replica_lock::{LockHolder, ReplicaLock};
+use super::requests::PendingQuorumRequests;
+use super::ring::ChangeRing;
 use super::supervisor::Supervisor;
-use super::watchdog::{Operation, Watchdog};
+use super::watchdog::{DiskOperation, DiskWatchdog};
 use super::write_id::WriteId;
 use super::writers::WaitingWriters;
 use crate::Broken;
@@ -40,15 +40,15 @@ pub(crate) struct Runtime {
     /// The id of this replica's first write. Later ids are derived from it, so that all share the printed replica id.
     pub first_write: WriteId,
     pub name: String,
-    pub replica: Shared,
+    pub replica: ReplicaLock,
     pub supervisor: Supervisor,
-    pub watchdog: Watchdog,
+    pub watchdog: DiskWatchdog,
     pub memory: MemoryBudget,
     pub disk_budget: DiskBudget,
-    pub pressure: Pressure,
-    pub bottleneck: Bottleneck,
-    pub effects: Effects,
-    pub ring: Ring,
+    pub pressure: Backpressure,
+    pub bottleneck: BottleneckDetector,
+    pub io: IoHandles,
+    pub ring: ChangeRing,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
     /// finished, a peer has sent a report, or something has failed.
     pub progress: watch::Sender<()>,
@@ -59,7 +59,7 @@ pub(crate) struct Runtime {
     pub durable: AtomicU64,
     /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
     pub stable: RwLock<Clock>,
-    pub trouble: Mutex<Option<StorageTrouble>>,
+    pub store_error: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
     /// True while this node has no cluster, or cannot reach some members.
     pub misses_members: AtomicBool,
@@ -68,15 +68,15 @@ pub(crate) struct Runtime {
     pub has_data: AtomicBool,
     pub stopping: watch::Sender<bool>,
     pub started: Instant,
-    pub asks: PendingRequests,
-    pub faults: Faults,
+    pub quorum_requests: PendingQuorumRequests,
+    pub faults: ChaosState,
     /// How far the list of conflicts has followed the writes and the rules.
-    pub conflict_progress: watch::Sender<Progress>,
+    pub conflict_progress: watch::Sender<DetectionProgress>,
     pub(super) conflict_listeners: Vec<ConflictListener>,
     /// Counts the changes of the members: of their documents, their links, their liveness, and the voters.
     pub members_changed: watch::Sender<u64>,
     /// The last reason for which this node was refused.
-    pub refused: watch::Sender<Option<Refusal>>,
+    pub refused: watch::Sender<Option<LinkRefusal>>,
     /// The first peer that has said that the cluster has forgotten this node. `refused` changes afterwards.
     pub forgotten_by: OnceLock<NodeId>,
     /// The number of calls that are in the last step of leaving the cluster. Writes are refused meanwhile.
@@ -86,9 +86,9 @@ pub(crate) struct Runtime {
 impl Runtime {
     pub fn new(
         replica: Replica,
-        effects: Effects,
+        effects: IoHandles,
         conflict_listeners: Vec<ConflictListener>,
-        faults: Faults,
+        faults: ChaosState,
         memory: MemoryBudget,
         disk_budget: DiskBudget,
     ) -> Self {
@@ -102,24 +102,24 @@ impl Runtime {
             has_data: AtomicBool::new(replica.membership().has_data()),
             memory,
             disk_budget,
-            pressure: Pressure::new(replica.config().limits.flush_bytes),
-            bottleneck: Bottleneck::default(),
-            ring: Ring::new(u32::from_le_bytes(*low), replica.config().limits.recent_changes),
-            replica: Shared::new(replica, supervisor.clone()),
-            watchdog: Watchdog::default(),
-            effects,
+            pressure: Backpressure::new(replica.config().limits.flush_bytes),
+            bottleneck: BottleneckDetector::default(),
+            ring: ChangeRing::new(u32::from_le_bytes(*low), replica.config().limits.recent_changes),
+            replica: ReplicaLock::new(replica, supervisor.clone()),
+            watchdog: DiskWatchdog::default(),
+            io: effects,
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
             writers: WaitingWriters::default(),
             durable: AtomicU64::new(0),
             stable: RwLock::default(),
-            trouble: Mutex::default(),
+            store_error: Mutex::default(),
             disk_is_full: AtomicBool::new(false),
             misses_members: AtomicBool::new(true),
             stopping: supervisor.stopping.clone(),
             supervisor,
             started: Instant::now(),
-            asks: PendingRequests::default(),
+            quorum_requests: PendingQuorumRequests::default(),
             faults,
             conflict_progress: watch::Sender::default(),
             conflict_listeners,
@@ -139,11 +139,15 @@ impl Runtime {
     /// to change the replica. Fails if the node is broken. A background task can ignore this, because it is cancelled.
     #[track_caller]
     pub fn with_replica<R>(&self, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
-        self.with_replica_for(Holder::Code(Location::caller()), step)
+        self.with_replica_for(LockHolder::Code(Location::caller()), step)
     }
 
     /// Like [`Runtime::with_replica`], and records `holder` as the holder of the lock.
-    pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
+    pub fn with_replica_for<R>(
+        &self,
+        holder: LockHolder,
+        step: impl FnOnce(&mut Replica, Now) -> R,
+    ) -> Result<R, Broken> {
         self.replica.change(holder, |replica| {
             self.memory.before_step(replica);
             let result = step(replica, self.now());
@@ -157,7 +161,7 @@ impl Runtime {
         super::supervisor::planted::in_step(replica);
         self.has_data.store(replica.membership().has_data(), Ordering::Relaxed);
         self.memory.after_step(replica);
-        self.pressure.note_backlog(replica.disk().backlog_bytes(replica.state()));
+        self.pressure.record_backlog(replica.disk().backlog_bytes(replica.state()));
         if let Some(write) = replica.take_disk_write() {
             self.carry_out(write, replica);
         }
@@ -178,7 +182,7 @@ impl Runtime {
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
-    pub fn moved(&self) {
+    pub fn notify_progress(&self) {
         // This fails, at no cost, if nobody waits.
         let _ = self.progress.send(());
     }
@@ -192,7 +196,7 @@ impl Runtime {
     /// Returns false at once if the node is broken.
     async fn wait_on(&self, signal: &watch::Sender<()>, wait: Duration, holds: impl Fn() -> bool) -> bool {
         let mut signal = signal.subscribe();
-        let is_intact = || self.supervisor.check().is_ok();
+        let is_intact = || self.supervisor.check_intact().is_ok();
         let held = async { while is_intact() && !holds() && signal.changed().await.is_ok() {} };
         let _ = tokio::time::timeout(wait, held).await;
         is_intact() && holds()
@@ -200,18 +204,19 @@ impl Runtime {
 
     /// The current problem with the store. While there is one, writes are refused before they change anything.
     pub fn storage_trouble(&self) -> Option<StorageTrouble> {
-        self.storage_failure().or_else(|| self.shortage())
+        self.storage_failure().or_else(|| self.disk_shortage())
     }
 
     /// A problem that leaves no room even for deletions and essential writes.
     pub fn storage_failure(&self) -> Option<StorageTrouble> {
-        let hung = || self.watchdog.overdue(&[Operation::Commit, Operation::Flush, Operation::Probe]);
-        let failed = self.trouble.lock().clone();
+        let hung =
+            || self.watchdog.describe_overdue(&[DiskOperation::Commit, DiskOperation::Flush, DiskOperation::Probe]);
+        let failed = self.store_error.lock().clone();
         failed.or_else(|| hung().map(|cause| StorageTrouble { is_full: false, cause }))
     }
 
     /// The problem of a disk that has only its reserve left.
-    pub fn shortage(&self) -> Option<StorageTrouble> {
+    pub fn disk_shortage(&self) -> Option<StorageTrouble> {
         let cause = || match self.disk_budget.usage().filter(|(used, max)| used >= max) {
             Some((_, max)) => format!("the data directory has reached the setting `disk_budget`, {} MiB", max >> 20),
             None => format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20),
@@ -222,7 +227,7 @@ impl Runtime {
     /// True if this node has missed a rotation of the key, or its cluster was restored without it. Anybody with an old
     /// key can forge the notice. So this node believes the notice only while it cannot reach some members.
     pub fn is_locked_out(&self) -> bool {
-        self.misses_members.load(Ordering::Relaxed) && self.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
+        self.misses_members.load(Ordering::Relaxed) && self.io.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
 
     /// True if this replica's ops up to `seq` are on this disk.
@@ -232,7 +237,7 @@ impl Runtime {
 
     /// Waits until `is_durable()` returns true, or until the store fails.
     pub async fn wait_durable(&self, is_durable: impl Fn() -> bool, wait: Duration) -> Result<(), StorageTrouble> {
-        self.wait_on(&self.written, wait, || is_durable() || self.trouble.lock().is_some()).await;
+        self.wait_on(&self.written, wait, || is_durable() || self.store_error.lock().is_some()).await;
         self.outcome_of_wait(is_durable(), wait)
     }
 
@@ -248,7 +253,7 @@ impl Runtime {
                 }
             }
         };
-        within(wait, pin!(waiting)).await;
+        lazy_timeout(wait, pin!(waiting)).await;
         self.outcome_of_wait(self.is_durable(seq), wait)
     }
 
@@ -259,7 +264,7 @@ impl Runtime {
     }
 
     fn has_failed(&self) -> bool {
-        self.trouble.lock().is_some() || self.supervisor.check().is_err()
+        self.store_error.lock().is_some() || self.supervisor.check_intact().is_err()
     }
 
     fn outcome_of_wait(&self, is_durable: bool, wait: Duration) -> Result<(), StorageTrouble> {
@@ -267,7 +272,7 @@ impl Runtime {
             return Ok(());
         }
         let cause = format!("the disk did not answer within {} s", wait.as_secs());
-        Err(self.trouble.lock().clone().unwrap_or(StorageTrouble { is_full: false, cause }))
+        Err(self.store_error.lock().clone().unwrap_or(StorageTrouble { is_full: false, cause }))
     }
 }
 

@@ -32,7 +32,7 @@ pub fn resume() {
 }
 
 /// Restores the original setting while `spawn` starts another program, because that program inherits the setting.
-pub fn restored_for<T>(spawn: impl FnOnce() -> T) -> T {
+pub fn with_original_setting<T>(spawn: impl FnOnce() -> T) -> T {
     // All threads share the setting, so the lock is held until the end.
     let is_suspended = IS_SUSPENDED.lock();
     if !*is_suspended {

@@ -28,7 +28,7 @@ pub(crate) struct MemoryBudget {
     pub bytes: usize,
     state_bytes: AtomicUsize,
     state_bytes_max: AtomicUsize,
-    meter: Mutex<Meter>,
+    meter: Mutex<MemoryMeter>,
 }
 
 impl MemoryBudget {
@@ -43,7 +43,7 @@ impl MemoryBudget {
     }
 
     /// The limit for the buffer of a catch-up. A larger state would not fit into the budget anyway.
-    pub fn staged_bytes(&self) -> usize {
+    pub fn staged_bytes_max(&self) -> usize {
         self.bytes.clamp(STAGED_BYTES_MIN, usize::MAX / 2)
     }
 
@@ -60,7 +60,7 @@ impl MemoryBudget {
         let mut meter = self.meter.lock();
         if meter.at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY) {
             let state = self.state_bytes.load(Relaxed);
-            meter.note(state, Process::THIS.allocated_bytes().map_or(state, |bytes| bytes as usize));
+            meter.record(state, Process::THIS.allocated_bytes().map_or(state, |bytes| bytes as usize));
             self.state_bytes_max.store(state.saturating_add(self.bytes).saturating_sub(meter.used), Relaxed);
         }
         meter.used
@@ -75,7 +75,7 @@ impl MemoryBudget {
 /// Estimates how much memory the process really uses, for the memory budget. After deletions, the allocator keeps most
 /// of the freed memory for new documents, so the estimate subtracts that part from the memory of the process.
 #[derive(Debug, Default)]
-struct Meter {
+struct MemoryMeter {
     at: Option<Instant>,
     used: usize,
     /// The largest size of the state so far.
@@ -84,8 +84,8 @@ struct Meter {
     process_at_peak: usize,
 }
 
-impl Meter {
-    fn note(&mut self, state: usize, process: usize) {
+impl MemoryMeter {
+    fn record(&mut self, state: usize, process: usize) {
         if state >= self.peak_state {
             self.peak_state = state;
             self.process_at_peak = process;
@@ -104,10 +104,10 @@ mod tests {
 
     #[test]
     fn freed_memory_counts_once_whether_or_not_the_allocator_returns_it() {
-        let mut meter = Meter::default();
+        let mut meter = MemoryMeter::default();
         let used =
             [(100, 130), (60, 130), (60, 110), (60, 90), (60, 80), (60, 150), (100, 50)].map(|(state, process)| {
-                meter.note(state, process);
+                meter.record(state, process);
                 meter.used
             });
         assert_eq!(used, [130, 90, 90, 90, 80, 110, 100]);

@@ -5,7 +5,6 @@
 //! [`ring`], or register a listener (see `driver`). Start reading in `handle`.
 
 pub(crate) mod archive;
-pub(crate) mod attributes;
 mod bottleneck;
 pub(crate) mod chaos;
 pub mod deadline;
@@ -15,20 +14,21 @@ pub(crate) mod driver;
 pub mod front_thread;
 pub(crate) mod handle;
 pub mod huge_pages;
-pub(crate) mod log_budget;
+mod idle;
+pub(crate) mod log_limiter;
 pub(crate) mod memory;
 pub mod metrics;
 pub mod names;
 pub(crate) mod open;
 pub(crate) mod pressure;
 pub(crate) mod process;
+pub(crate) mod reachability;
+pub(crate) mod replica_lock;
 pub(crate) mod requests;
-mod rest;
 pub mod ring;
-pub mod settings;
-pub(crate) mod shared;
 mod signatures;
 pub(crate) mod sources;
+pub mod startup;
 pub(crate) mod stop;
 pub mod supervisor;
 pub(crate) mod watchdog;

@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 use folkmoot_core::clock::{ClusterId, NodeId, ReplicaId};
-use folkmoot_core::engine::disk::replay::Replay;
-use folkmoot_core::engine::disk::salvage::{Loss, ReadBack, Salvage};
+use folkmoot_core::engine::disk::replay::LogReplay;
+use folkmoot_core::engine::disk::salvage::{Salvage, SalvagedRowCounts, StoreLoss};
 use folkmoot_core::engine::hooks::Hooks;
-use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
-use folkmoot_core::engine::{LoadError, Loaded, Loader, PageReader, ReadDocuments};
+use folkmoot_core::engine::rows::persist::{StoreTree, WriteBatch};
+use folkmoot_core::engine::{LoadError, LoadedDocuments, LoadedStore, PageReader, StoreLoader};
 
-use super::settings::RunError;
+use super::startup::RunError;
 use crate::store::{
-    self, Changed, Cipher, DataDir, Log, LogDir, OpenError, Salvaged, Store, StoreError, StoreKind, durable,
+    self, Cipher, DataDir, LogDir, LogWriter, OpenError, SalvageCounts, Store, StoreError, StoreKind, WriteEffect,
+    durable,
 };
 
 /// The maximum number of bytes to recover from one tree of a damaged store.
@@ -35,15 +36,15 @@ const GROUPS_MAX: usize = 64;
 
 /// The result of opening a data directory: the store with its write-ahead log, and the state that was loaded from them.
 /// The store is either the intact old one, or a new one that replaces a damaged store.
-pub(crate) struct Opened {
+pub(crate) struct OpenedStore {
     /// `None` if the node keeps everything in memory.
-    pub store: Option<(Store, Log)>,
-    pub loaded: Loaded,
+    pub store: Option<(Store, LogWriter)>,
+    pub loaded: LoadedStore,
     /// The new path of the damaged store.
     pub set_aside: Option<PathBuf>,
 }
 
-impl std::fmt::Debug for Opened {
+impl std::fmt::Debug for OpenedStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Opened").field("set_aside", &self.set_aside).finish_non_exhaustive()
     }
@@ -66,12 +67,17 @@ pub(crate) fn check_format(data_dir: &Path) -> Result<(), RunError> {
 
 /// `can_rebuild` is true if peers can provide the state. Without peers, a damaged store stays in place and the node
 /// does not start. An empty store would make the data look deleted.
-pub(crate) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebuild: bool) -> Result<Opened, RunError> {
+pub(crate) fn open(
+    data_dir: &DataDir,
+    kind: StoreKind,
+    node: &NodeId,
+    can_rebuild: bool,
+) -> Result<OpenedStore, RunError> {
     let dir = data_dir.path();
     let cipher = data_dir.cipher();
     let (reason, discarded) = match open_and_load(data_dir, kind, &WriteBatch::default()) {
-        Ok((store, loaded)) => match loaded.discarded(node) {
-            None => return resume(data_dir, kind, node, store, loaded),
+        Ok((store, loaded)) => match loaded.discard_reason(node) {
+            None => return resume_rebuild(data_dir, kind, node, store, loaded),
             Some(reason) => (reason, true),
         },
         Err(LoadFailure::Fatal(error)) => return Err(error),
@@ -94,9 +100,9 @@ pub(crate) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
     };
     // Write the marker files before the rename, because the process can end at any time.
     if discarded {
-        store::mark(dir, DISCARDED).map_err(failed)?;
+        store::write_marker(dir, DISCARDED).map_err(failed)?;
     }
-    if let Err(error) = store::mark(dir, UNREAD) {
+    if let Err(error) = store::write_marker(dir, UNREAD) {
         tracing::warn!(%error, "cannot write into the damaged store");
     }
     // The reason can name a document, and its file is not encrypted.
@@ -104,36 +110,42 @@ pub(crate) fn open(data_dir: &DataDir, kind: StoreKind, node: &NodeId, can_rebui
         if cipher.is_some() { "the store is encrypted, so only the log of the node has the reason" } else { &reason };
     let set_aside = store::quarantine(dir, note).map_err(failed)?;
     tracing::error!(reason, set_aside = %set_aside.display(), "the store {state}: set aside, rebuilding from peers");
-    replace(data_dir, kind, node, set_aside, reason)
+    replace_damaged_store(data_dir, kind, node, set_aside, reason)
 }
 
 /// Continues the rebuilds of earlier starts.
-fn resume(
+fn resume_rebuild(
     data_dir: &DataDir,
     kind: StoreKind,
     node: &NodeId,
-    store: (Store, Log),
-    mut loaded: Loaded,
-) -> Result<Opened, RunError> {
-    let damaged = store::quarantined(data_dir.path());
+    store: (Store, LogWriter),
+    mut loaded: LoadedStore,
+) -> Result<OpenedStore, RunError> {
+    let damaged = store::quarantined_stores(data_dir.path());
     if let Some(cluster) = loaded.cluster {
         loaded.salvaged = own_batches(&damaged, data_dir.cipher(), node, cluster);
     } else if let Some(unread) = damaged.into_iter().rfind(|dir| dir.join(UNREAD).exists()) {
         drop(store);
         tracing::warn!(set_aside = %unread.display(), "the rebuild continues");
-        return replace(data_dir, kind, node, unread, "an earlier start found the damage, and logged it".to_owned());
+        return replace_damaged_store(
+            data_dir,
+            kind,
+            node,
+            unread,
+            "an earlier start found the damage, and logged it".to_owned(),
+        );
     }
-    Ok(Opened { store: Some(store), loaded, set_aside: None })
+    Ok(OpenedStore { store: Some(store), loaded, set_aside: None })
 }
 
 /// Creates the new store, with the data from `set_aside` that peers cannot provide.
-fn replace(
+fn replace_damaged_store(
     data_dir: &DataDir,
     kind: StoreKind,
     node: &NodeId,
     set_aside: PathBuf,
     reason: String,
-) -> Result<Opened, RunError> {
+) -> Result<OpenedStore, RunError> {
     let mut salvage = Salvage::new(*node);
     let cipher = data_dir.cipher();
     let mut trees = Salvage::TREES.map(|tree| salvage_tree(&set_aside, kind, cipher, tree, &mut salvage)).to_vec();
@@ -149,15 +161,15 @@ fn replace(
         tracing::warn!(%error, "cannot write into the damaged store");
     }
     if !set_aside.join(DISCARDED).exists() {
-        let mut older = store::quarantined(data_dir.path());
+        let mut older = store::quarantined_stores(data_dir.path());
         older.retain(|dir| *dir != set_aside);
         loaded.salvaged = loaded.cluster.map_or_else(Vec::new, |cluster| own_batches(&older, cipher, node, cluster));
         loaded.salvaged.extend(salvage.batches);
     }
     let name = set_aside.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    loaded.loss = Some(Loss { reason, set_aside: name, trees });
+    loaded.loss = Some(StoreLoss { reason, set_aside: name, trees });
     tracing::warn!(batches = loaded.salvaged.len(), "recovered this node's own batches from the damaged store");
-    Ok(Opened { store: Some(store), loaded, set_aside: Some(set_aside) })
+    Ok(OpenedStore { store: Some(store), loaded, set_aside: Some(set_aside) })
 }
 
 /// The node's batches in the logs of damaged stores, oldest first. A batch may wait for a member that is away, so it
@@ -181,13 +193,17 @@ fn own_batches(
 }
 
 /// Opens the store, writes the `salvaged` rows into it, and reads everything.
-fn open_and_load(dir: &DataDir, kind: StoreKind, salvaged: &WriteBatch) -> Result<((Store, Log), Loaded), LoadFailure> {
+fn open_and_load(
+    dir: &DataDir,
+    kind: StoreKind,
+    salvaged: &WriteBatch,
+) -> Result<((Store, LogWriter), LoadedStore), LoadFailure> {
     let mut store = store::open(dir.path(), kind, dir.cipher())?;
-    store::raise_format(dir.path())?;
+    store::upgrade_format(dir.path())?;
     if !salvaged.is_empty() {
         store.apply(salvaged).map_err(OpenError::from)?;
     }
-    let log = Log::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
+    let log = LogWriter::open(dir.path(), dir.cipher()).map_err(OpenError::from)?;
     let loaded = load(&store, &log).map_err(OpenError::from)?;
     loaded.log.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     if loaded.log.replayed > 0 {
@@ -209,11 +225,12 @@ impl From<OpenError> for LoadFailure {
     }
 }
 
-fn load(store: &Store, log: &Log) -> Result<Loaded, StoreError> {
+fn load(store: &Store, log: &LogWriter) -> Result<LoadedStore, StoreError> {
     let mut replay = read_store(store)?;
     let cipher = log.dir().cipher();
-    let durable =
-        log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map_err(damaged))?;
+    let durable = log.recover(replay.first_needed_file(), |first, bytes| {
+        replay.apply_file_with(first, bytes, cipher).map_err(damaged)
+    })?;
     replay.finish(durable).map_err(damaged)
 }
 
@@ -221,34 +238,34 @@ fn damaged(error: LoadError) -> StoreError {
     StoreError::Damaged { what: error.to_string() }
 }
 
-/// Reads and checks all rows. The caller then passes the files of the log to the returned [`Replay`].
-pub(crate) fn read_store(store: &Store) -> Result<Replay, StoreError> {
-    let mut loader = Loader::default();
-    for tree in Tree::LOADED {
-        if tree == Tree::Cells {
+/// Reads and checks all rows. The caller then passes the files of the log to the returned [`LogReplay`].
+pub(crate) fn read_store(store: &Store) -> Result<LogReplay, StoreError> {
+    let mut loader = StoreLoader::default();
+    for tree in StoreTree::LOADED {
+        if tree == StoreTree::Cells {
             read_cells(store, &mut loader)?;
             continue;
         }
         let mut taken = Ok(());
         let read = store.scan(tree, &mut |key, value| {
-            taken = loader.row(tree, key, value);
+            taken = loader.load_row(tree, key, value);
             if taken.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
         taken.map_err(damaged).and(read)?;
     }
-    loader.replay(Hooks::default()).map_err(damaged)
+    loader.into_replay(Hooks::default()).map_err(damaged)
 }
 
 /// This thread reads and checks the pages, while another one builds the tables of the state from them.
-fn read_cells(store: &Store, loader: &mut Loader) -> Result<(), StoreError> {
-    let (sender, groups) = mpsc::sync_channel::<ReadDocuments>(GROUPS_MAX);
+fn read_cells(store: &Store, loader: &mut StoreLoader) -> Result<(), StoreError> {
+    let (sender, groups) = mpsc::sync_channel::<LoadedDocuments>(GROUPS_MAX);
     std::thread::scope(|scope| {
-        let adopt = move || groups.into_iter().try_for_each(|group| loader.adopt(group));
+        let adopt = move || groups.into_iter().try_for_each(|group| loader.add_documents(group));
         let thread =
             std::thread::Builder::new().name("load".to_owned()).spawn_scoped(scope, adopt).map_err(|error| {
                 let cause =
                     std::io::Error::other(format!("cannot start a thread: {error}. Raise the limit of processes"));
-                StoreError::Io { cause, changed: Changed::Nothing }
+                StoreError::Io { cause, changed: WriteEffect::Nothing }
             })?;
         let read = send_cells(store, sender);
         let panicked = |_| StoreError::Damaged { what: "its documents caused a panic".to_owned() };
@@ -257,12 +274,12 @@ fn read_cells(store: &Store, loader: &mut Loader) -> Result<(), StoreError> {
 }
 
 /// Ends early and without an error if the receiver has ended.
-fn send_cells(store: &Store, sender: mpsc::SyncSender<ReadDocuments>) -> Result<(), StoreError> {
-    let mut reader = if store.is_sorted(Tree::Cells) { PageReader::default() } else { PageReader::unsorted() };
+fn send_cells(store: &Store, sender: mpsc::SyncSender<LoadedDocuments>) -> Result<(), StoreError> {
+    let mut reader = if store.is_sorted(StoreTree::Cells) { PageReader::default() } else { PageReader::unsorted() };
     let mut taken = Ok(());
-    let read = store.scan_unsorted(Tree::Cells, &mut |key, value| {
-        taken = reader.row(key, value);
-        let goes_on = taken.is_ok() && (reader.complete() < GROUP_DOCUMENTS || sender.send(reader.take()).is_ok());
+    let read = store.scan_unsorted(StoreTree::Cells, &mut |key, value| {
+        taken = reader.read_row(key, value);
+        let goes_on = taken.is_ok() && (reader.ready_count() < GROUP_DOCUMENTS || sender.send(reader.take()).is_ok());
         if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
     taken.map_err(damaged).and(read)?;
@@ -275,31 +292,31 @@ fn salvage_tree(
     set_aside: &Path,
     kind: StoreKind,
     cipher: Option<&Cipher>,
-    tree: Tree,
+    tree: StoreTree,
     salvage: &mut Salvage,
-) -> ReadBack {
+) -> SalvagedRowCounts {
     let mut rows = 0;
     let mut bytes = 0;
     let read = store::salvage(set_aside, kind, cipher, tree, &mut |key, value| {
         bytes += key.len() + value.len();
         if bytes <= SALVAGED_BYTES_MAX {
-            salvage.row(tree, key, value);
+            salvage.add_row(tree, key, value);
             rows += 1;
         }
     });
     let read = read.unwrap_or_else(|error| {
         tracing::warn!(%error, tree = tree.name(), "nothing could be read back from the damaged store");
-        Salvaged::default()
+        SalvageCounts::default()
     });
-    ReadBack { tree: tree.name(), rows, bad: read.bad, whole: read.whole && rows == read.good }
+    SalvagedRowCounts { tree: tree.name(), rows, bad: read.bad, whole: read.whole && rows == read.good }
 }
 
-fn salvage_log(log: &LogDir, salvage: &mut Salvage) -> ReadBack {
-    let files = log.files();
+fn salvage_log(log: &LogDir, salvage: &mut Salvage) -> SalvagedRowCounts {
+    let files = log.file_numbers();
     salvage.log.whole = files.is_ok();
     for first in files.unwrap_or_default() {
         match log.read(first) {
-            Ok(bytes) => salvage.file_with(first, &bytes, log.cipher()),
+            Ok(bytes) => salvage.add_file_with(first, &bytes, log.cipher()),
             Err(_) => salvage.log.whole = false,
         }
     }

@@ -27,7 +27,7 @@ const PORTION_PAUSE: Duration = Duration::from_micros(500);
 
 /// Slows writers down as the backlog of unflushed changes grows, and makes background work pause while clients write.
 #[derive(Debug)]
-pub(crate) struct Pressure {
+pub(crate) struct Backpressure {
     /// Above this backlog, writers are slowed down.
     slow_bytes: usize,
     /// At this backlog, writers wait. Commits stop a little later.
@@ -44,7 +44,7 @@ pub(crate) struct Pressure {
     delayed_us: AtomicU64,
 }
 
-impl Pressure {
+impl Backpressure {
     pub fn new(flush_bytes: usize) -> Self {
         Self {
             slow_bytes: flush_bytes / 2,
@@ -58,7 +58,7 @@ impl Pressure {
         }
     }
 
-    pub fn note_backlog(&self, bytes: usize) {
+    pub fn record_backlog(&self, bytes: usize) {
         self.backlog_bytes.store(bytes, Relaxed);
     }
 
@@ -67,11 +67,11 @@ impl Pressure {
         self.backlog_bytes.load(Relaxed).min(self.stop_bytes)
     }
 
-    pub fn note_flush_running(&self, so_far: Duration) {
+    pub fn record_flush_running(&self, so_far: Duration) {
         self.flush_ms.fetch_max(so_far.as_millis() as u64, Relaxed);
     }
 
-    pub fn note_flush_ended(&self, took: Duration) {
+    pub fn record_flush_ended(&self, took: Duration) {
         self.flush_ms.store(took.as_millis() as u64, Relaxed);
     }
 
@@ -118,21 +118,21 @@ impl Pressure {
     }
 
     /// The total time in which writers were held back.
-    pub fn delayed(&self) -> Duration {
+    pub fn total_delay(&self) -> Duration {
         Duration::from_micros(self.delayed_us.load(Relaxed))
     }
 
     /// Call this after a portion of background work, without any lock. While clients write, the thread then sleeps for
     /// as long as it has worked.
-    pub fn pace(&self, worked: Duration) {
+    pub fn throttle_background(&self, worked: Duration) {
         if self.started.elapsed() < Duration::from_micros(self.busy_until_us.load(Relaxed)) {
             std::thread::sleep(worked.min(PAUSE_MAX));
         }
     }
 
-    /// Like [`Pressure::pace`], for a portion of a fixed size. The pause does not grow while the cores are busy.
-    pub fn pause(&self) {
-        self.pace(PORTION_PAUSE);
+    /// Like [`Backpressure::throttle_background`], for a portion of a fixed size. The pause does not grow while the cores are busy.
+    pub fn pause_background(&self) {
+        self.throttle_background(PORTION_PAUSE);
     }
 }
 
@@ -146,26 +146,26 @@ mod tests {
 
     #[test]
     fn the_delay_rises_with_the_backlog_and_stops_writers_before_the_log_does() {
-        let pressure = Pressure::new(8 << 20);
+        let pressure = Backpressure::new(8 << 20);
         let delays = [4, 5, 8, 11, 13, 14].map(|mib| {
-            pressure.note_backlog(mib << 20);
+            pressure.record_backlog(mib << 20);
             pressure.delay(1_000)
         });
         assert!(delays.is_sorted_by(|a, b| a < b), "{delays:?}");
         assert!(delays[0].is_zero() && delays[4] < DELAY_MIN && delays[5] > WAIT_MAX, "{delays:?}");
-        pressure.note_backlog(8 << 20);
-        pressure.note_flush_running(10 * FILL_TIME_MIN);
+        pressure.record_backlog(8 << 20);
+        pressure.record_flush_running(10 * FILL_TIME_MIN);
         assert!(pressure.delay(1_000) > 9 * delays[2], "a slow store gets fewer writes");
     }
 
     #[tokio::test]
     async fn a_stopped_writer_continues_when_the_flush_ends() {
-        let pressure = Pressure::new(8 << 20);
-        pressure.note_backlog(usize::MAX);
+        let pressure = Backpressure::new(8 << 20);
+        pressure.record_backlog(usize::MAX);
         let mut write = pin!(pressure.admit(100));
         assert!(poll!(&mut write).is_pending());
-        pressure.note_backlog(0);
+        pressure.record_backlog(0);
         assert_eq!(write.await, Ok(()));
-        assert!(!pressure.delayed().is_zero());
+        assert!(!pressure.total_delay().is_zero());
     }
 }

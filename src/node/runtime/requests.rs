@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumError, QuorumRequestId, QuorumResult};
-use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, oneshot};
@@ -22,32 +22,32 @@ const PASSED_MAX: usize = 256;
 /// also tells waiting tasks that they got a lock, and holds back the decisions of a cluster that may have been created
 /// by mistake.
 #[derive(Debug)]
-pub(crate) struct PendingRequests {
+pub(crate) struct PendingQuorumRequests {
     waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
     /// Announces the id of a waiting request when that request gets its lock.
-    pub passed: broadcast::Sender<RequestId>,
+    pub lock_grants: broadcast::Sender<RequestId>,
     /// The time from the request of a lock to its grant, in microseconds.
-    pub lock_waits: Mutex<Timing>,
+    pub lock_waits: Mutex<DurationHistogram>,
     /// A new cluster decides nothing before this time, because it may turn out to be a second cluster.
     pub decides_from: OnceLock<Instant>,
     /// Set if it is a second cluster. The node then decides nothing, and must stop.
     pub stop_reason: OnceLock<String>,
 }
 
-impl Default for PendingRequests {
+impl Default for PendingQuorumRequests {
     fn default() -> Self {
         let (waiting, lock_waits, decides_from, stop_reason) = Default::default();
-        Self { waiting, passed: broadcast::channel(PASSED_MAX).0, lock_waits, decides_from, stop_reason }
+        Self { waiting, lock_grants: broadcast::channel(PASSED_MAX).0, lock_waits, decides_from, stop_reason }
     }
 }
 
-impl PendingRequests {
+impl PendingQuorumRequests {
     pub fn on_lock_passed(&self, request: RequestId) {
         // There may be no waiter.
-        let _ = self.passed.send(request);
+        let _ = self.lock_grants.send(request);
     }
 
-    pub fn lock_waits(&self) -> Timing {
+    pub fn lock_waits(&self) -> DurationHistogram {
         *self.lock_waits.lock()
     }
 
@@ -61,35 +61,35 @@ impl PendingRequests {
 
 impl Runtime {
     /// Sends a request and returns its outcome.
-    pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> QuorumRequestId) -> QuorumResult {
-        self.may_decide().await?;
+    pub async fn request_quorum(&self, ask: impl FnOnce(&mut Replica, Now) -> QuorumRequestId) -> QuorumResult {
+        self.wait_until_may_decide().await?;
         let (answer, outcome) = oneshot::channel();
         // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
         // arrives.
         let asked = self.with_replica(|replica, now| {
             let id = ask(replica, now);
-            self.asks.waiting.lock().insert(id, answer);
+            self.quorum_requests.waiting.lock().insert(id, answer);
         });
         asked.map_err(|_| QuorumError::Broken)?;
         tokio::select! {
             outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
-            _ = self.supervisor.broken() => Err(QuorumError::Broken),
+            _ = self.supervisor.until_broken() => Err(QuorumError::Broken),
         }
     }
 
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
-    async fn may_decide(&self) -> Result<(), QuorumError> {
+    async fn wait_until_may_decide(&self) -> Result<(), QuorumError> {
         if self.is_locked_out() {
             return Err(QuorumError::OldKey);
         }
-        let PendingRequests { decides_from, stop_reason: reason, .. } = &self.asks;
+        let PendingQuorumRequests { decides_from, stop_reason: reason, .. } = &self.quorum_requests;
         if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
-            self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
+            self.wait_until(wait, || reason.get().is_some() || !self.is_only_member(&self.replica.read())).await;
         }
         reason.get().map_or(Ok(()), |_| Err(QuorumError::NoVoters))
     }
 
-    pub fn is_alone(&self, replica: &Replica) -> bool {
+    pub fn is_only_member(&self, replica: &Replica) -> bool {
         replica.membership().has_caught_up() && replica.members().present().all(|id| id == self.id.node)
     }
 }

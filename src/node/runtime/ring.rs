@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch as signal;
 
 use super::sources::DataSources;
-use super::watchers::Watchers;
-use crate::runtime::names::{is_internal, is_record};
-use crate::runtime::watchers::{Follower, Wants, Watcher};
+use super::watchers::WatcherIndex;
+use crate::runtime::names::{is_idempotency_record, is_internal};
+use crate::runtime::watchers::{RingFollower, WatchInterest, Watcher};
 
 /// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 65_536;
@@ -22,7 +22,7 @@ pub const WATCHES_MAX: usize = 65_536;
 /// An entry in the ring buffer of recent changes: the name of a changed document, or a note of about 400 bytes about a
 /// conflict.
 #[derive(Debug, Clone)]
-pub(crate) enum Entry {
+pub(crate) enum RingEntry {
     Document(Arc<str>),
     /// The position of the note is set when a watch reads it.
     Conflict {
@@ -31,52 +31,61 @@ pub(crate) enum Entry {
     },
 }
 
-impl Entry {
+impl RingEntry {
     pub fn name(&self) -> &str {
         match self {
-            Entry::Document(name) => name,
-            Entry::Conflict { note, .. } => &note.0.document,
+            RingEntry::Document(name) => name,
+            RingEntry::Conflict { note, .. } => &note.0.document,
         }
     }
 
-    fn is_in(&self, wants: Wants) -> bool {
+    fn matches(&self, wants: WatchInterest) -> bool {
         match self {
-            Entry::Document(_) => wants != Wants::Conflicts,
-            Entry::Conflict { .. } => matches!(wants, Wants::Conflicts | Wants::DocumentsAndConflicts),
+            RingEntry::Document(_) => wants != WatchInterest::Conflicts,
+            RingEntry::Conflict { .. } => {
+                matches!(wants, WatchInterest::Conflicts | WatchInterest::DocumentsAndConflicts)
+            }
         }
     }
 }
 
 /// The content of the ring buffer of changes: the number of entries that were ever added, and the most recent entries.
-type Entries = (u64, VecDeque<Entry>);
+type RingContents = (u64, VecDeque<RingEntry>);
 
 /// A ring buffer of the node's most recent changes, numbered from 1, with the watches that wait for new ones. A watch
 /// can resume from its position as long as the buffer still has the entries after it.
 #[derive(Debug)]
-pub(crate) struct Ring {
-    pub run: u32,
+pub(crate) struct ChangeRing {
+    pub incarnation_tag: u32,
     /// The number of changes to keep, so that a watch can resume.
     pub len_max: usize,
-    entries: Mutex<Entries>,
-    moved: signal::Sender<u64>,
-    open: Mutex<Watchers>,
+    entries: Mutex<RingContents>,
+    position_sender: signal::Sender<u64>,
+    watchers: Mutex<WatcherIndex>,
     rule_changes: AtomicU64,
 }
 
-impl Ring {
+impl ChangeRing {
     pub fn new(run: u32, len_max: usize) -> Self {
         let (entries, open, rule_changes) = Default::default();
-        Self { run, len_max, entries, moved: signal::channel(0).0, open, rule_changes }
+        Self {
+            incarnation_tag: run,
+            len_max,
+            entries,
+            position_sender: signal::channel(0).0,
+            watchers: open,
+            rule_changes,
+        }
     }
 
     /// The number of open watches.
-    pub fn watches(&self) -> usize {
-        self.open.lock().count
+    pub fn watch_count(&self) -> usize {
+        self.watchers.lock().count
     }
 
     /// Returns false if the ring has [`WATCHES_MAX`] watchers already.
-    pub fn insert(&self, watcher: &Arc<Watcher>) -> bool {
-        let mut open = self.open.lock();
+    pub fn add_watcher(&self, watcher: &Arc<Watcher>) -> bool {
+        let mut open = self.watchers.lock();
         let has_room = open.count < WATCHES_MAX;
         if has_room {
             open.insert(watcher.clone());
@@ -84,45 +93,45 @@ impl Ring {
         has_room
     }
 
-    pub fn remove(&self, watcher: &Arc<Watcher>) {
-        self.open.lock().remove(watcher);
+    pub fn remove_watcher(&self, watcher: &Arc<Watcher>) {
+        self.watchers.lock().remove(watcher);
     }
 
     /// Wakes the filtered watches if a schema or a policy has changed.
     pub fn set_rule_changes(&self, count: u64) {
         if self.rule_changes.swap(count, Ordering::Relaxed) != count {
-            let open = self.open.lock();
-            open.all().filter(|it| it.wants == Wants::DocumentsAndRules).for_each(|it| it.wake.notify_one());
+            let open = self.watchers.lock();
+            open.all().filter(|it| it.interest == WatchInterest::DocumentsAndRules).for_each(|it| it.wake.notify_one());
         }
     }
 
     pub fn wake_all(&self) {
-        self.open.lock().all().for_each(|it| it.wake.notify_one());
+        self.watchers.lock().all().for_each(|it| it.wake.notify_one());
     }
 
-    pub fn push(&self, changed: &[Arc<str>]) {
-        self.extend(changed.iter().filter(|name| !is_record(name)).cloned().map(Entry::Document));
+    pub fn push_documents(&self, changed: &[Arc<str>]) {
+        self.extend(changed.iter().filter(|name| !is_idempotency_record(name)).cloned().map(RingEntry::Document));
     }
 
     pub fn push_conflict(&self, conflict: &Conflict, sources: DataSources, ended: bool) {
-        self.extend([Entry::Conflict { note: Arc::new((note_of(conflict), sources)), ended }]);
+        self.extend([RingEntry::Conflict { note: Arc::new((conflict_note(conflict), sources)), ended }]);
     }
 
     /// All entries must be of one kind.
-    fn extend(&self, new: impl IntoIterator<Item = Entry>) {
+    fn extend(&self, new: impl IntoIterator<Item = RingEntry>) {
         let mut entries = self.entries.lock();
-        let open = self.open.lock();
+        let open = self.watchers.lock();
         // Only its first entry can wake a watch. The replica is locked, so do not visit each watch for each entry.
         let mut seen = BTreeSet::new();
         for entry in new {
             entries.0 += 1;
             open.visit(entry.name(), &mut seen, |watcher| {
-                if entry.is_in(watcher.wants) {
+                if entry.matches(watcher.interest) {
                     watcher.on_entry(entries.0);
                 }
             });
             for follower in open.followers.iter().filter_map(Weak::upgrade) {
-                if entry.is_in(Wants::Documents) && (follower.is_wanted)(entry.name()) {
+                if entry.matches(WatchInterest::Documents) && (follower.is_wanted)(entry.name()) {
                     follower.watcher.on_entry(entries.0);
                 }
             }
@@ -132,31 +141,33 @@ impl Ring {
             }
             entries.1.push_back(entry);
         }
-        self.moved.send_replace(entries.0);
+        self.position_sender.send_replace(entries.0);
     }
 
     /// Returns the next entry for a watch after position `count`. If there is none, the watch may sleep until it is
     /// woken. Returns an error if the ring has dropped an entry that the watch may need.
-    pub fn next(&self, count: &mut u64, watcher: &Watcher) -> Result<Option<Entry>, FellBehind> {
+    pub fn next(&self, count: &mut u64, watcher: &Watcher) -> Result<Option<RingEntry>, FellBehind> {
         let entries = self.entries.lock();
-        *count = watcher.skip(*count, entries.0);
-        let entry = find(&entries, count, &watcher.prefix, watcher.wants)?;
+        *count = watcher.skip_irrelevant(*count, entries.0);
+        let entry = find(&entries, count, &watcher.prefix, watcher.interest)?;
         if entry.is_none() {
-            watcher.sleep();
+            watcher.mark_asleep();
         }
         Ok(entry)
     }
 
     /// Returns the name of the next changed document after position `count` that starts with `prefix`.
     pub fn next_document(&self, count: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
-        find(&self.entries.lock(), count, prefix, Wants::Documents).map(document_of)
+        find(&self.entries.lock(), count, prefix, WatchInterest::Documents).map(document_of)
     }
 
     /// Only the documents that `is_wanted` accepts wake the follower. It runs inside each write, so it must be cheap.
-    pub fn follow(&self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<Follower> {
-        let follower =
-            Arc::new(Follower { watcher: Watcher::new("", Wants::Documents), is_wanted: Box::new(is_wanted) });
-        let mut open = self.open.lock();
+    pub fn add_follower(&self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<RingFollower> {
+        let follower = Arc::new(RingFollower {
+            watcher: Watcher::new("", WatchInterest::Documents),
+            is_wanted: Box::new(is_wanted),
+        });
+        let mut open = self.watchers.lock();
         open.followers.retain(|other| other.strong_count() > 0);
         open.followers.push(Arc::downgrade(&follower));
         follower
@@ -164,18 +175,18 @@ impl Ring {
 
     /// Returns the newest position, and the follower's documents that changed after `since`, the position from its last
     /// call. Returns no set if `since` is `None`, or if the ring has dropped a change that the follower needs.
-    pub fn documents_since(&self, since: Option<u64>, follower: &Follower) -> (u64, Option<BTreeSet<Arc<str>>>) {
+    pub fn documents_since(&self, since: Option<u64>, follower: &RingFollower) -> (u64, Option<BTreeSet<Arc<str>>>) {
         let entries = self.entries.lock();
-        let Follower { watcher, is_wanted } = follower;
+        let RingFollower { watcher, is_wanted } = follower;
         let count = entries.0;
         let mut names = Vec::new();
-        let since = since.map(|since| watcher.skip(since, count));
-        watcher.sleep();
+        let since = since.map(|since| watcher.skip_irrelevant(since, count));
+        watcher.mark_asleep();
         let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
             return (count, None);
         };
         for entry in entries.1.range(start..) {
-            if let Entry::Document(name) = entry
+            if let RingEntry::Document(name) = entry
                 && is_wanted(name)
             {
                 names.push(name.clone());
@@ -187,21 +198,21 @@ impl Ring {
 
     /// Waits until a document that `is_wanted` accepts has changed after `position`. Returns at once if the ring has
     /// dropped that position. Other changes do not wake the caller.
-    pub async fn changed_after(&self, position: u64, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) {
-        let follower = self.follow(is_wanted);
+    pub async fn wait_for_change_after(&self, position: u64, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) {
+        let follower = self.add_follower(is_wanted);
         if self.documents_since(Some(position), &follower).1.is_some_and(|names| names.is_empty()) {
             follower.changed().await;
         }
     }
 
     /// The number of changes so far.
-    pub fn count(&self) -> u64 {
+    pub fn newest_position(&self) -> u64 {
         self.bounds().1
     }
 
     /// Returns a receiver that is notified of every new entry.
-    pub fn moved(&self) -> signal::Receiver<u64> {
-        self.moved.subscribe()
+    pub fn subscribe(&self) -> signal::Receiver<u64> {
+        self.position_sender.subscribe()
     }
 
     pub fn bounds(&self) -> (u64, u64) {
@@ -211,7 +222,12 @@ impl Ring {
 }
 
 /// Moves `count` to the next wanted entry whose document starts with `prefix`, or else to the end.
-fn find(entries: &Entries, count: &mut u64, prefix: &str, wants: Wants) -> Result<Option<Entry>, FellBehind> {
+fn find(
+    entries: &RingContents,
+    count: &mut u64,
+    prefix: &str,
+    wants: WatchInterest,
+) -> Result<Option<RingEntry>, FellBehind> {
     let oldest = entries.0 - entries.1.len() as u64;
     if *count < oldest {
         return Err(FellBehind);
@@ -220,19 +236,19 @@ fn find(entries: &Entries, count: &mut u64, prefix: &str, wants: Wants) -> Resul
         *count += 1;
         // Only a watch that names the collection sees an internal document.
         let is_hidden = || !prefix.contains('/') && is_internal(entry.name());
-        if entry.is_in(wants) && entry.name().starts_with(prefix) && !is_hidden() {
+        if entry.matches(wants) && entry.name().starts_with(prefix) && !is_hidden() {
             return Ok(Some(entry.clone()));
         }
     }
     Ok(None)
 }
 
-pub(crate) fn document_of(entry: Option<Entry>) -> Option<Arc<str>> {
-    if let Some(Entry::Document(name)) = entry { Some(name) } else { None }
+pub(crate) fn document_of(entry: Option<RingEntry>) -> Option<Arc<str>> {
+    if let Some(RingEntry::Document(name)) = entry { Some(name) } else { None }
 }
 
 /// The note has no position yet.
-pub(crate) fn note_of(conflict: &Conflict) -> ConflictNote {
+pub(crate) fn conflict_note(conflict: &Conflict) -> ConflictNote {
     ConflictNote {
         id: conflict.id.clone(),
         document: conflict.document.clone(),
@@ -253,33 +269,34 @@ mod tests {
 
     #[test]
     fn a_follower_sleeps_through_other_changes_and_misses_none_of_its_own() {
-        let ring = Ring::new(0, LEN_MAX);
+        let ring = ChangeRing::new(0, LEN_MAX);
         let own = [Arc::<str>::from("own/1")];
-        let follower = ring.follow(|name| name.starts_with("own/"));
+        let follower = ring.add_follower(|name| name.starts_with("own/"));
         let is_woken = || futures::FutureExt::now_or_never(follower.changed()).is_some();
-        let overflow = || ring.push(&vec![Arc::from("other/1"); LEN_MAX + 1]);
+        let overflow = || ring.push_documents(&vec![Arc::from("other/1"); LEN_MAX + 1]);
         let (position, _) = ring.documents_since(None, &follower);
         overflow();
         assert!(!is_woken());
-        ring.push(&own);
+        ring.push_documents(&own);
         assert!(is_woken());
         let (position, changed) = ring.documents_since(Some(position), &follower);
         assert_eq!(changed, Some(BTreeSet::from(own.clone())));
-        ring.push(&own);
+        ring.push_documents(&own);
         overflow();
         assert_eq!(ring.documents_since(Some(position), &follower).1, None);
     }
 
     #[test]
     fn a_change_that_the_ring_dropped_is_reported_as_a_gap() {
-        let ring = Ring::new(1, LEN_MAX);
+        let ring = ChangeRing::new(1, LEN_MAX);
         let names: Vec<Arc<str>> = (0..LEN_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
-        ring.push(&names);
+        ring.push_documents(&names);
         assert!(ring.entries.lock().1.capacity() < 2 * LEN_MAX);
         let mut lost = 9;
         let mut kept = 10;
         let next = |count: &mut u64, prefix: &str, all: bool| {
-            let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });
+            let watcher =
+                Watcher::new(prefix, if all { WatchInterest::DocumentsAndConflicts } else { WatchInterest::Documents });
             ring.next(count, &watcher).map(|entry| entry.map(|entry| entry.name().to_owned()))
         };
         assert_eq!(next(&mut lost, "", false), Err(FellBehind));
@@ -297,20 +314,20 @@ mod tests {
     #[test]
     fn a_watch_sleeps_through_other_changes_and_keeps_its_place() {
         use futures::FutureExt;
-        let ring = Ring::new(1, LEN_MAX);
-        let watcher = Arc::new(Watcher::new("vms/", Wants::Documents));
+        let ring = ChangeRing::new(1, LEN_MAX);
+        let watcher = Arc::new(Watcher::new("vms/", WatchInterest::Documents));
         let mut count = 0;
-        ring.open.lock().insert(watcher.clone());
+        ring.watchers.lock().insert(watcher.clone());
         let mut next = || ring.next(&mut count, &watcher).map(document_of);
         assert_eq!(next(), Ok(None));
         let others = vec![Arc::from("other/1"); LEN_MAX + 1];
-        ring.push(&others);
+        ring.push_documents(&others);
         assert!(watcher.wake.notified().now_or_never().is_none());
-        ring.push(&["vms/a".into(), "other/1".into(), "vms/b".into()]);
+        ring.push_documents(&["vms/a".into(), "other/1".into(), "vms/b".into()]);
         assert!(watcher.wake.notified().now_or_never().is_some());
         assert_eq!([next(), next(), next()], [Ok(Some("vms/a".into())), Ok(Some("vms/b".into())), Ok(None)]);
-        ring.push(&["vms/c".into()]);
-        ring.push(&others);
+        ring.push_documents(&["vms/c".into()]);
+        ring.push_documents(&others);
         assert_eq!(next(), Err(FellBehind));
     }
 }

@@ -9,8 +9,8 @@ use std::sync::{Weak, mpsc};
 use std::time::Duration;
 
 use folkmoot_core::engine::Input;
-use folkmoot_core::engine::io::Signed;
-use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::io::UnverifiedSignature;
+use folkmoot_core::engine::keys::NodeKeys;
 
 use crate::runtime::handle::Runtime;
 
@@ -21,23 +21,26 @@ pub(crate) const WAITING_MAX: usize = 4_096;
 const COLLECT_TIME: Duration = Duration::from_millis(20);
 
 /// Runs until the node is gone. Blocks its thread.
-pub(crate) fn check(node: &Weak<Runtime>, waiting: &mpsc::Receiver<Option<Signed>>, keys: &dyn Keys) {
+pub(crate) fn check(node: &Weak<Runtime>, waiting: &mpsc::Receiver<Option<UnverifiedSignature>>, keys: &dyn NodeKeys) {
     while let Ok(Some(first)) = waiting.recv() {
         std::thread::sleep(COLLECT_TIME);
         let collected = std::iter::once(first).chain(waiting.try_iter().take(WAITING_MAX).flatten());
         let Some(node) = node.upgrade() else { return };
-        for Signed { replica, seq, .. } in forged(collected, keys) {
-            node.input(Input::Forged { replica, seq });
+        for UnverifiedSignature { replica, seq, .. } in forged(collected, keys) {
+            node.handle_input(Input::Forged { replica, seq });
         }
         // This round may have taken the `None` that ends the thread.
-        if node.supervisor.check().is_err() {
+        if node.supervisor.check_intact().is_err() {
             return;
         }
     }
 }
 
 /// Checks the last signature of each replica, and returns the wrong ones.
-fn forged(batches: impl Iterator<Item = Signed>, keys: &dyn Keys) -> impl Iterator<Item = Signed> {
+fn forged(
+    batches: impl Iterator<Item = UnverifiedSignature>,
+    keys: &dyn NodeKeys,
+) -> impl Iterator<Item = UnverifiedSignature> {
     let mut last = BTreeMap::new();
     for batch in batches {
         last.insert(batch.replica, batch);
@@ -55,7 +58,7 @@ mod tests {
     #[test]
     fn later_batches_of_other_replicas_do_not_hide_a_wrong_signature() {
         let [ash, elm] = [1, 2].map(|seed| Ed25519::from_seed(&[seed; 32]));
-        let batch = |author: &Ed25519, run: u8, seq: u8, signer: &Ed25519| Signed {
+        let batch = |author: &Ed25519, run: u8, seq: u8, signer: &Ed25519| UnverifiedSignature {
             replica: ReplicaId { node: author.node(), incarnation: Incarnation([run; 16]) },
             seq: seq.into(),
             hash: [seq; 32],

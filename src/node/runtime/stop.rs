@@ -22,44 +22,44 @@ static CLOSING: Mutex<Vec<watch::Receiver<bool>>> = Mutex::new(Vec::new());
 
 /// The guard that owns a node's runtime, and stops it when the guard is dropped. Tasks and handles share the runtime
 /// but never this guard, so they cannot keep a dropped node running.
-pub(crate) struct Owner {
+pub(crate) struct RuntimeOwner {
     runtime: Arc<Runtime>,
     dir: Weak<DataDir>,
     is_closed: AtomicBool,
 }
 
-impl Owner {
+impl RuntimeOwner {
     pub fn new(runtime: Arc<Runtime>, dir: Weak<DataDir>) -> Self {
         Self { runtime, dir, is_closed: AtomicBool::new(false) }
     }
 
     /// Closes the network and the store. A later drop does not wait for them again.
     pub async fn close(&self) {
-        self.runtime.effects.stop().await;
+        self.runtime.io.stop().await;
         self.is_closed.store(true, Ordering::Relaxed);
     }
 }
 
-impl Drop for Owner {
+impl Drop for RuntimeOwner {
     fn drop(&mut self) {
         let runtime = &self.runtime;
         let is_open = !*self.is_closed.get_mut();
         if is_open && let Some(flush) = LastFlush::begin(runtime) {
-            block_until(|| runtime.supervisor.check().is_err() || flush.is_done());
+            block_until(|| runtime.supervisor.check_intact().is_err() || flush.is_done());
             flush.is_saved();
         }
         runtime.supervisor.on_dropped();
         runtime.wake_all();
-        let _ = runtime.effects.signed.try_send(None);
+        let _ = runtime.io.signed.try_send(None);
         if !is_open {
             return;
         }
         let mut closing = CLOSING.lock();
         closing.retain(|stopped| !*stopped.borrow() && stopped.has_changed().is_ok());
-        closing.extend(runtime.effects.net.as_ref().map(|net| net.begin_shutdown()));
+        closing.extend(runtime.io.net.as_ref().map(|net| net.begin_shutdown()));
         drop(closing);
-        runtime.effects.disk.begin_close();
-        if !block_until(|| runtime.effects.disk.is_closed() && self.dir.strong_count() == 0) {
+        runtime.io.disk.begin_close();
+        if !block_until(|| runtime.io.disk.is_closed() && self.dir.strong_count() == 0) {
             tracing::error!("the node was dropped, but its disk does not answer: its data directory stays locked");
         }
     }
@@ -75,7 +75,7 @@ fn block_until(holds: impl Fn() -> bool) -> bool {
 }
 
 /// Waits until the nodes that this process has dropped have closed their ports.
-pub(crate) async fn ports_closed() {
+pub(crate) async fn wait_for_closed_ports() {
     let closing = CLOSING.lock().clone();
     let all = async {
         for mut stopped in closing {
@@ -97,7 +97,7 @@ impl<'a> LastFlush<'a> {
     /// The node refuses writes from now on. Returns `None` if it is broken.
     fn begin(runtime: &'a Runtime) -> Option<Self> {
         runtime.stopping.send_replace(true);
-        runtime.with_replica(|replica, now| replica.stop_counting(now)).ok()?;
+        runtime.with_replica(|replica, now| replica.close_counters(now)).ok()?;
         let started = runtime.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock().clone()));
         started.ok().map(|(commit, clock)| Self { runtime, commit, clock })
     }
@@ -106,7 +106,7 @@ impl<'a> LastFlush<'a> {
         let replica = self.runtime.replica.read();
         // If the store fails, it is enough that the log has the writes.
         replica.disk().is_flushed(self.commit)
-            || replica.disk().storage_failed() && replica.disk().durable().covers_all(&self.clock)
+            || replica.disk().has_storage_failed() && replica.disk().durable().covers_all(&self.clock)
     }
 
     /// Logs an error if some writes are not even in the log.
@@ -122,7 +122,7 @@ impl<'a> LastFlush<'a> {
 impl Runtime {
     /// Refuses writes from now on, and waits until the store has all earlier ones. Returns false if some of them are
     /// not even in the log.
-    pub async fn flush_last(&self) -> bool {
+    pub async fn flush_before_stop(&self) -> bool {
         let Some(flush) = LastFlush::begin(self) else { return false };
         self.wait_until(STEP_WAIT, || flush.is_done()).await;
         flush.is_saved()
@@ -130,7 +130,7 @@ impl Runtime {
 
     /// Lets all who wait see that the node has stopped.
     pub(super) fn wake_all(&self) {
-        self.moved();
+        self.notify_progress();
         self.wake_writers();
         self.ring.wake_all();
         self.watchdog.wake_prober();

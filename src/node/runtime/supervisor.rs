@@ -29,11 +29,11 @@ pub struct Supervisor {
 /// Whether a supervised task or thread must run as long as the node, or may finish earlier without counting as a
 /// failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ends {
+pub enum TaskLifetime {
     /// An end before the node stops is a failure.
-    WithNode,
+    UntilNodeStops,
     /// Only a panic is a failure.
-    WhenDone,
+    UntilDone,
 }
 
 impl Supervisor {
@@ -41,21 +41,21 @@ impl Supervisor {
     pub fn spawn(
         &self,
         name: &'static str,
-        ends: Ends,
+        ends: TaskLifetime,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
         self.spawn_boxed(name, ends, task.boxed())
     }
 
     /// Not generic, because Tokio compiles some 30 KB for each type of task.
-    fn spawn_boxed(&self, name: &'static str, ends: Ends, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+    fn spawn_boxed(&self, name: &'static str, ends: TaskLifetime, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
         let supervisor = self.clone();
         #[cfg(debug_assertions)]
         let task = planted::in_task(name, task);
         tokio::spawn(async move {
             tokio::select! {
                 biased;
-                _ = supervisor.broken() => {}
+                _ = supervisor.until_broken() => {}
                 outcome = AssertUnwindSafe(task).catch_unwind() => supervisor.on_end("task", name, ends, outcome),
             }
         })
@@ -65,7 +65,7 @@ impl Supervisor {
     pub fn spawn_thread(
         &self,
         name: &'static str,
-        ends: Ends,
+        ends: TaskLifetime,
         work: impl FnOnce() + Send + 'static,
     ) -> io::Result<thread::JoinHandle<()>> {
         self.spawn_boxed_thread(name, ends, Box::new(work))
@@ -74,7 +74,7 @@ impl Supervisor {
     fn spawn_boxed_thread(
         &self,
         name: &'static str,
-        ends: Ends,
+        ends: TaskLifetime,
         work: Box<dyn FnOnce() + Send>,
     ) -> io::Result<thread::JoinHandle<()>> {
         let supervisor = self.clone();
@@ -83,12 +83,12 @@ impl Supervisor {
     }
 
     /// Fails if the node is broken.
-    pub fn check(&self) -> Result<(), Broken> {
+    pub fn check_intact(&self) -> Result<(), Broken> {
         self.failure.get().cloned().map_or(Ok(()), Err)
     }
 
     /// Breaks the node, and returns its first failure. The caller may hold the replica's lock.
-    pub(crate) fn fail(&self, cause: String) -> Broken {
+    pub(crate) fn mark_broken(&self, cause: String) -> Broken {
         let broken = self.failure.get_or_init(|| {
             tracing::error!(cause, "this node stops because of a bug");
             Broken { cause }
@@ -97,24 +97,24 @@ impl Supervisor {
         broken.clone()
     }
 
-    /// Like [`Supervisor::fail`], for a node that nobody owns any more.
+    /// Like [`Supervisor::mark_broken`], for a node that nobody owns any more.
     pub(super) fn on_dropped(&self) {
         self.failure.get_or_init(Broken::dropped);
         self.stopping.send_replace(true);
     }
 
     /// Returns only if the last owner drops the node while it is intact.
-    pub(crate) async fn dropped(&self) -> Broken {
-        match self.broken().await {
+    pub(crate) async fn until_dropped(&self) -> Broken {
+        match self.until_broken().await {
             broken if broken.is_dropped() => broken,
             _ => std::future::pending().await,
         }
     }
 
-    pub(crate) async fn broken(&self) -> Broken {
+    pub(crate) async fn until_broken(&self) -> Broken {
         let mut stopping = self.stopping.subscribe();
         loop {
-            if let Err(broken) = self.check() {
+            if let Err(broken) = self.check_intact() {
                 return broken;
             }
             // This cannot fail, because `self` has a sender.
@@ -122,13 +122,13 @@ impl Supervisor {
         }
     }
 
-    fn on_end(&self, kind: &str, name: &str, ends: Ends, outcome: thread::Result<()>) {
+    fn on_end(&self, kind: &str, name: &str, ends: TaskLifetime, outcome: thread::Result<()>) {
         let how = match outcome {
-            Err(panic) => format!("panicked ({})", message_of(&*panic)),
-            Ok(()) if ends == Ends::WhenDone || *self.stopping.borrow() => return,
+            Err(panic) => format!("panicked ({})", panic_message(&*panic)),
+            Ok(()) if ends == TaskLifetime::UntilDone || *self.stopping.borrow() => return,
             Ok(()) => "ended too early".to_owned(),
         };
-        self.fail(format!("the {kind} `{name}` {how}"));
+        self.mark_broken(format!("the {kind} `{name}` {how}"));
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn close_when_broken(inner: &Arc<Runtime>) {
         let _ = stopping.wait_for(|_| failure.get().is_some()).await;
         let Some(inner) = inner.upgrade() else { return };
         inner.wake_all();
-        inner.effects.stop().await;
+        inner.io.stop().await;
     });
 }
 
@@ -156,7 +156,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
     }
 }
 
-pub(crate) fn message_of(panic: &(dyn Any + Send)) -> &str {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let formatted = panic.downcast_ref::<String>().map(String::as_str);
     formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
 }

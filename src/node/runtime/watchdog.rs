@@ -30,7 +30,7 @@ const SYNC_EVERY: Duration = Duration::from_secs(10);
 /// The kinds of disk operation that the watchdog times to notice a hung disk. One thread does all operations of a kind,
 /// so at most one of each kind runs at a time.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Operation {
+pub(crate) enum DiskOperation {
     Commit,
     Flush,
     Probe,
@@ -39,8 +39,8 @@ pub(crate) enum Operation {
 
 /// Times the running disk operations, and reports those that exceed their limit, which suggests a hung disk.
 #[derive(Debug, Default)]
-pub(crate) struct Watchdog {
-    running: Mutex<[Option<Running>; 4]>,
+pub(crate) struct DiskWatchdog {
+    running: Mutex<[Option<RunningOperation>; 4]>,
     /// The total time of the finished operations of each kind.
     worked: Mutex<[Duration; 4]>,
     space: Mutex<Option<(u64, u64)>>,
@@ -48,18 +48,18 @@ pub(crate) struct Watchdog {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Running {
+struct RunningOperation {
     since: Instant,
     waited_s: u64,
     limit_s: u64,
 }
 
-impl Watchdog {
+impl DiskWatchdog {
     /// Runs `work`, which writes about `bytes`.
-    pub fn watch<R>(&self, operation: Operation, bytes: usize, work: impl FnOnce() -> R) -> R {
+    pub fn run_timed<R>(&self, operation: DiskOperation, bytes: usize, work: impl FnOnce() -> R) -> R {
         let limit_s = PATIENCE_S + bytes as u64 / BYTES_PER_S_MIN;
         let since = Instant::now();
-        self.running.lock()[operation as usize] = Some(Running { since, waited_s: 0, limit_s });
+        self.running.lock()[operation as usize] = Some(RunningOperation { since, waited_s: 0, limit_s });
         let result = work();
         self.running.lock()[operation as usize] = None;
         self.worked.lock()[operation as usize] += since.elapsed();
@@ -67,21 +67,22 @@ impl Watchdog {
     }
 
     /// The total time that the operations of one kind have taken so far.
-    pub fn worked(&self, operation: Operation) -> Duration {
+    pub fn busy_time(&self, operation: DiskOperation) -> Duration {
         let finished = self.worked.lock()[operation as usize];
         finished + self.running.lock()[operation as usize].map_or(Duration::ZERO, |running| running.since.elapsed())
     }
 
     /// Describes the first of these operations that has exceeded its time limit.
-    pub fn overdue(&self, operations: &[Operation]) -> Option<String> {
+    pub fn describe_overdue(&self, operations: &[DiskOperation]) -> Option<String> {
         let running = *self.running.lock();
         operations.iter().find_map(|operation| {
-            let Running { limit_s, .. } = running[*operation as usize].filter(|it| it.waited_s > it.limit_s)?;
+            let RunningOperation { limit_s, .. } =
+                running[*operation as usize].filter(|it| it.waited_s > it.limit_s)?;
             let name = match operation {
-                Operation::Commit => "a commit to the log",
-                Operation::Flush => "a flush of the store",
-                Operation::Probe => "a check of the data directory",
-                Operation::History => "a write of the history",
+                DiskOperation::Commit => "a commit to the log",
+                DiskOperation::Flush => "a flush of the store",
+                DiskOperation::Probe => "a check of the data directory",
+                DiskOperation::History => "a write of the history",
             };
             Some(format!("the disk does not answer: {name} has not finished within {limit_s} s"))
         })
@@ -116,7 +117,7 @@ pub(crate) fn probe(node: &Runtime, dir: &Path) {
     let mut synced = Instant::now();
     let mut worked = None;
     while !node.is_stopping() {
-        node.watchdog.watch(Operation::Probe, 0, || {
+        node.watchdog.run_timed(DiskOperation::Probe, 0, || {
             check_space(node, dir);
             if synced.elapsed() >= SYNC_EVERY {
                 // The sync of an unchanged directory writes no data. Only its time matters: writes report errors.
@@ -124,7 +125,8 @@ pub(crate) fn probe(node: &Runtime, dir: &Path) {
                 synced = Instant::now();
             }
         });
-        let now_worked = [Operation::Commit, Operation::Flush].map(|operation| node.watchdog.worked(operation));
+        let now_worked =
+            [DiskOperation::Commit, DiskOperation::Flush].map(|operation| node.watchdog.busy_time(operation));
         let is_idle = worked.replace(now_worked) == Some(now_worked)
             && node.disk_budget.usage().is_none()
             && node.watchdog.space().is_some_and(|(free, _)| free >= AMPLE_BYTES);
@@ -135,7 +137,7 @@ pub(crate) fn probe(node: &Runtime, dir: &Path) {
 
 /// Refuses writes before the disk is full, so that no write stops halfway.
 fn check_space(node: &Runtime, dir: &Path) {
-    let Ok((free, size)) = durable::space(dir) else { return };
+    let Ok((free, size)) = durable::free_and_total_bytes(dir) else { return };
     *node.watchdog.space.lock() = Some((free, size));
     node.disk_budget.measure_if_due(free);
     let full = free < FREE_BYTES_MIN || node.disk_budget.usage().is_some_and(|(used, max)| used >= max);
@@ -150,15 +152,15 @@ mod tests {
 
     #[test]
     fn a_large_flush_gets_more_time_and_each_flush_starts_anew() {
-        let watchdog = Watchdog::default();
+        let watchdog = DiskWatchdog::default();
         let is_overdue = |(bytes, seconds): (usize, u64)| {
-            watchdog.watch(Operation::Flush, bytes, || {
+            watchdog.run_timed(DiskOperation::Flush, bytes, || {
                 (0..seconds / TICK_S).for_each(|_| watchdog.tick());
-                watchdog.overdue(&[Operation::Flush]).is_some()
+                watchdog.describe_overdue(&[DiskOperation::Flush]).is_some()
             })
         };
         let flushes = [(100, 18), (100, 18), (100, 22), (100 << 20, 400), (100 << 20, 440)];
         assert_eq!(flushes.map(is_overdue), [false, false, true, false, true]);
-        assert_eq!(watchdog.overdue(&[Operation::Flush]), None);
+        assert_eq!(watchdog.describe_overdue(&[DiskOperation::Flush]), None);
     }
 }

@@ -14,7 +14,7 @@ const ASLEEP: u64 = u64::MAX;
 
 /// The kinds of change that a watch subscribes to: documents, conflicts, or both.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wants {
+pub(crate) enum WatchInterest {
     Documents,
     /// Like `Documents`. The watch also wakes when a schema or a policy changes, because values can change with them.
     DocumentsAndRules,
@@ -27,19 +27,19 @@ pub(crate) enum Wants {
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub prefix: String,
-    pub wants: Wants,
+    pub interest: WatchInterest,
     pub wake: Notify,
     /// The watch needs no unread entry up to this count. So the ring can drop these entries while the watch sleeps.
     quiet_until: AtomicU64,
 }
 
 impl Watcher {
-    pub fn new(prefix: &str, wants: Wants) -> Self {
-        Self { prefix: prefix.to_owned(), wants, wake: Notify::new(), quiet_until: AtomicU64::new(0) }
+    pub fn new(prefix: &str, wants: WatchInterest) -> Self {
+        Self { prefix: prefix.to_owned(), interest: wants, wake: Notify::new(), quiet_until: AtomicU64::new(0) }
     }
 
     /// Call this when the watch has read the whole ring.
-    pub fn sleep(&self) {
+    pub fn mark_asleep(&self) {
         self.quiet_until.store(ASLEEP, Ordering::Relaxed);
     }
 
@@ -51,39 +51,39 @@ impl Watcher {
     }
 
     /// Moves `count` past the irrelevant entries that arrived while the watch slept.
-    pub fn skip(&self, count: u64, newest: u64) -> u64 {
+    pub fn skip_irrelevant(&self, count: u64, newest: u64) -> u64 {
         count.max(self.quiet_until.load(Ordering::Relaxed).min(newest))
     }
 }
 
 /// The subscription of a background task to changed documents, selected by a predicate because their names have no
 /// common prefix. Every change is tested against every follower, which is costly, so clients cannot create one.
-pub(crate) struct Follower {
+pub(crate) struct RingFollower {
     pub(super) watcher: Watcher,
     pub(super) is_wanted: Box<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
-impl Follower {
+impl RingFollower {
     /// Returns when the ring may have news for this follower.
     pub async fn changed(&self) {
         self.watcher.wake.notified().await;
     }
 }
 
-impl fmt::Debug for Follower {
+impl fmt::Debug for RingFollower {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.watcher, f)
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Watchers {
-    pub followers: Vec<Weak<Follower>>,
+pub(crate) struct WatcherIndex {
+    pub followers: Vec<Weak<RingFollower>>,
     by_prefix: BTreeMap<Vec<u8>, Vec<Arc<Watcher>>>,
     pub count: usize,
 }
 
-impl Watchers {
+impl WatcherIndex {
     pub fn insert(&mut self, watcher: Arc<Watcher>) {
         self.by_prefix.entry(watcher.prefix.clone().into_bytes()).or_default().push(watcher);
         self.count += 1;
@@ -132,8 +132,8 @@ mod tests {
     fn a_name_visits_exactly_the_watchers_of_its_prefixes() {
         let texts = ["", "v", "vms/", "vms/a", "vms/aa", "vms/ab", "vms/abc", "vms/b", "vms/ä", "vms/ö", "w/"];
         for left_out in 0..=texts.len() {
-            let mut watchers = Watchers::default();
-            let all = texts.map(|prefix| Arc::new(Watcher::new(prefix, Wants::Documents)));
+            let mut watchers = WatcherIndex::default();
+            let all = texts.map(|prefix| Arc::new(Watcher::new(prefix, WatchInterest::Documents)));
             all.iter().for_each(|watcher| watchers.insert(watcher.clone()));
             all.get(left_out).into_iter().for_each(|watcher| watchers.remove(watcher));
             for name in texts.into_iter().chain(["a/1", "vms/ac", "vms/ü", "z/1"]) {
@@ -147,9 +147,9 @@ mod tests {
 
     #[test]
     fn many_names_visit_each_watcher_once() {
-        let mut watchers = Watchers::default();
+        let mut watchers = WatcherIndex::default();
         for prefix in ["vms/", "vms/", "vms/b"] {
-            watchers.insert(Arc::new(Watcher::new(prefix, Wants::Documents)));
+            watchers.insert(Arc::new(Watcher::new(prefix, WatchInterest::Documents)));
         }
         let mut seen = BTreeSet::new();
         let mut visited = Vec::new();

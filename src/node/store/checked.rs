@@ -17,14 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fmt, io};
 
-use folkmoot_core::engine::rows::persist::{RowRef, StoreWrite, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, StoreWrite, WriteBatch};
 
-use self::cells::Runs;
-use super::contract::{Changed, KEY_BYTES_MAX, StoreError, Visit};
-use super::durable::{self, OpenPath};
+use self::cells::CompactionState;
+use super::contract::{KEY_BYTES_MAX, ScanVisitor, StoreError, WriteEffect};
+use super::durable::{self, FileIdentity};
 use super::encryption::{Cipher, rows};
 use super::record::{
-    NUMBER_KEY, checksum_of, end_of, flat_key, seal, stored_trees, tree_checksum_key, tree_of, unseal,
+    NUMBER_KEY, checksum_of, flat_key, seal, stored_trees, tree_checksum_key, tree_end_key, tree_of, unseal,
 };
 use super::runs::RunWriter;
 use super::tree_checksum::TreeChecksum;
@@ -42,10 +42,10 @@ pub(super) trait Backend: Send {
     fn read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Visits the keys in `from..to`, in ascending or descending order, until `visit` returns `Break`.
-    fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError>;
+    fn scan(&self, from: &[u8], to: &[u8], order: ScanDirection, visit: ScanVisitor<'_>) -> Result<(), StoreError>;
 
     /// Takes one step towards reusing the space of old records, and syncs it. Returns false if no step was due.
-    fn clean(&mut self) -> Result<bool, StoreError> {
+    fn reclaim_space(&mut self) -> Result<bool, StoreError> {
         Ok(false)
     }
 
@@ -56,10 +56,10 @@ pub(super) trait Backend: Send {
 }
 
 pub(super) type FlatWrites = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
-pub(super) type Opener = Box<dyn Fn() -> Result<Box<dyn Backend>, StoreError> + Send>;
+pub(super) type BackendOpener = Box<dyn Fn() -> Result<Box<dyn Backend>, StoreError> + Send>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Order {
+pub(super) enum ScanDirection {
     Up,
     Down,
 }
@@ -69,10 +69,10 @@ pub(super) fn bytes_of(writes: &FlatWrites) -> usize {
 }
 
 /// Iterates over `records` in the direction that `order` gives.
-pub(super) fn ordered<I: DoubleEndedIterator>(mut records: I, order: Order) -> impl Iterator<Item = I::Item> {
+pub(super) fn ordered<I: DoubleEndedIterator>(mut records: I, order: ScanDirection) -> impl Iterator<Item = I::Item> {
     std::iter::from_fn(move || match order {
-        Order::Up => records.next(),
-        Order::Down => records.next_back(),
+        ScanDirection::Up => records.next(),
+        ScanDirection::Down => records.next_back(),
     })
 }
 
@@ -90,7 +90,7 @@ const EMPTY_BYTES: u64 = 4 << 20;
 /// encryption. It has one writer. A batch of writes is atomic over all trees, and batches take effect in their order.
 pub struct Store {
     backend: Option<Box<dyn Backend>>,
-    opener: Opener,
+    opener: BackendOpener,
     /// Rows are encrypted before they get their checksums. So a checksum says nothing about the content.
     cipher: Option<Cipher>,
     /// The store checks the free space in this directory. It is `None` in some tests.
@@ -99,12 +99,12 @@ pub struct Store {
     tree_checksums: TreeChecksums,
     /// The number of the last batch.
     number: u64,
-    runs: Runs,
+    runs: CompactionState,
     watermark: Option<Watermark>,
     /// The last batch of the redo file, while the backend lacks it. The watermark has this number already.
     redo_end: Option<u64>,
     /// The backend's file with the records. It stays open, so that no new file can get its inode.
-    records_file: Option<(File, OpenPath)>,
+    records_file: Option<(File, FileIdentity)>,
     /// The path of that file, while a new one may take its place.
     replaced_file: Option<PathBuf>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
@@ -121,12 +121,16 @@ impl fmt::Debug for Store {
     }
 }
 
-type TreeChecksums = BTreeMap<Tree, Option<TreeChecksum>>;
+type TreeChecksums = BTreeMap<StoreTree, Option<TreeChecksum>>;
 
 impl Store {
-    pub(super) fn open(opener: Opener, dir: Option<PathBuf>, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        opener: BackendOpener,
+        dir: Option<PathBuf>,
+        cipher: Option<&Cipher>,
+    ) -> Result<Self, StoreError> {
         if let Some(dir) = &dir {
-            check_free(dir, RESERVE_BYTES)?;
+            check_free_space(dir, RESERVE_BYTES)?;
         }
         let (backend, tree_checksums, number) = open_backend(&opener)?;
         let backend = Some(backend);
@@ -141,7 +145,7 @@ impl Store {
             dir,
             tree_checksums,
             number,
-            runs: Runs::default(),
+            runs: CompactionState::default(),
             watermark,
             redo_end: None,
             records_file,
@@ -153,16 +157,16 @@ impl Store {
 
     /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. The check
     /// runs now and whenever the store is reopened.
-    pub(super) fn keep(&mut self, watermark: Watermark) -> Result<(), StoreError> {
+    pub(super) fn attach_watermark(&mut self, watermark: Watermark) -> Result<(), StoreError> {
         self.watermark = Some(watermark);
-        self.check_age()
+        self.check_watermark()
     }
 
     /// Refuses all writes while `path` does not lead to the file that the backend has open. A flush into a deleted file
     /// would succeed, and the node would then delete its log.
     pub(super) fn watch_records_file(&mut self, path: PathBuf) -> io::Result<()> {
         let file = File::open(&path)?;
-        let open_path = OpenPath::of(&file, path)?;
+        let open_path = FileIdentity::of(&file, path)?;
         self.records_file = Some((file, open_path));
         Ok(())
     }
@@ -172,16 +176,16 @@ impl Store {
         self.records_file.iter().try_for_each(|(_, open_path)| open_path.check())
     }
 
-    fn check_age(&self) -> Result<(), StoreError> {
+    fn check_watermark(&self) -> Result<(), StoreError> {
         let Some(watermark) = &self.watermark else { return Ok(()) };
         match watermark.read() {
             Ok(Some(durable)) if durable <= self.redo_end.unwrap_or(self.number) => Ok(()),
             Ok(Some(durable)) => {
                 let number = self.number;
-                Err(self.condemn(format!("it ends at batch {number}, but batch {durable} was durable")))
+                Err(self.mark_damaged(format!("it ends at batch {number}, but batch {durable} was durable")))
             }
-            Ok(None) => Err(self.condemn("its watermark has a wrong checksum".to_owned())),
-            Err(cause) => Err(StoreError::from_io(cause, Changed::Nothing)),
+            Ok(None) => Err(self.mark_damaged("its watermark has a wrong checksum".to_owned())),
+            Err(cause) => Err(StoreError::from_io(cause, WriteEffect::Nothing)),
         }
     }
 
@@ -189,7 +193,7 @@ impl Store {
     /// twice, the last write counts.
     pub fn apply(&mut self, batch: &WriteBatch) -> Result<(), StoreError> {
         let mut rows = Vec::from_iter(batch.writes.iter().map(RowRef::Write));
-        let mut run = self.arrange(&mut rows)?;
+        let mut run = self.sort_and_begin_run(&mut rows)?;
         self.write(self.flatten(&rows, &mut run)?)
     }
 
@@ -205,7 +209,7 @@ impl Store {
             return Ok(());
         }
         while self.merge_runs(live_bytes)? {}
-        self.prepare(live_bytes as usize)?;
+        self.prepare_write(live_bytes as usize)?;
         let Some(backend) = &mut self.backend else { return Err(closed()) };
         self.stopped = true;
         self.replaced_file = self.records_file.take().map(|(_, open_path)| open_path.path);
@@ -213,7 +217,7 @@ impl Store {
         self.reopen().and(shrunk)
     }
 
-    /// Turns rows into the records of the backend. [`Store::arrange`] gives their order, and `run`.
+    /// Turns rows into the records of the backend. [`Store::sort_and_begin_run`] gives their order, and `run`.
     fn flatten(&self, rows: &[RowRef<'_>], run: &mut Option<RunWriter>) -> Result<FlatWrites, StoreError> {
         let mut writes = FlatWrites::new();
         let has_loose_cells = self.has_loose_cells();
@@ -224,7 +228,7 @@ impl Store {
             if key.len() > KEY_BYTES_MAX {
                 return Err(StoreError::KeyTooLong { len: key.len() });
             }
-            if let Some(run) = run.as_mut().filter(|_| tree == Tree::Cells) {
+            if let Some(run) = run.as_mut().filter(|_| tree == StoreTree::Cells) {
                 run.push(&key, value.take());
                 if !has_loose_cells {
                     continue;
@@ -246,28 +250,28 @@ impl Store {
     }
 
     /// Checks that the store can take this many bytes. Reopens the backend if it has failed.
-    fn prepare(&mut self, bytes: usize) -> Result<(), StoreError> {
-        self.alive()?;
-        self.check_paths().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+    fn prepare_write(&mut self, bytes: usize) -> Result<(), StoreError> {
+        self.check_undamaged()?;
+        self.check_paths().map_err(|cause| StoreError::from_io(cause, WriteEffect::Nothing))?;
         self.check_space(bytes as u64)?;
         if self.stopped || self.backend.is_none() { self.reopen() } else { Ok(()) }
     }
 
     fn write(&mut self, mut writes: FlatWrites) -> Result<(), StoreError> {
-        self.prepare(bytes_of(&writes))?;
+        self.prepare_write(bytes_of(&writes))?;
         let tree_checksums = self.tree_checksums_after(&writes)?;
         for (tree, tree_checksum) in &tree_checksums {
             writes.insert(tree_checksum_key(*tree), tree_checksum.map(|tree_checksum| tree_checksum.to_bytes(*tree)));
         }
         let number = self.number + 1;
         writes.insert(NUMBER_KEY.to_vec(), Some(number.to_le_bytes().to_vec()));
-        self.change(|backend| backend.write(&writes))?;
+        self.write_backend(|backend| backend.write(&writes))?;
         self.tree_checksums.extend(tree_checksums);
         self.number = number;
         if let Some(watermark) = &self.watermark {
             watermark
                 .raise(self.redo_end.unwrap_or(number))
-                .map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
+                .map_err(|cause| StoreError::from_io(cause, WriteEffect::Unknown))?;
         }
         Ok(())
     }
@@ -275,7 +279,7 @@ impl Store {
     /// Visits the records of a tree in key order, until `visit` returns `Break`. Returns `Damaged` at the first damaged
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
     /// missing. Unless the tree [is sorted](Store::is_sorted), it reads all records before it visits the first one.
-    pub fn scan(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+    pub fn scan(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         if self.is_sorted(tree) {
             return self.scan_unsorted(tree, visit);
         }
@@ -290,15 +294,15 @@ impl Store {
     }
 
     /// Like [`Store::scan`], but never copies the tree. The order is useful only if the tree is sorted.
-    pub fn scan_unsorted(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
-        if tree == Tree::Cells && self.scan_runs(&mut *visit)?.is_break() {
+    pub fn scan_unsorted(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
+        if tree == StoreTree::Cells && self.scan_runs(&mut *visit)?.is_break() {
             return Ok(());
         }
         self.scan_loose(tree, visit)
     }
 
     /// Visits the rows that have a record of their own.
-    fn scan_loose(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan_loose(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let Some(cipher) = &self.cipher else { return self.scan_stored(tree, visit) };
         let mut is_authentic = true;
         self.scan_stored(tree, &mut |key, value| {
@@ -313,22 +317,22 @@ impl Store {
     }
 
     /// False if a cipher hides the keys of this tree, or if only some of its rows are in runs.
-    pub fn is_sorted(&self, tree: Tree) -> bool {
-        let has_runs = tree == Tree::Cells && self.has_records(Tree::Runs);
+    pub fn is_sorted(&self, tree: StoreTree) -> bool {
+        let has_runs = tree == StoreTree::Cells && self.has_records(StoreTree::Runs);
         !self.has_records(tree) || self.cipher.is_none() && !has_runs
     }
 
     /// Also true if the checksum of the tree is damaged.
-    fn has_records(&self, tree: Tree) -> bool {
+    fn has_records(&self, tree: StoreTree) -> bool {
         self.tree_checksums.get(&tree).is_some_and(|checksum| checksum.is_none_or(|checksum| checksum.count > 0))
     }
 
     /// Like [`Store::scan`], but does not decrypt the records.
-    fn scan_stored(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan_stored(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let mut bad = None;
         let mut seen = TreeChecksum::default();
         let mut to_the_end = true;
-        self.scan_sealed(tree, Order::Up, &mut |key, sealed| {
+        self.scan_sealed(tree, ScanDirection::Up, &mut |key, sealed| {
             let Some(value) = unseal(tree, key, sealed) else {
                 bad = Some(wrong_checksum(tree, key));
                 return ControlFlow::Break(());
@@ -342,30 +346,41 @@ impl Store {
             return Err(error);
         }
         if to_the_end && !self.stopped {
-            self.compare(tree, seen)?;
+            self.verify_tree_checksum(tree, seen)?;
         }
         Ok(())
     }
 
     /// Reads all records of a tree, including damaged ones. A value is `None` if its checksum is wrong. Does not
     /// decrypt the records.
-    pub(super) fn scan_verdicts(&self, tree: Tree, order: Order, visit: VerdictVisit<'_>) -> Result<(), StoreError> {
+    pub(super) fn scan_including_damaged(
+        &self,
+        tree: StoreTree,
+        order: ScanDirection,
+        visit: SalvageVisitor<'_>,
+    ) -> Result<(), StoreError> {
         self.scan_sealed(tree, order, &mut |key, sealed| visit(key, unseal(tree, key, sealed)))
     }
 
-    fn scan_sealed(&self, tree: Tree, order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
-        self.scan_between(&flat_key(tree, b""), &end_of(tree), order, visit)
+    fn scan_sealed(&self, tree: StoreTree, order: ScanDirection, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
+        self.scan_between(&flat_key(tree, b""), &tree_end_key(tree), order, visit)
     }
 
     /// Refuses keys that are out of order, because a damaged page can make a scan loop forever.
-    fn scan_between(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan_between(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        order: ScanDirection,
+        visit: ScanVisitor<'_>,
+    ) -> Result<(), StoreError> {
         let mut last: Option<Vec<u8>> = None;
         let mut astray = false;
-        self.guard(|backend| {
+        self.read_backend(|backend| {
             backend.scan(from, to, order, &mut |flat, sealed| {
                 let forward = last.as_deref().is_none_or(|last| match order {
-                    Order::Up => last < flat,
-                    Order::Down => last > flat,
+                    ScanDirection::Up => last < flat,
+                    ScanDirection::Down => last > flat,
                 });
                 let (true, Some((_, key))) = (forward && from <= flat && flat < to, flat.split_first()) else {
                     astray = true;
@@ -376,36 +391,39 @@ impl Store {
             })
         })?;
         if astray {
-            return Err(self.condemn("keys come out of order".to_owned()));
+            return Err(self.mark_damaged("keys come out of order".to_owned()));
         }
         Ok(())
     }
 
-    fn guard<T>(&self, ask: impl FnOnce(&dyn Backend) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        self.alive()?;
+    fn read_backend<T>(&self, ask: impl FnOnce(&dyn Backend) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        self.check_undamaged()?;
         let Some(backend) = &self.backend else { return Err(closed()) };
-        catch(|| ask(backend.as_ref())).map_err(|error| self.remember(error))
+        catch(|| ask(backend.as_ref())).map_err(|error| self.record_if_damaged(error))
     }
 
-    fn change<T>(&mut self, change: impl FnOnce(&mut dyn Backend) -> Result<T, StoreError>) -> Result<T, StoreError> {
+    fn write_backend<T>(
+        &mut self,
+        change: impl FnOnce(&mut dyn Backend) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         let Some(backend) = &mut self.backend else { return Err(closed()) };
-        let result = catch(|| change(backend.as_mut())).map_err(|error| self.remember(error));
+        let result = catch(|| change(backend.as_mut())).map_err(|error| self.record_if_damaged(error));
         self.stopped = result.is_err();
         result
     }
 
-    fn alive(&self) -> Result<(), StoreError> {
+    fn check_undamaged(&self) -> Result<(), StoreError> {
         self.damaged.get().map_or(Ok(()), |what| Err(StoreError::Damaged { what: what.clone() }))
     }
 
-    fn remember(&self, error: StoreError) -> StoreError {
+    fn record_if_damaged(&self, error: StoreError) -> StoreError {
         match error {
-            StoreError::Damaged { what } => self.condemn(what),
+            StoreError::Damaged { what } => self.mark_damaged(what),
             error => error,
         }
     }
 
-    fn condemn(&self, what: String) -> StoreError {
+    fn mark_damaged(&self, what: String) -> StoreError {
         let _ = self.damaged.set(what.clone());
         StoreError::Damaged { what }
     }
@@ -413,7 +431,7 @@ impl Store {
     /// The new checksums of the trees that these writes change.
     fn tree_checksums_after(&self, writes: &FlatWrites) -> Result<TreeChecksums, StoreError> {
         let mut tree_checksums = TreeChecksums::new();
-        let old = self.guard(|backend| backend.checksums(&mut writes.keys()))?;
+        let old = self.read_backend(|backend| backend.checksums(&mut writes.keys()))?;
         for ((key, value), old) in writes.iter().zip(old) {
             let Some(tree) = tree_of(key) else { continue };
             let tree_checksum = match tree_checksums.entry(tree) {
@@ -421,13 +439,13 @@ impl Store {
                 Entry::Vacant(new) => new.insert(Some(self.trusted_checksum(tree)?)),
             };
             let Some(tree_checksum) = tree_checksum else { continue };
-            old.into_iter().for_each(|old| tree_checksum.take(old));
+            old.into_iter().for_each(|old| tree_checksum.subtract(old));
             value.as_deref().and_then(checksum_of).into_iter().for_each(|new| tree_checksum.add(new));
         }
         Ok(tree_checksums)
     }
 
-    fn compare(&self, tree: Tree, seen: TreeChecksum) -> Result<(), StoreError> {
+    fn verify_tree_checksum(&self, tree: StoreTree, seen: TreeChecksum) -> Result<(), StoreError> {
         let expected = self.trusted_checksum(tree)?;
         if seen == expected {
             return Ok(());
@@ -435,30 +453,31 @@ impl Store {
         let name = tree.name();
         let seen = seen.count;
         let expected = expected.count;
-        Err(self.condemn(format!("{name} has {seen} records, but not the {expected} that were written")))
+        Err(self.mark_damaged(format!("{name} has {seen} records, but not the {expected} that were written")))
     }
 
-    fn trusted_checksum(&self, tree: Tree) -> Result<TreeChecksum, StoreError> {
-        let damaged = || self.condemn(format!("the checksum of the tree {} is damaged", tree.name()));
+    fn trusted_checksum(&self, tree: StoreTree) -> Result<TreeChecksum, StoreError> {
+        let damaged = || self.mark_damaged(format!("the checksum of the tree {} is damaged", tree.name()));
         self.tree_checksums.get(&tree).copied().unwrap_or(Some(TreeChecksum::default())).ok_or_else(damaged)
     }
 
     /// Refuses a batch if the disk has too little free space. A disk that fills up during a write would stop the
     /// backend.
     fn check_space(&self, batch_bytes: u64) -> Result<(), StoreError> {
-        self.dir.as_ref().map_or(Ok(()), |dir| check_free(dir, RESERVE_BYTES + GROWTH_MAX * batch_bytes))
+        self.dir.as_ref().map_or(Ok(()), |dir| check_free_space(dir, RESERVE_BYTES + GROWTH_MAX * batch_bytes))
     }
 
     fn reopen(&mut self) -> Result<(), StoreError> {
         self.check_space(0)?;
         // The old backend holds the file lock, so drop it first.
         drop_backend(self.backend.take());
-        let (backend, tree_checksums, number) = open_backend(&self.opener).map_err(|error| self.remember(error))?;
+        let (backend, tree_checksums, number) =
+            open_backend(&self.opener).map_err(|error| self.record_if_damaged(error))?;
         self.tree_checksums = tree_checksums;
         self.number = number;
-        self.check_age()?;
+        self.check_watermark()?;
         if let Some(path) = self.replaced_file.clone() {
-            self.watch_records_file(path).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+            self.watch_records_file(path).map_err(|cause| StoreError::from_io(cause, WriteEffect::Nothing))?;
             self.replaced_file = None;
         }
         self.backend = Some(backend);
@@ -467,7 +486,7 @@ impl Store {
     }
 }
 
-pub(super) type VerdictVisit<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()>;
+pub(super) type SalvageVisitor<'a> = &'a mut dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()>;
 
 impl Drop for Store {
     fn drop(&mut self) {
@@ -475,16 +494,16 @@ impl Drop for Store {
     }
 }
 
-pub(super) fn check_free(dir: &Path, needed_bytes: u64) -> Result<(), StoreError> {
-    let free_bytes = durable::free_bytes(dir).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+pub(super) fn check_free_space(dir: &Path, needed_bytes: u64) -> Result<(), StoreError> {
+    let free_bytes = durable::free_bytes(dir).map_err(|cause| StoreError::from_io(cause, WriteEffect::Nothing))?;
     if free_bytes < needed_bytes {
         let cause = format!("{} MiB are free, {} MiB are needed", free_bytes >> 20, needed_bytes.div_ceil(1 << 20));
-        return Err(StoreError::Full { cause, changed: Changed::Nothing });
+        return Err(StoreError::Full { cause, changed: WriteEffect::Nothing });
     }
     Ok(())
 }
 
-fn open_backend(opener: &Opener) -> Result<(Box<dyn Backend>, TreeChecksums, u64), StoreError> {
+fn open_backend(opener: &BackendOpener) -> Result<(Box<dyn Backend>, TreeChecksums, u64), StoreError> {
     catch(|| {
         let backend = opener()?;
         let mut tree_checksums = TreeChecksums::new();
@@ -514,16 +533,16 @@ fn catch<T>(ask: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError
     })
 }
 
-fn wrong_checksum(tree: Tree, key: &[u8]) -> StoreError {
+fn wrong_checksum(tree: StoreTree, key: &[u8]) -> StoreError {
     let key: String = key.iter().take(32).flat_map(|byte| byte.escape_ascii()).map(char::from).collect();
     StoreError::Damaged { what: format!("record `{key}` of {} has a wrong checksum", tree.name()) }
 }
 
-fn undecryptable(tree: Tree) -> StoreError {
+fn undecryptable(tree: StoreTree) -> StoreError {
     StoreError::Damaged { what: format!("a record of {} cannot be decrypted", tree.name()) }
 }
 
 fn closed() -> StoreError {
     let cause = io::Error::other("the store could not be reopened after a failed write");
-    StoreError::Io { cause, changed: Changed::Nothing }
+    StoreError::Io { cause, changed: WriteEffect::Nothing }
 }

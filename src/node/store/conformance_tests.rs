@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use folkmoot_core::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{StoreTree, StoreWrite, WriteBatch};
 
-use super::checked::{Backend, FlatWrites, Order};
-use super::contract::Visit;
+use super::checked::{Backend, FlatWrites, ScanDirection};
+use super::contract::ScanVisitor;
 use super::encryption::rows;
-use super::open::{backend, raise_format, store_dir};
-use super::record::{end_of, flat_key};
-use super::{Changed, Cipher, KEY_BYTES_MAX, Store, StoreError, StoreKind, open};
+use super::open::{open_raw_backend, store_dir, upgrade_format};
+use super::record::{flat_key, tree_end_key};
+use super::{Cipher, KEY_BYTES_MAX, Store, StoreError, StoreKind, WriteEffect, open};
 
 /// A disk that outlives the stores opened on it.
 struct Disk {
@@ -40,29 +40,29 @@ impl Disk {
     }
 
     /// The keys of the backend that belong to a tree.
-    fn raw_keys(&self, tree: Tree) -> Vec<Vec<u8>> {
+    fn raw_keys(&self, tree: StoreTree) -> Vec<Vec<u8>> {
         let mut keys = Vec::new();
         let mut visit = |key: &[u8], _: &[u8]| {
             keys.push(key.to_vec());
             ControlFlow::Continue(())
         };
-        self.raw().scan(&flat_key(tree, b""), &end_of(tree), Order::Up, &mut visit).unwrap();
+        self.raw().scan(&flat_key(tree, b""), &tree_end_key(tree), ScanDirection::Up, &mut visit).unwrap();
         keys
     }
 
     /// The backend, without the checks of [`Store`].
     fn raw(&self) -> Box<dyn Backend> {
-        backend(&store_dir(self.dir.path()), self.kind).unwrap()
+        open_raw_backend(&store_dir(self.dir.path()), self.kind).unwrap()
     }
 
     /// The key of a record in the backend.
-    fn flat_key(&self, tree: Tree, key: &[u8]) -> Vec<u8> {
+    fn flat_key(&self, tree: StoreTree, key: &[u8]) -> Vec<u8> {
         let write = StoreWrite { tree, key: key.to_vec(), value: None };
         flat_key(tree, &self.cipher.as_ref().map_or(key.to_vec(), |cipher| rows::encrypt(cipher, &write).key))
     }
 
     /// Flips a bit of a stored value, directly in the backend.
-    fn flip(&self, tree: Tree, key: &[u8]) {
+    fn flip(&self, tree: StoreTree, key: &[u8]) {
         let mut backend = self.raw();
         let key = self.flat_key(tree, key);
         let mut sealed = backend.read(&key).unwrap().unwrap();
@@ -77,7 +77,7 @@ pub(super) fn cipher(is_encrypted: bool) -> Option<Cipher> {
 
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn all(store: &Store, tree: Tree) -> Records {
+fn all(store: &Store, tree: StoreTree) -> Records {
     let mut records = Vec::new();
     store
         .scan(tree, &mut |key, value| {
@@ -88,7 +88,7 @@ fn all(store: &Store, tree: Tree) -> Records {
     records
 }
 
-pub(super) fn get(store: &Store, tree: Tree, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+pub(super) fn get(store: &Store, tree: StoreTree, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
     let mut found = None;
     store.scan(tree, &mut |at, value| {
         found = (at == key).then(|| value.to_vec());
@@ -105,7 +105,7 @@ pub(super) fn write(store: &mut Store, fill: impl FnOnce(&mut WriteBatch)) {
 }
 
 /// Writes records in which the value equals the key.
-fn put(store: &mut Store, tree: Tree, keys: &[&str]) {
+fn put(store: &mut Store, tree: StoreTree, keys: &[&str]) {
     write(store, |batch| keys.iter().for_each(|key| batch.put(tree, *key, *key)));
 }
 
@@ -116,14 +116,14 @@ fn pairs(pairs: &[(&str, &str)]) -> Records {
 fn a_batch_spans_trees_and_its_last_write_counts(disk: &Disk) {
     let mut store = disk.open();
     write(&mut store, |batch| {
-        Tree::ALL.into_iter().for_each(|tree| batch.put(tree, "key", tree.name()));
-        batch.put(Tree::Meta, "twice", vec![1; 100_000]);
-        batch.put(Tree::Meta, "twice", "last");
-        batch.put(Tree::Meta, "gone", "x");
-        batch.remove(Tree::Meta, "gone");
+        StoreTree::ALL.into_iter().for_each(|tree| batch.put(tree, "key", tree.name()));
+        batch.put(StoreTree::Meta, "twice", vec![1; 100_000]);
+        batch.put(StoreTree::Meta, "twice", "last");
+        batch.put(StoreTree::Meta, "gone", "x");
+        batch.remove(StoreTree::Meta, "gone");
     });
-    assert_eq!(all(&store, Tree::Meta), pairs(&[("key", "meta"), ("twice", "last")]));
-    for tree in Tree::ALL.into_iter().filter(|tree| *tree != Tree::Meta) {
+    assert_eq!(all(&store, StoreTree::Meta), pairs(&[("key", "meta"), ("twice", "last")]));
+    for tree in StoreTree::ALL.into_iter().filter(|tree| *tree != StoreTree::Meta) {
         assert_eq!(all(&store, tree), pairs(&[("key", tree.name())]));
     }
     write(&mut store, |_| ());
@@ -131,18 +131,18 @@ fn a_batch_spans_trees_and_its_last_write_counts(disk: &Disk) {
 
 fn scans_are_in_key_order_and_stop_when_told(disk: &Disk) {
     let mut store = disk.open();
-    assert_eq!(all(&store, Tree::Cells), []);
-    put(&mut store, Tree::Ballots, &["b", "", "a", "ab", "b\0", "\u{ff}"]);
-    put(&mut store, Tree::Cells, &["other"]);
-    write(&mut store, |batch| batch.put(Tree::Ballots, [0xff, 0xff], "ff"));
+    assert_eq!(all(&store, StoreTree::Cells), []);
+    put(&mut store, StoreTree::Ballots, &["b", "", "a", "ab", "b\0", "\u{ff}"]);
+    put(&mut store, StoreTree::Cells, &["other"]);
+    write(&mut store, |batch| batch.put(StoreTree::Ballots, [0xff, 0xff], "ff"));
     let sorted: [&[u8]; 7] = [b"", b"a", b"ab", b"b", b"b\0", "\u{ff}".as_bytes(), &[0xff, 0xff]];
-    assert!(all(&store, Tree::Ballots).iter().map(|(key, _)| key).eq(sorted));
+    assert!(all(&store, StoreTree::Ballots).iter().map(|(key, _)| key).eq(sorted));
     let mut seen = 0;
     let stop_at_two = &mut |_: &[u8], _: &[u8]| {
         seen += 1;
         if seen == 2 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
-    store.scan(Tree::Ballots, stop_at_two).unwrap();
+    store.scan(StoreTree::Ballots, stop_at_two).unwrap();
     assert_eq!(seen, 2);
 }
 
@@ -151,39 +151,39 @@ fn sizes_from_nothing_to_a_mebibyte(disk: &Disk) {
     let sizes = [0usize, 1, 16_375, 16_376, 16_377, 32_768, 65_535, 1 << 20, (1 << 20) + 1];
     let value = |size: usize| (0..size).map(|i| (i * 31 + size) as u8).collect::<Vec<u8>>();
     for size in sizes {
-        write(&mut store, |batch| batch.put(Tree::Checkpoints, size.to_be_bytes(), value(size)));
+        write(&mut store, |batch| batch.put(StoreTree::Checkpoints, size.to_be_bytes(), value(size)));
     }
     write(&mut store, |batch| {
-        batch.put(Tree::Meta, "", "");
-        batch.put(Tree::Meta, vec![9; KEY_BYTES_MAX], "long key");
+        batch.put(StoreTree::Meta, "", "");
+        batch.put(StoreTree::Meta, vec![9; KEY_BYTES_MAX], "long key");
     });
     drop(store);
     let store = disk.open();
-    let ranged = all(&store, Tree::Checkpoints);
+    let ranged = all(&store, StoreTree::Checkpoints);
     assert!(ranged == sizes.map(|size| (size.to_be_bytes().to_vec(), value(size))));
     let meta = [(Vec::new(), Vec::new()), (vec![9; KEY_BYTES_MAX], b"long key".to_vec())];
-    assert_eq!(all(&store, Tree::Meta), meta);
+    assert_eq!(all(&store, StoreTree::Meta), meta);
 }
 
 fn a_key_too_long_is_refused_with_its_whole_batch(disk: &Disk) {
     let mut store = disk.open();
     let mut batch = WriteBatch::default();
-    batch.put(Tree::Meta, "short", "1");
-    batch.put(Tree::Meta, vec![9; KEY_BYTES_MAX + 1], "2");
+    batch.put(StoreTree::Meta, "short", "1");
+    batch.put(StoreTree::Meta, vec![9; KEY_BYTES_MAX + 1], "2");
     let error = store.apply(&batch).unwrap_err();
     assert!(matches!(error, StoreError::KeyTooLong { len } if len == KEY_BYTES_MAX + 1));
-    assert_eq!(all(&store, Tree::Meta), []);
+    assert_eq!(all(&store, StoreTree::Meta), []);
 }
 
 /// Makes the same random writes in a store and in a plain map. Reopens the store after every 50 batches.
 fn a_store_agrees_with_a_map(disk: &Disk) {
     let mut store = disk.open();
-    let mut model: BTreeMap<(Tree, Vec<u8>), Vec<u8>> = BTreeMap::new();
+    let mut model: BTreeMap<(StoreTree, Vec<u8>), Vec<u8>> = BTreeMap::new();
     let mut random = Random(7);
     for step in 0..300u32 {
         let mut batch = WriteBatch::default();
         for _ in 0..random.below(20) {
-            let tree = Tree::ALL[random.below(Tree::ALL.len())];
+            let tree = StoreTree::ALL[random.below(StoreTree::ALL.len())];
             let key = format!("key-{}", random.below(500)).into_bytes();
             if random.below(3) == 0 {
                 model.remove(&(tree, key.clone()));
@@ -203,7 +203,7 @@ fn a_store_agrees_with_a_map(disk: &Disk) {
             store = disk.open();
         }
     }
-    for tree in Tree::ALL {
+    for tree in StoreTree::ALL {
         let expected: Records = model
             .iter()
             .filter(|((t, _), _)| *t == tree)
@@ -218,12 +218,12 @@ fn many_keys_come_back_in_order(disk: &Disk) {
     let mut store = disk.open();
     for chunk in 0..20u32 {
         write(&mut store, |batch| {
-            (0..1000u32).for_each(|n| batch.put(Tree::Cells, (n * 20 + chunk).to_be_bytes(), n.to_le_bytes()));
+            (0..1000u32).for_each(|n| batch.put(StoreTree::Cells, (n * 20 + chunk).to_be_bytes(), n.to_le_bytes()));
         });
     }
     drop(store);
     let expected = (0..20_000u32).map(|key| (key.to_be_bytes().to_vec(), (key / 20).to_le_bytes().to_vec()));
-    assert!(all(&disk.open(), Tree::Cells) == expected.collect::<Records>());
+    assert!(all(&disk.open(), StoreTree::Cells) == expected.collect::<Records>());
 }
 
 fn a_mostly_empty_store_shrinks_and_keeps_its_records(disk: &Disk) {
@@ -234,32 +234,34 @@ fn a_mostly_empty_store_shrinks_and_keeps_its_records(disk: &Disk) {
     });
     let bytes = || std::fs::metadata(&file).unwrap().len();
     let large = vec![7; 100_000];
-    write(&mut disk.open(), |batch| (0..200_u8).for_each(|key| batch.put(Tree::Meta, [key], large.clone())));
+    write(&mut disk.open(), |batch| (0..200_u8).for_each(|key| batch.put(StoreTree::Meta, [key], large.clone())));
     let mut store = disk.open();
-    write(&mut store, |batch| (1..200_u8).for_each(|key| batch.remove(Tree::Meta, [key])));
+    write(&mut store, |batch| (1..200_u8).for_each(|key| batch.remove(StoreTree::Meta, [key])));
     let before = bytes();
     store.shrink(100_000).unwrap();
     assert!(bytes() < before / 3, "{} of {before} bytes", bytes());
-    put(&mut store, Tree::Meta, &["later"]);
+    put(&mut store, StoreTree::Meta, &["later"]);
     drop(store);
-    assert_eq!(all(&disk.open(), Tree::Meta), [(vec![0], large), (b"later".to_vec(), b"later".to_vec())]);
+    assert_eq!(all(&disk.open(), StoreTree::Meta), [(vec![0], large), (b"later".to_vec(), b"later".to_vec())]);
 }
 
 fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
     let mut store = disk.open();
-    write(&mut store, |batch| ["a", "b", "c"].into_iter().for_each(|key| batch.put(Tree::Audit, key, vec![1; 20_000])));
+    write(&mut store, |batch| {
+        ["a", "b", "c"].into_iter().for_each(|key| batch.put(StoreTree::Audit, key, vec![1; 20_000]))
+    });
     drop(store);
-    disk.flip(Tree::Audit, b"b");
+    disk.flip(StoreTree::Audit, b"b");
     let store = disk.open();
     if disk.cipher.is_some() {
-        let error = get(&store, Tree::Audit, b"a").unwrap_err();
+        let error = get(&store, StoreTree::Audit, b"a").unwrap_err();
         return assert!(matches!(&error, StoreError::Damaged { what } if what.contains("wrong checksum")), "{error}");
     }
-    assert!(get(&store, Tree::Audit, b"a").is_ok_and(|value| value.is_some()));
-    let error = get(&store, Tree::Audit, b"b").unwrap_err();
+    assert!(get(&store, StoreTree::Audit, b"a").is_ok_and(|value| value.is_some()));
+    let error = get(&store, StoreTree::Audit, b"b").unwrap_err();
     assert!(matches!(&error, StoreError::Damaged { what } if what.contains("`b` of audit")), "{error}");
     let mut seen = Vec::new();
-    let result = store.scan(Tree::Audit, &mut |key, _| {
+    let result = store.scan(StoreTree::Audit, &mut |key, _| {
         seen.push(key.to_vec());
         ControlFlow::Continue(())
     });
@@ -269,18 +271,18 @@ fn a_flipped_bit_in_a_record_is_damage(disk: &Disk) {
 
 fn a_record_that_is_missing_is_damage(disk: &Disk) {
     let mut store = disk.open();
-    [Tree::Audit, Tree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
+    [StoreTree::Audit, StoreTree::Meta].into_iter().for_each(|tree| put(&mut store, tree, &["a", "b", "c"]));
     drop(store);
-    disk.raw().write(&[(disk.flat_key(Tree::Audit, b"b"), None)].into()).unwrap();
+    disk.raw().write(&[(disk.flat_key(StoreTree::Audit, b"b"), None)].into()).unwrap();
     let store = disk.open();
-    assert_eq!(all(&store, Tree::Meta).len(), 3);
-    let result = store.scan(Tree::Audit, &mut |_, _| ControlFlow::Continue(()));
+    assert_eq!(all(&store, StoreTree::Meta).len(), 3);
+    let result = store.scan(StoreTree::Audit, &mut |_, _| ControlFlow::Continue(()));
     assert!(matches!(&result, Err(StoreError::Damaged { what }) if what.contains("2 records")), "{result:?}");
 }
 
 fn a_changed_or_missing_record_of_a_run_is_damage(disk: &Disk) {
-    write(&mut disk.open(), |batch| (0..2u8).for_each(|key| batch.put(Tree::Cells, [key], vec![1; 5_000])));
-    let keys = disk.raw_keys(Tree::Runs);
+    write(&mut disk.open(), |batch| (0..2u8).for_each(|key| batch.put(StoreTree::Cells, [key], vec![1; 5_000])));
+    let keys = disk.raw_keys(StoreTree::Runs);
     assert_eq!(keys.len(), 3, "the catalog and two packs");
     for key in keys {
         let good = disk.raw().read(&key).unwrap().unwrap();
@@ -288,7 +290,7 @@ fn a_changed_or_missing_record_of_a_run_is_damage(disk: &Disk) {
         flipped[20] ^= 1;
         for (value, is_good) in [(Some(flipped), false), (None, false), (Some(good), true)] {
             disk.raw().write(&[(key.clone(), value)].into()).unwrap();
-            let result = disk.open().scan(Tree::Cells, &mut |_, _| ControlFlow::Continue(()));
+            let result = disk.open().scan(StoreTree::Cells, &mut |_, _| ControlFlow::Continue(()));
             assert!(if is_good { result.is_ok() } else { matches!(result, Err(StoreError::Damaged { .. })) });
         }
     }
@@ -300,51 +302,51 @@ fn an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts(di
     let mut model = BTreeMap::new();
     let mut change = |store: &mut Store, puts: std::ops::Range<u8>, removed: u8| {
         let mut batch = WriteBatch::default();
-        puts.for_each(|key| batch.put(Tree::Cells, [key], vec![removed; 12_000]));
-        batch.remove(Tree::Cells, [removed]);
+        puts.for_each(|key| batch.put(StoreTree::Cells, [key], vec![removed; 12_000]));
+        batch.remove(StoreTree::Cells, [removed]);
         store.apply(&batch).unwrap();
         batch.writes.iter().for_each(|write| write.apply_to(&mut model));
         let expected: Records = model.iter().map(|((_, key), value)| (key.clone(), value.clone())).collect();
-        assert!(all(store, Tree::Cells) == expected);
+        assert!(all(store, StoreTree::Cells) == expected);
     };
     change(&mut store, 0..120, 0);
-    assert!(!store.convert().unwrap());
+    assert!(!store.convert_loose_cells().unwrap());
     drop(store);
-    assert_eq!((disk.raw_keys(Tree::Cells).len(), disk.raw_keys(Tree::Runs).len()), (119, 0));
+    assert_eq!((disk.raw_keys(StoreTree::Cells).len(), disk.raw_keys(StoreTree::Runs).len()), (119, 0));
 
     let mut store = disk.open();
     let mut steps = 0;
-    raise_format(disk.dir.path()).unwrap();
-    while store.convert().unwrap() {
+    upgrade_format(disk.dir.path()).unwrap();
+    while store.convert_loose_cells().unwrap() {
         steps += 1;
         drop(store);
         store = disk.open();
         change(&mut store, 100 + steps..102 + steps, 110 + steps);
         change(&mut store, steps..steps + 2, 10 + steps);
     }
-    assert!(steps > 1 && store.is_sorted(Tree::Cells));
+    assert!(steps > 1 && store.is_sorted(StoreTree::Cells));
     drop(store);
-    assert!(disk.raw_keys(Tree::Cells).is_empty());
+    assert!(disk.raw_keys(StoreTree::Cells).is_empty());
 }
 
 /// A wrong estimate must not make the store rewrite its rows for ever.
 fn a_compaction_ends_even_if_the_estimate_is_too_low(disk: &Disk) {
     let mut store = disk.open();
-    write(&mut store, |batch| (0..15u8).for_each(|key| batch.put(Tree::Cells, [key], vec![key; 100_000])));
+    write(&mut store, |batch| (0..15u8).for_each(|key| batch.put(StoreTree::Cells, [key], vec![key; 100_000])));
     let steps = (0..20).take_while(|_| store.compact(0).unwrap()).count();
-    assert!((1..20).contains(&steps) && all(&store, Tree::Cells).len() == 15, "{steps} steps");
+    assert!((1..20).contains(&steps) && all(&store, StoreTree::Cells).len() == 15, "{steps} steps");
 }
 
 #[test]
 fn an_encrypted_record_under_another_key_is_damage_even_with_a_correct_checksum() {
     let disk = Disk::new(StoreKind::Redb, true);
-    put(&mut disk.open(), Tree::Audit, &["a"]);
-    let stored = disk.raw().read(&disk.flat_key(Tree::Audit, b"a")).unwrap().unwrap();
+    put(&mut disk.open(), StoreTree::Audit, &["a"]);
+    let stored = disk.raw().read(&disk.flat_key(StoreTree::Audit, b"a")).unwrap().unwrap();
     // A store without a key keeps the tree checksum correct, as an attacker would.
     let mut forger = super::open::open_files(&store_dir(disk.dir.path()), disk.kind, None).unwrap();
-    write(&mut forger, |batch| batch.put(Tree::Audit, "b", &stored[8..]));
+    write(&mut forger, |batch| batch.put(StoreTree::Audit, "b", &stored[8..]));
     drop(forger);
-    let error = get(&disk.open(), Tree::Audit, b"a").unwrap_err();
+    let error = get(&disk.open(), StoreTree::Audit, b"a").unwrap_err();
     assert!(matches!(&error, StoreError::Damaged { what } if what.contains("cannot be decrypted")), "{error}");
 }
 
@@ -358,7 +360,7 @@ impl Backend for Faulty {
     fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
         if self.fails.swap(false, Relaxed) {
             let cause = std::io::Error::other("fault of a test");
-            return Err(StoreError::Io { cause, changed: Changed::Nothing });
+            return Err(StoreError::Io { cause, changed: WriteEffect::Nothing });
         }
         self.backend.write(writes)
     }
@@ -371,7 +373,7 @@ impl Backend for Faulty {
         self.backend.read(key)
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], to: &[u8], order: ScanDirection, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         self.backend.scan(from, to, order, visit)
     }
 }
@@ -382,18 +384,18 @@ fn reads_and_writes_work_after_a_failed_write(disk: &Disk) {
     let fails = Arc::new(AtomicBool::new(false));
     let fault = fails.clone();
     let opener = move || -> Result<Box<dyn Backend>, StoreError> {
-        Ok(Box::new(Faulty { backend: backend(&dir, kind)?, fails: fault.clone() }))
+        Ok(Box::new(Faulty { backend: open_raw_backend(&dir, kind)?, fails: fault.clone() }))
     };
     let mut store = Store::open(Box::new(opener), None, disk.cipher.as_ref()).unwrap();
-    put(&mut store, Tree::Cells, &["a"]);
+    put(&mut store, StoreTree::Cells, &["a"]);
     fails.store(true, Relaxed);
     let mut batch = WriteBatch::default();
-    batch.put(Tree::Cells, "b", "b");
+    batch.put(StoreTree::Cells, "b", "b");
     let error = store.apply(&batch).unwrap_err();
-    assert!(matches!(error, StoreError::Io { changed: Changed::Nothing, .. }), "{error}");
-    assert_eq!(all(&store, Tree::Cells), pairs(&[("a", "a")]));
+    assert!(matches!(error, StoreError::Io { changed: WriteEffect::Nothing, .. }), "{error}");
+    assert_eq!(all(&store, StoreTree::Cells), pairs(&[("a", "a")]));
     store.apply(&batch).unwrap();
-    assert_eq!(all(&store, Tree::Cells), pairs(&[("a", "a"), ("b", "b")]));
+    assert_eq!(all(&store, StoreTree::Cells), pairs(&[("a", "a"), ("b", "b")]));
 }
 
 /// Generates pseudo-random numbers from a seed (splitmix64).

@@ -8,11 +8,11 @@ use std::{fmt, io};
 pub const KEY_BYTES_MAX: usize = 1024;
 
 /// The callback of a scan of the store. It gets each key with its value, and decides whether the scan goes on.
-pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
+pub type ScanVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
 /// Says whether a failed write may have changed the store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Changed {
+pub enum WriteEffect {
     /// The store is unchanged.
     Nothing,
     /// The batch was written completely or not at all. Read the records to find out. Writing the batch again is safe.
@@ -28,7 +28,7 @@ pub enum StoreError {
         /// What went wrong.
         cause: String,
         /// Whether the batch may have been written.
-        changed: Changed,
+        changed: WriteEffect,
     },
     /// The store cannot be trusted any more. Quarantine it and rebuild it from peers.
     #[error(
@@ -45,7 +45,7 @@ pub enum StoreError {
         /// What went wrong.
         cause: io::Error,
         /// Whether the batch may have been written.
-        changed: Changed,
+        changed: WriteEffect,
     },
     /// A mistake of the caller.
     #[error("a key has {len} bytes, but a store accepts at most {KEY_BYTES_MAX}; nothing was written. Hash the key")]
@@ -67,7 +67,7 @@ impl StoreError {
     }
 
     /// Converts an error of the operating system. A backend may have wrapped it in another error.
-    pub(super) fn from_io(cause: io::Error, changed: Changed) -> Self {
+    pub(super) fn from_io(cause: io::Error, changed: WriteEffect) -> Self {
         match cause.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 Self::Full { cause: cause.to_string(), changed }
@@ -81,7 +81,7 @@ impl StoreError {
     }
 }
 
-impl fmt::Display for Changed {
+impl fmt::Display for WriteEffect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Nothing => "nothing was written",

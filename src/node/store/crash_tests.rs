@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{StoreTree, WriteBatch};
 
 use super::conformance_tests::{Random, get};
 use super::{Store, StoreKind, open};
@@ -91,13 +91,13 @@ fn batch(n: u64) -> WriteBatch {
     for key in 0..KEYS {
         batch.put(tree(key), key.to_be_bytes(), value(n, key));
     }
-    batch.put(Tree::History, n.to_be_bytes(), n.to_be_bytes());
-    batch.remove(Tree::History, (n - 1).to_be_bytes());
+    batch.put(StoreTree::History, n.to_be_bytes(), n.to_be_bytes());
+    batch.remove(StoreTree::History, (n - 1).to_be_bytes());
     batch
 }
 
-fn tree(key: u64) -> Tree {
-    [Tree::Cells, Tree::Ballots, Tree::Meta, Tree::Audit, Tree::Checkpoints][key as usize % 5]
+fn tree(key: u64) -> StoreTree {
+    [StoreTree::Cells, StoreTree::Ballots, StoreTree::Meta, StoreTree::Audit, StoreTree::Checkpoints][key as usize % 5]
 }
 
 fn value(n: u64, key: u64) -> Vec<u8> {
@@ -117,7 +117,7 @@ fn generation(store: &Store) -> u64 {
         let found = get(store, tree(key), &key.to_be_bytes()).unwrap();
         assert!(found == Some(value(n, key)), "batch {n} is torn at key {key}");
     }
-    assert!(get(store, Tree::History, &n.to_be_bytes()).unwrap().is_some());
-    assert!(get(store, Tree::History, &(n - 1).to_be_bytes()).unwrap().is_none());
+    assert!(get(store, StoreTree::History, &n.to_be_bytes()).unwrap().is_some());
+    assert!(get(store, StoreTree::History, &(n - 1).to_be_bytes()).unwrap().is_none());
     n
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{StoreTree, WriteBatch};
 
 use super::conformance_tests::{Random, cipher, write};
 use super::quarantine::copy_files;
@@ -66,8 +66,8 @@ fn value(key: u32) -> Vec<u8> {
     blake3::hash(&key.to_be_bytes()).as_bytes().iter().copied().cycle().take(len).collect()
 }
 
-fn tree(key: u32) -> Tree {
-    Tree::ALL[key as usize % Tree::ALL.len()]
+fn tree(key: u32) -> StoreTree {
+    StoreTree::ALL[key as usize % StoreTree::ALL.len()]
 }
 
 fn fill(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) {
@@ -98,7 +98,7 @@ fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
         StoreError::Damaged { .. } => is_noticed = true,
         error => panic!("{error}"),
     };
-    for tree in Tree::ALL {
+    for tree in StoreTree::ALL {
         let ranged = store.scan(tree, &mut |key, value| {
             found += 1;
             check(tree, key, value);
@@ -117,7 +117,7 @@ fn read(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> bool {
     is_noticed
 }
 
-fn check(found_in: Tree, key: &[u8], found: &[u8]) {
+fn check(found_in: StoreTree, key: &[u8], found: &[u8]) {
     let key = u32::from_be_bytes(key.try_into().unwrap());
     assert!(found_in == tree(key) && found == value(key), "record {key} is wrong");
 }
@@ -125,7 +125,7 @@ fn check(found_in: Tree, key: &[u8], found: &[u8]) {
 /// Asserts that a salvage returns only correct records, or reports that the store is damaged.
 fn check_salvage(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) {
     let aside = quarantine(data_dir, "bits flipped").unwrap();
-    for tree in Tree::ALL {
+    for tree in StoreTree::ALL {
         let mut good = 0;
         let salvaged = salvage(&aside, kind, cipher, tree, &mut |key, value| {
             good += 1;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 use zeroize::Zeroizing;
 
-use super::encryption::{Cipher, KeyError, Place, data_key};
+use super::encryption::{Cipher, CipherContext, DataKeyError, data_key};
 use super::{durable, ownership};
 use crate::secret::{self, Secret};
 
@@ -42,7 +42,7 @@ impl DataDir {
     /// encrypted. Fails if the key does not fit an existing directory.
     pub fn lock(path: &Path, key: Option<&Cipher>) -> Result<Self, DataDirError> {
         let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
-        ownership::secure(path)?;
+        ownership::create_secure_dir(path)?;
         data_key::check_format(path)?;
         let mut lock = File::options()
             .read(true)
@@ -72,10 +72,10 @@ impl DataDir {
     pub fn change_key(path: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
         // Without this check, a wrong path would become a new encrypted directory.
         if !data_key::exists(path)? {
-            return Err(KeyError::NothingToChange(path.to_owned()).into());
+            return Err(DataKeyError::NothingToChange(path.to_owned()).into());
         }
         let _locked = Self::lock(path, Some(old))?;
-        data_key::change(path, old, new)
+        data_key::rewrap(path, old, new)
     }
 
     /// The data key, if the directory is encrypted.
@@ -105,7 +105,7 @@ impl DataDir {
     /// Reads `cluster.keys`, and passes its body to `parse`. Returns `None` if the file does not exist.
     ///
     /// The file has mode 0600. It contains the line `folkmoot-cluster-keys 1`, the body, and the xxh3-64 of the body.
-    pub fn cluster_keys<T>(&self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>, DataDirError> {
+    pub fn read_cluster_keys<T>(&self, parse: impl FnOnce(&[u8]) -> Option<T>) -> Result<Option<T>, DataDirError> {
         let path = self.path.join(CLUSTER_KEYS);
         let read = self.read_secret(CLUSTER_KEYS).map_err(|error| match error {
             DataDirError::Undecryptable { path } => DataDirError::ClusterKeysAreDamaged { path },
@@ -118,7 +118,7 @@ impl DataDir {
     }
 
     /// The content of the file `ages`, which `ttl_delete` uses. `None` if there is no such file.
-    pub fn ages(&self) -> Result<Option<Vec<u8>>, DataDirError> {
+    pub fn read_ages(&self) -> Result<Option<Vec<u8>>, DataDirError> {
         Ok(self.read_secret(AGES)?.map(|content| content.to_vec()))
     }
 
@@ -149,14 +149,14 @@ impl DataDir {
         let bytes = secret::read(file, metadata.len().min(SECRET_BYTES_MAX)).map_err(unread)?;
         let Some(cipher) = &self.cipher else { return Ok(Some(bytes)) };
         let content =
-            bytes.strip_prefix(ENCRYPTED_MAGIC).and_then(|rest| cipher.decrypt(Place::SecretFile(name), rest));
+            bytes.strip_prefix(ENCRYPTED_MAGIC).and_then(|rest| cipher.decrypt(CipherContext::SecretFile(name), rest));
         content.map(Zeroizing::new).map(Some).ok_or(DataDirError::Undecryptable { path })
     }
 
     /// Replaces a small file that contains a secret. It has mode 0600, and is encrypted if the directory is.
     fn write_secret(&self, name: &str, content: &[u8]) -> Result<(), DataDirError> {
         let bytes = match &self.cipher {
-            Some(cipher) => &[ENCRYPTED_MAGIC, &cipher.encrypt(Place::SecretFile(name), content)].concat(),
+            Some(cipher) => &[ENCRYPTED_MAGIC, &cipher.encrypt(CipherContext::SecretFile(name), content)].concat(),
             None => content,
         };
         let path = self.path.join(name);
@@ -224,7 +224,7 @@ pub enum DataDirError {
     },
     /// The encryption key does not fit the directory.
     #[error(transparent)]
-    Encryption(#[from] KeyError),
+    Encryption(#[from] DataKeyError),
     /// The system gave no random bytes.
     #[error("the system gave no random bytes for a key: {0}; try again")]
     NoRandomness(String),
@@ -337,7 +337,7 @@ mod tests {
     #[test]
     fn the_cluster_keys_are_private_and_every_changed_bit_is_detected() {
         let (dir, data_dir, _) = with_key();
-        let read = || data_dir.cluster_keys(|body| Some(body.to_vec()));
+        let read = || data_dir.read_cluster_keys(|body| Some(body.to_vec()));
         assert_eq!(read().unwrap(), None);
         data_dir.save_cluster_keys(b"body").unwrap();
         assert_eq!(read().unwrap().unwrap(), b"body");
@@ -360,7 +360,7 @@ mod tests {
         let seed = lock().node_key().unwrap();
         lock().save_cluster_keys(b"the cluster keys").unwrap();
         assert_eq!(lock().node_key().unwrap(), seed);
-        assert_eq!(lock().cluster_keys(|body| Some(body.to_vec())).unwrap().unwrap(), b"the cluster keys");
+        assert_eq!(lock().read_cluster_keys(|body| Some(body.to_vec())).unwrap().unwrap(), b"the cluster keys");
         let files = [NODE_KEY, CLUSTER_KEYS].map(|name| fs::read(dir.path().join(name)).unwrap()).concat();
         for secret in [&seed[..16], &print_key(&seed)[24..40], b"the cluster keys"] {
             assert!(!files.windows(16).any(|bytes| bytes == secret));

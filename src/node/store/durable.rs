@@ -65,11 +65,11 @@ pub fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
 /// The space that an ordinary user can still use on the disk that holds `path`. Some file systems report no size at
 /// all. Their space counts as unlimited.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
-    Ok(space(path)?.0)
+    Ok(free_and_total_bytes(path)?.0)
 }
 
 /// The [`free_bytes`] and the size of the disk that holds `path`.
-pub fn space(path: &Path) -> io::Result<(u64, u64)> {
+pub fn free_and_total_bytes(path: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| if disk.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(disk.f_frsize) };
     Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
@@ -78,12 +78,12 @@ pub fn space(path: &Path) -> io::Result<(u64, u64)> {
 /// The path and the inode of an open file, kept to detect that the file was deleted or replaced. Writes to a deleted
 /// file succeed, but the next start does not find them.
 #[derive(Debug)]
-pub(super) struct OpenPath {
+pub(super) struct FileIdentity {
     pub path: PathBuf,
     inode: (u64, u64),
 }
 
-impl OpenPath {
+impl FileIdentity {
     /// Keep `file` open. Otherwise a new file can get its inode.
     pub fn of(file: &File, path: PathBuf) -> io::Result<Self> {
         file.metadata().map(|file| Self { path, inode: (file.dev(), file.ino()) })

@@ -5,10 +5,10 @@ use std::fs;
 use std::ops::ControlFlow;
 use std::process::Command;
 
-use folkmoot_core::engine::rows::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{StoreTree, WriteBatch};
 
-use super::open::backend;
-use super::{Changed, Store, StoreError, StoreKind};
+use super::open::open_raw_backend;
+use super::{Store, StoreError, StoreKind, WriteEffect};
 
 #[test]
 #[ignore = "needs root and `mount`"]
@@ -22,7 +22,7 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
         fs::create_dir(&store_dir).unwrap();
         let open = || {
             let store_dir = store_dir.clone();
-            Store::open(Box::new(move || backend(&store_dir, kind)), None, None).unwrap()
+            Store::open(Box::new(move || open_raw_backend(&store_dir, kind)), None, None).unwrap()
         };
         let mut store = open();
         let (full_at, error) = (0..1000)
@@ -30,7 +30,7 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
             .expect("the disk is too large for this test");
         println!("{kind}: full after {full_at} batches: {error}");
         assert!(full_at > 3);
-        assert!(matches!(error, StoreError::Full { changed: Changed::Unknown, .. }), "{error}");
+        assert!(matches!(error, StoreError::Full { changed: WriteEffect::Unknown, .. }), "{error}");
         fs::remove_file(&ballast).unwrap();
         (full_at..full_at + 5).for_each(|n| write(&mut store, n).unwrap());
         check(&store, full_at + 5);
@@ -59,7 +59,7 @@ impl Drop for SmallDisk {
 fn write(store: &mut Store, n: u32) -> Result<(), StoreError> {
     let mut batch = WriteBatch::default();
     for part in 0..16u32 {
-        batch.put(Tree::Cells, [n.to_be_bytes(), part.to_be_bytes()].concat(), vec![n as u8; 20_000]);
+        batch.put(StoreTree::Cells, [n.to_be_bytes(), part.to_be_bytes()].concat(), vec![n as u8; 20_000]);
     }
     store.apply(&batch)
 }
@@ -71,6 +71,6 @@ fn check(store: &Store, batches: u32) {
         seen += 1;
         ControlFlow::Continue(())
     };
-    store.scan(Tree::Cells, visit).unwrap();
+    store.scan(StoreTree::Cells, visit).unwrap();
     assert_eq!(seen, batches * 16);
 }

@@ -11,10 +11,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use folkmoot_core::history::archive::{ArchiveError, Files};
+use folkmoot_core::history::archive::{ArchiveError, ArchiveFiles};
 use parking_lot::Mutex;
 
-use super::checked::{RESERVE_BYTES, check_free};
+use super::checked::{RESERVE_BYTES, check_free_space};
 use super::durable;
 use super::encryption::{Cipher, Encryptor, chunks};
 
@@ -33,23 +33,23 @@ const DAMAGED_FILES_MAX: usize = 8;
 pub struct HistoryDir {
     dir: PathBuf,
     cipher: Option<Cipher>,
-    unfinished: Mutex<BTreeMap<u64, Unfinished>>,
+    unfinished: Mutex<BTreeMap<u64, UnfinishedFile>>,
     /// The estimated size of the last base snapshot that did not fit. The next one does not begin with less free space.
     failed_bytes: AtomicU64,
-    pub(crate) limiter: OnceLock<Box<dyn Limiter>>,
+    pub(crate) limiter: OnceLock<Box<dyn HistoryLimiter>>,
 }
 
 /// Lets the runtime throttle the large history files that are written in pieces. It pauses the writer while clients are
 /// busy, and limits the size of a file to what the disk budget allows.
-pub(crate) trait Limiter: std::fmt::Debug + Send + Sync {
+pub(crate) trait HistoryLimiter: std::fmt::Debug + Send + Sync {
     /// May sleep after this much work.
-    fn pace(&self, worked: Duration);
+    fn throttle(&self, worked: Duration);
     /// The bytes that new files may take.
     fn room_bytes(&self) -> u64;
 }
 
 #[derive(Debug)]
-struct Unfinished {
+struct UnfinishedFile {
     file: File,
     encryptor: Encryptor,
     bytes: u64,
@@ -69,12 +69,12 @@ impl HistoryDir {
     }
 
     /// Takes an unfinished file out of the list, or begins it.
-    fn resume(&self, name: u64) -> io::Result<Unfinished> {
+    fn resume(&self, name: u64) -> io::Result<UnfinishedFile> {
         if let Some(unfinished) = self.unfinished.lock().remove(&name) {
             return Ok(unfinished);
         }
         durable::create_dir(&self.dir, 0o700)?;
-        Ok(Unfinished {
+        Ok(UnfinishedFile {
             file: File::options().write(true).create_new(true).mode(0o600).open(self.temporary(name))?,
             encryptor: Encryptor::new(self.cipher.clone(), name, Vec::new()),
             bytes: 0,
@@ -83,9 +83,9 @@ impl HistoryDir {
         })
     }
 
-    fn check_room(&self, to: &Unfinished, len: u64) -> Result<(), ArchiveError> {
+    fn check_room(&self, to: &UnfinishedFile, len: u64) -> Result<(), ArchiveError> {
         let len = len.max(self.failed_bytes.load(Ordering::Relaxed).saturating_sub(to.bytes));
-        let cause = match check_free(&self.dir, FREE_BYTES_MIN + len) {
+        let cause = match check_free_space(&self.dir, FREE_BYTES_MIN + len) {
             Err(error) => error.cause(),
             Ok(()) if to.bytes + len > to.bytes_max => "the setting `disk_budget` leaves no room for them".to_owned(),
             Ok(()) => return Ok(()),
@@ -147,7 +147,7 @@ impl HistoryDir {
     }
 }
 
-impl Files for HistoryDir {
+impl ArchiveFiles for HistoryDir {
     fn list(&self) -> Result<Vec<(u64, usize)>, ArchiveError> {
         if self.dir.exists() { self.scan().map_err(|error| self.failed(error)) } else { Ok(Vec::new()) }
     }
@@ -165,7 +165,7 @@ impl Files for HistoryDir {
         let mut to = self.resume(name).map_err(|error| self.failed(error))?;
         self.check_room(&to, bytes.len() as u64)?;
         durable::write_behind(&to.file, &to.encryptor.push(bytes.to_vec())).map_err(|error| self.failed(error))?;
-        self.limiter.get().into_iter().for_each(|limiter| limiter.pace(to.resumed.elapsed()));
+        self.limiter.get().into_iter().for_each(|limiter| limiter.throttle(to.resumed.elapsed()));
         to.bytes = to.bytes + bytes.len() as u64;
         to.resumed = Instant::now();
         self.unfinished.lock().insert(name, to);
@@ -175,7 +175,7 @@ impl Files for HistoryDir {
     fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
         let mut to = self.resume(name).map_err(|error| self.failed(error))?;
         let reserve = if bytes.len() < SMALL_FILE_BYTES { RESERVE_BYTES } else { FREE_BYTES_MIN };
-        check_free(&self.dir, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
+        check_free_space(&self.dir, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
         let finish = || {
             for (index, part) in to.encryptor.finish(bytes.to_vec()).chunks(SYNC_BYTES).enumerate() {
                 if index > 0 {
@@ -193,7 +193,7 @@ impl Files for HistoryDir {
     fn check_space(&self) -> Result<(), ArchiveError> {
         // The directory does not exist before the first file.
         let dir = self.dir.parent().filter(|_| !self.dir.exists()).unwrap_or(&self.dir);
-        check_free(dir, FREE_BYTES_MIN).map_err(|error| ArchiveError::Disk(error.cause()))
+        check_free_space(dir, FREE_BYTES_MIN).map_err(|error| ArchiveError::Disk(error.cause()))
     }
 
     fn set_aside(&self, name: u64) {

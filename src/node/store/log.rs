@@ -12,11 +12,11 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use folkmoot_core::engine::rows::log::{Append, RecordCipher};
+use folkmoot_core::engine::rows::log::{LogAppend, RecordCipher};
 
-use super::checked::{RESERVE_BYTES, check_free};
-use super::contract::{Changed, StoreError};
-use super::durable::{self, OpenPath};
+use super::checked::{RESERVE_BYTES, check_free_space};
+use super::contract::{StoreError, WriteEffect};
+use super::durable::{self, FileIdentity};
 use super::encryption::Cipher;
 use super::open::store_dir;
 use super::watermark::{self, Watermark};
@@ -55,7 +55,7 @@ impl LogDir {
     }
 
     /// The numbers in the names of the files, in order.
-    pub fn files(&self) -> io::Result<Vec<u64>> {
+    pub fn file_numbers(&self) -> io::Result<Vec<u64>> {
         let mut files = Vec::new();
         for entry in fs::read_dir(&self.0)? {
             let path = entry?.path();
@@ -73,13 +73,13 @@ impl LogDir {
     }
 
     /// The number of a record that was synced. `None` if the watermark is missing or damaged.
-    pub fn durable(&self) -> Option<u64> {
+    pub fn read_watermark(&self) -> Option<u64> {
         Watermark::open(&self.0).and_then(|watermark| watermark.read()).ok().flatten()
     }
 
     /// Deletes the files whose commits the store already has.
     pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {
-        let mut old = self.files()?.into_iter().take_while(|first| *first < keep_from);
+        let mut old = self.file_numbers()?.into_iter().take_while(|first| *first < keep_from);
         old.try_for_each(|first| fs::remove_file(self.path(first)))
     }
 }
@@ -87,7 +87,7 @@ impl LogDir {
 /// The writer of the write-ahead log, which appends and syncs the record of each commit. Each process starts a new
 /// file, so it never appends after a torn record.
 #[derive(Debug)]
-pub struct Log {
+pub struct LogWriter {
     dir: LogDir,
     watermark: Watermark,
     current: Option<OpenFile>,
@@ -96,14 +96,14 @@ pub struct Log {
 #[derive(Debug)]
 struct OpenFile {
     file: File,
-    open_path: OpenPath,
+    open_path: FileIdentity,
     /// The end of the last durable record.
     end: u64,
     /// The length of the file, including the zeros at its end.
     len: u64,
 }
 
-impl Log {
+impl LogWriter {
     /// Opens the log of a store that is already open.
     pub fn open(data_dir: &Path, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
         let dir = LogDir::of(&store_dir(data_dir), cipher);
@@ -121,13 +121,13 @@ impl Log {
 
     /// Passes the name and the bytes of each file to `visit`, oldest first. Returns the number of a record that is
     /// known to have been synced. Afterwards, everything that `visit` saw is durable. A file with a name below
-    /// `needed_from` is skipped if it cannot be read.
+    /// `first_needed_file` is skipped if it cannot be read.
     pub fn recover(
         &self,
         needed_from: u64,
         mut visit: impl FnMut(u64, &[u8]) -> Result<(), StoreError>,
     ) -> Result<u64, StoreError> {
-        let files = self.dir.files().map_err(unchanged)?;
+        let files = self.dir.file_numbers().map_err(unchanged)?;
         for first in &files {
             let bytes = match self.dir.read(*first) {
                 Err(error) if *first < needed_from => {
@@ -156,7 +156,7 @@ impl Log {
     }
 
     /// Writes a record and syncs it. After an error, the next call must pass the same record.
-    pub fn append(&mut self, append: &Append) -> Result<(), StoreError> {
+    pub fn append(&mut self, append: &LogAppend) -> Result<(), StoreError> {
         if append.starts_file() {
             self.start_file(append.number).map_err(unchanged)?;
         }
@@ -167,9 +167,9 @@ impl Log {
         let bytes = append.sectors_with(self.dir.cipher());
         let end = current.end + bytes.len() as u64;
         let mut len = current.len;
-        let unknown = |cause| StoreError::from_io(cause, Changed::Unknown);
+        let unknown = |cause| StoreError::from_io(cause, WriteEffect::Unknown);
         if end > len {
-            check_free(&self.dir.0, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
+            check_free_space(&self.dir.0, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
             len = end.next_multiple_of(GROWTH_BYTES);
             let mut pages = (end.next_multiple_of(PAGE_BYTES as u64)..len).step_by(PAGE_BYTES);
             pages.try_for_each(|at| current.file.write_all_at(&[0; PAGE_BYTES], at)).map_err(unknown)?;
@@ -193,7 +193,7 @@ impl Log {
         durable::remove_if_present(&path)?;
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         durable::sync_dir(&self.dir.0)?;
-        self.current = Some(OpenFile { open_path: OpenPath::of(&file, path)?, file, end: 0, len: 0 });
+        self.current = Some(OpenFile { open_path: FileIdentity::of(&file, path)?, file, end: 0, len: 0 });
         Ok(())
     }
 }
@@ -207,11 +207,11 @@ impl OpenFile {
         durable::write_file(&path, &bytes, 0o600)?;
         tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");
         let file = File::options().read(true).write(true).open(&path)?;
-        *self = Self { open_path: OpenPath::of(&file, path)?, file, end: self.end, len: self.end };
+        *self = Self { open_path: FileIdentity::of(&file, path)?, file, end: self.end, len: self.end };
         Ok(())
     }
 }
 
 fn unchanged(cause: io::Error) -> StoreError {
-    StoreError::from_io(cause, Changed::Nothing)
+    StoreError::from_io(cause, WriteEffect::Nothing)
 }

@@ -54,13 +54,15 @@ mod full_disk_tests;
 
 pub use checked::Store;
 pub use checked::flush::FlushStep;
-pub use contract::{Changed, KEY_BYTES_MAX, StoreError, Visit};
+pub use contract::{KEY_BYTES_MAX, ScanVisitor, StoreError, WriteEffect};
 pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
-pub use encryption::{CheckpointKeys, Cipher, Decryptor, Encryptor, EnvelopeError, KeyError};
+pub use encryption::{CheckpointKeys, Cipher, DataKeyError, Decryptor, Encryptor, EnvelopeError};
 pub use history::HistoryDir;
-pub(crate) use history::Limiter;
-pub use log::{Log, LogDir};
-pub(crate) use open::raise_format;
+pub(crate) use history::HistoryLimiter;
+pub use log::{LogDir, LogWriter};
+pub(crate) use open::upgrade_format;
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
-pub use quarantine::{Salvaged, mark, open_copy, quarantine, quarantined, salvage, set_history_aside};
+pub use quarantine::{
+    SalvageCounts, open_copy, quarantine, quarantined_stores, salvage, set_history_aside, write_marker,
+};
 pub(crate) use runs::STEP_BYTES;

@@ -51,7 +51,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     if found.as_ref().is_some_and(|found| found.key != cipher.map(Cipher::fingerprint)) {
         return Err(OpenError::WrongKey { dir });
     }
-    let io = |cause| OpenError::from(StoreError::from_io(cause, super::Changed::Nothing));
+    let io = |cause| OpenError::from(StoreError::from_io(cause, super::WriteEffect::Nothing));
     if found.is_none() && kind != StoreKind::Memory {
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
@@ -65,14 +65,14 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         io::ErrorKind::NotFound => OpenError::Damaged { reason: "its WATERMARK is missing".to_owned() },
         _ => OpenError::Io { cause },
     })?;
-    store.keep(watermark)?;
+    store.attach_watermark(watermark)?;
     store.watch_records_file(dir.join(if kind == StoreKind::Redb { redb::FILE } else { sled::FILE })).map_err(io)?;
     Ok(store)
 }
 
 /// Gives the store the format of this version, so that programs which would misread its new entries refuse it. Call
 /// this before the first write. The caller holds the directory's lock.
-pub(crate) fn raise_format(data_dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn upgrade_format(data_dir: &Path) -> Result<(), OpenError> {
     let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
     write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
 }
@@ -108,17 +108,17 @@ pub fn disk_id(data_dir: &Path) -> u64 {
 /// Opens the files of a backend. Ignores the file `FORMAT`.
 pub(super) fn open_files(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<Store, OpenError> {
     let opener_dir = dir.to_owned();
-    Ok(Store::open(Box::new(move || backend(&opener_dir, kind)), Some(dir.to_owned()), cipher)?)
+    Ok(Store::open(Box::new(move || open_raw_backend(&opener_dir, kind)), Some(dir.to_owned()), cipher)?)
 }
 
 /// Opens the files of a backend, without the checks of [`Store`].
-pub(super) fn backend(dir: &Path, kind: StoreKind) -> Result<Box<dyn Backend>, StoreError> {
+pub(super) fn open_raw_backend(dir: &Path, kind: StoreKind) -> Result<Box<dyn Backend>, StoreError> {
     Ok(match kind {
         StoreKind::Sled => Box::new(Sled::open(dir)?),
         StoreKind::Redb => Box::new(Redb::open(dir)?),
         StoreKind::Memory => {
             let cause = io::Error::other("a node that keeps everything in memory has no store");
-            return Err(StoreError::Io { cause, changed: super::Changed::Nothing });
+            return Err(StoreError::Io { cause, changed: super::WriteEffect::Nothing });
         }
     })
 }

@@ -71,7 +71,7 @@ pub fn check_dir(dir: &Path) -> Result<(), DataDirError> {
 }
 
 /// Creates a data directory if it is missing, and makes sure that other users have no part in it.
-pub fn secure(dir: &Path) -> Result<(), DataDirError> {
+pub fn create_secure_dir(dir: &Path) -> Result<(), DataDirError> {
     check_dir(dir)?;
     durable::create_dir(dir, 0o700).map_err(failed("create", dir))?;
     // Another user may have been faster.

@@ -6,12 +6,12 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use folkmoot_core::engine::rows::persist::Tree;
+use folkmoot_core::engine::rows::persist::StoreTree;
 use jiff::Timestamp;
 use tempfile::TempDir;
 
-use super::checked::{Order, Store};
-use super::contract::{Changed, StoreError};
+use super::checked::{ScanDirection, Store};
+use super::contract::{StoreError, WriteEffect};
 use super::durable;
 use super::encryption::{Cipher, rows};
 use super::open::{OpenError, StoreKind, open_files, store_dir};
@@ -22,7 +22,7 @@ const DAMAGED: &str = "store.damaged";
 /// Renames `<data dir>/store` to `<data dir>/store.damaged-<time>` and writes the reason to `REASON.txt` in that
 /// directory. The store must be closed. Returns the new path.
 pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
-    let aside = free_name(data_dir, DAMAGED);
+    let aside = unused_path(data_dir, DAMAGED);
     fs::rename(store_dir(data_dir), &aside)?;
     durable::sync_dir(data_dir)?;
     // The node must start on a full disk, too. The caller logs the reason anyway.
@@ -34,7 +34,7 @@ pub fn quarantine(data_dir: &Path, reason: &str) -> io::Result<PathBuf> {
 }
 
 /// The stores that [`quarantine`] has moved, oldest first.
-pub fn quarantined(data_dir: &Path) -> Vec<PathBuf> {
+pub fn quarantined_stores(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir).into_iter().flatten().flatten();
     let damaged = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DAMAGED));
     let mut paths: Vec<_> = damaged.map(|entry| entry.path()).collect();
@@ -43,20 +43,20 @@ pub fn quarantined(data_dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Creates an empty file in the store. It moves with the store in [`quarantine`].
-pub fn mark(data_dir: &Path, name: &str) -> io::Result<()> {
+pub fn write_marker(data_dir: &Path, name: &str) -> io::Result<()> {
     durable::write_file(&store_dir(data_dir).join(name), b"", 0o600)
 }
 
 /// Opens a temporary copy of the store in `dir`, and ignores its watermark. Drop the store before the directory.
 pub fn open_copy(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<(Store, TempDir), OpenError> {
-    let copy = copy_aside(dir).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
+    let copy = copy_aside(dir).map_err(|cause| OpenError::from(StoreError::from_io(cause, WriteEffect::Nothing)))?;
     finish_flush(copy.path(), kind, cipher)?;
     Ok((open_files(copy.path(), kind, cipher)?, copy))
 }
 
 /// Renames `<data dir>/history` to `<data dir>/history.old-<time>`, if it exists. Returns the new path.
 pub fn set_history_aside(data_dir: &Path) -> io::Result<Option<PathBuf>> {
-    let aside = free_name(data_dir, "history.old");
+    let aside = unused_path(data_dir, "history.old");
     match fs::rename(data_dir.join("history"), &aside) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         renamed => renamed.and_then(|()| durable::sync_dir(data_dir)).map(|()| Some(aside)),
@@ -66,7 +66,7 @@ pub fn set_history_aside(data_dir: &Path) -> io::Result<Option<PathBuf>> {
 /// How much of one tree (one ordered map) [`salvage`] could read back from a damaged store: the numbers of intact and
 /// of corrupt records, and whether the scan reached all of the tree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Salvaged {
+pub struct SalvageCounts {
     /// The number of records with a correct checksum. Each of them was visited once.
     pub good: u64,
     /// The number of records with a wrong checksum.
@@ -84,23 +84,23 @@ pub fn salvage(
     quarantined: &Path,
     kind: StoreKind,
     cipher: Option<&Cipher>,
-    tree: Tree,
+    tree: StoreTree,
     visit: &mut dyn FnMut(&[u8], &[u8]),
-) -> Result<Salvaged, OpenError> {
+) -> Result<SalvageCounts, OpenError> {
     let copy =
-        copy_aside(quarantined).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
+        copy_aside(quarantined).map_err(|cause| OpenError::from(StoreError::from_io(cause, WriteEffect::Nothing)))?;
     finish_flush(copy.path(), kind, cipher)?;
-    let mut salvaged = Salvaged { whole: true, ..Salvaged::default() };
+    let mut salvaged = SalvageCounts { whole: true, ..SalvageCounts::default() };
     // The highest key that the first pass has read. The second pass reads in descending order, and stops at this key.
     let mut highest: Option<Vec<u8>> = None;
-    for order in [Order::Up, Order::Down] {
+    for order in [ScanDirection::Up, ScanDirection::Down] {
         // Open the store again for the second pass, because a store that has panicked refuses to read.
         let store = open_files(copy.path(), kind, cipher)?;
-        let read = store.scan_verdicts(tree, order, &mut |key, value| {
+        let read = store.scan_including_damaged(tree, order, &mut |key, value| {
             match order {
-                Order::Up => highest = Some(key.to_vec()),
-                Order::Down if highest.as_deref() >= Some(key) => return ControlFlow::Break(()),
-                Order::Down => {}
+                ScanDirection::Up => highest = Some(key.to_vec()),
+                ScanDirection::Down if highest.as_deref() >= Some(key) => return ControlFlow::Break(()),
+                ScanDirection::Down => {}
             }
             let record = value.and_then(|value| match cipher {
                 Some(cipher) => rows::decrypt(cipher, tree, key, value),
@@ -159,7 +159,7 @@ pub(super) fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn free_name(data_dir: &Path, prefix: &str) -> PathBuf {
+fn unused_path(data_dir: &Path, prefix: &str) -> PathBuf {
     // A power cut can damage the store and reset the clock. The names must still sort in the order of their creation.
     let stamp_of = |entry: fs::DirEntry| {
         let stamp = entry.file_name().to_str()?.strip_prefix(prefix)?.split('-').nth(1)?.to_owned();
@@ -197,11 +197,11 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let fill = |round: u8| {
                 let mut store = open(dir.path(), kind, None).unwrap();
-                assert_eq!(get(&store, Tree::Ballots, b"k").unwrap(), None);
+                assert_eq!(get(&store, StoreTree::Ballots, b"k").unwrap(), None);
                 write(&mut store, |batch| {
-                    batch.put(Tree::Ballots, "k", vec![round; 100_000]);
-                    batch.put(Tree::Ballots, "l", "2");
-                    batch.put(Tree::Meta, "m", "3");
+                    batch.put(StoreTree::Ballots, "k", vec![round; 100_000]);
+                    batch.put(StoreTree::Ballots, "l", "2");
+                    batch.put(StoreTree::Meta, "m", "3");
                 });
             };
             fill(1);
@@ -213,10 +213,11 @@ mod tests {
             let bytes = || files(&first).iter().map(|path| fs::read(path).unwrap()).collect::<Vec<_>>();
             let before = bytes();
             let mut seen = Vec::new();
-            let salvaged =
-                salvage(&first, kind, None, Tree::Ballots, &mut |key, value| seen.push((key.to_vec(), value.to_vec())))
-                    .unwrap();
-            assert_eq!(salvaged, Salvaged { good: 2, bad: 0, whole: true });
+            let salvaged = salvage(&first, kind, None, StoreTree::Ballots, &mut |key, value| {
+                seen.push((key.to_vec(), value.to_vec()))
+            })
+            .unwrap();
+            assert_eq!(salvaged, SalvageCounts { good: 2, bad: 0, whole: true });
             assert_eq!(seen, [(b"k".to_vec(), vec![1; 100_000]), (b"l".to_vec(), b"2".to_vec())]);
             assert!(bytes() == before);
             let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
@@ -230,6 +231,6 @@ mod tests {
         let earlier = dir.path().join("store.damaged-29990101T000000Z");
         [&earlier, &store_dir(dir.path())].into_iter().for_each(|path| fs::create_dir(path).unwrap());
         let newest = quarantine(dir.path(), "because").unwrap();
-        assert_eq!(quarantined(dir.path()), [earlier, newest]);
+        assert_eq!(quarantined_stores(dir.path()), [earlier, newest]);
     }
 }

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use redb::{Database, ReadableDatabase, TableDefinition, TableError};
 
-use super::checked::{Backend, FlatWrites, Order, ordered};
-use super::contract::{Changed, StoreError, Visit};
+use super::checked::{Backend, FlatWrites, ScanDirection, ordered};
+use super::contract::{ScanVisitor, StoreError, WriteEffect};
 use super::durable;
 use super::record::checksum_of;
 
@@ -26,7 +26,7 @@ pub(super) struct Redb {
 impl Redb {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         let db = Database::builder().set_cache_size(CACHE_BYTES).create(dir.join(FILE)).map_err(redb_error)?;
-        durable::sync_dir(dir).map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
+        durable::sync_dir(dir).map_err(|cause| StoreError::from_io(cause, WriteEffect::Nothing))?;
         Ok(Self { db })
     }
 
@@ -81,7 +81,7 @@ impl Backend for Redb {
         Ok(value.map(|value| value.value().to_vec()))
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], to: &[u8], order: ScanDirection, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let Some(records) = self.records()? else { return Ok(()) };
         for record in ordered(records.range::<&[u8]>(from..to).map_err(redb_error)?, order) {
             let (key, value) = record.map_err(redb_error)?;
@@ -95,9 +95,9 @@ impl Backend for Redb {
 
 fn redb_error(error: impl Into<redb::Error>) -> StoreError {
     match error.into() {
-        redb::Error::Io(cause) => StoreError::from_io(cause, Changed::Unknown),
+        redb::Error::Io(cause) => StoreError::from_io(cause, WriteEffect::Unknown),
         error @ (redb::Error::PreviousIo | redb::Error::DatabaseClosed | redb::Error::DatabaseAlreadyOpen) => {
-            StoreError::Io { cause: std::io::Error::other(error.to_string()), changed: Changed::Nothing }
+            StoreError::Io { cause: std::io::Error::other(error.to_string()), changed: WriteEffect::Nothing }
         }
         error => StoreError::Damaged { what: format!("redb: {error}") },
     }

@@ -41,20 +41,20 @@ const ROW_HEAD_BYTES: usize = 6;
 pub(super) const CATALOG_KEY: &[u8] = b"";
 
 /// One write to the backend that stores the sorted runs: a key and its new value. `None` removes the key.
-pub(super) type Record = (Vec<u8>, Option<Vec<u8>>);
+pub(super) type RunRecord = (Vec<u8>, Option<Vec<u8>>);
 /// Records of sorted runs as they were read from the backend: keys and values, in the order of the keys. The value of a
 /// *pack* holds many rows of one run.
 pub(super) type Packs = Vec<(Vec<u8>, Vec<u8>)>;
 /// A callback that reads the records of sorted runs (*packs*) from the backend, from the first key up to but excluding
 /// the second.
-pub(super) type Read<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<Packs, StoreError>;
+pub(super) type PackReader<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<Packs, StoreError>;
 
 /// The list of the sorted runs in the store, like the manifest of an LSM tree. It maps the number of each run to the
 /// range of byte offsets that the run still has. A newer run has a higher number.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Catalog(BTreeMap<u64, Range<u64>>);
+pub(super) struct RunCatalog(BTreeMap<u64, Range<u64>>);
 
-impl Catalog {
+impl RunCatalog {
     pub fn decode(bytes: &[u8]) -> Result<Self, StoreError> {
         let (runs, []) = bytes.as_chunks::<24>() else { return Err(damaged("its catalog of runs is cut off")) };
         let run = |run: &[u8; 24]| {
@@ -97,15 +97,15 @@ impl Catalog {
 /// of runs, to be stored as one atomic batch.
 #[derive(Debug)]
 pub(super) struct RunWriter {
-    catalog: Catalog,
+    catalog: RunCatalog,
     number: u64,
     pack: Vec<u8>,
-    records: Vec<Record>,
+    records: Vec<RunRecord>,
 }
 
 impl RunWriter {
     /// Begins or continues the run with this number.
-    pub fn new(catalog: Catalog, number: u64) -> Self {
+    pub fn new(catalog: RunCatalog, number: u64) -> Self {
         Self { catalog, number, pack: Vec::new(), records: Vec::new() }
     }
 
@@ -124,7 +124,7 @@ impl RunWriter {
     }
 
     /// The records for the rows since the last call. Write all of them or none.
-    pub fn take_records(&mut self) -> Vec<Record> {
+    pub fn take_records(&mut self) -> Vec<RunRecord> {
         self.end_pack();
         if !self.records.is_empty() {
             self.records.push((CATALOG_KEY.to_vec(), Some(self.catalog.encode()).filter(|runs| !runs.is_empty())));
@@ -153,8 +153,8 @@ impl RunWriter {
 /// A k-way merge of sorted runs. It returns the rows in the order of their keys, and for each key only the row of the
 /// newest run.
 #[derive(Debug, Default)]
-pub(super) struct Merge {
-    cursors: BinaryHeap<Cursor>,
+pub(super) struct RunMerger {
+    cursors: BinaryHeap<RunCursor>,
     key: Vec<u8>,
     value: Vec<u8>,
     /// The packs whose rows were all returned, each with the number of its run.
@@ -164,18 +164,18 @@ pub(super) struct Merge {
 /// A row that the merge of sorted runs returns: a key with its value in the newest run that has the key. Without a
 /// value, the row is a tombstone.
 #[derive(Debug)]
-pub(super) struct Row<'a> {
+pub(super) struct MergedRow<'a> {
     pub key: &'a [u8],
     pub value: Option<&'a [u8]>,
     hides_value: bool,
 }
 
-impl Merge {
+impl RunMerger {
     /// Reads the runs from the number `first` on.
-    pub fn new(catalog: &Catalog, first: u64, read: Read<'_>) -> Result<Self, StoreError> {
+    pub fn new(catalog: &RunCatalog, first: u64, read: PackReader<'_>) -> Result<Self, StoreError> {
         let mut merge = Self::default();
         for (number, run) in catalog.0.range(first..) {
-            let mut cursor = Cursor { number: *number, rest: run.clone(), ..Cursor::default() };
+            let mut cursor = RunCursor { number: *number, rest: run.clone(), ..RunCursor::default() };
             if cursor.advance(read, &mut merge.finished)? {
                 merge.cursors.push(cursor);
             }
@@ -184,7 +184,7 @@ impl Merge {
     }
 
     /// `None` at the end. After an error, drop the merge.
-    pub fn next_row(&mut self, read: Read<'_>) -> Result<Option<Row<'_>>, StoreError> {
+    pub fn next_row(&mut self, read: PackReader<'_>) -> Result<Option<MergedRow<'_>>, StoreError> {
         let Some(newest) = self.cursors.peek() else { return Ok(None) };
         newest.key().clone_into(&mut self.key);
         newest.value().unwrap_or_default().clone_into(&mut self.value);
@@ -197,13 +197,13 @@ impl Merge {
             }
         }
         let hides_value = values > usize::from(has_value);
-        Ok(Some(Row { key: &self.key, value: has_value.then_some(self.value.as_slice()), hides_value }))
+        Ok(Some(MergedRow { key: &self.key, value: has_value.then_some(self.value.as_slice()), hides_value }))
     }
 }
 
 /// The read position of a merge in one sorted run: the current row, and the records that were read ahead.
 #[derive(Debug, Default)]
-struct Cursor {
+struct RunCursor {
     number: u64,
     /// The offsets from the start of `pack` to the end of the run.
     rest: Range<u64>,
@@ -215,7 +215,7 @@ struct Cursor {
     value: Option<Range<usize>>,
 }
 
-impl Cursor {
+impl RunCursor {
     fn key(&self) -> &[u8] {
         self.pack.get(self.key.clone()).unwrap_or_default()
     }
@@ -225,7 +225,7 @@ impl Cursor {
     }
 
     /// Goes to the next row. Returns false at the end of the run.
-    fn advance(&mut self, read: Read<'_>, finished: &mut Vec<(u64, Range<u64>)>) -> Result<bool, StoreError> {
+    fn advance(&mut self, read: PackReader<'_>, finished: &mut Vec<(u64, Range<u64>)>) -> Result<bool, StoreError> {
         let mut at = self.value.as_ref().unwrap_or(&self.key).end;
         if at == self.pack.len() {
             let pack = self.rest.start..self.rest.start.saturating_add(at as u64);
@@ -249,7 +249,7 @@ impl Cursor {
         Ok(true)
     }
 
-    fn next_pack(&mut self, read: Read<'_>) -> Result<Vec<u8>, StoreError> {
+    fn next_pack(&mut self, read: PackReader<'_>) -> Result<Vec<u8>, StoreError> {
         let wanted = pack_key(self.number, self.rest.start);
         if self.ahead.is_empty() {
             self.ahead = read(&wanted, &pack_key(self.number, self.rest.start.saturating_add(READ_BYTES)))?.into();
@@ -260,32 +260,32 @@ impl Cursor {
 }
 
 /// The greatest cursor has the lowest key, and among equal keys the newest run.
-impl Ord for Cursor {
+impl Ord for RunCursor {
     fn cmp(&self, other: &Self) -> Ordering {
         other.key().cmp(self.key()).then(self.number.cmp(&other.number))
     }
 }
 
-impl PartialOrd for Cursor {
+impl PartialOrd for RunCursor {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Cursor {
+impl PartialEq for RunCursor {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Cursor {}
+impl Eq for RunCursor {}
 
 /// An incremental compaction, which merges the newest sorted runs into one new run and drops overwritten rows. No step
 /// changes what a reader finds, and each step removes the old records (*packs*) that it has finished. So a compaction
 /// needs little extra space, and may be abandoned at any time.
 #[derive(Debug)]
 pub(super) struct Compaction {
-    merge: Merge,
+    merge: RunMerger,
     /// The number of the new run.
     number: u64,
     /// True if no older run exists.
@@ -296,14 +296,14 @@ pub(super) struct Compaction {
 
 impl Compaction {
     /// `number` must be higher than the number of each run so far, and lower than that of each later run.
-    pub fn new(catalog: &Catalog, first: u64, number: u64, read: Read<'_>) -> Result<Self, StoreError> {
-        let merge = Merge::new(catalog, first, read)?;
+    pub fn new(catalog: &RunCatalog, first: u64, number: u64, read: PackReader<'_>) -> Result<Self, StoreError> {
+        let merge = RunMerger::new(catalog, first, read)?;
         let is_full = catalog.0.range(..first).next().is_none();
         Ok(Self { merge, number, is_full, value_bytes: 0 })
     }
 
     /// Returns the records of the next atomic batch. If that batch fails, drop the compaction.
-    pub fn step(&mut self, catalog: Catalog, read: Read<'_>) -> Result<Vec<Record>, StoreError> {
+    pub fn step(&mut self, catalog: RunCatalog, read: PackReader<'_>) -> Result<Vec<RunRecord>, StoreError> {
         let mut writer = RunWriter::new(catalog, self.number);
         let mut read_bytes = 0;
         let mut written_bytes = 0;
@@ -360,15 +360,15 @@ mod tests {
     struct Disk(Map, u64);
 
     impl Disk {
-        fn catalog(&self) -> Catalog {
-            Catalog::decode(self.0.get(CATALOG_KEY).map_or(&[], Vec::as_slice)).unwrap()
+        fn catalog(&self) -> RunCatalog {
+            RunCatalog::decode(self.0.get(CATALOG_KEY).map_or(&[], Vec::as_slice)).unwrap()
         }
 
         fn reader(&self) -> impl FnMut(&[u8], &[u8]) -> Result<Packs, StoreError> {
             |from, to| Ok(self.0.range(from.to_vec()..to.to_vec()).map(|(a, b)| (a.clone(), b.clone())).collect())
         }
 
-        fn write(&mut self, records: Vec<Record>) {
+        fn write(&mut self, records: Vec<RunRecord>) {
             self.1 += 1;
             records.into_iter().for_each(|record| change(&mut self.0, record));
         }
@@ -404,8 +404,8 @@ mod tests {
         fn rows(&self) -> Result<Map, StoreError> {
             let mut read = self.reader();
             let mut rows = Map::new();
-            let mut merge = Merge::new(&self.catalog(), 0, &mut read)?;
-            while let Some(Row { key, value, .. }) = merge.next_row(&mut read)? {
+            let mut merge = RunMerger::new(&self.catalog(), 0, &mut read)?;
+            while let Some(MergedRow { key, value, .. }) = merge.next_row(&mut read)? {
                 assert!(rows.last_key_value().is_none_or(|(last, _)| last.as_slice() < key));
                 rows.extend(value.map(|value| (key.to_vec(), value.to_vec())));
             }
@@ -413,7 +413,7 @@ mod tests {
         }
     }
 
-    fn change(map: &mut Map, (key, value): Record) {
+    fn change(map: &mut Map, (key, value): RunRecord) {
         _ = match value {
             Some(value) => map.insert(key, value),
             None => map.remove(&key),

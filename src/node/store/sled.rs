@@ -32,8 +32,8 @@ use std::time::{Duration, Instant};
 
 use sled::{Batch, Db, IVec};
 
-use super::checked::{Backend, FlatWrites, Order, bytes_of, ordered};
-use super::contract::{Changed, StoreError, Visit};
+use super::checked::{Backend, FlatWrites, ScanDirection, bytes_of, ordered};
+use super::contract::{ScanVisitor, StoreError, WriteEffect};
 use super::durable;
 use super::record::checksum_of;
 
@@ -52,7 +52,7 @@ const PART_BIT: u8 = 0x80;
 const CACHE_BYTES: u64 = 4 << 20;
 /// See [`Sled::count_use`]. The cache then exceeds its size by at most 16,384 times this size.
 const USE_BYTES: usize = 512;
-/// The tree for the writes of [`Backend::clean`]. It has one record, which means nothing.
+/// The tree for the writes of [`Backend::reclaim_space`]. It has one record, which means nothing.
 const CLEANING_TREE: &str = "cleaning";
 /// sled consolidates a page after this many writes.
 const WRITES_PER_CONSOLIDATION: usize = 10;
@@ -79,7 +79,7 @@ pub(super) struct Sled {
 
 impl Sled {
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
-        let io = |cause| StoreError::from_io(cause, Changed::Nothing);
+        let io = |cause| StoreError::from_io(cause, WriteEffect::Nothing);
         forget_unfinished_snapshots(dir).and_then(|()| take_copy(dir)).map_err(io)?;
         let deadline = Instant::now() + UNLOCK_WAIT;
         let db = loop {
@@ -135,7 +135,7 @@ impl Sled {
     /// Makes all writes durable. Returns about the size of those that were still in memory.
     fn sync(&self) -> Result<usize, StoreError> {
         let bytes = self.db.flush().map_err(sled_error)?;
-        self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
+        self.file.sync_all().map_err(|cause| StoreError::from_io(cause, WriteEffect::Unknown))?;
         Ok(bytes)
     }
 
@@ -193,7 +193,7 @@ fn take_copy(dir: &Path) -> io::Result<()> {
 }
 
 impl Backend for Sled {
-    fn clean(&mut self) -> Result<bool, StoreError> {
+    fn reclaim_space(&mut self) -> Result<bool, StoreError> {
         if !CLEANING_BYTES.contains(&self.cleaning_bytes) {
             return Ok(false);
         }
@@ -225,7 +225,7 @@ impl Backend for Sled {
             std::fs::rename(dir.join(FILE), self.dir.join(COPY_FILE))?;
             durable::sync_dir(&self.dir)
         };
-        finish().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))
+        finish().map_err(|cause| StoreError::from_io(cause, WriteEffect::Nothing))
     }
 
     fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
@@ -257,7 +257,7 @@ impl Backend for Sled {
         head.map(|head| self.join(key, &head)).transpose()
     }
 
-    fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
+    fn scan(&self, from: &[u8], to: &[u8], order: ScanDirection, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let mut uncounted = 0;
         for record in ordered(self.db.range(from..to), order) {
             let (key, head): (IVec, IVec) = record.map_err(sled_error)?;
@@ -292,14 +292,14 @@ fn is_locked(error: &io::Error) -> bool {
 
 fn sled_error(error: sled::Error) -> StoreError {
     match error {
-        sled::Error::Io(cause) => StoreError::from_io(cause, Changed::Unknown),
+        sled::Error::Io(cause) => StoreError::from_io(cause, WriteEffect::Unknown),
         error => StoreError::Damaged { what: format!("sled: {error}") },
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::rows::persist::Tree;
+    use folkmoot_core::engine::rows::persist::StoreTree;
 
     use super::*;
     use crate::store::conformance_tests::write;
@@ -313,14 +313,14 @@ mod tests {
         for round in 0..3u8 {
             write(&mut store, |batch| {
                 for key in 0..40u32 {
-                    batch.put(Tree::Checkpoints, key.to_be_bytes(), vec![round; 300_000]);
+                    batch.put(StoreTree::Checkpoints, key.to_be_bytes(), vec![round; 300_000]);
                 }
                 // The index pages are largest with long keys that have no common prefix, because sled cannot shorten
                 // such keys.
                 for key in 0..6000u32 {
                     let mut long = blake3::hash(&key.to_be_bytes()).as_bytes().to_vec();
                     long.resize(KEY_BYTES_MAX, round);
-                    batch.put(Tree::Audit, long, vec![round; 10]);
+                    batch.put(StoreTree::Audit, long, vec![round; 10]);
                 }
             });
         }
@@ -335,13 +335,16 @@ mod tests {
     fn the_file_stops_growing_when_the_data_does() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open(dir.path(), StoreKind::Sled, None).unwrap();
-        write(&mut store, |batch| (0..4_000u32).for_each(|key| batch.put(Tree::Audit, key.to_be_bytes(), [1; 200])));
+        write(&mut store, |batch| {
+            (0..4_000u32).for_each(|key| batch.put(StoreTree::Audit, key.to_be_bytes(), [1; 200]))
+        });
         let mut flush = |round: u32| {
             write(&mut store, |batch| {
                 let keys = (0..300).map(|row| (round * 300 + row) * 7 % 3_600);
-                keys.for_each(|key| batch.put(Tree::Cells, key.to_be_bytes(), [round as u8; 1_000]));
-                (0..10)
-                    .for_each(|row| batch.put(Tree::Audit, ((round + row * 37) * 11 % 4_000).to_be_bytes(), [2; 200]));
+                keys.for_each(|key| batch.put(StoreTree::Cells, key.to_be_bytes(), [round as u8; 1_000]));
+                (0..10).for_each(|row| {
+                    batch.put(StoreTree::Audit, ((round + row * 37) * 11 % 4_000).to_be_bytes(), [2; 200])
+                });
             });
             while store.compact(4 << 20).unwrap() {}
             store.file_bytes()

@@ -12,7 +12,7 @@
 //! If a store has lost its last batches completely, the checksums of its trees still match. `watermark` detects such a
 //! loss.
 
-use folkmoot_core::engine::rows::persist::Tree;
+use folkmoot_core::engine::rows::persist::StoreTree;
 
 use super::record::seal;
 
@@ -30,18 +30,18 @@ impl TreeChecksum {
         self.sum = self.sum.wrapping_add(checksum);
     }
 
-    pub fn take(&mut self, checksum: u64) {
+    pub fn subtract(&mut self, checksum: u64) {
         self.count = self.count.wrapping_sub(1);
         self.sum = self.sum.wrapping_sub(checksum);
     }
 
-    pub fn to_bytes(self, tree: Tree) -> Vec<u8> {
+    pub fn to_bytes(self, tree: StoreTree) -> Vec<u8> {
         let body = [self.count.to_le_bytes(), self.sum.to_le_bytes()].concat();
         seal(tree, KEY, &body)
     }
 
     /// `None` when the bytes are not a checksum of this tree.
-    pub fn from_bytes(tree: Tree, bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(tree: StoreTree, bytes: &[u8]) -> Option<Self> {
         let (count, sum) = super::record::unseal(tree, KEY, bytes)?.split_first_chunk()?;
         Some(Self { count: u64::from_le_bytes(*count), sum: u64::from_le_bytes(sum.try_into().ok()?) })
     }
@@ -61,7 +61,7 @@ mod tests {
         [3, u64::MAX, 9].into_iter().for_each(|sum| one.add(sum));
         [9, 5, 3, u64::MAX].into_iter().for_each(|sum| other.add(sum));
         assert_ne!(one, other);
-        other.take(5);
+        other.subtract(5);
         assert_eq!(one, other);
     }
 
@@ -69,9 +69,9 @@ mod tests {
     fn a_tree_checksum_round_trips_and_is_valid_only_for_its_tree() {
         let mut tree_checksum = TreeChecksum::default();
         tree_checksum.add(77);
-        let bytes = tree_checksum.to_bytes(Tree::Cells);
-        assert_eq!(TreeChecksum::from_bytes(Tree::Cells, &bytes), Some(tree_checksum));
-        assert_eq!(TreeChecksum::from_bytes(Tree::Meta, &bytes), None);
-        assert_eq!(TreeChecksum::from_bytes(Tree::Cells, &bytes[..23]), None);
+        let bytes = tree_checksum.to_bytes(StoreTree::Cells);
+        assert_eq!(TreeChecksum::from_bytes(StoreTree::Cells, &bytes), Some(tree_checksum));
+        assert_eq!(TreeChecksum::from_bytes(StoreTree::Meta, &bytes), None);
+        assert_eq!(TreeChecksum::from_bytes(StoreTree::Cells, &bytes[..23]), None);
     }
 }

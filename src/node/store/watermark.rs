@@ -17,7 +17,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::durable::{self, OpenPath};
+use super::durable::{self, FileIdentity};
 
 const NAME: &str = "WATERMARK";
 const LEN: usize = 16;
@@ -39,13 +39,13 @@ pub(super) fn disk_id(dir: &Path) -> u64 {
 #[derive(Debug)]
 pub(super) struct Watermark {
     file: File,
-    pub open_path: OpenPath,
+    pub open_path: FileIdentity,
 }
 
 impl Watermark {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(dir.join(NAME))?;
-        Ok(Self { open_path: OpenPath::of(&file, dir.join(NAME))?, file })
+        Ok(Self { open_path: FileIdentity::of(&file, dir.join(NAME))?, file })
     }
 
     /// The number of a batch that is durable; `None` when the file is damaged.

@@ -7,7 +7,7 @@ use folkmoot_contract::{ClusterView, ConflictFilter, Voters};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::story::{Cut, Story};
+use super::report::{ConflictReport, TestPartition};
 use crate::runtime::handle::wall_ms;
 use crate::{Builder, LinkFaults, Node, RunError};
 
@@ -26,7 +26,7 @@ pub struct TestCluster {
     nodes: Vec<Node>,
     started_ms: u64,
     /// All cuts, also those that have ended.
-    cuts: Mutex<Vec<Cut>>,
+    partitions: Mutex<Vec<TestPartition>>,
 }
 
 /// Keeps a network partition of a [`TestCluster`] in place. The partition heals when this guard is dropped, also by a
@@ -70,7 +70,7 @@ impl TestCluster {
         if !(1..=NODES_MAX).contains(&count) {
             return Err(TestClusterError::Size(count));
         }
-        let mut cluster = Self { nodes: Vec::new(), started_ms: wall_ms(), cuts: Mutex::default() };
+        let mut cluster = Self { nodes: Vec::new(), started_ms: wall_ms(), partitions: Mutex::default() };
         let mut voting = 0;
         for index in 0..count {
             let builder = Node::builder().name(format!("node-{}", index + 1)).listen("127.0.0.1:0").ephemeral(false);
@@ -109,13 +109,13 @@ impl TestCluster {
 
     /// Ends all partitions now, also those whose guards still exist.
     pub fn heal(&self) {
-        self.change_cuts(|cuts| cuts.iter_mut().for_each(Cut::end));
+        self.change_partitions(|cuts| cuts.iter_mut().for_each(TestPartition::end));
     }
 
     /// Waits until the nodes reach each other, are equal, and have checked their rules. It waits for at most 30 s, and
     /// ignores nodes that you have shut down.
     pub async fn settle(&self) -> Result<(), TestClusterError> {
-        if let Some(cut) = self.cuts.lock().iter().find(|cut| cut.until_ms.is_none()) {
+        if let Some(cut) = self.partitions.lock().iter().find(|cut| cut.until_ms.is_none()) {
             return Err(TestClusterError::Cut(cut.describe(&self.nodes)));
         }
         until(|| self.check_settled()).await
@@ -131,10 +131,11 @@ impl TestCluster {
         let listed = node.conflicts().list(&ConflictFilter::default(), usize::MAX - 1);
         let (conflicts, _) = listed.unwrap_or_else(|error| panic!("{error}"));
         if !conflicts.is_empty() {
-            let cuts = self.cuts.lock().clone();
+            let cuts = self.partitions.lock().clone();
             let deadline = Instant::now() + WAIT_MAX;
-            let story = Story { node, nodes: &self.nodes, started_ms: self.started_ms, cuts, deadline };
-            panic!("{}", story.tell(&conflicts).await);
+            let story =
+                ConflictReport { node, nodes: &self.nodes, started_ms: self.started_ms, partitions: cuts, deadline };
+            panic!("{}", story.render(&conflicts).await);
         }
     }
 
@@ -156,15 +157,15 @@ impl TestCluster {
         let mut seen = BTreeSet::new();
         assert!(groups.iter().flatten().all(|node| seen.insert(*node)), "the partition names a node twice");
         assert!(groups.len() > 1 && !groups.iter().any(Vec::is_empty), "the partition needs a node on each side");
-        let number = self.change_cuts(|cuts| {
-            cuts.push(Cut { groups, is_one_way, from_ms: wall_ms(), until_ms: None });
+        let number = self.change_partitions(|cuts| {
+            cuts.push(TestPartition { groups, is_one_way, from_ms: wall_ms(), until_ms: None });
             cuts.len() - 1
         });
         PartitionGuard { cluster: self, number }
     }
 
-    fn change_cuts<T>(&self, change: impl FnOnce(&mut Vec<Cut>) -> T) -> T {
-        let mut cuts = self.cuts.lock();
+    fn change_partitions<T>(&self, change: impl FnOnce(&mut Vec<TestPartition>) -> T) -> T {
+        let mut cuts = self.partitions.lock();
         let result = change(&mut cuts);
         let is_cut = |from, to| cuts.iter().any(|cut| cut.until_ms.is_none() && cut.drops(from, to));
         for (here, node) in self.nodes.iter().enumerate() {
@@ -182,7 +183,7 @@ impl TestCluster {
     fn running(&self) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()
-            .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check().is_err())
+            .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check_intact().is_err())
     }
 
     /// Fails until each node knows the final number of voters. With fewer voters than the cluster will have later, the
@@ -215,7 +216,7 @@ impl TestCluster {
     fn common_view(&self) -> Result<ClusterView, String> {
         let mut first: Option<ClusterView> = None;
         for node in self.running() {
-            if let Err(broken) = node.data().inner.supervisor.check() {
+            if let Err(broken) = node.data().inner.supervisor.check_intact() {
                 return Err(format!("{}: {broken}", node.name()));
             }
             let view = node.cluster().status_without_size();
@@ -246,7 +247,7 @@ impl Drop for TestCluster {
 
 impl Drop for PartitionGuard<'_> {
     fn drop(&mut self) {
-        self.cluster.change_cuts(|cuts| cuts[self.number].end());
+        self.cluster.change_partitions(|cuts| cuts[self.number].end());
     }
 }
 

@@ -1,9 +1,9 @@
 //! A cluster inside one process, for tests.
 //!
-//! `cluster` starts the nodes, cuts them, and waits for them. `story` explains a conflict.
+//! `cluster` starts the nodes, cuts them, and waits for them. `report` explains a conflict.
 
 mod cluster;
-mod story;
+mod report;
 #[cfg(test)]
 mod tests;
 

@@ -39,7 +39,7 @@ const NO_WARNING: &str = "a check of Folkmoot is passing or critical: send one o
 const ONLY_DISCOVERY: &str = "Folkmoot serves only a part of Consul's API: docs/fleet/consul.md lists it";
 
 #[derive(Clone, Copy)]
-enum Route<'a> {
+enum ConsulRoute<'a> {
     Read(Read<'a>),
     Register,
     Deregister(&'a str),
@@ -104,10 +104,10 @@ async fn serve(
     let role = if parts.method == Method::GET { Role::Read } else { Role::Write };
     Permission::Needs(role, Subject::Handler).check(&caller, &[])?;
     let path = decoded(parts.uri.path(), false).ok_or_else(|| Refusal::bad("the path is not UTF-8"))?;
-    let route = Route::of(&parts.method, &path)?;
+    let route = ConsulRoute::of(&parts.method, &path)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default())?;
     let call = Call { api, turn: RequestPermit::new(activity, &caller), caller, query };
-    if let Route::Read(read) = route {
+    if let ConsulRoute::Read(read) = route {
         return call.read(read).await;
     }
     let body = body::receive(&parts.headers, body, BODY, &api.pools.bodies).await?;
@@ -115,16 +115,16 @@ async fn serve(
     call.caller.check_current(&api.node)?;
     let instances = api.node.instances();
     match route {
-        Route::Read(_) => {}
-        Route::Register => {
+        ConsulRoute::Read(_) => {}
+        ConsulRoute::Register => {
             let (service, id, spec) = registration::parse(body.json()?)?;
             register_as(&api.node, &call.caller, (&service, &id), spec).await?;
         }
-        Route::Deregister(id) => {
+        ConsulRoute::Deregister(id) => {
             let own = call.found(instances.own(id), "service", id)?;
             instances.remove(&own.service, &own.node, id).await?;
         }
-        Route::Heartbeat(id, passes) => {
+        ConsulRoute::Heartbeat(id, passes) => {
             let passes = passes.map_or_else(|| is_passing(&body.json()?), Ok)?;
             instances.heartbeat(&call.found(instances.own_by_check(id), "check", id)?.id, Some(id), passes)?;
         }
@@ -151,7 +151,7 @@ fn is_passing(update: &BTreeMap<String, serde_json::Value>) -> Result<bool, Refu
     }
 }
 
-impl<'a> Route<'a> {
+impl<'a> ConsulRoute<'a> {
     fn of(method: &Method, path: &'a str) -> Result<Self, Refusal> {
         let path =
             path.strip_prefix("/v1/").ok_or_else(|| Refusal(StatusCode::NOT_FOUND, ONLY_DISCOVERY.to_owned()))?;

@@ -20,7 +20,7 @@ pub(super) struct Socket {
 }
 
 /// Both ends of a received datagram.
-pub(super) struct Route {
+pub(super) struct DatagramAddresses {
     pub client: SocketAddr,
     local: Option<Local>,
 }
@@ -45,19 +45,19 @@ impl Socket {
         Ok(Self { socket: UdpSocket::from_std(bound)?, control: nix::cmsg_space!(in6_pktinfo) })
     }
 
-    pub async fn receive(&mut self, bytes: &mut [u8]) -> io::Result<(usize, Route)> {
+    pub async fn receive(&mut self, bytes: &mut [u8]) -> io::Result<(usize, DatagramAddresses)> {
         let fd = self.socket.as_raw_fd();
         let control = &mut self.control;
         let receive = || -> io::Result<_> {
             let mut parts = [IoSliceMut::new(bytes)];
             let message = recvmsg::<SockaddrStorage>(fd, &mut parts, Some(&mut control[..]), MsgFlags::empty())?;
             let client = message.address.as_ref().and_then(address_of).ok_or(io::ErrorKind::InvalidData)?;
-            Ok((message.bytes, Route { client, local: message.cmsgs()?.find_map(Local::of) }))
+            Ok((message.bytes, DatagramAddresses { client, local: message.cmsgs()?.find_map(Local::of) }))
         };
         self.socket.async_io(Interest::READABLE, receive).await
     }
 
-    pub async fn reply(&self, bytes: &[u8], route: &Route) -> io::Result<usize> {
+    pub async fn reply(&self, bytes: &[u8], route: &DatagramAddresses) -> io::Result<usize> {
         let fd = self.socket.as_raw_fd();
         let client = SockaddrStorage::from(route.client);
         let local = route.local.as_ref().map(|local| match local {

@@ -67,7 +67,7 @@ pub(crate) fn run(listeners: Detached, api: Api) -> io::Result<()> {
     let workers = runtime::Builder::new_multi_thread().thread_name("api-worker").enable_all().build()?;
     // This kind of runtime can replace its thread when a write has to block.
     let mut front = runtime::Builder::new_multi_thread();
-    front.worker_threads(1).thread_name("api-front").on_thread_start(front_thread::mark);
+    front.worker_threads(1).thread_name("api-front").on_thread_start(front_thread::mark_current);
     let front = front.global_queue_interval(POLLS_BETWEEN_COMMITS).enable_all().build()?;
     let dispatch = Dispatch {
         api: Arc::new(api),

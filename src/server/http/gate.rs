@@ -59,7 +59,7 @@ pub(crate) async fn gate(
                 let turn = RequestPermit::new(activity, &caller);
                 let outcome = without_panic(pin!(operation.serve(&api, caller, turn, request))).await;
                 // The handler may have read the state that a panic left behind.
-                api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
+                api.node.data().supervisor().check_intact().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
             }
             (Ok(Caller::Anonymous(reason)), None) => Err(needs_token(reason)),
             (Ok(_), None) => Ok(route.refuse(request.method(), instance)),
@@ -98,7 +98,7 @@ pub(crate) fn admit(api: &Api, channel: Channel, request: &Request) -> Result<()
     api.hosts.check(channel, request)?;
     // The caller is not known yet, and the cause can quote data.
     let detail = "this node has stopped because of a bug, and its log says why: ask another node";
-    api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::NotReady, detail))
+    api.node.data().supervisor().check_intact().map_err(|_| Problem::new(Kind::NotReady, detail))
 }
 
 fn without_panic(

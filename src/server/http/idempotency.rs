@@ -12,8 +12,8 @@ use axum::response::Response;
 use folkmoot_contract::{IdempotencyKey, Role, WriteTicket};
 use folkmoot_fleet::repeats::{Refusal, Ticket};
 use folkmoot_node::IdempotencyError;
-use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, issue_ticket, run_once};
-use folkmoot_node::handle::{with_key, with_number};
+use folkmoot_node::data::idempotency::{IdempotentOutcome, KEY_BYTES_MAX, ReplayedAnswer, issue_ticket, run_once};
+use folkmoot_node::handle::{with_idempotency_key, with_sequence_number};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub(crate) fn is_repeatable(headers: &HeaderMap) -> bool {
 }
 
 /// Builds the answer to a repeat from the record of the first request.
-pub(crate) type ReplayFn = fn(ApiRequest, Replay) -> BoxFuture<'static, HandlerResult>;
+pub(crate) type ReplayFn = fn(ApiRequest, ReplayedAnswer) -> BoxFuture<'static, HandlerResult>;
 
 /// Says what an operation does with a key.
 #[derive(Clone, Copy)]
@@ -149,15 +149,21 @@ impl Operation {
         let head = self.head_of(&asked);
         let body = asked.received().map_or(&[][..], |received| received.bytes());
         asked.node = if asked.headers.contains_key(KEY) {
-            with_key(&asked.node, scope(&asked), &key_of(&asked.headers)?, &[head.as_bytes(), body])?
+            with_idempotency_key(&asked.node, scope(&asked), &key_of(&asked.headers)?, &[head.as_bytes(), body])?
         } else {
             let (ticket, number, nonce) = number_of(&asked.headers)?;
-            with_number(&asked.node, scope(&asked), ticket, number, &[head.as_bytes(), body, nonce.as_bytes()])?
+            with_sequence_number(
+                &asked.node,
+                scope(&asked),
+                ticket,
+                number,
+                &[head.as_bytes(), body, nonce.as_bytes()],
+            )?
         };
         let req = Arc::new(asked);
         match run_once(req.node.data(), req.durability(), (self.handler)(req.clone())).await? {
-            Once::First(response) => Ok(response),
-            Once::Repeat(first) => {
+            IdempotentOutcome::First(response) => Ok(response),
+            IdempotentOutcome::Repeat(first) => {
                 let Raw(mut response) = replay(req.clone(), first).await?;
                 response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
                 Ok(response)

@@ -15,7 +15,7 @@ use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
 use folkmoot_node::handle::with_session;
-use folkmoot_node::runtime::deadline::within;
+use folkmoot_node::runtime::deadline::lazy_timeout;
 use folkmoot_node::{Node, Receipt, SessionToken};
 use futures::future::BoxFuture;
 use hyper::upgrade::OnUpgrade;
@@ -480,7 +480,7 @@ impl Operation {
         turn: RequestPermit,
         request: Request,
     ) -> HandlerResult<Response> {
-        let outcome = within(self.time_max, pin!(self.run(api, caller, turn, request))).await;
+        let outcome = lazy_timeout(self.time_max, pin!(self.run(api, caller, turn, request))).await;
         let outcome = outcome.unwrap_or_else(|| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with \

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::http::Method;
-use folkmoot_node::monitoring::alerts::limits::{Limit, Usage};
-use folkmoot_node::runtime::deadline::within;
+use folkmoot_node::monitoring::alerts::limits::{Limit, LimitUsage};
+use folkmoot_node::runtime::deadline::lazy_timeout;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -194,9 +194,9 @@ impl PermitPool {
     }
 
     /// The use of the pool, and of each token's share.
-    pub fn usage(&self, limit: Limit) -> Vec<Usage> {
-        let share = |(token, count)| limit.at(count, self.token_max).of(format!("the token {token}"));
-        self.by_token().into_iter().map(share).chain([limit.at(self.taken(), self.max)]).collect()
+    pub fn usage(&self, limit: Limit) -> Vec<LimitUsage> {
+        let share = |(token, count)| limit.usage(count, self.token_max).with_owner(format!("the token {token}"));
+        self.by_token().into_iter().map(share).chain([limit.usage(self.taken(), self.max)]).collect()
     }
 
     /// Waits until all permits are free.
@@ -239,7 +239,7 @@ impl PermitPool {
 
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
     pub async fn enter(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let entered = within(ENTER_TIME_MAX, pin!(Arc::clone(&self.free).acquire_owned())).await;
+        let entered = lazy_timeout(ENTER_TIME_MAX, pin!(Arc::clone(&self.free).acquire_owned())).await;
         entered.and_then(Result::ok).ok_or_else(|| self.busy())
     }
 

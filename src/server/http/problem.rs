@@ -338,7 +338,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use folkmoot_node::StorageTrouble;
-    use folkmoot_node::store::{Changed, StoreError};
+    use folkmoot_node::store::{StoreError, WriteEffect};
 
     use super::*;
 
@@ -354,7 +354,7 @@ mod tests {
         let said = |error: WriteError| Problem::from(error).detail;
         // The store's error message describes a batch of disk writes. The problem must describe only the client's
         // write.
-        let error = StoreError::Full { cause: "No space left on device".into(), changed: Changed::Nothing };
+        let error = StoreError::Full { cause: "No space left on device".into(), changed: WriteEffect::Nothing };
         let trouble = StorageTrouble { is_full: true, cause: error.cause() };
         let refused = said(WriteError::Storage(trouble.clone()));
         assert!(refused.contains("nothing was written") && !refused.contains("applied"), "{refused}");

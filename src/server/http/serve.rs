@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use folkmoot_node::Node;
-use folkmoot_node::monitoring::alerts::limits::{Limit, watch_limits};
-use folkmoot_node::monitoring::alerts::use_metrics;
+use folkmoot_node::monitoring::alerts::attach_api_metrics;
+use folkmoot_node::monitoring::alerts::limits::{Limit, register_api_limits};
 use folkmoot_node::runtime::metrics::Metrics;
-use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
+use folkmoot_node::runtime::supervisor::{Supervisor, TaskLifetime};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{oneshot, watch};
 
@@ -105,12 +105,12 @@ impl Api {
             let (node, tls, sockets) = &measured;
             node.metrics().into_iter().chain(tls.expiry()).chain(sockets.metrics()).collect()
         });
-        use_metrics(&node.alerts(), &metrics);
+        attach_api_metrics(&node.alerts(), &metrics);
         // Requests hold the other permits only for a moment.
         let watches = pools.watches.clone();
         let waiting = pools.long_polls.clone();
         let open = sockets.clone();
-        watch_limits(&node.alerts(), move || {
+        register_api_limits(&node.alerts(), move || {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
         let (rates, woken) = Default::default();
@@ -198,7 +198,7 @@ fn spawn(
     serve: impl FnOnce() -> io::Result<()> + Send + 'static,
 ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
     let (end, ended) = oneshot::channel();
-    supervisor.spawn_thread(name, Ends::WhenDone, move || _ = end.send(serve()))?;
+    supervisor.spawn_thread(name, TaskLifetime::UntilDone, move || _ = end.send(serve()))?;
     Ok(ended)
 }
 

@@ -7,7 +7,7 @@ use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_node::data::conflicts::{
-    COLLECTION as NOTES, conflict_with_sources, conflicts_of, ledger_of, missing_conflict,
+    COLLECTION as NOTES, conflict_with_sources, list_conflicts_where, list_ledger_where, missing_conflict_error,
 };
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
@@ -104,7 +104,7 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
         true => !req.node.conflicts().wait_until_checked(CHECK_WAIT).await,
         false => !req.node.conflicts().wait_until_current(DETECTION_WAIT).await,
     };
-    let (items, next) = conflicts_of(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
+    let (items, next) = list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
     Ok(folkmoot_contract::Conflicts { items, next, behind })
 }
@@ -120,7 +120,7 @@ fn named(req: &ApiRequest) -> HandlerResult<Conflict> {
     match conflict_with_sources(req.node.data(), id) {
         Some((conflict, sources)) if req.caller.may_see(&sources) => Ok(conflict),
         // This error quotes the document `conflicts/<id>`.
-        None if req.caller.has_collection(NOTES) => Err(missing_conflict(req.node.data(), id).into()),
+        None if req.caller.has_collection(NOTES) => Err(missing_conflict_error(req.node.data(), id).into()),
         _ => Err(ResolveError::NotFound(id.to_owned()).into()),
     }
 }
@@ -188,7 +188,7 @@ async fn ledger(req: ApiRequest) -> HandlerResult {
     document.map_or(Ok(()), |document| req.caller.check_document(document))?;
     let wanted = |name: &str| document.map_or_else(|| req.caller.has_document(name), |document| name == document);
     let behind = !req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
-    let mut items = ledger_of(req.node.data(), wanted, req.params.integer(&BEFORE), limit + 1);
+    let mut items = list_ledger_where(req.node.data(), wanted, req.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
     Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next, behind }))

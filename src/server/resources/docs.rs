@@ -8,7 +8,7 @@ use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
-use folkmoot_node::data::read::{list_within, read_with};
+use folkmoot_node::data::read::{list_with_byte_limit, read_with};
 use folkmoot_node::data::write::decided_receipt;
 use folkmoot_node::{
     Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, ResolvedDocument, SessionToken, WriteBody,
@@ -281,7 +281,7 @@ async fn list(req: ApiRequest) -> HandlerResult {
     }
     let limit = req.params.limit();
     let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = list_within(req.node.data(), req.name(), prefix, after, limit, share.len)?;
+    let (items, next) = list_with_byte_limit(req.node.data(), req.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
     let findings = Findings { warning, ..Findings::default() };
     Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &req.clock_now(), share)))

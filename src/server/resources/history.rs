@@ -5,7 +5,7 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
-use folkmoot_node::data::past::{Moment, PastError, PastPage, selection};
+use folkmoot_node::data::past::{Moment, PastError, PastPage, parse_selection};
 use serde_json::json;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
@@ -128,7 +128,7 @@ fn first_moment(req: &ApiRequest) -> HandlerResult<Moment> {
 
 async fn changes(req: ApiRequest) -> HandlerResult<RecentChanges> {
     let from = first_moment(&req)?;
-    let selection = selection(req.params.text(&DOCUMENTS).unwrap_or("*"))?;
+    let selection = parse_selection(req.params.text(&DOCUMENTS).unwrap_or("*"))?;
     let after = req.params.text(&AFTER_CHANGE).map(last_change).transpose()?;
     req.caller.check_any(&selection.prefix)?;
     req.wait_for_others().await?;
@@ -145,14 +145,14 @@ async fn diff(req: ApiRequest) -> HandlerResult<Diff> {
     let from = first_moment(&req)?;
     let to = moment(&req, &TO)?.unwrap_or(Moment::Now);
     let after = req.params.text(&AFTER).map(str::to_owned);
-    let selection = Selection { after, ..selection(req.params.text(&DOCUMENTS).unwrap_or("*"))? };
+    let selection = Selection { after, ..parse_selection(req.params.text(&DOCUMENTS).unwrap_or("*"))? };
     req.caller.check_selection(&selection)?;
     req.wait_for_others().await?;
     Ok(req.node.history().diff(&selection, &from, &to, req.params.limit()).await?)
 }
 
 async fn restore(req: ApiRequest, request: RestoreRequest) -> HandlerResult<RestoreReport> {
-    req.caller.check_selection(&selection(&request.documents)?)?;
+    req.caller.check_selection(&parse_selection(&request.documents)?)?;
     req.wait_for_others().await?;
     // The task keeps the request's permit, so clients that hang up cannot start an unlimited number of restores.
     let restored = tokio::spawn(async move { req.node.history().restore(&request).await }).await;

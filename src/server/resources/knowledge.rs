@@ -9,9 +9,9 @@ use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use folkmoot_fleet::knowledge::{Item, Options};
 use folkmoot_fleet::messages::Recipient;
-use folkmoot_node::data::idempotency::Replay;
+use folkmoot_node::data::idempotency::ReplayedAnswer;
 use folkmoot_node::fleet::knowledge;
-use folkmoot_node::fleet::knowledge::added_knowledge;
+use folkmoot_node::fleet::knowledge::with_findings;
 use folkmoot_node::{Added, Knowledge, KnowledgeError};
 use serde_json::{Map, Value, json};
 
@@ -95,8 +95,8 @@ async fn add(req: ApiRequest) -> HandlerResult {
 }
 
 /// Answers a repeat. The record has no findings, so the answer shows the current ones.
-async fn add_again(req: ApiRequest, first: Replay) -> HandlerResult {
-    Ok(shown(&req, added_knowledge(&knowledge_of(&req), first.into()).await?))
+async fn add_again(req: ApiRequest, first: ReplayedAnswer) -> HandlerResult {
+    Ok(shown(&req, with_findings(&knowledge_of(&req), first.into()).await?))
 }
 
 fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped }: Added) -> Raw {

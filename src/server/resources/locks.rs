@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{
     FencingToken, HELD_ADVICE, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion,
 };
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_core::engine::paxos::lock::{NAME_MAX, RequestId};
 use folkmoot_fleet::runs::document_of_lock;
-use folkmoot_node::cluster::lock::{acquire_for_client, release_unseen};
+use folkmoot_node::cluster::lock::{acquire_for_client, release_undelivered};
 use folkmoot_node::{Grant, LockError};
 
 use super::waits::{WAIT, withdrawn};
@@ -83,7 +83,7 @@ async fn acquire(req: ApiRequest, LockRequest { holder, lease_ms, wait_ms, reque
     let grant = acquire_for_client(&lock, id, &holder, lease, wait, || req.client_left(), withdrawn).await?;
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || req.caller.check_current(&req.node).is_err() {
-        req.undo_if_left(release_unseen(lock, grant.token)).await?;
+        req.undo_if_left(release_undelivered(lock, grant.token)).await?;
     }
     let clock = grant.clock.to_string();
     let writes_may_be_missing = grant.writes_may_be_missing;
@@ -128,7 +128,8 @@ async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Lock> {
 async fn list(req: ApiRequest) -> HandlerResult<Locks> {
     let search = req.params.text(&SEARCH).unwrap_or_default();
     let only_plain = req.params.flag(&PLAIN);
-    let is_plain = |name: &str| name.split_once('/').is_none_or(|(first, _)| !Property::OwnDecisions.holds_for(first));
+    let is_plain =
+        |name: &str| name.split_once('/').is_none_or(|(first, _)| !CollectionProperty::OwnDecisions.holds_for(first));
     let is_visible = |name: &str| {
         name.contains(search) && (!only_plain || is_plain(name)) && req.caller.has_document(&document_of_lock(name))
     };

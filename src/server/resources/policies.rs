@@ -3,7 +3,7 @@
 //! A policy is the field `definition` of the document `policies/<name>`. So it replicates like any document.
 
 use folkmoot_contract::{NamedPolicy, Policies, PolicyPreview};
-use folkmoot_core::conflict::sample::{Sample, Tried, try_policy};
+use folkmoot_core::conflict::sample::{PolicyTestResult, SampleConflict, try_policy};
 use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::{Address, SchemaError};
 use folkmoot_core::engine::schemas::POLICIES;
@@ -112,7 +112,7 @@ struct PolicyTest {
     policy: Value,
     /// The made-up conflicts to try the policy on.
     #[schemars(with = "Vec<Map<String, Value>>")]
-    cases: Vec<Sample>,
+    cases: Vec<SampleConflict>,
 }
 
 /// The results of trying a policy on made-up conflicts.
@@ -124,5 +124,5 @@ struct PolicyTested {
     /// them, `what` is `value`, `rule` or `resolver`. `expected` is the expected result, and `came` is the actual
     /// result.
     #[schemars(with = "Vec<Map<String, Value>>")]
-    cases: Vec<Tried>,
+    cases: Vec<PolicyTestResult>,
 }

@@ -12,13 +12,13 @@ use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
 use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
-use folkmoot_fleet::tasks::working::address;
+use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
     Ended, NAME_MAX, QUEUE_DEFAULT, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_worker,
 };
-use folkmoot_fleet::workers::automatic::Contact;
+use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::{tasks, workers};
-use folkmoot_node::{Claim, DecideError, Grant, Receipt, note_worker};
+use folkmoot_node::{Claim, DecideError, Grant, Receipt, record_implicit_heartbeat};
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
@@ -250,7 +250,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
     // The voters may decide the claim after its client has disconnected, and then somebody has to give the task back.
     // The claim owns the request, whose permit limits how many run at once.
     let host = req.node.data().clone();
-    host.to_end(async move {
+    host.run_to_completion(async move {
         let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
         undo_if_left(&req, &claim).await?;
         note_contact(&req, &worker, None);
@@ -261,7 +261,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
 
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
     let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
-    note_worker(req.node.data(), Contact { worker, host, may_write });
+    record_implicit_heartbeat(req.node.data(), ImplicitHeartbeat { worker, host, may_write });
 }
 
 async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
@@ -391,7 +391,7 @@ async fn claim_next(req: ApiRequest, request: QueueClaimRequest) -> HandlerResul
     let (_connected, disconnected) = oneshot::channel::<()>();
     let stop = either(withdrawn(&req), disconnected).map(drop);
     let host = req.node.data().clone();
-    host.to_end(claim_next_unless(req, request, stop)).await
+    host.run_to_completion(claim_next_unless(req, request, stop)).await
 }
 
 async fn claim_next_unless(

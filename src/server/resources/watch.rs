@@ -15,10 +15,10 @@ use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, RESYN
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
 use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
-use folkmoot_node::data::filtered::{Interest, watch_interest};
+use folkmoot_node::data::filtered::{FilteredWatchSpec, watch_filtered};
 use folkmoot_node::data::find::{FindError, check_filter};
-use folkmoot_node::data::past::{PastChange, replay_of};
-use folkmoot_node::data::watch::watch_of;
+use folkmoot_node::data::past::{PastChange, replay_where};
+use folkmoot_node::data::watch::watch_names_where;
 use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -153,7 +153,8 @@ async fn after_replay(
     let stopping = req.api.stopping.clone();
     let caller = req.caller.clone();
     let prefix = req.params.text(&PREFIX).unwrap_or("");
-    let (changes, coverage) = replay_of(req.node.data(), move |name| caller.has_document(name), prefix, from).await?;
+    let (changes, coverage) =
+        replay_where(req.node.data(), move |name| caller.has_document(name), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
         yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
@@ -189,7 +190,7 @@ struct Subject {
     prefix: String,
     conflicts: bool,
     /// Set if the watch has a filter.
-    interest: Option<Interest>,
+    interest: Option<FilteredWatchSpec>,
 }
 
 /// Formatted events, each with its position. After an error, the stream has lost changes.
@@ -219,7 +220,7 @@ impl Subject {
     /// position.
     fn follow(&self, since: Option<Position>) -> Result<(Position, Changes), WatchError> {
         if let Some(interest) = &self.interest {
-            let (start, events) = watch_interest(self.node.data(), interest, since)?;
+            let (start, events) = watch_filtered(self.node.data(), interest, since)?;
             let collection = collection_of(&interest.prefix).to_owned();
             let events = events.map_ok(move |(position, event)| (position, of_filter(&collection, event, position)));
             return Ok((start, events.map_err(|error| error.to_string()).boxed()));
@@ -237,13 +238,13 @@ impl Subject {
         };
         let caller = self.caller.clone();
         let is_wanted = move |name: &str| caller.has_document(name);
-        let changes = watch_of(self.node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
+        let changes = watch_names_where(self.node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
         let changes = changes.filter_map(move |change| std::future::ready(format(change).map(Ok)));
         Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
     }
 }
 
-fn interest(req: &ApiRequest, prefix: &str, filter: &str) -> Result<Interest, Problem> {
+fn interest(req: &ApiRequest, prefix: &str, filter: &str) -> Result<FilteredWatchSpec, Problem> {
     let refuse = |detail: &str| Err(Problem::new(Kind::BadParameter, detail).with("parameter", WHERE.name));
     if req.params.text(&FROM).or(req.params.text(&LIVE_SINCE)).is_some() {
         return refuse(
@@ -257,16 +258,20 @@ fn interest(req: &ApiRequest, prefix: &str, filter: &str) -> Result<Interest, Pr
 }
 
 /// The documents under `prefix` that match `filter`, and that the caller may read.
-pub(crate) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<Interest, Problem> {
+pub(crate) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<FilteredWatchSpec, Problem> {
     let filter = Filter::parse(filter).map_err(|error| FindError::Query { part: WHERE.name, error })?;
     let caller = caller.clone();
     let reader = format!("{:?}", caller.token().map(|token| (&token.id, token.role, &token.collections)));
-    Ok(Interest { reader, may_read: Arc::new(move |name| caller.has_document(name)), ..Interest::new(prefix, filter)? })
+    Ok(FilteredWatchSpec {
+        reader,
+        may_read: Arc::new(move |name| caller.has_document(name)),
+        ..FilteredWatchSpec::new(prefix, filter)?
+    })
 }
 
 /// Refuses a filter that names an unknown field. The error lists the fields of the documents, so only a caller with
 /// access to all of them gets this check.
-pub(crate) async fn check_typos(node: &Node, caller: &Caller, interest: &Interest) -> Result<(), Problem> {
+pub(crate) async fn check_typos(node: &Node, caller: &Caller, interest: &FilteredWatchSpec) -> Result<(), Problem> {
     if caller.check_all(&interest.prefix).is_err() {
         return Ok(());
     }

@@ -9,8 +9,8 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults};
 use folkmoot_core::document::Address;
-use folkmoot_node::data::idempotency::Replay;
-use folkmoot_node::data::write::{SharedOutcomes, WriteOutcome, replayed_ids, write_each};
+use folkmoot_node::data::idempotency::ReplayedAnswer;
+use folkmoot_node::data::write::{MultiWriteOutcomes, WriteOutcome, replayed_ids, write_each};
 use folkmoot_node::{DocumentWrite, SessionToken, WriteBody, WriteError, WriteId};
 
 use super::batch;
@@ -53,8 +53,8 @@ async fn write(req: ApiRequest) -> HandlerResult {
     let started = Instant::now();
     let (parts, writes) = parse(&req, req.received()?.bytes());
     // The request itself has taken the turn of the first write.
-    let take_turn = || req.caller.token().is_none_or(|token| req.api.rates.admit(token).is_ok());
-    let outcomes = write_each(req.node.data(), writes, req.durability(), take_turn).await?;
+    let admit_next = || req.caller.token().is_none_or(|token| req.api.rates.admit(token).is_ok());
+    let outcomes = write_each(req.node.data(), writes, req.durability(), admit_next).await?;
     Ok(answer(&req, &parts, outcomes, started))
 }
 
@@ -117,8 +117,8 @@ impl Part<'_> {
     }
 }
 
-fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: SharedOutcomes, started: Instant) -> Raw {
-    let SharedOutcomes { each, token } = outcomes;
+fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteOutcomes, started: Instant) -> Raw {
+    let MultiWriteOutcomes { each, token } = outcomes;
     let took = started.elapsed();
     let mut shows_state = false;
     let result_of = |(outcome, part): (WriteOutcome, &Option<Part<'_>>)| {
@@ -153,7 +153,7 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: SharedOutco
 }
 
 /// The record lists only the applied writes. To the client, the others look as if the node had not tried them.
-fn replay(req: &ParsedRequest, first: &Replay) -> HandlerResult {
+fn replay(req: &ParsedRequest, first: &ReplayedAnswer) -> HandlerResult {
     let Some(ids) = replayed_ids(first) else {
         let detail = "this node has stopped during the first attempt of this request, and may have applied some of its \
                       writes. Read the documents before you repeat a write";

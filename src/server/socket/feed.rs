@@ -11,8 +11,8 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::messages::Inbox;
-use folkmoot_node::data::filtered::{Interest, watch_interest};
-use folkmoot_node::data::watch::{conflict_notes, watch_any, watch_conflicts};
+use folkmoot_node::data::filtered::{FilteredWatchSpec, watch_filtered};
+use folkmoot_node::data::watch::{conflict_notes, watch_change_signal, watch_conflicts};
 use folkmoot_node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -45,7 +45,7 @@ const UNSYNCED: &str = "new-";
 pub(super) type Events = BoxStream<'static, Result<SubscriptionEvent, Problem>>;
 
 pub(super) enum Feed {
-    Docs(Interest),
+    Docs(FilteredWatchSpec),
     Watch(Watch),
     Changes { prefix: String },
     Conflicts { prefix: String },
@@ -140,8 +140,8 @@ fn parse(position: &str) -> Result<Position, WatchError> {
     position.parse().map_err(|_| WatchError::Forgotten)
 }
 
-fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String, Events), Problem> {
-    let (start, events) = watch_interest(node.data(), interest, since.map(parse).transpose()?)?;
+fn docs(node: &Node, interest: &FilteredWatchSpec, since: Option<&str>) -> Result<(String, Events), Problem> {
+    let (start, events) = watch_filtered(node.data(), interest, since.map(parse).transpose()?)?;
     let collection = collection_of(&interest.prefix).to_owned();
     let convert = move |(position, event): (Position, FilterEvent)| {
         let collection = collection.clone();
@@ -167,7 +167,7 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
 /// There is only one position. A resume begins with `changed`, because a document may have changed meanwhile.
 fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Result<(String, Events), Problem> {
     let position = || "now".to_owned();
-    let changes = watch_any(node.data(), prefix, move |name| caller.has_document(name))?;
+    let changes = watch_change_signal(node.data(), prefix, move |name| caller.has_document(name))?;
     let is_new = since.is_none();
     let events = async_stream::stream! {
         yield match is_new {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use folkmoot_contract::{SocketSummary, SocketToken};
 use folkmoot_node::Metric;
-use folkmoot_node::monitoring::alerts::limits::{Limit, Usage};
+use folkmoot_node::monitoring::alerts::limits::{Limit, LimitUsage};
 use folkmoot_node::runtime::metrics::{counter, gauge, labelled};
 use folkmoot_node::runtime::ring::WATCHES_MAX;
 use parking_lot::Mutex;
@@ -109,7 +109,7 @@ impl Sockets {
         }
     }
 
-    pub fn usage(&self) -> Vec<Usage> {
+    pub fn usage(&self) -> Vec<LimitUsage> {
         let subscriptions = self.subscriptions.usage(Limit::Subscriptions);
         [self.connections.usage(Limit::Sockets), subscriptions, self.watches.usage(Limit::SubscribedWatches)].concat()
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use folkmoot_contract::{DocumentDeleted, DocumentPut, Replay, Subscribe, SubscriptionEvent, Time};
 use folkmoot_core::document::Address;
-use folkmoot_node::data::past::{PastChange, PastError, replay_of};
-use folkmoot_node::data::watch::watch_of;
+use folkmoot_node::data::past::{PastChange, PastError, replay_where};
+use folkmoot_node::data::watch::watch_names_where;
 use folkmoot_node::{Change, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
 use futures::StreamExt;
 
@@ -52,7 +52,7 @@ impl Watch {
     fn live(&self, node: Node, caller: Caller, start: Position) -> Result<Events, Problem> {
         let reader = caller.clone();
         let is_wanted = move |name: &str| reader.has_document(name);
-        let mut changes = watch_of(node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
+        let mut changes = watch_names_where(node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
         let events = async_stream::stream! {
             yield Ok(SubscriptionEvent::synced(start.to_string()));
             loop {
@@ -80,7 +80,7 @@ impl Watch {
         let events = async_stream::try_stream! {
                    // A replay reads the disk, so it has the lower limit of `/v1/watch`.
                    let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
-                   let (changes, coverage) = replay_of(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
+                   let (changes, coverage) = replay_where(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
                    let first = coverage.at;
                    let skipped = start.sent.unwrap_or(0);
                    let position = |time: Time, sent| {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, Dot, HybridTime, Incarnation, ReplicaId, ReplicaTable, Slot};
-use folkmoot_core::document::batch::{Batch, FullIds, OpRef, OwnSlots, chain};
-use folkmoot_core::engine::keys::{Ed25519, Keys};
-use folkmoot_core::engine::message::{Founding, Hello, Message, Round};
+use folkmoot_core::document::batch::{Batch, FullIds, OpRef, OwnSlots, chain_hash};
+use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
+use folkmoot_core::engine::message::{BaseRound, FoundingReadiness, Hello, Message};
 use folkmoot_core::engine::paxos::StoreId;
 use folkmoot_node::net;
 use folkmoot_node::secret::Secret;
@@ -35,13 +35,13 @@ async fn tell_of_starts(cluster: &Cluster, starts: u32) {
     send(Message::Hello(Hello {
         replica: id(starts),
         cluster: Some(ClusterId(cluster_id.to_be_bytes())),
-        founding: Founding::Never,
+        founding: FoundingReadiness::Never,
         name: "old".into(),
         software: String::new(),
         store: StoreId([5; 16]),
         evidence: None,
     }));
-    send(Message::Base(Round::default()));
+    send(Message::Base(BaseRound::default()));
     send(Message::Announce((0..starts).map(|start| (Slot(start), id(start))).collect()));
     let mut table = ReplicaTable::default();
     let before = node.http.metric("folkmoot_replicas").await;
@@ -51,7 +51,7 @@ async fn tell_of_starts(cluster: &Cluster, starts: u32) {
         let at = HybridTime::from_ms(1_700_000_000_000 + u64::from(start));
         let ops = [OpRef { document: "starts/last", key: b"\x05state\x0f", value: None, at, supersedes }];
         let batch = Batch { replica, first: 1, count: 1, signature: [0; 64], ops: &[] };
-        let head = chain(&[0; 32], &id(start), 1, 1, &batch.encode_ops(&ops, FullIds { replica_table: &table }));
+        let head = chain_hash(&[0; 32], &id(start), 1, 1, &batch.encode_ops(&ops, FullIds { replica_table: &table }));
         let ops = batch.encode_ops(&ops, OwnSlots);
         send(Message::Batch { batch: Batch { signature: keys.sign(&head), ops: &ops, ..batch }, prompt: false });
         tokio::task::yield_now().await;

@@ -11,12 +11,12 @@ use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use folkmoot_core::document::codec::decode_serde;
-use folkmoot_core::engine::Loader;
+use folkmoot_core::engine::StoreLoader;
 use folkmoot_core::engine::hooks::Hooks;
-use folkmoot_core::engine::paxos::Guard;
+use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_core::engine::paxos::acceptor::RegisterRecord;
-use folkmoot_core::engine::rows::persist::Tree;
-use folkmoot_node::store::{self, Log, StoreKind};
+use folkmoot_core::engine::rows::persist::StoreTree;
+use folkmoot_node::store::{self, LogWriter, StoreKind};
 use serde_json::{Value, json};
 
 use super::fixtures;
@@ -102,21 +102,24 @@ fn recorded_votes_name_the_holders_of_locks() {
         let dir = tempfile::tempdir().unwrap();
         unpack(&folder, "sled", dir.path());
         let data_dir = dir.path().join("ash");
-        let mut loader = Loader::default();
+        let mut loader = StoreLoader::default();
         let store = store::open(&data_dir, StoreKind::Sled, None).unwrap();
-        for tree in Tree::LOADED {
-            store.scan(tree, &mut |key, row| loader.row(tree, key, row).map(ControlFlow::Continue).unwrap()).unwrap();
+        for tree in StoreTree::LOADED {
+            store
+                .scan(tree, &mut |key, row| loader.load_row(tree, key, row).map(ControlFlow::Continue).unwrap())
+                .unwrap();
         }
-        let log = Log::open(&data_dir, None).unwrap();
-        let mut replay = loader.replay(Hooks::default()).unwrap();
+        let log = LogWriter::open(&data_dir, None).unwrap();
+        let mut replay = loader.into_replay(Hooks::default()).unwrap();
         let cipher = log.dir().cipher();
-        let durable =
-            log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map(Ok).unwrap());
+        let durable = log.recover(replay.first_needed_file(), |first, bytes| {
+            replay.apply_file_with(first, bytes, cipher).map(Ok).unwrap()
+        });
         let rows = replay.finish(durable.unwrap()).unwrap().ballots;
         let read = |name: &str| {
             let (_, row) = rows.iter().find(|(key, _)| key.ends_with(name.as_bytes())).unwrap();
             let accepted = decode_serde::<RegisterRecord>(row).unwrap().accepted.unwrap();
-            Guard::decode(Some(&accepted.value[..])).unwrap().lock
+            DocumentRegister::decode(Some(&accepted.value[..])).unwrap().lock
         };
         // From 0.4 on, a renewal stores the holder's writes, and a takeover notes that some may be missing.
         let has_handovers = !folder.ends_with("0.2") && !folder.ends_with("0.3");

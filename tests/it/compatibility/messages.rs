@@ -5,17 +5,18 @@ use std::fs;
 use std::path::Path;
 
 use folkmoot_core::clock::{Clock, ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
-use folkmoot_core::document::batch::{Batch, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
-use folkmoot_core::document::codec::{DecodeError, FORMAT_VERSION, Writer, decode_serde};
+use folkmoot_core::document::batch::{Batch, OpRef, OpWriter, OwnSlots, PeerSlots, chain_hash};
+use folkmoot_core::document::codec::{ByteWriter, DecodeError, FORMAT_VERSION, decode_serde};
 use folkmoot_core::document::{CellRef, EntryRef};
 use folkmoot_core::engine::iblt;
-use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
-    AskedClock, Beat, ClockEntry, ClockReport, Compared, Digests, Founding, Goal, Hello, HostMetrics, MemberAttributes,
-    Message, Mode, Overview, Piece, Pulse, Refusal, Round, Timestamps,
+    BaseRound, ClockEntry, ClockReport, ComparedSet, Digests, FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello,
+    HostMetrics, LinkRefusal, MemberAttributes, Message, Overview, PieceHeader, RequestClock, SyncGoal, SyncMode,
+    Timestamps,
 };
-use folkmoot_core::engine::paxos::{BallotMessage, DurabilityEvidence, Freed, StoreId};
+use folkmoot_core::engine::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
 use serde_json::json;
 
 use super::fixtures;
@@ -68,10 +69,10 @@ fn every_kind_of_message_has_a_sample() {
     let kinds = (0..=u8::MAX).filter(|kind| Message::kind(&[FORMAT_VERSION, *kind]) != "noise");
     assert_eq!(BTreeSet::from_iter(encoded.iter().map(|bytes| bytes[1])), kinds.collect());
     let ballots = BTreeSet::from_iter(encoded.iter().filter(|bytes| Message::is_ballot(bytes)).map(|bytes| bytes[2]));
-    let next = decode_serde::<BallotMessage>(&[ballots.len() as u8]).unwrap_err().to_string();
+    let next = decode_serde::<ConsensusMessage>(&[ballots.len() as u8]).unwrap_err().to_string();
     assert!(next.contains("variant index"), "a kind of ballot has no sample: {next}");
     let refusals = samples().iter().filter(|sample| matches!(sample, Message::Refuse(_))).count();
-    let next = decode_serde::<Refusal>(&[refusals as u8]).map_err(|error| error.to_string());
+    let next = decode_serde::<LinkRefusal>(&[refusals as u8]).map_err(|error| error.to_string());
     assert!(next.as_ref().is_err_and(|it| it.contains("variant index")), "a refusal has no sample: {next:?}");
 }
 
@@ -83,37 +84,42 @@ fn the_error_names_an_unknown_version() {
 fn samples() -> Vec<Message<'static>> {
     let replica = ReplicaId { node: NodeId([3; 32]), incarnation: Incarnation([4; 16]) };
     let digests = Digests { clock: 1, state: u128::MAX };
-    let request = |goal| Message::SyncRequest { session: 8, goal, clock: AskedClock::default() };
+    let request = |goal| Message::SyncRequest { session: 8, goal, clock: RequestClock::default() };
     let others = [
         Message::Hello(Hello {
             replica,
             cluster: None,
-            founding: Founding::Waits,
+            founding: FoundingReadiness::Waits,
             name: "w".into(),
             software: "x".into(),
             store: StoreId([3; 16]),
             evidence: Some(DurabilityEvidence { store: StoreId([4; 16]), incarnation: replica.incarnation, seq: 7 }),
         }),
-        Message::Refuse(Refusal::OtherCluster { ours: ClusterId([1; 16]) }),
+        Message::Refuse(LinkRefusal::OtherCluster { ours: ClusterId([1; 16]) }),
         Message::Announce(vec![(Slot(0), replica), (Slot(70_000), replica)]),
-        Message::Base(Round { number: 3, digest: u128::MAX, rows: vec![([1; 5], 7)], resting: vec![0, 9] }),
+        Message::Base(BaseRound {
+            number: 3,
+            digest: u128::MAX,
+            rows: vec![([1; 5], 7)],
+            floor_and_freed_digests: vec![0, 9],
+        }),
         Message::Part { last: true, body: b"rows" },
         Message::Batch { batch: batch(&replica), prompt: true },
         Message::Report(vec![(Slot(0), 5)]),
         Message::SyncRequest {
             session: 8,
-            goal: Goal::Repair([3, 4095].into_iter().collect()),
-            clock: AskedClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
+            goal: SyncGoal::Repair([3, 4095].into_iter().collect()),
+            clock: RequestClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
         },
         Message::SyncStart {
             session: 8,
-            mode: Mode::Compare,
+            mode: SyncMode::Compare,
             clock: vec![ClockEntry { slot: Slot(0), seq: 2, head_seq: 2, head: [1; 32] }],
             floor: Clock::from_iter([(Slot(1), 1)]),
             latest: HybridTime(9),
         },
         Message::ClockReport(ClockReport {
-            asks: true,
+            wants_reply: true,
             at: HybridTime(9),
             final_until: HybridTime(7),
             clock: [(Slot(1), 1)].into_iter().collect(),
@@ -129,17 +135,17 @@ fn samples() -> Vec<Message<'static>> {
         Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),
         Message::Reach([replica.node, NodeId([5; 32])].into()),
         Message::Copies { copies: 39, clock: Clock::from_iter([(Slot(1), 5)]) },
-        Message::Freed(Freed { since: 3, clock: Clock::from_iter([(Slot(1), 5)]) }),
+        Message::Freed(FreedClock { since: 3, clock: Clock::from_iter([(Slot(1), 5)]) }),
         Message::SyncChunk { session: 8, index: 3, left_bytes: 70_000, body: cells().leak() },
         Message::SyncAck { session: 8, next: 4 },
         Message::SyncCancel { session: 8 },
         Message::SyncGone { session: 8 },
-        Message::SyncSymbols { session: 8, of: Compared::Kept, start: 0, items: 900, body: symbols().leak() },
+        Message::SyncSymbols { session: 8, of: ComparedSet::Kept, start: 0, items: 900, body: symbols().leak() },
         Message::SyncMore { session: 8, have: 12 },
-        Message::SyncFound { session: 8, of: Compared::Kept, whole: false, wanted: vec![1, u64::MAX] },
+        Message::SyncFound { session: 8, of: ComparedSet::Kept, whole: false, wanted: vec![1, u64::MAX] },
         Message::Check {
             session: 8,
-            clock: AskedClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
+            clock: RequestClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
         },
         Message::ShardDigests {
             session: 8,
@@ -148,17 +154,17 @@ fn samples() -> Vec<Message<'static>> {
             touched: [0, 9].into_iter().collect(),
             shard_digests: (0..4094).map(|n| if n % 1_000 == 1 { n } else { 0 }).collect(),
         },
-        Message::Refuse(Refusal::NameTaken { name: "w".into(), by: replica.node }),
+        Message::Refuse(LinkRefusal::NameTaken { name: "w".into(), by: replica.node }),
         Message::Batch { batch: batch(&replica), prompt: false },
         Message::Archive(&[9, 1, 8]),
-        request(Goal::CatchUp { kept_until: None }),
-        request(Goal::CatchUp { kept_until: Some(CellName { document: "vms/1".into(), key: KEY.into() }) }),
-        request(Goal::Resume { chunk: 5 }),
+        request(SyncGoal::CatchUp { kept_until: None }),
+        request(SyncGoal::CatchUp { kept_until: Some(CellName { document: "vms/1".into(), key: KEY.into() }) }),
+        request(SyncGoal::Resume { chunk: 5 }),
         Message::SyncPiece {
             session: 8,
             index: 4,
             left_bytes: 900,
-            piece: Piece { cell: 7, offset: 300, is_last: true },
+            piece: PieceHeader { cell: 7, offset: 300, is_last: true },
             body: &[9, 1, 8],
         },
         Message::SyncSkip { session: 8, cell: 7, have: 300 },
@@ -172,7 +178,7 @@ fn samples() -> Vec<Message<'static>> {
             has_data: true,
             times: Timestamps::default(),
             attributes: MemberAttributes::default(),
-            pulse: Pulse { beat: Beat::Answer, cannot_write: true, votes: 300 },
+            status: HeartbeatStatus { kind: HeartbeatKind::Answer, cannot_write: true, votes: 300 },
         },
         Message::Overview(Overview { unwritable: [replica.node].into(), ..Overview::default() }),
         Message::Suspicion([replica.node].into()),
@@ -185,15 +191,16 @@ fn samples() -> Vec<Message<'static>> {
             has_data: true,
             times: Timestamps { sent_ms: 900, echo_ms: 4 },
             attributes: MemberAttributes { abstains: true, ..MemberAttributes::default() },
-            pulse: Pulse { beat: Beat::Steady, cannot_write: false, votes: 0 },
+            status: HeartbeatStatus { kind: HeartbeatKind::Steady, cannot_write: false, votes: 0 },
         },
     ];
-    let survey = BallotMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
-    let of_protocol_3 = [Message::Ballot(survey), Message::Refuse(Refusal::Forgotten)];
+    let survey =
+        ConsensusMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
+    let of_protocol_3 = [Message::Ballot(survey), Message::Refuse(LinkRefusal::Forgotten)];
     ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).chain(of_protocol_3).collect()
 }
 
-fn ballots(replica: &ReplicaId) -> Vec<BallotMessage> {
+fn ballots(replica: &ReplicaId) -> Vec<ConsensusMessage> {
     let store = StoreId([5; 16]);
     let [ballot, later] = [6, 300].map(|round| json!({ "round": round, "by": replica }));
     let accepted = json!({ "ballot": ballot, "value": [1, 2] });
@@ -232,7 +239,7 @@ fn batch(replica: &ReplicaId) -> Batch<'static> {
         writer.push(seq, &OpRef { document: "vms/1", key: KEY, value, at: HybridTime(seq << 16), supersedes });
     }
     let ops = writer.into_bytes().leak();
-    let signature = Ed25519::from_seed(&[1; 32]).sign(&chain(&[2; 32], replica, 9, 2, ops));
+    let signature = Ed25519::from_seed(&[1; 32]).sign(&chain_hash(&[2; 32], replica, 9, 2, ops));
     Batch { replica: Slot(1), first: 9, count: 2, signature, ops }
 }
 
@@ -249,7 +256,7 @@ fn cells() -> Vec<u8> {
 }
 
 fn symbols() -> Vec<u8> {
-    let mut writer = Writer::new();
+    let mut writer = ByteWriter::new();
     iblt::write_symbols(&mut writer, &iblt::Encoder::new(1..=900).block(4), 0, 900);
     writer.bytes
 }

@@ -1,16 +1,20 @@
 //! Nodes meet other versions of the protocol. A bare transport plays the other version.
 
-use folkmoot_node::net::{self, Protocols};
+use folkmoot_node::net::{self, ProtocolRange};
 use folkmoot_node::secret::Secret;
 use serde_json::json;
 
 use crate::harness::{Cluster, eventually};
 
-const FUTURE: Protocols = Protocols { oldest: 90, newest: 91 };
+const FUTURE: ProtocolRange = ProtocolRange { oldest: 90, newest: 91 };
 const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 3 to 4: upgrade \
                        Folkmoot on this host";
 
-async fn transport(key: [u8; 32], protocols: Protocols, seeds: Vec<String>) -> (net::Handle, net::Events) {
+async fn transport(
+    key: [u8; 32],
+    protocols: ProtocolRange,
+    seeds: Vec<String>,
+) -> (net::TransportHandle, net::EventReceiver) {
     let started = net::start(net::Config { seeds, protocols, ..net::Config::loopback(Secret::new(&key)) }).unwrap();
     eventually("an address", async || started.0.listen_addresses(), |all| !all.is_empty()).await;
     started
@@ -23,8 +27,9 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
         for (oldest, newest, common) in
             [(1, 3, Some(3)), (2, 5, Some(3)), (3, 4, Some(3)), (2, 2, Some(2)), (4, 5, None)]
         {
-            let (old, _events) = transport([first; 32], Protocols { oldest: 1, newest: 3 }, Vec::new()).await;
-            let (new, _events) = transport([second; 32], Protocols { oldest, newest }, old.listen_addresses()).await;
+            let (old, _events) = transport([first; 32], ProtocolRange { oldest: 1, newest: 3 }, Vec::new()).await;
+            let (new, _events) =
+                transport([second; 32], ProtocolRange { oldest, newest }, old.listen_addresses()).await;
             for (side, advice) in [(&old, "on this host"), (&new, "on that host")] {
                 let is_right = |peer: &net::PeerInfo| match common {
                     Some(_) => peer.state == net::PeerState::Linked && peer.protocol == common,
@@ -39,8 +44,8 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
 
 #[tokio::test]
 async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
-    for (theirs, expected) in [(Protocols { oldest: 2, newest: 3 }, 3), (Protocols::SUPPORTED, 4)] {
-        let (ours, our_events) = transport([1; 32], Protocols::SUPPORTED, Vec::new()).await;
+    for (theirs, expected) in [(ProtocolRange { oldest: 2, newest: 3 }, 3), (ProtocolRange::SUPPORTED, 4)] {
+        let (ours, our_events) = transport([1; 32], ProtocolRange::SUPPORTED, Vec::new()).await;
         let (_other, their_events) = transport([2; 32], theirs, ours.listen_addresses()).await;
         for events in &mut [our_events, their_events] {
             let protocol = loop {
@@ -58,7 +63,7 @@ async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
 async fn version_0_3_is_refused_and_both_ends_say_which_host_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let seeds = vec![cluster[0].address().to_owned()];
-    let (old, _events) = transport([1; 32], Protocols { oldest: 1, newest: 2 }, seeds).await;
+    let (old, _events) = transport([1; 32], ProtocolRange { oldest: 1, newest: 2 }, seeds).await;
     eventually("the refusal", async || old.incompatible_peers(), |peers| !peers.is_empty()).await;
     let told = old.incompatible_peers();
     assert!(told[0].1.to_string().ends_with("upgrade Folkmoot on this host"), "{told:?}");

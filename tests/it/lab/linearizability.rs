@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use folkmoot_client::Client;
 use folkmoot_contract::LockRequest;
-use folkmoot_lab::chaos::history::{Answer, Record, Recorder, Request};
+use folkmoot_lab::chaos::history::{Answer, Record, RecordedRequest, Recorder};
 use folkmoot_sim::decisions::FIELD;
 use serde_json::json;
 use tokio::time::Instant;
@@ -58,7 +58,7 @@ async fn a_history_with_local_reads_is_rejected() {
     cluster[0].http.put(NAME, json!({})).await.ok();
     let recorder = Recorder::new(Instant::now());
     let nodes = [0, 2].map(|n| Client::new(&cluster[n].http.base).unwrap());
-    let send = async |node: &Client, request: Request| {
+    let send = async |node: &Client, request: RecordedRequest| {
         eventually("an answer", async || recorder.send(node, NAME, request.clone()).await, Result::is_ok).await;
     };
     let [majority, minority] = &nodes;
@@ -73,7 +73,8 @@ async fn a_history_with_local_reads_is_rejected() {
 
     let mut history = parse(&recorder.lines());
     assert_eq!(illegal(&history), [NAME], "{history:#?}");
-    history.retain(|record| !matches!(&record.request, Request::Read { consistency } if consistency == "local"));
+    history
+        .retain(|record| !matches!(&record.request, RecordedRequest::Read { consistency } if consistency == "local"));
     assert_eq!(illegal(&history), [""; 0], "{history:#?}");
 }
 
@@ -96,15 +97,17 @@ fn a_write_with_an_unknown_outcome_takes_effect_once_at_any_later_time_or_never(
 #[test]
 fn a_lock_passes_only_after_its_release_or_its_lease_and_with_a_higher_token() {
     let acquire = |holder: &str| {
-        Request::Acquire(LockRequest { holder: holder.into(), lease_ms: 100, wait_ms: 0, request: None })
+        RecordedRequest::Acquire(LockRequest { holder: holder.into(), lease_ms: 100, wait_ms: 0, request: None })
     };
     let granted = |token, expires_in_ms| Answer::Granted { token, expires_in_ms };
-    let sees =
-        |token, holder: Option<&str>| (Request::ReadLock, Answer::Lock { token, holder: holder.map(String::from) });
+    let sees = |token, holder: Option<&str>| {
+        (RecordedRequest::ReadLock, Answer::Lock { token, holder: holder.map(String::from) })
+    };
     let [long, short] = &[100, 1].map(|ms| (acquire("ada"), granted(1, ms)));
     let next = &(acquire("bob"), granted(2, 100));
-    let renewal = &(Request::Renew { token: 1 }, granted(1, 100));
-    let [release, lost_release] = &[Answer::Released, unknown()].map(|answer| (Request::Release { token: 1 }, answer));
+    let renewal = &(RecordedRequest::Renew { token: 1 }, granted(1, 100));
+    let [release, lost_release] =
+        &[Answer::Released, unknown()].map(|answer| (RecordedRequest::Release { token: 1 }, answer));
     assert!(is_legal(&[short, next]));
     assert!(is_legal(&[long, release, next]));
     assert!(is_legal(&[long, lost_release, &sees(1, Some("ada")), next]));
@@ -114,7 +117,7 @@ fn a_lock_passes_only_after_its_release_or_its_lease_and_with_a_higher_token() {
     assert!(!is_legal(&[short, next, renewal]));
     assert!(!is_legal(&[long, release, renewal]));
     assert!(!is_legal(&[long, release, &(acquire("bob"), granted(1, 100))]));
-    assert!(!is_legal(&[long, &(Request::Renew { token: 1 }, Answer::NotHolder)]));
+    assert!(!is_legal(&[long, &(RecordedRequest::Renew { token: 1 }, Answer::NotHolder)]));
     assert!(!is_legal(&[long, &(acquire("bob"), unknown()), &sees(2, Some("bob"))]));
     assert!(!is_legal(&[short, &sees(2, Some("bob"))]));
     assert!(!is_legal(&[short, &sees(1, None)]));
@@ -122,19 +125,19 @@ fn a_lock_passes_only_after_its_release_or_its_lease_and_with_a_higher_token() {
 }
 
 /// The requests come one after another, every 10 ms.
-fn is_legal(steps: &[&(Request, Answer)]) -> bool {
+fn is_legal(steps: &[&(RecordedRequest, Answer)]) -> bool {
     let records = steps.iter().copied().cloned().zip((0..).step_by(10_000)).map(|((request, answer), call_us)| {
         Record { object: String::new(), call_us, return_us: call_us + 1, request, answer }
     });
     illegal(&Vec::from_iter(records)).is_empty()
 }
 
-fn write(value: &str, test: Option<&str>) -> Request {
-    Request::Write { value: value.to_owned(), test: test.map(str::to_owned) }
+fn write(value: &str, test: Option<&str>) -> RecordedRequest {
+    RecordedRequest::Write { value: value.to_owned(), test: test.map(str::to_owned) }
 }
 
-fn read(consistency: &str) -> Request {
-    Request::Read { consistency: consistency.to_owned() }
+fn read(consistency: &str) -> RecordedRequest {
+    RecordedRequest::Read { consistency: consistency.to_owned() }
 }
 
 fn unknown() -> Answer {

@@ -366,7 +366,7 @@ fn a_planted_violation_is_seen() {
         ("node/data/read.rs", "use crate::*;"),
         ("node/data/read.rs", "use super::super::fleet::tasks;"),
         ("node/data/mod.rs", "use super::Tasks;"),
-        ("node/data/find/walk.rs", "use super::super::super::Alerts;"),
+        ("node/data/find/scan.rs", "use super::super::super::Alerts;"),
         ("node/fleet/tasks.rs", "\nimpl Node { fn tasks(&self) {} }"),
         ("node/fleet/tasks.rs", "\nimpl DataNode { fn tasks(&self) {} }"),
         ("node/cluster/lock.rs", "\nimpl Host for Runtime {}"),
@@ -400,7 +400,7 @@ fn a_planted_violation_is_seen() {
         ("core/engine/state/join.rs", "use super::conflicts::NewSibling;\nuse crate::engine::{Config, rows};"),
         ("fleet/queue.rs", "async fn claim() {}"),
         ("node/fleet/tasks.rs", "use crate::{Broken, Lock, Receipt};\nimpl Tasks {}"),
-        ("node/data/find/walk.rs", "use super::super::read::page;"),
+        ("node/data/find/scan.rs", "use super::super::read::page;"),
         ("node/data/read.rs", "#[cfg(test)]\nmod tests {\n    use crate::Node;\n}"),
     ] {
         assert!(!seen(path, text), "wrongly seen in {path}: {text}");

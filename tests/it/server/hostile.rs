@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
-use folkmoot_core::engine::message::{Founding, Hello, Message};
+use folkmoot_core::engine::message::{FoundingReadiness, Hello, Message};
 use folkmoot_core::engine::paxos::StoreId;
 use folkmoot_node::net;
 use folkmoot_node::secret::Secret;
@@ -123,14 +123,21 @@ async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) {
     let mut dice = StdRng::seed_from_u64(SEED + u64::from(n));
     let config = net::Config { seeds: vec![address], ..net::Config::loopback(Secret::new(&[n + 1; 32])) };
     let (handle, mut events) = net::start(config).unwrap();
-    let replica = ReplicaId { node: handle.local(), incarnation: Incarnation([n; 16]) };
+    let replica = ReplicaId { node: handle.local_id(), incarnation: Incarnation([n; 16]) };
     let name = format!("liar-{n}");
     let software = "garbage/1".to_owned();
     let cluster = Some(cluster);
     let store = StoreId([5; 16]);
-    let hello =
-        Message::Hello(Hello { replica, cluster, name, software, store, evidence: None, founding: Founding::Never })
-            .encode();
+    let hello = Message::Hello(Hello {
+        replica,
+        cluster,
+        name,
+        software,
+        store,
+        evidence: None,
+        founding: FoundingReadiness::Never,
+    })
+    .encode();
     let link = link_up(&mut events, target).await;
     // Send a valid hello first, so that the node listens. Then send only garbage, some of it cut from valid messages.
     let _ = handle.send(target, link, hello.clone());
@@ -147,7 +154,7 @@ async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) {
     handle.shutdown().await;
 }
 
-async fn link_up(events: &mut net::Events, target: NodeId) -> net::LinkId {
+async fn link_up(events: &mut net::EventReceiver, target: NodeId) -> net::LinkId {
     loop {
         match events.recv().await.expect("the transport runs") {
             net::Event::LinkUp { peer, link, .. } if peer == target => return link,
@@ -157,7 +164,7 @@ async fn link_up(events: &mut net::Events, target: NodeId) -> net::LinkId {
 }
 
 /// The first message of a link. `None` if the link goes down before it.
-async fn message(events: &mut net::Events, of: net::LinkId) -> Option<Vec<u8>> {
+async fn message(events: &mut net::EventReceiver, of: net::LinkId) -> Option<Vec<u8>> {
     loop {
         match events.recv().await.expect("the transport runs") {
             net::Event::Message { link, bytes, .. } if link == of => return Some(bytes),
@@ -167,7 +174,7 @@ async fn message(events: &mut net::Events, of: net::LinkId) -> Option<Vec<u8>> {
     }
 }
 
-async fn link_down(events: &mut net::Events, of: net::LinkId) {
+async fn link_down(events: &mut net::EventReceiver, of: net::LinkId) {
     loop {
         match events.recv().await.expect("the transport runs") {
             net::Event::LinkDown { link, .. } if link == of => return,

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::rows::persist::{RowRef, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, WriteBatch};
 use folkmoot_node::store::FlushStep::{self, Applied, Synced, Written};
 use folkmoot_node::store::{Cipher, OpenError, Store, StoreError, StoreKind, durable, open, open_copy};
 use serde_json::json;
@@ -22,9 +22,9 @@ const STEPS: [FlushStep; 7] = [Written, Written, Written, Synced, Applied, Appli
 /// Rows for three batches. Each generation adds, replaces and removes rows, and writes some keys twice.
 fn rows(generation: u8) -> WriteBatch {
     let mut rows = WriteBatch::default();
-    (0..70).for_each(|key| rows.remove(Tree::Cells, [key]));
-    (generation..generation + 60).for_each(|key| rows.put(Tree::Cells, [key], vec![b'a' + generation; 40_000]));
-    rows.put(Tree::Meta, "generation", [generation]);
+    (0..70).for_each(|key| rows.remove(StoreTree::Cells, [key]));
+    (generation..generation + 60).for_each(|key| rows.put(StoreTree::Cells, [key], vec![b'a' + generation; 40_000]));
+    rows.put(StoreTree::Meta, "generation", [generation]);
     rows
 }
 
@@ -36,14 +36,14 @@ fn flush(store: &mut Store, generation: u8, mut on_step: impl FnMut(FlushStep)) 
 fn generation(store: &Store) -> u8 {
     let mut found = BTreeMap::new();
     let mut expected = BTreeMap::new();
-    for tree in Tree::ALL {
+    for tree in StoreTree::ALL {
         let mut visit = |key: &[u8], value: &[u8]| {
             found.insert((tree, key.to_vec()), value.to_vec());
             ControlFlow::Continue(())
         };
         store.scan(tree, &mut visit).unwrap();
     }
-    let generation = found[&(Tree::Meta, b"generation".to_vec())][0];
+    let generation = found[&(StoreTree::Meta, b"generation".to_vec())][0];
     rows(generation).writes.iter().for_each(|write| write.apply_to(&mut expected));
     assert!(found == expected, "generation {generation} is torn");
     generation
@@ -89,11 +89,11 @@ fn interrupt_upkeep(data_dir: &Path, kind: StoreKind, source: &Path) -> Vec<(Pat
     flush(&mut store, 1, drop).unwrap();
     set_format(8);
     for _ in 0..2 {
-        assert!(store.convert().unwrap());
+        assert!(store.convert_loose_cells().unwrap());
         copy(1);
     }
     flush(&mut store, 2, drop).unwrap();
-    assert!(!store.convert().unwrap(), "the flush has replaced all rows");
+    assert!(!store.convert_loose_cells().unwrap(), "the flush has replaced all rows");
     let mut steps = 0;
     while store.compact(0).unwrap() {
         steps += 1;
@@ -107,7 +107,7 @@ fn interrupt_upkeep(data_dir: &Path, kind: StoreKind, source: &Path) -> Vec<(Pat
 fn check_upkeep(data_dir: &Path, kind: StoreKind, expected: u8) {
     let mut store = open(data_dir, kind, None).unwrap();
     assert_eq!(generation(&store), expected, "{kind}");
-    while store.compact(2 << 20).unwrap() || store.convert().unwrap() {}
+    while store.compact(2 << 20).unwrap() || store.convert_loose_cells().unwrap() {}
     assert_eq!(generation(&store), expected, "{kind}");
 }
 

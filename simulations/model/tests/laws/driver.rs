@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use folkmoot_core::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
-use folkmoot_core::conflict::detector::InForce;
+use folkmoot_core::conflict::detector::ResolutionContext;
 use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies};
-use folkmoot_core::crdt::based::{self, Tips, Versioning};
+use folkmoot_core::crdt::ancestry::{self, ChainTips, Versioning};
 use folkmoot_core::crdt::cell::apply_op;
-use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::document::{self, Document, DocumentView, Edit, EntryRef, PlannedOp, Planner, Write, plan};
 use folkmoot_core::document::{Patch, Revision};
 use folkmoot_model::{self as model, Fields, Operation, PatchStep, Verb};
@@ -24,7 +24,7 @@ impl Schema {
     pub fn of(schema: &model::Schema) -> Self {
         let text = schema.to_json().to_string();
         let schema = Arc::new(document::Schema::parse(&text).unwrap_or_else(|error| panic!("{text}: {error}")));
-        Self { detector: ConflictDetector::of(&schema), schema }
+        Self { detector: ConflictDetector::new(&schema), schema }
     }
 }
 
@@ -42,7 +42,7 @@ pub struct Replica {
     document: Document,
     seq: u64,
     /// The last seq and the tips before the current transaction.
-    committed: (u64, Arc<Tips>),
+    committed: (u64, Arc<ChainTips>),
 }
 
 impl Replica {
@@ -71,14 +71,14 @@ impl Replica {
     ) -> Result<Ops, String> {
         let write = translate(write, || self.view(schema), &schema.schema)?;
         let versioning = Versioning { tips: &self.committed.1, next_seq: self.committed.0 + 1, document: NAME };
-        let drafts = &Drafts::inline();
+        let drafts = &EditDrafts::inline();
         let planner = Planner {
             schema: &schema.schema,
             replica_table: &self.table,
             me: self.me,
             versioning,
             drafts,
-            saves_room: false,
+            is_size_limited: false,
             may_have_leftovers: true,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };
@@ -92,7 +92,9 @@ impl Replica {
     pub fn commit(&mut self, writes: &[Arc<Ops>]) {
         self.committed.0 = self.seq;
         let values = writes.iter().flat_map(|write| &write.ops).filter_map(|op| op.value.as_deref());
-        values.filter(|value| based::has_ancestry(value)).for_each(|it| Arc::make_mut(&mut self.committed.1).note(it));
+        values
+            .filter(|value| ancestry::has_ancestry(value))
+            .for_each(|it| Arc::make_mut(&mut self.committed.1).record(it));
     }
 
     pub fn apply(&mut self, Ops { first, time, ops }: &Ops) {
@@ -110,10 +112,10 @@ impl Replica {
         let mut view = DocumentView::of(&self.document, &schema.schema, &self.table)?;
         let policies = &Policies::default();
         let custom_resolvers = &CustomResolvers::default();
-        schema.detector.settle(
+        schema.detector.resolve_registers(
             NAME,
             &mut view,
-            InForce { policies, custom_resolvers, advisor: None, spent: None, escalations: None },
+            ResolutionContext { policies, custom_resolvers, advisor: None, budget: None, escalations: None },
         );
         Some(view)
     }

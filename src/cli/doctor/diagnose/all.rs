@@ -1,7 +1,7 @@
 //! Runs all checks.
 
 use super::{clock, disk, limits, node, owners, ports, versions};
-use crate::doctor::finding::{Check, Finding, Report};
+use crate::doctor::finding::{Check, DoctorFinding, Report};
 use crate::doctor::gather::{Facts, Live, NodeFacts, Silence};
 
 pub fn diagnose(facts: &Facts) -> Report {
@@ -19,7 +19,7 @@ pub fn diagnose(facts: &Facts) -> Report {
     Report { findings }
 }
 
-fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
+fn of_node(facts: &NodeFacts, synchronized: DoctorFinding) -> Vec<DoctorFinding> {
     let NodeFacts { config, has_key, presence, process, files, sync_ms, live, .. } = facts;
     let settings = &config.settings;
     let view = live.as_ref().ok().map(|live| &live.view);
@@ -56,7 +56,10 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
 }
 
 /// The files, the ports and the process of the settings say nothing about this node. So only its answers count.
-fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
+fn of_other_node(
+    NodeFacts { config, presence, process, live, .. }: &NodeFacts,
+    synchronized: DoctorFinding,
+) -> Vec<DoctorFinding> {
     let settings = &config.settings;
     let skipped = Check("settings").unknown(
         "the doctor checks only the answers of the named node, and not its disk, ports and limits",
@@ -85,7 +88,7 @@ fn of_other_node(NodeFacts { config, presence, process, live, .. }: &NodeFacts, 
     findings
 }
 
-fn of_cluster(live: &Result<Live, Silence>) -> Vec<Finding> {
+fn of_cluster(live: &Result<Live, Silence>) -> Vec<DoctorFinding> {
     let mut findings = Vec::new();
     match live {
         Ok(live) => {

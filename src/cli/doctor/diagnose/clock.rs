@@ -2,10 +2,10 @@
 
 use folkmoot_terminal::output::many;
 
-use crate::doctor::finding::{Check, Finding};
+use crate::doctor::finding::{Check, DoctorFinding};
 use crate::doctor::gather::{Offset, Probe};
 
-pub fn synchronized(is_synchronized: &Probe<bool>) -> Finding {
+pub fn synchronized(is_synchronized: &Probe<bool>) -> DoctorFinding {
     let check = Check("clock.sync");
     match is_synchronized {
         Ok(true) => check.ok("the clock is synchronized"),
@@ -20,7 +20,7 @@ pub fn synchronized(is_synchronized: &Probe<bool>) -> Finding {
     }
 }
 
-pub fn skew(offsets: &[Offset], skew_ms_max: u64) -> Vec<Finding> {
+pub fn skew(offsets: &[Offset], skew_ms_max: u64) -> Vec<DoctorFinding> {
     let check = Check("clock.skew");
     let mut findings = Vec::new();
     let mut good = Vec::new();

@@ -3,8 +3,8 @@
 use folkmoot_node::FREE_BYTES_MIN;
 
 use super::AS_NODE_USER;
-use crate::doctor::finding::{Check, Finding, Level, size};
-use crate::doctor::gather::{Entry, Files, Mount, Probe};
+use crate::doctor::finding::{Check, DoctorFinding, Level, size};
+use crate::doctor::gather::{FileInfo, Files, Mount, Probe};
 use crate::settings::NodeSettings;
 
 /// The history and the checkpoints stop at less than 200 MiB. This limit leaves some time to act.
@@ -16,7 +16,7 @@ const IN_MEMORY: [&str; 2] = ["tmpfs", "ramfs"];
 const ON_NETWORK: [&str; 8] = ["nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "ceph", "virtiofs"];
 const OF_CONTAINERS: [&str; 2] = ["overlay", "fuse.fuse-overlayfs"];
 
-pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> Finding {
+pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> DoctorFinding {
     let check = Check("disk.space");
     let mount = match mount {
         Ok(mount) if (mount.free_bytes, mount.total_bytes) == (0, 0) => {
@@ -39,7 +39,7 @@ pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> Finding {
     }
 }
 
-pub fn file_system(mount: &Probe<Mount>, store: &str) -> Finding {
+pub fn file_system(mount: &Probe<Mount>, store: &str) -> DoctorFinding {
     let check = Check("disk.type");
     let fix = "Set data_dir to a directory on a local disk. Stop the node before you move its data";
     match mount.as_ref().map(|mount| mount.kind.as_str()) {
@@ -66,7 +66,7 @@ fn is_remote(kind: &str) -> bool {
     ON_NETWORK.contains(&kind) || kind.starts_with("fuse") && !OF_CONTAINERS.contains(&kind)
 }
 
-pub fn sync(sync_ms: &Probe<f64>) -> Finding {
+pub fn sync(sync_ms: &Probe<f64>) -> DoctorFinding {
     let check = Check("disk.sync");
     match sync_ms {
         Ok(ms) if *ms < SYNC_MS_SLOW => check.ok(format!("a sync takes {ms:.1} ms")),
@@ -81,7 +81,7 @@ pub fn sync(sync_ms: &Probe<f64>) -> Finding {
     }
 }
 
-pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -> Finding {
+pub fn checkpoints(settings: &NodeSettings, files: &Files, is_read_only: bool) -> DoctorFinding {
     let check = Check("disk.checkpoints");
     let s3 = if cfg!(feature = "s3") { " or to s3://BUCKET/PREFIX" } else { "" };
     let fix = format!("Set checkpoint_to to a network mount{s3}, or copy the checkpoints to another host");
@@ -123,11 +123,11 @@ fn has_closed_checkpoints(files: &Files) -> bool {
     let owner = &files.dir.owner;
     // Only root and the node's user are sure to see the directory. Another user may see only its parent.
     let is_known = files.exists && owner.uid != 0 && (files.user.uid == 0 || files.user == *owner);
-    let is_closed = |dir: &Entry| dir.mode & (if dir.owner == *owner { 0o200 } else { 0o022 }) == 0;
+    let is_closed = |dir: &FileInfo| dir.mode & (if dir.owner == *owner { 0o200 } else { 0o022 }) == 0;
     is_known && files.checkpoint_dir.as_ref().is_some_and(is_closed)
 }
 
-pub fn damaged_stores(files: &Files) -> Option<Finding> {
+pub fn damaged_stores(files: &Files) -> Option<DoctorFinding> {
     let mut paths = files.listing.entries.iter().map(|entry| &entry.path);
     let path =
         paths.find(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("store.damaged-")))?;

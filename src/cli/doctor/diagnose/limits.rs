@@ -1,7 +1,7 @@
 //! Checks the limits of open files and of memory.
 
 use super::AS_NODE_USER;
-use crate::doctor::finding::{Check, Finding, size};
+use crate::doctor::finding::{Check, DoctorFinding, size};
 use crate::doctor::gather::{Presence, Probe, Process};
 
 /// A node accepts 2,048 connections of clients. It also needs files for its peers and its store.
@@ -18,7 +18,7 @@ fn is_near(used: u64, limit: u64) -> bool {
 }
 
 /// `members` is 0 if the node does not answer.
-pub fn open_files(process: &Probe<Process>, members: usize) -> Finding {
+pub fn open_files(process: &Probe<Process>, members: usize) -> DoctorFinding {
     let check = Check("limits.files");
     let fix = "Raise the limit, and restart the node: LimitNOFILE=65536 for systemd, or `ulimit -n 65536` in a shell";
     let Process { pid, open_files: open, open_files_max: max, .. } = match process {
@@ -38,7 +38,7 @@ pub fn open_files(process: &Probe<Process>, members: usize) -> Finding {
 }
 
 /// `state_bytes` is known only if the node answers.
-pub fn memory(process: &Probe<Process>, presence: &Presence, state_bytes: Option<u64>) -> Finding {
+pub fn memory(process: &Probe<Process>, presence: &Presence, state_bytes: Option<u64>) -> DoctorFinding {
     let check = Check("limits.memory");
     let process = match process {
         Ok(process) => process,

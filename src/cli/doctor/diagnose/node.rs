@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use folkmoot_contract::{AlertSeverity, AlertView, ClusterKey, Voters};
-use folkmoot_node::Join;
+use folkmoot_node::JoinSetting;
 
 use super::AS_NODE_USER;
 use crate::config::Config;
-use crate::doctor::finding::{Check, Finding, Level};
+use crate::doctor::finding::{Check, DoctorFinding, Level};
 use crate::doctor::gather::{Live, Presence, Probe, Process, Silence};
 
 const ASK_AGAIN: &str = "Run the doctor again";
 
-pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> Finding {
+pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> DoctorFinding {
     let check = Check("settings");
     // The origin of a setting from a file is `PATH:LINE`.
     let file = config.given.values().find_map(|given| given.origin.rsplit_once(':'));
@@ -36,7 +36,7 @@ pub fn settings(config: &Config, has_key: &Probe<bool>, presence: &Presence) -> 
     }
 }
 
-pub fn bad_api_variable() -> Finding {
+pub fn bad_api_variable() -> DoctorFinding {
     Check("settings").warning(
         "FOLKMOOT_API is not a listen address, so the doctor ignores it. `folkmoot run` would refuse it",
         "Do not set this value for the node. A listen address looks like 127.0.0.1:7117",
@@ -44,7 +44,7 @@ pub fn bad_api_variable() -> Finding {
 }
 
 /// A running node does not need its join string. So nobody would notice a missing or old one until the disk is lost.
-pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
+pub fn join_string(joins: &[JoinSetting], key: &ClusterKey) -> Option<DoctorFinding> {
     let check = Check("settings.join");
     if joins.is_empty() && key.members.len() > 1 {
         return Some(check.warning(
@@ -52,7 +52,7 @@ pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
             "Set join_file, and write the output of `folkmoot invite` into that file",
         ));
     }
-    let is_old = |join: &Join| matches!(join, Join::String(string) if string.key_number() < key.number);
+    let is_old = |join: &JoinSetting| matches!(join, JoinSetting::String(string) if string.key_number() < key.number);
     joins.iter().any(is_old).then(|| {
         check.warning(
             "the join string has an old cluster key. If this host loses its disk, it cannot join again",
@@ -61,7 +61,7 @@ pub fn join_string(joins: &[Join], key: &ClusterKey) -> Option<Finding> {
     })
 }
 
-pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, Silence>) -> Finding {
+pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, Silence>) -> DoctorFinding {
     let check = Check("node");
     let process = process.as_ref().ok().and_then(|process| Some((process.pid?, process.is_paused)));
     match (live, presence, process) {
@@ -88,14 +88,14 @@ pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, 
     }
 }
 
-pub fn failed(reason: &str) -> Finding {
+pub fn failed(reason: &str) -> DoctorFinding {
     Check("node").failure(
         format!("the last run of the service has failed: {reason}"),
         "Remove the cause, and run `sudo systemctl restart folkmoot`. `journalctl -u folkmoot` has the details",
     )
 }
 
-pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> Finding {
+pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> DoctorFinding {
     let check = Check("cluster.ready");
     let fix = match lacks_data {
         true => "Wait for a member that has the data. If no member has it, read `folkmoot checkpoint rescue --help`",
@@ -115,11 +115,11 @@ pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> Finding {
 
 /// Skips the check if the node has no cluster yet, lacks its data, or has an old key. In these cases no voter has to be
 /// lost, and the advice for lost voters is wrong.
-pub fn quorum_of(live: &Live) -> Option<Finding> {
+pub fn quorum_of(live: &Live) -> Option<DoctorFinding> {
     (live.view.has_cluster() && !live.view.lacks_data && !live.has_old_key()).then(|| quorum(&live.voters))
 }
 
-fn quorum(voters: &Probe<Voters>) -> Finding {
+fn quorum(voters: &Probe<Voters>) -> DoctorFinding {
     let check = Check("cluster.quorum");
     match voters.as_ref().map(|voters| (voters.quorum, voters.voters.len())) {
         Ok((false, _)) => check.failure(
@@ -134,7 +134,7 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
 }
 
 /// Reports the latest firing alert of each kind.
-pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
+pub fn alerts(alerts: &[AlertView]) -> Vec<DoctorFinding> {
     let check = Check("cluster.alerts");
     let latest: BTreeMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
     let diagnose = |alert: &&AlertView| {
@@ -191,7 +191,7 @@ pub(super) mod tests {
     fn a_join_string_from_before_a_rotation_is_a_warning() {
         let string = JoinString::for_new_cluster(&["/dns/a/tcp/1".into(), "/dns/b/tcp/1".into()]).unwrap();
         let number = string.key_number();
-        let joins = [Join::String(string)];
+        let joins = [JoinSetting::String(string)];
         assert!(join_string(&joins, &key(number)).is_none());
         join_string(&joins, &key(number + 1)).unwrap().assert(Level::Warning, &["old cluster key", "invite"]);
     }

@@ -3,14 +3,14 @@
 use folkmoot_terminal::output::many;
 
 use super::AS_NODE_USER;
-use crate::doctor::finding::{Check, Finding};
-use crate::doctor::gather::{Entry, Files};
+use crate::doctor::finding::{Check, DoctorFinding};
+use crate::doctor::gather::{FileInfo, Files};
 
 const CHECK: Check = Check("disk.permissions");
 /// A node does not start if other users can read these files.
 const SECRET_FILES: [&str; 2] = ["node.key", "cluster.keys"];
 
-pub fn diagnose(files: &Files) -> Vec<Finding> {
+pub fn diagnose(files: &Files) -> Vec<DoctorFinding> {
     let dir = files.dir.path.display();
     let user = &files.user;
     let owner = &files.dir.owner;
@@ -26,7 +26,7 @@ pub fn diagnose(files: &Files) -> Vec<Finding> {
             ),
         }];
     }
-    let mut findings: Vec<Finding> = [access(files), strangers(files)].into_iter().flatten().collect();
+    let mut findings: Vec<DoctorFinding> = [access(files), strangers(files)].into_iter().flatten().collect();
     findings.extend(files.listing.entries.iter().filter_map(|entry| open_secret(entry, &files.dir)));
     findings.extend(files.inputs.iter().filter_map(|input| unreadable(input, files)));
     if files.dir.mode & 0o002 != 0 {
@@ -41,7 +41,7 @@ pub fn diagnose(files: &Files) -> Vec<Finding> {
     findings
 }
 
-fn access(files: &Files) -> Option<Finding> {
+fn access(files: &Files) -> Option<DoctorFinding> {
     let dir = files.dir.path.display();
     let user = &files.user;
     let owner = &files.dir.owner;
@@ -58,7 +58,7 @@ fn access(files: &Files) -> Option<Finding> {
 }
 
 /// A start as root leaves files that the user of the service cannot open.
-fn strangers(files: &Files) -> Option<Finding> {
+fn strangers(files: &Files) -> Option<DoctorFinding> {
     let dir = files.dir.path.display();
     let owner = &files.dir.owner;
     // A volume of a container often belongs to root, although another user runs the node.
@@ -73,7 +73,7 @@ fn strangers(files: &Files) -> Option<Finding> {
 
 /// Root may run the command in the fix. So the command must not contain a file name that the node's user chose, and
 /// must not follow a link.
-fn open_secret(entry: &Entry, dir: &Entry) -> Option<Finding> {
+fn open_secret(entry: &FileInfo, dir: &FileInfo) -> Option<DoctorFinding> {
     let path = entry.path.display();
     let is_secret = SECRET_FILES.iter().any(|name| entry.path == dir.path.join(name));
     // A symbolic link has all permissions.
@@ -88,7 +88,7 @@ fn open_secret(entry: &Entry, dir: &Entry) -> Option<Finding> {
 }
 
 /// Root can read such a file, so the settings look valid to a doctor that runs as root.
-fn unreadable(input: &Entry, files: &Files) -> Option<Finding> {
+fn unreadable(input: &FileInfo, files: &Files) -> Option<DoctorFinding> {
     let path = input.path.display();
     let owner = &files.dir.owner;
     (owner.uid != 0 && input.owner != *owner && input.mode & 0o044 == 0).then(|| {
@@ -109,8 +109,8 @@ pub(super) mod tests {
         Owner { uid, name: format!("u{uid}") }
     }
 
-    pub fn entry(path: &str, uid: u32, mode: u32) -> Entry {
-        Entry { path: path.into(), is_dir: true, owner: owner(uid), mode, ..Entry::default() }
+    pub fn entry(path: &str, uid: u32, mode: u32) -> FileInfo {
+        FileInfo { path: path.into(), is_dir: true, owner: owner(uid), mode, ..FileInfo::default() }
     }
 
     /// A healthy directory of the user 7, as root sees it.
@@ -130,7 +130,7 @@ pub(super) mod tests {
     }
 
     #[track_caller]
-    fn only(change: impl FnOnce(&mut Files)) -> Finding {
+    fn only(change: impl FnOnce(&mut Files)) -> DoctorFinding {
         let mut files = files();
         change(&mut files);
         let mut findings = diagnose(&files);

@@ -1,18 +1,18 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
 use folkmoot_contract::{ClusterView, MemberView};
-use folkmoot_node::net::is_open;
+use folkmoot_node::net::is_exposed;
 use folkmoot_terminal::output::many;
 
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
-use crate::doctor::finding::{Check, Finding};
+use crate::doctor::finding::{Check, DoctorFinding};
 use crate::doctor::gather::{Live, Port, PortState, Presence, Seed};
 use crate::settings::NodeSettings;
 
 const OPEN_THE_PORT: &str =
     "Start the node on that host, with the same version. Check its setting listen, and open its port in the firewalls";
 
-pub fn port(Port { setting, address, state }: &Port, presence: &Presence) -> Finding {
+pub fn port(Port { setting, address, state }: &Port, presence: &Presence) -> DoctorFinding {
     let check = Check(if *setting == "api" { "ports.api" } else { "ports.listen" });
     let who = format!("`ss -ltnp sport = :{}` names the process", address.port());
     match state {
@@ -35,10 +35,10 @@ pub fn port(Port { setting, address, state }: &Port, presence: &Presence) -> Fin
 }
 
 /// A running node reports its real addresses, which may differ from the settings.
-pub fn loopback(settings: &NodeSettings, view: Option<&ClusterView>) -> Option<Finding> {
+pub fn loopback(settings: &NodeSettings, view: Option<&ClusterView>) -> Option<DoctorFinding> {
     let own = view.and_then(|view| view.members.iter().find(|member| member.is_self && !member.addresses.is_empty()));
     let addresses = own.map_or(&settings.listen, |own| &own.addresses);
-    (!addresses.iter().any(|address| is_open(address))).then(|| {
+    (!addresses.iter().any(|address| is_exposed(address))).then(|| {
         Check("ports.loopback").warning(
             "the node listens only on loopback, so other hosts cannot connect to it",
             "For a cluster of several hosts, set listen = [\"0.0.0.0:7118\"]",
@@ -46,7 +46,7 @@ pub fn loopback(settings: &NodeSettings, view: Option<&ClusterView>) -> Option<F
     })
 }
 
-pub fn seed(Seed { address, reached }: &Seed) -> Finding {
+pub fn seed(Seed { address, reached }: &Seed) -> DoctorFinding {
     let check = Check("ports.join");
     match reached {
         Ok(()) => check.ok(format!("{address} accepts connections")),
@@ -54,7 +54,7 @@ pub fn seed(Seed { address, reached }: &Seed) -> Finding {
     }
 }
 
-pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
+pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<DoctorFinding> {
     // The other members and their ports are fine. The alert `key_rotated` has the fix.
     if live.has_old_key() {
         return Vec::new();
@@ -88,7 +88,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
             )),
         }
     };
-    let mut findings: Vec<Finding> =
+    let mut findings: Vec<DoctorFinding> =
         view.members.iter().filter(|member| !member.is_self).filter_map(diagnose).collect();
     for seed in &view.joining {
         let error = seed.last_error.as_deref().unwrap_or("no member has admitted this node yet");

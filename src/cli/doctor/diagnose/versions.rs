@@ -4,13 +4,13 @@ use folkmoot_contract::PeerView;
 use folkmoot_node::store::{OpenError, StoreFormat};
 
 use super::AS_NODE_USER;
-use crate::doctor::finding::{Check, Finding};
+use crate::doctor::finding::{Check, DoctorFinding};
 use crate::doctor::gather::{Live, Presence, Probe, Process};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const RESTART: &str = "Restart the node, for example with `sudo systemctl restart folkmoot`";
 
-pub fn node(version: &str) -> Finding {
+pub fn node(version: &str) -> DoctorFinding {
     let check = Check("versions.node");
     let fix = format!("{RESTART}. If that does not help, look for a second installation: `which -a folkmoot`");
     match version {
@@ -19,7 +19,7 @@ pub fn node(version: &str) -> Finding {
     }
 }
 
-pub fn program(process: &Probe<Process>) -> Finding {
+pub fn program(process: &Probe<Process>) -> DoctorFinding {
     let check = Check("versions.program");
     match process {
         Ok(Process { program, is_replaced: false, .. }) => check.ok(format!("the node runs {program}")),
@@ -30,7 +30,7 @@ pub fn program(process: &Probe<Process>) -> Finding {
     }
 }
 
-pub fn members(Live { view, peers, .. }: &Live) -> Option<Finding> {
+pub fn members(Live { view, peers, .. }: &Live) -> Option<DoctorFinding> {
     let check = Check("versions.members");
     if !view.incompatible.is_empty() {
         let refused = view.incompatible.iter().map(|peer| format!("refused {}: {}", peer.name, peer.reason));
@@ -67,7 +67,7 @@ pub fn store(
     kind: &str,
     has_key: &Probe<bool>,
     presence: &Presence,
-) -> Finding {
+) -> DoctorFinding {
     let check = Check("versions.store");
     let format = match format {
         Ok(Some(format)) => format,

@@ -27,18 +27,18 @@ pub struct Files {
     /// The user of this command.
     pub user: Owner,
     /// The data directory. If it does not exist, this is its nearest parent that exists.
-    pub dir: Entry,
+    pub dir: FileInfo,
     pub exists: bool,
     /// An error if the user of this command cannot create files in `dir`.
     pub writable: Probe<()>,
     pub listing: Listing,
     /// The files of the settings that the node must read, such as `join_file`.
-    pub inputs: Vec<Entry>,
+    pub inputs: Vec<FileInfo>,
     pub mount: Probe<Mount>,
     /// The file system of `checkpoint_to`, if that setting names a directory.
     pub checkpoint_mount: Option<Probe<Mount>>,
     /// The directory of `checkpoint_to`. If it does not exist, this is its nearest parent that exists.
-    pub checkpoint_dir: Option<Entry>,
+    pub checkpoint_dir: Option<FileInfo>,
     pub format: Result<Option<StoreFormat>, OpenError>,
 }
 
@@ -50,7 +50,7 @@ pub struct Owner {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Entry {
+pub struct FileInfo {
     pub path: PathBuf,
     pub is_dir: bool,
     pub owner: Owner,
@@ -62,7 +62,7 @@ pub struct Entry {
 /// The files below the data directory.
 #[derive(Debug, Default)]
 pub struct Listing {
-    pub entries: Vec<Entry>,
+    pub entries: Vec<FileInfo>,
     /// The reason why some files are missing.
     pub gap: Option<String>,
 }
@@ -122,8 +122,8 @@ impl Users {
         Owner { uid, name: line.and_then(|line| line.split(':').next()).map_or(number, str::to_owned) }
     }
 
-    fn entry(&self, path: &Path, metadata: &Metadata) -> Entry {
-        Entry {
+    fn entry(&self, path: &Path, metadata: &Metadata) -> FileInfo {
+        FileInfo {
             path: path.to_owned(),
             is_dir: metadata.is_dir(),
             owner: self.owner(metadata.uid()),

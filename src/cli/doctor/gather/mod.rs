@@ -15,7 +15,7 @@ pub use bounded::{Probe, answer, bounded, output_of};
 pub use facts::{Facts, NodeFacts};
 #[cfg(test)]
 pub use files::Owner;
-pub use files::{Entry, Files, Listing, Mount};
+pub use files::{FileInfo, Files, Listing, Mount};
 pub use live::{Live, Offset, Silence};
 pub use ports::{Port, PortState, Seed};
 pub use process::{Presence, Process};

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use folkmoot_node::Join;
+use folkmoot_node::JoinSetting;
 use futures::future::join_all;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -80,8 +80,8 @@ pub struct Seed {
 impl Seed {
     pub(super) async fn try_all(settings: &NodeSettings, presence: &Presence) -> Vec<Self> {
         let addresses = settings.join.iter().filter(|_| presence.is_absent()).flat_map(|join| match join {
-            Join::Address(address) => vec![address.clone()],
-            Join::String(string) => string.addresses().to_vec(),
+            JoinSetting::Address(address) => vec![address.clone()],
+            JoinSetting::String(string) => string.addresses().to_vec(),
         });
         let own: Vec<u16> = settings.listen.iter().filter_map(|address| Some(host_and_port(address)?.1)).collect();
         let tries = addresses.take(SEEDS_MAX).map(async |address| {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 pub use folkmoot_base::evaluation::{Bin, Evaluation, OfStrategy, Reliability};
 
 use super::case::Decision;
-use super::model::{Advice, Model, Why};
+use super::model::{AbstainReason, Advice, Model};
 use crate::crdt::Resolver;
 
 /// Predictions are grouped by confidence into this many bins of equal width.
@@ -25,7 +25,7 @@ pub fn split_by_time(mut decisions: Vec<Decision>, share: f64) -> (Vec<Decision>
 
 /// Evaluates the model. Counts only the decisions that are newer than its training data.
 pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
-    let later: Vec<&Decision> = decisions.iter().filter(|d| d.at_ms > model.origin().until_ms).collect();
+    let later: Vec<&Decision> = decisions.iter().filter(|d| d.at_ms > model.training_info().until_ms).collect();
     let mut per_strategy = BTreeMap::<Resolver, OfStrategy>::new();
     let mut guesses = Vec::new();
     let mut answered = 0;
@@ -43,7 +43,7 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
             right += usize::from(hit);
             right_by_frequency += usize::from(most_frequent(&decision.case.habit) == Some(decision.strategy));
         }
-        guesses.extend(Guess::of(model, &advice, decision));
+        guesses.extend(Prediction::of(model, &advice, decision));
     }
     let calibration = reliability(&guesses);
     let not_later = decisions.len() - later.len();
@@ -57,25 +57,25 @@ fn most_frequent(habit: &BTreeMap<Resolver, f64>) -> Option<Resolver> {
 }
 
 /// The model's best guess for one past decision, whether or not the model was confident enough to give it as advice.
-struct Guess {
+struct Prediction {
     confidence: f64,
     right: bool,
     answered: bool,
 }
 
-impl Guess {
+impl Prediction {
     /// Returns `None` for a field that the model does not know, because the model has no confidence there.
     fn of(model: &Model, advice: &Advice, decision: &Decision) -> Option<Self> {
-        if matches!(advice, Advice::Abstain(Why::NeverSeen { .. })) {
+        if matches!(advice, Advice::Abstain(AbstainReason::NeverSeen { .. })) {
             return None;
         }
-        let (class, confidence) = model.nearest(&decision.case);
+        let (class, confidence) = model.predict(&decision.case);
         let chosen = model.strategies().binary_search(&decision.strategy).unwrap_or(model.strategies().len());
         Some(Self { confidence, right: class == chosen, answered: matches!(advice, Advice::Use { .. }) })
     }
 }
 
-fn reliability(guesses: &[Guess]) -> Reliability {
+fn reliability(guesses: &[Prediction]) -> Reliability {
     let answered = bins(guesses.iter().filter(|guess| guess.answered));
     let bins = bins(guesses.iter());
     let expected_error_answered = expected_error(&answered);
@@ -83,7 +83,7 @@ fn reliability(guesses: &[Guess]) -> Reliability {
     Reliability { expected_error, expected_error_answered, bins }
 }
 
-fn bins<'a>(guesses: impl Iterator<Item = &'a Guess>) -> Vec<Bin> {
+fn bins<'a>(guesses: impl Iterator<Item = &'a Prediction>) -> Vec<Bin> {
     let mut bins = vec![Bin::default(); BINS];
     for guess in guesses {
         let bin = &mut bins[((guess.confidence * BINS as f64) as usize).min(BINS - 1)];
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn the_expected_error_is_the_gap_between_confidence_and_accuracy() {
-        let guess = |confidence, right| Guess { confidence, right, answered: confidence >= 0.8 };
+        let guess = |confidence, right| Prediction { confidence, right, answered: confidence >= 0.8 };
         let samples = [guess(0.95, true), guess(0.95, false), guess(0.55, true), guess(0.55, true)];
         let seen = reliability(&samples);
         // At 0.95, one of the two predictions is right. At 0.55, both are.

@@ -7,12 +7,12 @@ use super::case::Case;
 use super::model::{Model, UNIT, score};
 
 /// An explanation lists at most this many features for the strategy, and as many against it.
-const VOICES_MAX: usize = 5;
+const CONTRIBUTIONS_MAX: usize = 5;
 
 /// Explains the likeliest strategy, even if the model abstains.
 pub fn explain(model: &Model, case: &Case) -> Explanation {
-    let (nearest, confidence) = model.nearest(case);
-    let known = model.known(case);
+    let (nearest, confidence) = model.predict(case);
+    let known = model.known_features(case);
     let others = (0..model.weights.len()).filter(|class| *class != nearest);
     let second = others
         .max_by(|a, b| score(&model.weights[*a], &known).total_cmp(&score(&model.weights[*b], &known)))
@@ -31,8 +31,8 @@ pub fn explain(model: &Model, case: &Case) -> Explanation {
         nearest: model.strategies.get(nearest).copied(),
         confidence,
         rather_than: model.strategies.get(second).copied(),
-        for_it: for_it.into_iter().take(VOICES_MAX).collect(),
-        against_it: against_it.into_iter().take(VOICES_MAX).collect(),
+        for_it: for_it.into_iter().take(CONTRIBUTIONS_MAX).collect(),
+        against_it: against_it.into_iter().take(CONTRIBUTIONS_MAX).collect(),
     }
 }
 
@@ -50,7 +50,9 @@ mod tests {
         let explanation = explain(&model, &case);
         assert_eq!(explanation.nearest, Some(Resolver::Manual));
         assert_eq!(explanation.for_it[0].feature, "severity=critical");
-        assert!(explanation.for_it.iter().all(|voice| voice.weight > 0.0) && explanation.for_it.len() <= VOICES_MAX);
+        assert!(
+            explanation.for_it.iter().all(|voice| voice.weight > 0.0) && explanation.for_it.len() <= CONTRIBUTIONS_MAX
+        );
         assert!(explanation.against_it.iter().all(|voice| voice.weight < 0.0));
         assert_ne!(explanation.rather_than, explanation.nearest);
     }

@@ -31,6 +31,6 @@ pub use evaluation::{Evaluation, Reliability, evaluate, split_by_time};
 pub use explanation::{Contribution, Explanation, explain};
 pub(crate) use folkmoot_base::advisor as case;
 pub use habit::Habits;
-pub use model::{ANSWER_FROM, Advice, Model, Unreadable, Why};
+pub use model::{ANSWER_FROM, AbstainReason, Advice, Model, ModelParseError};
 pub use trained_model::TrainedModel;
 pub use training::{TooFew, train};

@@ -34,7 +34,7 @@ pub const WEIGHT_MAX: i32 = 999_999;
 #[serde(deny_unknown_fields)]
 pub struct Model {
     pub(super) version: u32,
-    pub(super) origin: Origin,
+    pub(super) origin: TrainingInfo,
     /// Sorted, without duplicates.
     pub(super) features: Vec<String>,
     pub(super) strategies: Vec<Resolver>,
@@ -58,7 +58,7 @@ pub struct Calibration {
 /// Facts about the training data of a model: how many decisions it learned from, and the time of the last one.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Origin {
+pub struct TrainingInfo {
     /// The total number of decisions that were passed to `train`.
     pub decisions: usize,
     /// The number of decisions that training used. It uses the newest ones.
@@ -74,7 +74,7 @@ pub struct Origin {
 
 /// The reason why a stored JSON text cannot be loaded as the advisor's model by this version of Folkmoot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
+pub enum ModelParseError {
     /// The model has this many bytes, which is above the limit.
     #[error("the model has {0} bytes, more than the {TRAINED_MODEL_BYTES_MAX} allowed: train again")]
     Long(usize),
@@ -94,12 +94,12 @@ pub enum Advice {
         confidence: f64,
     },
     /// The model gives no advice, for this reason.
-    Abstain(Why),
+    Abstain(AbstainReason),
 }
 
 /// The reason why the advisor abstains from suggesting a resolver for a conflict.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Why {
+pub enum AbstainReason {
     /// The training data had too few decisions on this field.
     NeverSeen {
         /// The collection and the field of the conflict.
@@ -119,12 +119,12 @@ pub enum Why {
     },
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for AbstainReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Why::NeverSeen { place } => write!(f, "too few decisions on `{place}` to learn from"),
-            Why::Rare { .. } => f.write_str("this looks like a case for a strategy that was rarely chosen"),
-            Why::Unsure { nearest, confidence } => {
+            AbstainReason::NeverSeen { place } => write!(f, "too few decisions on `{place}` to learn from"),
+            AbstainReason::Rare { .. } => f.write_str("this looks like a case for a strategy that was rarely chosen"),
+            AbstainReason::Unsure { nearest, confidence } => {
                 let sure = confidence * 100.0;
                 let need = ANSWER_FROM * 100.0;
                 write!(f, "the best guess is `{nearest}`, with a confidence of {sure:.0} %, but {need:.0} % are needed")
@@ -159,19 +159,21 @@ impl Model {
 
     /// Returns the strategy that people would likely choose, if the model is confident enough.
     pub fn advise(&self, case: &Case) -> Advice {
-        if !self.weighs(&field_feature(case)) {
-            return Advice::Abstain(Why::NeverSeen { place: case.place() });
+        if !self.has_feature(&field_feature(case)) {
+            return Advice::Abstain(AbstainReason::NeverSeen { place: case.place() });
         }
-        let (class, confidence) = self.nearest(case);
+        let (class, confidence) = self.predict(case);
         match self.strategies.get(class) {
-            None => Advice::Abstain(Why::Rare { confidence }),
-            Some(&nearest) if confidence < ANSWER_FROM => Advice::Abstain(Why::Unsure { nearest, confidence }),
+            None => Advice::Abstain(AbstainReason::Rare { confidence }),
+            Some(&nearest) if confidence < ANSWER_FROM => {
+                Advice::Abstain(AbstainReason::Unsure { nearest, confidence })
+            }
             Some(&strategy) => Advice::Use { strategy, confidence },
         }
     }
 
     /// The facts about the data from which the model learned.
-    pub fn origin(&self) -> &Origin {
+    pub fn training_info(&self) -> &TrainingInfo {
         &self.origin
     }
 
@@ -182,14 +184,14 @@ impl Model {
 
     /// Returns the likeliest class and its confidence. In a tie, the first class wins. The class after the last
     /// strategy stands for all other strategies.
-    pub(super) fn nearest(&self, case: &Case) -> (usize, f64) {
+    pub(super) fn predict(&self, case: &Case) -> (usize, f64) {
         let shares = self.confidences(case);
         let first = (0, shares.first().copied().unwrap_or_default());
         shares.into_iter().enumerate().fold(first, |best, next| if next.1 > best.1 { next } else { best })
     }
 
     fn confidences(&self, case: &Case) -> Vec<f64> {
-        let features = self.known(case);
+        let features = self.known_features(case);
         let mut shares: Vec<f64> = self.weights.iter().map(|row| score(row, &features) / UNIT).collect();
         self.calibration.apply(&mut shares);
         // The number of held-out decisions limits the confidence.
@@ -199,11 +201,11 @@ impl Model {
     }
 
     /// The features of the case that this model knows, each with its index in the rows of weights.
-    pub(super) fn known(&self, case: &Case) -> Vec<(usize, f64)> {
+    pub(super) fn known_features(&self, case: &Case) -> Vec<(usize, f64)> {
         features(case).iter().filter_map(|(name, value)| Some((self.index(name)?, *value))).collect()
     }
 
-    pub(super) fn weighs(&self, feature: &str) -> bool {
+    pub(super) fn has_feature(&self, feature: &str) -> bool {
         self.index(feature).is_some()
     }
 
@@ -268,7 +270,7 @@ mod tests {
     fn model() -> Model {
         Model {
             version: VERSION,
-            origin: Origin { decisions: 100, window: 100, held_out: 98, until_ms: 0, seed: 0 },
+            origin: TrainingInfo { decisions: 100, window: 100, held_out: 98, until_ms: 0, seed: 0 },
             features: vec![field_feature(&simulated::case()), "kind=number".into()],
             strategies: vec![Resolver::LastWriter, Resolver::Max],
             weights: vec![vec![500, -900, 0], vec![0, 2500, -100], vec![0, 0, -2000]],
@@ -315,10 +317,10 @@ mod tests {
         let Advice::Abstain(why) = unsure.advise(&case) else { panic!("{unsure:?}") };
         assert!(why.to_string().contains("80 % are needed"), "{why}");
         let elsewhere = Case { field: "another".into(), ..case.clone() };
-        assert!(matches!(model().advise(&elsewhere), Advice::Abstain(Why::NeverSeen { .. })));
+        assert!(matches!(model().advise(&elsewhere), Advice::Abstain(AbstainReason::NeverSeen { .. })));
         let mut rare = model();
         rare.weights[2][2] = 9000;
-        assert!(matches!(rare.advise(&case), Advice::Abstain(Why::Rare { .. })));
+        assert!(matches!(rare.advise(&case), Advice::Abstain(AbstainReason::Rare { .. })));
     }
 
     #[test]
@@ -328,7 +330,7 @@ mod tests {
         model.calibration.slips = 0;
         for (held_out, most) in [(0, 0.5), (3, 0.8), (98, 0.99)] {
             model.origin.held_out = held_out;
-            assert_eq!(model.nearest(&simulated::case()), (1, most));
+            assert_eq!(model.predict(&simulated::case()), (1, most));
         }
     }
 }

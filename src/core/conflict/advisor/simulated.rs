@@ -9,15 +9,16 @@ use crate::crdt::Resolver::{self, *};
 /// A simulated person, who chooses the resolver for each conflict by a fixed rule. The table in
 /// `docs/internals/figures.md` lists each operator under its `name`.
 #[derive(Clone, Copy, Debug)]
-pub struct Operator {
+pub struct SimulatedOperator {
     pub name: &'static str,
     /// Chooses a strategy for a case. The second argument is the progress of the simulation, from 0 to 1.
     choose: fn(&Case, f64) -> Resolver,
 }
 
-pub const BY_FIELD: Operator = Operator { name: "decides by field", choose: |case, _| by_field(case) };
+pub const BY_FIELD: SimulatedOperator =
+    SimulatedOperator { name: "decides by field", choose: |case, _| by_field(case) };
 
-pub const NAMED_SOURCE: Operator = Operator {
+pub const NAMED_SOURCE: SimulatedOperator = SimulatedOperator {
     name: "prefers one node, else the newest value",
     choose: |case, _| match case.kind {
         _ if case.sources.iter().any(|source| source == "gateway-1") => Priority,
@@ -27,7 +28,7 @@ pub const NAMED_SOURCE: Operator = Operator {
     },
 };
 
-pub const CAUTIOUS: Operator = Operator {
+pub const CAUTIOUS: SimulatedOperator = SimulatedOperator {
     name: "leaves severe conflicts to others, else decides by similarity",
     choose: |case, _| match case.severity {
         Severity::Critical => Manual,
@@ -38,7 +39,7 @@ pub const CAUTIOUS: Operator = Operator {
     },
 };
 
-pub const CHANGES: Operator = Operator {
+pub const CHANGES: SimulatedOperator = SimulatedOperator {
     name: "decides by field, and changes all habits half-way",
     choose: |case, progress| match by_field(case) {
         choice if progress < 0.5 => choice,
@@ -49,7 +50,7 @@ pub const CHANGES: Operator = Operator {
     },
 };
 
-pub const BY_CONFIDENCE: Operator = Operator {
+pub const BY_CONFIDENCE: SimulatedOperator = SimulatedOperator {
     name: "prefers the value with the highest `confidence`",
     choose: |case, _| {
         let gap = |of: &[f64]| of.first().zip(of.get(1)).map_or(0.0, |(a, b)| a - b);
@@ -62,7 +63,7 @@ pub const BY_CONFIDENCE: Operator = Operator {
     },
 };
 
-pub const OPERATORS: [Operator; 5] = [BY_FIELD, NAMED_SOURCE, CAUTIOUS, CHANGES, BY_CONFIDENCE];
+pub const OPERATORS: [SimulatedOperator; 5] = [BY_FIELD, NAMED_SOURCE, CAUTIOUS, CHANGES, BY_CONFIDENCE];
 
 fn by_field(case: &Case) -> Resolver {
     match (case.field.as_str(), case.kind) {
@@ -126,13 +127,13 @@ pub fn case() -> Case {
 
 /// Simulates `count` decisions of one operator. `noise` is the share of decisions in which the operator chooses at
 /// random.
-pub fn decisions(operator: Operator, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
-    story(|_, _| operator, count, noise, seed)
+pub fn decisions(operator: SimulatedOperator, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
+    simulate_decisions(|_, _| operator, count, noise, seed)
 }
 
 /// Simulates decisions of several operators. If `each_its_own` is true, each of the four collections has its own
 /// operator. If it is false, each decision is made by a random one of the five operators.
-pub fn mixed(each_its_own: bool, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
+pub fn mixed_decisions(each_its_own: bool, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
     let on_duty = |case: &Case, draw: &mut Rng| match (each_its_own, case.collection.as_str()) {
         (false, _) => OPERATORS[draw.index(OPERATORS.len())],
         (true, "vms") => BY_FIELD,
@@ -140,17 +141,22 @@ pub fn mixed(each_its_own: bool, count: usize, noise: f64, seed: u64) -> Vec<Dec
         (true, "workers") => NAMED_SOURCE,
         (true, _) => BY_CONFIDENCE,
     };
-    story(on_duty, count, noise, seed)
+    simulate_decisions(on_duty, count, noise, seed)
 }
 
-fn story(on_duty: impl Fn(&Case, &mut Rng) -> Operator, count: usize, noise: f64, seed: u64) -> Vec<Decision> {
+fn simulate_decisions(
+    on_duty: impl Fn(&Case, &mut Rng) -> SimulatedOperator,
+    count: usize,
+    noise: f64,
+    seed: u64,
+) -> Vec<Decision> {
     let mut draw = Rng(seed);
     let mut habits = Habits::default();
     let mut at_ms = 1_700_000_000_000;
     let mut decisions = Vec::new();
     for n in 0..count {
-        let mut case = drawn(&mut draw);
-        case.habit = habits.before(&case.collection, &case.field);
+        let mut case = random_case(&mut draw);
+        case.habit = habits.recent_shares(&case.collection, &case.field);
         let operator = on_duty(&case, &mut draw);
         let errs = draw.unit() < noise;
         let any = STRATEGIES[draw.index(STRATEGIES.len())];
@@ -162,7 +168,7 @@ fn story(on_duty: impl Fn(&Case, &mut Rng) -> Operator, count: usize, noise: f64
     decisions
 }
 
-fn drawn(draw: &mut Rng) -> Case {
+fn random_case(draw: &mut Rng) -> Case {
     let (collection, field, kind) = FIELDS[draw.index(FIELDS.len())];
     let siblings = 2 + [0, 0, 0, 1, 2][draw.index(5)];
     // A third of the values are nearly equal, the others are arbitrary.

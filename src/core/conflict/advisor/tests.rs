@@ -25,9 +25,11 @@ fn figures() {
             line(operator.name, noise, |seed| simulated::decisions(operator, 2000, noise, seed));
         }
         line("four people, each with a collection of their own", noise, |seed| {
-            simulated::mixed(true, 2000, noise, seed)
+            simulated::mixed_decisions(true, 2000, noise, seed)
         });
-        line("five people who take turns at random", noise, |seed| simulated::mixed(false, 2000, noise, seed));
+        line("five people who take turns at random", noise, |seed| {
+            simulated::mixed_decisions(false, 2000, noise, seed)
+        });
     }
 }
 
@@ -60,7 +62,7 @@ fn the_model_learns_the_habit_of_each_operator() {
 
 #[test]
 fn the_model_rarely_advises_if_decisions_follow_no_habit() {
-    let (_, evaluation) = trained(simulated::mixed(false, 1500, 0.1, 7));
+    let (_, evaluation) = trained(simulated::mixed_decisions(false, 1500, 0.1, 7));
     assert!(evaluation.coverage() < 0.05, "{evaluation:?}");
     let (_, evaluation) = trained(simulated::decisions(BY_FIELD, 1500, 1.0, 7));
     assert_eq!(evaluation.answered, 0, "{evaluation:?}");
@@ -105,7 +107,7 @@ fn a_strategy_chosen_fewer_than_ten_times_is_never_advised() {
 
 #[test]
 fn the_same_decisions_make_the_same_model_in_any_order() {
-    let mut decisions = simulated::mixed(true, 500, 0.1, 3);
+    let mut decisions = simulated::mixed_decisions(true, 500, 0.1, 3);
     let model = train(&decisions).unwrap();
     decisions.reverse();
     assert_eq!(train(&decisions).unwrap().to_json(), model.to_json());
@@ -113,7 +115,7 @@ fn the_same_decisions_make_the_same_model_in_any_order() {
 
 #[test]
 fn a_model_of_many_fields_is_valid_and_within_its_limits() {
-    let mut decisions = simulated::mixed(true, 3000, 0.5, 3);
+    let mut decisions = simulated::mixed_decisions(true, 3000, 0.5, 3);
     for (n, decision) in decisions.iter_mut().enumerate() {
         decision.case.field = format!("{:0>128}", n % 550);
         decision.case.collection = format!("{:0>64}", n % 550);

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::case::{Case, FIELD_BYTES_MAX};
 use super::evaluation::Evaluation;
 use super::habit::Habits;
-use super::model::{FEATURES_MAX, MODEL_BYTES_MAX, Model, Unreadable};
+use super::model::{FEATURES_MAX, MODEL_BYTES_MAX, Model, ModelParseError};
 use crate::crdt::Resolver;
 
 /// The maximum size of a [`TrainedModel`] as JSON. The text contains a model, the habits for at most 512 fields, and
@@ -31,7 +31,7 @@ pub struct TrainedModel {
     pub by: String,
     /// The learned weights.
     pub model: Model,
-    /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
+    /// The result of [`Habits::recent_shares`] at the time of training, for each field that the model knows. The key is
     /// `collection.field`.
     pub habits: BTreeMap<String, BTreeMap<Resolver, f64>>,
     /// The evaluation of another model, which was trained on the earlier decisions only and tested on the later ones.
@@ -49,26 +49,28 @@ impl TrainedModel {
         habits: &Habits,
         places: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Self {
-        let known = |(collection, field): &(&str, &str)| model.weighs(&format!("field={collection}.{field}"));
-        let habit =
-            |(collection, field): (&str, &str)| (format!("{collection}.{field}"), habits.before(collection, field));
+        let known = |(collection, field): &(&str, &str)| model.has_feature(&format!("field={collection}.{field}"));
+        let habit = |(collection, field): (&str, &str)| {
+            (format!("{collection}.{field}"), habits.recent_shares(collection, field))
+        };
         let habits = places.into_iter().filter(known).map(habit).collect();
         Self { version, trained_ms, by: by.to_owned(), model, habits, evaluation: None }
     }
 
     /// Parses and checks the JSON text that is stored in the document `advisor/model`.
-    pub fn parse(text: &str) -> Result<Self, Unreadable> {
+    pub fn parse(text: &str) -> Result<Self, ModelParseError> {
         if text.len() > TRAINED_MODEL_BYTES_MAX {
-            return Err(Unreadable::Long(text.len()));
+            return Err(ModelParseError::Long(text.len()));
         }
-        let trained_model: Self = serde_json::from_str(text).map_err(|error| Unreadable::Shape(error.to_string()))?;
+        let trained_model: Self =
+            serde_json::from_str(text).map_err(|error| ModelParseError::Shape(error.to_string()))?;
         let shares = trained_model.habits.values().flat_map(BTreeMap::values).all(|share| (0.0..=1.0).contains(share));
-        trained_model.model.check().map_err(|what| Unreadable::Shape(what.to_owned()))?;
+        trained_model.model.check().map_err(|what| ModelParseError::Shape(what.to_owned()))?;
         match (shares, trained_model.habits.len() <= FEATURES_MAX, trained_model.by.len() <= FIELD_BYTES_MAX) {
             (true, true, true) => Ok(trained_model),
-            (false, ..) => Err(Unreadable::Shape("a habit is not a number from 0 to 1".to_owned())),
-            (_, false, _) => Err(Unreadable::Shape("it has too many habits".to_owned())),
-            (.., false) => Err(Unreadable::Shape("its `by` is too long".to_owned())),
+            (false, ..) => Err(ModelParseError::Shape("a habit is not a number from 0 to 1".to_owned())),
+            (_, false, _) => Err(ModelParseError::Shape("it has too many habits".to_owned())),
+            (.., false) => Err(ModelParseError::Shape("its `by` is too long".to_owned())),
         }
     }
 
@@ -112,6 +114,6 @@ mod tests {
         assert!(error_of(|json| json["model"]["weights"] = serde_json::json!([])).contains("weights"));
         assert!(error_of(|json| json["habits"]["vms.memory_mb"]["max"] = 7.into()).contains("number from 0 to 1"));
         assert!(error_of(|json| json["by"] = "x".repeat(500).into()).contains("too long"));
-        assert!(matches!(TrainedModel::parse(&" ".repeat(TRAINED_MODEL_BYTES_MAX + 1)), Err(Unreadable::Long(_))));
+        assert!(matches!(TrainedModel::parse(&" ".repeat(TRAINED_MODEL_BYTES_MAX + 1)), Err(ModelParseError::Long(_))));
     }
 }

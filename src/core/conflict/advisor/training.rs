@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::case::Decision;
 use super::features::{Feature, features};
-use super::model::{Calibration, FEATURES_MAX, Model, Origin, UNIT, VERSION, WEIGHT_MAX, score, softmax};
+use super::model::{Calibration, FEATURES_MAX, Model, TrainingInfo, UNIT, VERSION, WEIGHT_MAX, score, softmax};
 use crate::crdt::Resolver;
 
 /// Training needs this many decisions. With fewer, it cannot tell habits from chance.
@@ -24,12 +24,12 @@ pub const OF_A_STRATEGY_MIN: usize = 10;
 pub const DECISIONS_MAX: usize = 10_000;
 /// A feature gets a weight only if it occurs in at least this many decisions. If a field has no weight, the model
 /// abstains on it.
-const OF_A_FEATURE_MIN: usize = 5;
+const FEATURE_OCCURRENCES_MIN: usize = 5;
 /// The number of passes over the decisions that are not held out. With more passes, the model learns noise. With fewer,
 /// it misses habits that depend on several features.
 const PASSES: usize = 5;
 /// The learning rate. Doubling it makes the model less accurate. Halving it requires more passes.
-const STEP: f64 = 0.05;
+const LEARNING_RATE: f64 = 0.05;
 /// The latest `1 / HELD_OUT_PART` of the decisions are held out to calibrate the confidence.
 const HELD_OUT_PART: usize = 7;
 /// At least this many predictions are needed to set the confidence.
@@ -70,11 +70,11 @@ pub fn train(decisions: &[Decision]) -> Result<Model, TooFew> {
     let strategies = strategies(&latest)?;
     let cases: Vec<Vec<Feature>> = latest.iter().map(|decision| features(&decision.case)).collect();
     let names = names(&cases);
-    let row = |(case, decision): (&Vec<Feature>, &&Decision)| Row {
+    let row = |(case, decision): (&Vec<Feature>, &&Decision)| TrainingExample {
         features: case.iter().filter_map(|(name, value)| Some((*names.get(&**name)?, *value))).collect(),
         class: strategies.binary_search(&decision.strategy).unwrap_or(strategies.len()),
     };
-    let rows: Vec<Row> = cases.iter().zip(&latest).map(row).collect();
+    let rows: Vec<TrainingExample> = cases.iter().zip(&latest).map(row).collect();
 
     let held_out = (rows.len() / HELD_OUT_PART).max(HELD_OUT_MIN);
     let (earlier, later) = rows.split_at(rows.len() - held_out);
@@ -85,7 +85,7 @@ pub fn train(decisions: &[Decision]) -> Result<Model, TooFew> {
     let predicted: Vec<(Vec<f64>, usize)> = later.iter().map(|row| (learn(&mut weights, row), row.class)).collect();
     Ok(Model {
         version: VERSION,
-        origin: Origin {
+        origin: TrainingInfo {
             decisions: decisions.len(),
             window: rows.len(),
             held_out,
@@ -101,18 +101,18 @@ pub fn train(decisions: &[Decision]) -> Result<Model, TooFew> {
 
 /// A decision as a training example. Each feature is identified by its index in the weights. `class` is the chosen
 /// strategy.
-struct Row {
+struct TrainingExample {
     features: Vec<(usize, f64)>,
     class: usize,
 }
 
 /// Moves the weights a step towards the choice. Returns the scores of the classes before the step.
-fn learn(weights: &mut [Vec<f64>], row: &Row) -> Vec<f64> {
+fn learn(weights: &mut [Vec<f64>], row: &TrainingExample) -> Vec<f64> {
     let scores: Vec<f64> = weights.iter().map(|weights| score(weights, &row.features)).collect();
     let mut shares = scores.clone();
     softmax(&mut shares);
     for (class, (weights, share)) in weights.iter_mut().zip(shares).enumerate() {
-        let step = STEP * (if class == row.class { 1.0 } else { 0.0 } - share);
+        let step = LEARNING_RATE * (if class == row.class { 1.0 } else { 0.0 } - share);
         row.features.iter().for_each(|(at, value)| weights[*at] += step * value);
         weights.last_mut().into_iter().for_each(|bias| *bias += step);
     }
@@ -144,7 +144,8 @@ fn names(cases: &[Vec<Feature>]) -> BTreeMap<&str, usize> {
     for (name, _) in cases.iter().flatten() {
         *counts.entry(name).or_default() += 1;
     }
-    let mut often: Vec<(&str, usize)> = counts.into_iter().filter(|(_, count)| *count >= OF_A_FEATURE_MIN).collect();
+    let mut often: Vec<(&str, usize)> =
+        counts.into_iter().filter(|(_, count)| *count >= FEATURE_OCCURRENCES_MIN).collect();
     often.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     often.truncate(FEATURES_MAX);
     often.sort_unstable();

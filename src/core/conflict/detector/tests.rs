@@ -1,8 +1,8 @@
 use serde_json::json;
 
 use super::*;
-use crate::conflict::detect::{Conflict, within};
-use crate::conflict::sample::siblings;
+use crate::conflict::detect::{Conflict, conflicts_within};
+use crate::conflict::sample::sample_siblings;
 use crate::crdt::NoBase;
 use crate::document::rule::Severity;
 
@@ -10,24 +10,24 @@ use crate::document::rule::Severity;
 fn contested(field: &str, base: Option<Json>, values: &[Json]) -> DocumentView {
     DocumentView {
         fields: [(field.to_owned(), values[0].clone())].into_iter().collect(),
-        siblings: [(field.to_owned(), siblings(values, base.as_ref()))].into(),
+        siblings: [(field.to_owned(), sample_siblings(values, base.as_ref()))].into(),
         ..DocumentView::default()
     }
 }
 
-fn in_force() -> InForce<'static> {
+fn in_force() -> ResolutionContext<'static> {
     static NONE: std::sync::LazyLock<(Policies, CustomResolvers)> = std::sync::LazyLock::new(Default::default);
-    InForce { policies: &NONE.0, custom_resolvers: &NONE.1, advisor: None, spent: None, escalations: None }
+    ResolutionContext { policies: &NONE.0, custom_resolvers: &NONE.1, advisor: None, budget: None, escalations: None }
 }
 
 fn detector(schema: &str) -> ConflictDetector {
-    ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap()))
+    ConflictDetector::new(&Arc::new(Schema::parse(schema).unwrap()))
 }
 
 #[track_caller]
 fn settled(resolver: &str, base: Option<Json>, values: &[Json]) -> Json {
     let mut view = contested("f", base, values);
-    let outcome = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).settle(
+    let outcome = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).resolve_registers(
         "things/1",
         &mut view,
         in_force(),
@@ -40,7 +40,7 @@ fn settled(resolver: &str, base: Option<Json>, values: &[Json]) -> Json {
 fn verdict(resolver: &str, values: &[Json]) -> Verdict {
     let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
     let mut view = contested("f", None, values);
-    detector.settle("things/1", &mut view, in_force()).remove(0).verdict
+    detector.resolve_registers("things/1", &mut view, in_force()).remove(0).verdict
 }
 
 #[test]
@@ -121,14 +121,14 @@ fn three_way_keeps_both_changes_and_names_the_one_that_lost() {
     let rules = "\"three_way\"\nmerge = { strategies = { replicas = \"max\" } }";
     let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {rules}"));
     let mut view = contested("f", Some(base.clone()), &[upgraded, scaled]);
-    let outcome = detector.settle("things/1", &mut view, in_force()).remove(0).verdict;
+    let outcome = detector.resolve_registers("things/1", &mut view, in_force()).remove(0).verdict;
     let Verdict::Merged(_, lost) = outcome else { panic!("{outcome:?}") };
     assert_eq!((view.fields["f"]["image"].clone(), view.fields["f"]["replicas"].clone()), (json!("web:2"), json!(5)));
     assert_eq!((lost[0].path.as_str(), &lost[0].lost), ("image", &Some(json!("web:0"))));
     assert!(matches!(verdict("\"three_way\"", &[json!(1), json!(2)]), Verdict::Unable(_)), "it needs a base");
     let wrong =
         Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nmerge = { lists = 3 }").unwrap();
-    assert!(ConflictDetector::check(&wrong).unwrap_err().to_string().starts_with("field `f`: "));
+    assert!(ConflictDetector::check_expressions(&wrong).unwrap_err().to_string().starts_with("field `f`: "));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_resolver_tried_by_name_uses_the_schema_settings_and_no_fallback() {
              [[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f < 5\"",
     );
     let view = contested("f", None, &[json!(9), json!(3), json!(4)]);
-    let tried = |resolver| detector.try_on("things/1", "f", &view, resolver, in_force());
+    let tried = |resolver| detector.try_resolver("things/1", "f", &view, resolver, in_force());
     assert_eq!(tried(Resolver::Priority), Verdict::Settled(json!(3)));
     assert_eq!(tried(Resolver::Rollback), Verdict::Settled(json!(3)), "rollback checks the invariants");
     let Verdict::Unable(cause) = tried(Resolver::Expr) else { panic!("there is no expression") };
@@ -177,7 +177,7 @@ fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
     let merged = |check: &str| {
         let mut view = contested("f", None, &[json!({"a": 1}), json!({"b": 2})]);
         view.fields.insert("other".to_owned(), json!(50));
-        detector(&schema(check)).settle("things/1", &mut view, in_force()).remove(0).verdict
+        detector(&schema(check)).resolve_registers("things/1", &mut view, in_force()).remove(0).verdict
     };
     assert!(matches!(merged("doc.other < 10"), Verdict::Merged(..)));
     assert!(matches!(merged("!has(doc.f.a)"), Verdict::Unable(cause) if cause.contains("!has(doc.f.a)")));
@@ -187,9 +187,9 @@ fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
 fn a_resolver_error_is_reported_even_if_the_fallback_succeeds() {
     let schema = "[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nfallback = [\"max\"]";
     let mut view = contested("f", None, &[json!(1), json!(2)]);
-    let outcome = detector(schema).settle("things/1", &mut view, in_force()).remove(0);
+    let outcome = detector(schema).resolve_registers("things/1", &mut view, in_force()).remove(0);
     assert_eq!((outcome.resolver, view.fields["f"].clone()), (Resolver::Max, json!(2)));
-    assert!(outcome.failed[0].starts_with("three_way: "), "{:?}", outcome.failed);
+    assert!(outcome.errors[0].starts_with("three_way: "), "{:?}", outcome.errors);
 }
 
 #[test]
@@ -208,11 +208,18 @@ fn a_custom_resolver_fails_until_it_is_registered() {
     };
     let mut custom_resolvers = CustomResolvers::default();
     let mut view = contested("f", None, &[json!("ab"), json!("abc")]);
-    let outcome =
-        detector.settle("things/1", &mut view.clone(), InForce { custom_resolvers: &custom_resolvers, ..in_force() });
+    let outcome = detector.resolve_registers(
+        "things/1",
+        &mut view.clone(),
+        ResolutionContext { custom_resolvers: &custom_resolvers, ..in_force() },
+    );
     assert!(matches!(&outcome[0].verdict, Verdict::Unable(cause) if cause.contains("`longest`")));
     custom_resolvers.register("longest", Arc::new(longest));
-    detector.settle("things/1", &mut view, InForce { custom_resolvers: &custom_resolvers, ..in_force() });
+    detector.resolve_registers(
+        "things/1",
+        &mut view,
+        ResolutionContext { custom_resolvers: &custom_resolvers, ..in_force() },
+    );
     assert_eq!(view.fields["f"], "abc");
 }
 
@@ -222,7 +229,7 @@ fn a_waiting_conflict_shows_the_last_written_value() {
     assert_eq!(verdict("\"manual\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Person));
     assert_eq!(verdict("\"vote\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Voters));
     let mut view = contested("f", None, &[json!("last"), json!("first")]);
-    detector("[fields.f]\ntype = \"contested\"\nresolver = \"manual\"").settle("t/1", &mut view, in_force());
+    detector("[fields.f]\ntype = \"contested\"\nresolver = \"manual\"").resolve_registers("t/1", &mut view, in_force());
     assert_eq!(view.fields["f"], "last");
 }
 
@@ -231,16 +238,16 @@ fn a_key_of_a_map_follows_its_maps_resolver() {
     let mut view = contested("by.k", None, &[json!(1), json!(2)]);
     view.fields = [("by".to_owned(), json!({"k": 1, "other": 5}))].into_iter().collect();
     let detector = detector("[fields.by]\ntype = \"map\"\nresolver = \"max\"");
-    detector.settle("things/1", &mut view, in_force());
+    detector.resolve_registers("things/1", &mut view, in_force());
     assert_eq!(view.fields["by"], json!({"k": 2, "other": 5}));
 }
 
 #[test]
 fn a_parse_error_names_the_rule_or_field() {
     let schema = Schema::parse("[[rules]]\nname = \"r\"\ncheck = \"doc. <\"").unwrap();
-    assert!(ConflictDetector::check(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
+    assert!(ConflictDetector::check_expressions(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
     let schema = Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"expr\"\nexpr = \"(\"").unwrap();
-    assert!(ConflictDetector::check(&schema).unwrap_err().to_string().starts_with("field `f`: "));
+    assert!(ConflictDetector::check_expressions(&schema).unwrap_err().to_string().starts_with("field `f`: "));
 }
 
 /// The conflicts of a field with these siblings and this base.
@@ -248,8 +255,8 @@ fn listed(resolver: &str, base: Result<Json, NoBase>, values: &[Json]) -> Vec<Co
     let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
     let mut view = contested("f", base.clone().ok(), values);
     view.siblings.values_mut().flatten().for_each(|sibling| sibling.no_base = base.clone().err());
-    let settlements = detector.settle("things/1", &mut view, in_force());
-    within("things/1", &view, &settlements, &detector, &Spent::default())
+    let settlements = detector.resolve_registers("things/1", &mut view, in_force());
+    conflicts_within("things/1", &view, &settlements, &detector, &StepBudget::default())
 }
 
 #[test]
@@ -279,7 +286,9 @@ fn equal_siblings_are_a_conflict_if_their_changes_add_up() {
 fn policies_and_merge_rules_refuse_toml_that_nests_too_deeply() {
     let key = vec!["a"; 79].join(".");
     let text = format!("{}{key}=1{}", format!("{key}={{").repeat(79), "}".repeat(79));
-    let errors =
-        [crate::conflict::parse_policy(&text).unwrap_err().to_string(), Rules::parse(&text).unwrap_err().to_string()];
+    let errors = [
+        crate::conflict::parse_policy(&text).unwrap_err().to_string(),
+        MergeRules::parse(&text).unwrap_err().to_string(),
+    ];
     assert!(errors.iter().all(|error| error.contains("deeper than 100 levels")), "{errors:?}");
 }

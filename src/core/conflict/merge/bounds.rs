@@ -18,27 +18,27 @@ pub const ENTRIES_MAX: usize = 4096;
 
 /// The limit that an input of a merge exceeds: the depth of nesting, or the total number of JSON values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Excess {
+pub(super) enum ExceededLimit {
     Depth,
     Nodes,
 }
 
 /// Subtracts the number of values in `json` from `nodes`.
-pub(super) fn measure(json: &Json, nodes: &mut usize) -> Result<(), Excess> {
-    *nodes = nodes.checked_sub(1).ok_or(Excess::Nodes)?;
+pub(super) fn check_limits(json: &Json, nodes: &mut usize) -> Result<(), ExceededLimit> {
+    *nodes = nodes.checked_sub(1).ok_or(ExceededLimit::Nodes)?;
     descend(json, 0, nodes)
 }
 
-fn descend(json: &Json, depth: usize, nodes: &mut usize) -> Result<(), Excess> {
+fn descend(json: &Json, depth: usize, nodes: &mut usize) -> Result<(), ExceededLimit> {
     let (len, children): (usize, &mut dyn Iterator<Item = &Json>) = match json {
         Json::Array(items) => (items.len(), &mut items.iter()),
         Json::Object(map) => (map.len(), &mut map.values()),
         _ => return Ok(()),
     };
     if depth == DEPTH_MAX {
-        return Err(Excess::Depth);
+        return Err(ExceededLimit::Depth);
     }
-    *nodes = nodes.checked_sub(len).ok_or(Excess::Nodes)?;
+    *nodes = nodes.checked_sub(len).ok_or(ExceededLimit::Nodes)?;
     children
         .filter(|child| child.is_array() || child.is_object())
         .try_for_each(|child| descend(child, depth + 1, nodes))
@@ -52,15 +52,15 @@ mod tests {
     #[test]
     fn every_value_counts_once() {
         let mut nodes = 10;
-        measure(&json!({"a": [1, 2, {"b": null}], "c": "x"}), &mut nodes).unwrap();
+        check_limits(&json!({"a": [1, 2, {"b": null}], "c": "x"}), &mut nodes).unwrap();
         assert_eq!(nodes, 3);
-        assert_eq!(measure(&json!([1, 2, 3]), &mut nodes), Err(Excess::Nodes));
+        assert_eq!(check_limits(&json!([1, 2, 3]), &mut nodes), Err(ExceededLimit::Nodes));
     }
 
     #[test]
     fn the_deepest_value_allowed_passes_and_one_deeper_does_not() {
         let nested = |depth: usize| (0..depth).fold(json!(1), |inner, _| json!([inner]));
-        assert_eq!(measure(&nested(DEPTH_MAX), &mut 1000), Ok(()));
-        assert_eq!(measure(&nested(DEPTH_MAX + 1), &mut 1000), Err(Excess::Depth));
+        assert_eq!(check_limits(&nested(DEPTH_MAX), &mut 1000), Ok(()));
+        assert_eq!(check_limits(&nested(DEPTH_MAX + 1), &mut 1000), Err(ExceededLimit::Depth));
     }
 }

@@ -7,11 +7,11 @@
 use rustc_hash::FxHashSet;
 use serde_json::Value as Json;
 
-use crate::crdt::alignment::{Source, align, identity, indexes};
+use crate::crdt::alignment::{ElementSource, align, identity, index_by_identity};
 
 /// One hunk in the diff between the base list and the list of one side: the side replaces the elements `start..end` of
 /// the base with `after`.
-struct Edit<'a> {
+struct ListHunk<'a> {
     side: usize,
     start: usize,
     end: usize,
@@ -21,7 +21,7 @@ struct Edit<'a> {
 }
 
 /// Returns `None` if edits collide. `merge_inside` merges the changed versions of one element, the newest first.
-pub(super) fn merged<'a>(
+pub(super) fn merge_lists<'a>(
     base: &'a [Json],
     sides: &[&'a [Json]],
     merge_inside: impl Fn(&'a Json, &[&'a Json]) -> Option<Json>,
@@ -31,9 +31,9 @@ pub(super) fn merged<'a>(
     let mut merged = Vec::new();
     let mut at = 0;
     let mut previous = &all[..0];
-    let are_inside = |edits: &[Edit<'_>]| edits.iter().all(|edit| edit.is_inside);
+    let are_inside = |edits: &[ListHunk<'_>]| edits.iter().all(|edit| edit.is_inside);
     for here in all.chunk_by(|a, b| (a.start, a.end) == (b.start, b.end)) {
-        let (Edit { start, end, after, .. }, others) = here.split_first()?;
+        let (ListHunk { start, end, after, .. }, others) = here.split_first()?;
         let has_made_both = here.iter().any(|edit| previous.iter().any(|other| other.side == edit.side));
         if *start == at && !are_inside(previous) && !are_inside(here) && !has_made_both {
             return None;
@@ -50,18 +50,20 @@ pub(super) fn merged<'a>(
         previous = here;
     }
     merged.extend_from_slice(&base[at..]);
-    (sides.iter().all(|side| keeps_changes(base, side, &merged)) && !doubles_a_name(sides, &merged)).then_some(merged)
+    (sides.iter().all(|side| keeps_changes(base, side, &merged)) && !duplicates_an_identity(sides, &merged))
+        .then_some(merged)
 }
 
-fn edits<'a>(side: usize, base: &[Json], list: &'a [Json]) -> Vec<Edit<'a>> {
+fn edits<'a>(side: usize, base: &[Json], list: &'a [Json]) -> Vec<ListHunk<'a>> {
     let sources = align(base, list, is_similar).into_iter().enumerate();
-    let kept = sources.filter_map(|(to, source)| if let Source::Kept(from) = source { Some((from, to)) } else { None });
+    let kept =
+        sources.filter_map(|(to, source)| if let ElementSource::Kept(from) = source { Some((from, to)) } else { None });
     let single = |(from, to): (usize, usize)| {
         let old = base.get(from)?;
         let new = list.get(to)?;
         let is_inside =
             old.is_array() && new.is_array() || old.is_object() && new.is_object() && identity(old) == identity(new);
-        (old != new).then(|| Edit { side, start: from, end: from + 1, after: &list[to..=to], is_inside })
+        (old != new).then(|| ListHunk { side, start: from, end: from + 1, after: &list[to..=to], is_inside })
     };
     let mut edits = Vec::new();
     let mut start = 0;
@@ -70,7 +72,7 @@ fn edits<'a>(side: usize, base: &[Json], list: &'a [Json]) -> Vec<Edit<'a>> {
         if end - start == last - first {
             edits.extend((start..end).zip(first..last).filter_map(single));
         } else {
-            edits.push(Edit { side, start, end, after: &list[first..last], is_inside: false });
+            edits.push(ListHunk { side, start, end, after: &list[first..last], is_inside: false });
         }
         edits.extend(single((end, last)));
         start = end + 1;
@@ -89,7 +91,7 @@ fn is_similar(old: &Json, new: &Json) -> bool {
 /// move by another side would bring the old element back.
 pub(super) fn keeps_changes(base: &[Json], side: &[Json], merged: &[Json]) -> bool {
     let [before, after, now] = [base, side, merged].map(FxHashSet::from_iter);
-    let [named_after, named_now] = [side, merged].map(indexes);
+    let [named_after, named_now] = [side, merged].map(index_by_identity);
     let is_back =
         |old: &Json| identity(old).is_some_and(|it| !named_after.contains_key(&it) && named_now.contains_key(&it));
     base.iter().all(|old| after.contains(old) || !now.contains(old) && !is_back(old))
@@ -97,9 +99,9 @@ pub(super) fn keeps_changes(base: &[Json], side: &[Json], merged: &[Json]) -> bo
 }
 
 /// True if the sides have put the same named element in different places.
-fn doubles_a_name(sides: &[&[Json]], merged: &[Json]) -> bool {
-    let now = indexes(merged);
-    let before = Vec::from_iter(sides.iter().map(|side| indexes(side)));
+fn duplicates_an_identity(sides: &[&[Json]], merged: &[Json]) -> bool {
+    let now = index_by_identity(merged);
+    let before = Vec::from_iter(sides.iter().map(|side| index_by_identity(side)));
     let mut repeated = merged.iter().filter_map(identity).filter(|it| now.get(it) == Some(&None));
     repeated.any(|it| before.iter().all(|side| side.get(&it) != Some(&None)))
 }

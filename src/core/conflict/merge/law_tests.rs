@@ -10,11 +10,11 @@ use proptest::sample::Index;
 use serde_json::{Map, Value as Json, json};
 
 use super::rules::Strategy as How;
-use super::{Change, MergeError, Merged, Rules, Side, Why, merge};
+use super::{MergeError, MergeReason, MergeRules, Merged, Side, SideChange, merge};
 
 /// Random rules for the fields that [`document`] creates. The rules may declare `s` as a set, `k` as a keyed list, and
 /// `t` as an atomic object.
-fn rules_of(strategies: &'static [&'static str]) -> impl Strategy<Value = Rules> {
+fn rules_of(strategies: &'static [&'static str]) -> impl Strategy<Value = MergeRules> {
     let strategy = move || prop::sample::select(strategies);
     let removal = prop::sample::select(&["loses", "wins", "newest"][..]);
     let paths =
@@ -35,15 +35,15 @@ fn rules_of(strategies: &'static [&'static str]) -> impl Strategy<Value = Rules>
         let atomic = if atomic { vec!["t"] } else { vec![] };
         let rules =
             json!({"default": default, "removal": removal, "strategies": strategies, "lists": lists, "atomic": atomic});
-        Rules::parse(&rules.to_string()).unwrap()
+        MergeRules::parse(&rules.to_string()).unwrap()
     })
 }
 
 /// Makes each list without a rule one value, as it is for [`flat`]. Edits of such lists have a test of their own.
-fn with_whole_lists(rules: &Rules) -> Rules {
+fn with_whole_lists(rules: &MergeRules) -> MergeRules {
     let mut written = rules.to_json();
     ["*", "*.*", "*.*.*"].into_iter().for_each(|path| written["lists"][path] = json!("atomic"));
-    Rules::parse(&written.to_string()).unwrap()
+    MergeRules::parse(&written.to_string()).unwrap()
 }
 
 const ALL: &[&str] = &["newest", "oldest", "max", "min", "union", "keep_base", "sum_of_changes"];
@@ -134,7 +134,7 @@ struct MergeCase {
 }
 
 impl MergeCase {
-    fn merge(&self, rules: &Rules) -> Merged {
+    fn merge(&self, rules: &MergeRules) -> Merged {
         merge(Some(&self.base), &self.given(), &with_whole_lists(rules), &|_| Ok(())).unwrap()
     }
 
@@ -203,7 +203,7 @@ fn at<'a>(json: &'a Json, path: &str) -> Option<&'a Json> {
 
 /// Lists the paths that [`flat`] treats specially. Atomic objects are always included. A set or a keyed list is
 /// included only if it is well-formed in all `values`.
-fn apart(rules: &Rules, values: &[&Json]) -> BTreeSet<String> {
+fn apart(rules: &MergeRules, values: &[&Json]) -> BTreeSet<String> {
     let written = rules.to_json();
     let lists = written["lists"].as_object().unwrap();
     let well_formed = |path: &str, set: bool| {
@@ -353,7 +353,7 @@ proptest! {
                 let overruled = merged.overruled.iter()
                     .any(|loss| loss.sides.contains(&side) && covers(&loss.path.to_string(), &path));
                 let combined = merged.settled.iter().any(|one| {
-                    let together = [How::SumOfChanges, How::Union].map(Why::Strategy);
+                    let together = [How::SumOfChanges, How::Union].map(MergeReason::Strategy);
                     one.sides.contains(&side) && one.path.to_string() == path && together.contains(&one.why)
                 });
                 prop_assert!(overruled || combined, "side {}: {} = {:?} is nowhere in {:#?}", side, path, now, merged);
@@ -361,7 +361,7 @@ proptest! {
         }
         // The report must not claim losses that did not happen.
         for loss in &merged.overruled {
-            prop_assert_eq!(&loss.kept, &Change::of(loss.path.resolve(&merged.value)));
+            prop_assert_eq!(&loss.kept, &SideChange::of(loss.path.resolve(&merged.value)));
             prop_assert_ne!(&loss.kept, &loss.lost);
         }
     }
@@ -392,7 +392,7 @@ proptest! {
         let mut written = rules.to_json();
         let lists = written["lists"].as_object_mut().unwrap();
         lists.retain(|path, _| ["set", "keyed"].iter().any(|kind| fitting.contains(&format!("{kind} {path}"))));
-        let rules = Rules::parse(&written.to_string()).unwrap();
+        let rules = MergeRules::parse(&written.to_string()).unwrap();
         let first = world.merge(&rules).value;
         let side = place.get(&world.sides).clone();
         let again = MergeCase { base: world.base.clone(), sides: vec![side, (first.clone(), 99)] };
@@ -407,7 +407,7 @@ proptest! {
 
     #[test]
     fn oldest_is_idempotent_if_the_result_is_the_oldest_side(world in ranked_world(), place in any::<Index>()) {
-        let rules = Rules::parse("default = \"oldest\"").unwrap();
+        let rules = MergeRules::parse("default = \"oldest\"").unwrap();
         let first = world.merge(&rules).value;
         let again = MergeCase { base: world.base.clone(), sides: vec![place.get(&world.sides).clone(), (first.clone(), 0)] };
         prop_assert_eq!(again.merge(&rules).value, first);
@@ -420,7 +420,7 @@ proptest! {
         strategy in prop::sample::select(&["newest", "oldest", "max", "min", "keep_base", "sum_of_changes"][..]),
         removal in prop::sample::select(&["loses", "wins", "newest"][..]),
     ) {
-        let rules = Rules::parse(&json!({"default": strategy, "removal": removal}).to_string()).unwrap();
+        let rules = MergeRules::parse(&json!({"default": strategy, "removal": removal}).to_string()).unwrap();
         let expected = naive(&base, &sides, strategy, removal);
         let world = MergeCase { base: json!(base), sides: sides.iter().map(|side| json!(side)).zip(1..).collect() };
         prop_assert_eq!(world.merge(&rules).value, json!(expected));
@@ -440,13 +440,13 @@ proptest! {
         };
         let sides = (0..3).map(|side| (list(&|it| it == side), side)).collect();
         let world = MergeCase { base: list(&|_| false), sides };
-        let merged = merge(Some(&world.base), &world.given(), &Rules::default(), &|_| Ok(())).unwrap();
+        let merged = merge(Some(&world.base), &world.given(), &MergeRules::default(), &|_| Ok(())).unwrap();
         prop_assert_eq!((merged.value, merged.overruled), (list(&|_| true), Vec::new()));
     }
 
     #[test]
     fn the_strategy_fail_never_overrules_a_change(world in world(0..4)) {
-        let rules = Rules::parse("default = \"fail\"").unwrap();
+        let rules = MergeRules::parse("default = \"fail\"").unwrap();
         match merge(Some(&world.base), &world.given(), &rules, &|_| Ok(())) {
             Ok(merged) => prop_assert!(merged.overruled.is_empty()),
             Err(error) => prop_assert!(matches!(error, MergeError::Contested { .. }), "{}", error),

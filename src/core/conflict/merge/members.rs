@@ -17,29 +17,29 @@ static IN_ORDER: LazyLock<bool> = LazyLock::new(|| {
 
 /// Iterates over the entries of one object, sorted by key.
 #[derive(Debug)]
-pub(super) struct Entries<'a> {
+pub(super) struct SortedMembers<'a> {
     head: Option<(&'a str, &'a Json)>,
-    rest: Rest<'a>,
+    rest: RemainingMembers<'a>,
 }
 
 #[derive(Debug)]
-enum Rest<'a> {
+enum RemainingMembers<'a> {
     None,
     Map(map::Iter<'a>),
     Sorted(std::vec::IntoIter<(&'a str, &'a Json)>),
 }
 
-impl<'a> Entries<'a> {
+impl<'a> SortedMembers<'a> {
     /// A value that is not an object has no entries.
     pub fn of(json: Option<&'a Json>) -> Self {
         let mut rest = match json {
-            Some(Json::Object(map)) if *IN_ORDER => Rest::Map(map.iter()),
+            Some(Json::Object(map)) if *IN_ORDER => RemainingMembers::Map(map.iter()),
             Some(Json::Object(map)) => {
                 let mut entries: Vec<_> = map.iter().map(|(key, value)| (key.as_str(), value)).collect();
                 entries.sort_by_key(|(key, _)| *key);
-                Rest::Sorted(entries.into_iter())
+                RemainingMembers::Sorted(entries.into_iter())
             }
-            _ => Rest::None,
+            _ => RemainingMembers::None,
         };
         Self { head: rest.next(), rest }
     }
@@ -58,7 +58,7 @@ impl<'a> Entries<'a> {
 
     /// Takes the value of `key`, if this object has it. The caller must pass keys in order and skip none.
     #[inline]
-    pub fn take(&mut self, key: &Key<'a>) -> Option<&'a Json> {
+    pub fn take(&mut self, key: &AlignedKey<'a>) -> Option<&'a Json> {
         if key.everywhere || self.key() == Some(key.name) { self.next() } else { None }
     }
 }
@@ -66,26 +66,26 @@ impl<'a> Entries<'a> {
 /// The object key that the merge is currently visiting, as it steps through the sorted keys of the base and of all
 /// sides together.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Key<'a> {
+pub(super) struct AlignedKey<'a> {
     pub name: &'a str,
     /// True if the base and all sides are at this key. In that case, `take` does not need to compare keys.
     everywhere: bool,
 }
 
-impl<'a> Rest<'a> {
+impl<'a> RemainingMembers<'a> {
     #[inline]
     fn next(&mut self) -> Option<(&'a str, &'a Json)> {
         match self {
-            Rest::None => None,
-            Rest::Map(iter) => iter.next().map(|(key, value)| (key.as_str(), value)),
-            Rest::Sorted(iter) => iter.next(),
+            RemainingMembers::None => None,
+            RemainingMembers::Map(iter) => iter.next().map(|(key, value)| (key.as_str(), value)),
+            RemainingMembers::Sorted(iter) => iter.next(),
         }
     }
 }
 
 /// The smallest key that comes next in the base or in a side.
 #[inline]
-pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<Key<'a>> {
+pub(super) fn next_key<'a>(base: &SortedMembers<'a>, sides: &[SortedMembers<'a>]) -> Option<AlignedKey<'a>> {
     let mut smallest = base.key();
     let mut everywhere = smallest.is_some();
     for entries in sides {
@@ -99,18 +99,18 @@ pub(super) fn next_key<'a>(base: &Entries<'a>, sides: &[Entries<'a>]) -> Option<
             smallest = key;
         }
     }
-    smallest.map(|name| Key { name, everywhere })
+    smallest.map(|name| AlignedKey { name, everywhere })
 }
 
 /// The elements of a list, indexed by a unique identity, so that the merge can find the same element in the base and in
 /// each side. The identity is the canonical encoding of the element or of its merge keys.
 #[derive(Debug, Default)]
-pub(super) struct Elements<'a> {
+pub(super) struct ElementsByIdentity<'a> {
     pub in_order: Vec<(Vec<u8>, &'a Json)>,
     places: BTreeMap<Vec<u8>, usize>,
 }
 
-impl<'a> Elements<'a> {
+impl<'a> ElementsByIdentity<'a> {
     /// Returns `None` if two elements have the same identity, or if an element has no merge key. The merge treats such
     /// a list as one value.
     pub fn of(items: &'a [Json], rule: &ListRule) -> Option<Self> {
@@ -129,7 +129,7 @@ impl<'a> Elements<'a> {
         self.places.get(identity).and_then(|place| self.in_order.get(*place)).map(|(_, item)| *item)
     }
 
-    pub fn has(&self, identity: &[u8]) -> bool {
+    pub fn contains(&self, identity: &[u8]) -> bool {
         self.places.contains_key(identity)
     }
 }
@@ -166,8 +166,8 @@ mod tests {
         let base = json!({"a": 1, "c": 2});
         let a = json!({"b": 3, "c": 4});
         let b = json!({"d": 5});
-        let mut base = Entries::of(Some(&base));
-        let mut sides = [Entries::of(Some(&a)), Entries::of(Some(&b))];
+        let mut base = SortedMembers::of(Some(&base));
+        let mut sides = [SortedMembers::of(Some(&a)), SortedMembers::of(Some(&b))];
         let mut rows = Vec::new();
         while let Some(key) = next_key(&base, &sides) {
             let own = base.take(&key).cloned();
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn a_list_with_duplicates_or_missing_merge_keys_has_no_identities() {
         let keyed = ListRule::Keyed(vec!["name".into()]);
-        let of = |json: &Json, rule: &ListRule| Elements::of(json.as_array().unwrap(), rule).is_some();
+        let of = |json: &Json, rule: &ListRule| ElementsByIdentity::of(json.as_array().unwrap(), rule).is_some();
         assert!(of(&json!([1, 1.0, "1"]), &ListRule::Set));
         assert!(!of(&json!([1, 2, 1]), &ListRule::Set));
         assert!(of(&json!([{"name": "a"}, {"name": "b"}]), &keyed));
@@ -202,6 +202,6 @@ mod tests {
     fn merge_keys_with_the_same_concatenation_stay_distinct() {
         let keyed = ListRule::Keyed(vec!["a".into(), "b".into()]);
         let items = json!([{"a": "x", "b": "yz"}, {"a": "xy", "b": "z"}]);
-        assert!(Elements::of(items.as_array().unwrap(), &keyed).is_some());
+        assert!(ElementsByIdentity::of(items.as_array().unwrap(), &keyed).is_some());
     }
 }

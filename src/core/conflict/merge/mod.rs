@@ -44,9 +44,8 @@
 //! # Where to start
 //!
 //! `rules` contains the rules that a person writes. `walk` does the merge. `settle` decides between different values.
-//! `account` builds the report, and `verify` checks the result. `path`, `pattern`, `members` and `bounds` are helpers.
+//! `report` builds the report, and `verify` checks the result. `path`, `pattern`, `members` and `bounds` are helpers.
 
-mod account;
 mod bounds;
 mod diff3;
 #[cfg(test)]
@@ -54,6 +53,7 @@ mod law_tests;
 mod members;
 mod path;
 mod pattern;
+mod report;
 mod rules;
 mod settle;
 #[cfg(test)]
@@ -61,18 +61,18 @@ mod tests;
 mod verify;
 mod walk;
 
-use account::{Account, Sides};
-pub use account::{Change, Overruled, Settled, Why};
 pub use bounds::{DEPTH_MAX, ENTRIES_MAX, NODES_MAX, SIDES_MAX};
-use bounds::{Excess, measure};
-use path::Trail;
-pub use path::{Path, Step};
-pub use pattern::Pattern;
-pub use rules::{ListRule, PATTERNS_MAX, Removal, Rules, RulesError, Strategy};
+use bounds::{ExceededLimit, check_limits};
+use path::BorrowedPath;
+pub use path::{MergePath, MergePathStep};
+pub use pattern::PathPattern;
+pub use report::{MergeReason, OverruledChange, SettledPath, SideChange};
+use report::{MergeReportBuilder, SideIndexes};
+pub use rules::{ListRule, MergeRules, MergeRulesError, PATTERNS_MAX, Removal, Strategy};
 use serde_json::Value as Json;
 use smallvec::SmallVec;
-use verify::{Case, missing, verify};
-use walk::{View, Views, Walk};
+use verify::{FinishedMerge, verify, visit_missing_changes};
+use walk::{SideValue, SideValues, ThreeWayMerger};
 
 use crate::crdt::Value;
 
@@ -91,9 +91,9 @@ pub struct Merged {
     /// The result of the merge.
     pub value: Json,
     /// The changes that are not in the value, in the order of their paths.
-    pub overruled: Vec<Overruled>,
+    pub overruled: Vec<OverruledChange>,
     /// The paths that several sides changed differently, and how each was resolved.
-    pub settled: Vec<Settled>,
+    pub settled: Vec<SettledPath>,
     /// The reason why the check refused the merged value. If a reason is set, `value` is the value of the newest side.
     pub refused: Option<String>,
 }
@@ -117,7 +117,7 @@ pub enum MergeError {
     #[error("more than {ENTRIES_MAX} contested changes, the last at `{path}`: declare a part of the value atomic")]
     TooManyChanges {
         /// The position of the last one.
-        path: Path,
+        path: MergePath,
     },
     /// Changes differ where the strategy is `fail`.
     #[error(
@@ -126,7 +126,7 @@ pub enum MergeError {
     )]
     Contested {
         /// Their position.
-        path: Path,
+        path: MergePath,
     },
     /// Every side is overruled, and there is no base.
     #[error("every side is overruled and there is no base to keep: use a strategy other than `keep_base`")]
@@ -145,7 +145,7 @@ pub enum MergeError {
     )]
     Unaccounted {
         /// The position of the change.
-        path: Path,
+        path: MergePath,
         /// The side that made it.
         side: usize,
     },
@@ -156,28 +156,31 @@ pub enum MergeError {
 pub fn merge(
     base: Option<&Json>,
     sides: &[Side<'_>],
-    rules: &Rules,
+    rules: &MergeRules,
     check: &dyn Fn(&Json) -> Result<(), String>,
 ) -> Result<Merged, MergeError> {
     within_bounds(base, sides)?;
     let places = newest_first(sides);
     let values: SmallVec<[&Json; 4]> =
         places.iter().filter_map(|place| sides.get(*place)).map(|side| side.value).collect();
-    let views: Views<'_> = values.iter().enumerate().map(|(side, value)| View { side, value: Some(value) }).collect();
-    let mut walk = Walk::new(rules, base.is_some());
-    let outcome = walk.value(&Trail::root(), base, &views).map_err(|error| error.named(&places))?;
-    let account = walk.account;
+    let views: SideValues<'_> =
+        values.iter().enumerate().map(|(side, value)| SideValue { side, value: Some(value) }).collect();
+    let mut walk = ThreeWayMerger::new(rules, base.is_some());
+    let outcome =
+        walk.merge_value(&BorrowedPath::root(), base, &views).map_err(|error| error.with_caller_index(&places))?;
+    let account = walk.report;
     let value = outcome.into_json(base).ok_or(MergeError::NothingLeft)?;
-    verify(&Case { rules, base, sides: &values, result: &value, account: &account })
-        .map_err(|error| error.named(&places))?;
+    verify(&FinishedMerge { rules, base, sides: &values, result: &value, report: &account })
+        .map_err(|error| error.with_caller_index(&places))?;
     match check(&value) {
-        Ok(()) => Ok(report(account, &places, value, None)),
-        Err(merged) => newest_alone(base, &values, rules, check, merged, &places).map_err(|error| error.named(&places)),
+        Ok(()) => Ok(build_merged(account, &places, value, None)),
+        Err(merged) => fall_back_to_newest(base, &values, rules, check, merged, &places)
+            .map_err(|error| error.with_caller_index(&places)),
     }
 }
 
-fn report(account: Account<'_>, places: &[usize], value: Json, refused: Option<String>) -> Merged {
-    let (overruled, settled) = account.close(places, &value);
+fn build_merged(account: MergeReportBuilder<'_>, places: &[usize], value: Json, refused: Option<String>) -> Merged {
+    let (overruled, settled) = account.finish(places, &value);
     Merged { value, overruled, settled, refused }
 }
 
@@ -187,9 +190,9 @@ fn within_bounds(base: Option<&Json>, sides: &[Side<'_>]) -> Result<(), MergeErr
     }
     let mut nodes = NODES_MAX;
     let mut within = |json: &Json, which: &dyn Fn() -> String| {
-        measure(json, &mut nodes).map_err(|excess| match excess {
-            Excess::Depth => MergeError::TooDeep { which: which() },
-            Excess::Nodes => MergeError::TooLarge,
+        check_limits(json, &mut nodes).map_err(|excess| match excess {
+            ExceededLimit::Depth => MergeError::TooDeep { which: which() },
+            ExceededLimit::Nodes => MergeError::TooLarge,
         })
     };
     if let Some(base) = base {
@@ -199,8 +202,8 @@ fn within_bounds(base: Option<&Json>, sides: &[Side<'_>]) -> Result<(), MergeErr
 }
 
 /// The indexes of the sides, the newest first.
-fn newest_first(sides: &[Side<'_>]) -> Sides {
-    let mut places: Sides = (0..sides.len()).collect();
+fn newest_first(sides: &[Side<'_>]) -> SideIndexes {
+    let mut places: SideIndexes = (0..sides.len()).collect();
     places.sort_by(|a, b| match (sides.get(*a), sides.get(*b)) {
         (Some(a), Some(b)) => b.rank.cmp(&a.rank).then_with(|| {
             let value = |side: &Side<'_>| Value::from_json(side.value);
@@ -213,10 +216,10 @@ fn newest_first(sides: &[Side<'_>]) -> Sides {
 
 /// Falls back to the newest side after the check has refused the merged value. All changes that this side lacks are
 /// reported as overruled.
-fn newest_alone(
+fn fall_back_to_newest(
     base: Option<&Json>,
     sides: &[&Json],
-    rules: &Rules,
+    rules: &MergeRules,
     check: &dyn Fn(&Json) -> Result<(), String>,
     merged: String,
     places: &[usize],
@@ -225,24 +228,24 @@ fn newest_alone(
     if let Err(newest) = check(newest) {
         return Err(MergeError::Refused { merged, newest });
     }
-    let mut account = Account::default();
+    let mut account = MergeReportBuilder::default();
     for (side, value) in (1..).zip(others) {
-        missing(rules, &Trail::root(), [base, Some(value), Some(newest)], &mut |at, lost| {
+        visit_missing_changes(rules, &BorrowedPath::root(), [base, Some(value), Some(newest)], &mut |at, lost| {
             if rules.strategy(at) == Strategy::Fail {
                 return Err(MergeError::Contested { path: at.to_path() });
             }
-            account.overrule(at, lost, Sides::from_slice(&[side]), Why::Refused)
+            account.record_overruled(at, lost, SideIndexes::from_slice(&[side]), MergeReason::Refused)
         })?;
     }
-    account.settle(&Trail::root(), (0..sides.len()).collect(), Why::Refused)?;
+    account.record_settled(&BorrowedPath::root(), (0..sides.len()).collect(), MergeReason::Refused)?;
     let value = Json::clone(newest);
-    verify(&Case { rules, base, sides, result: &value, account: &account })?;
-    Ok(report(account, places, value, Some(merged)))
+    verify(&FinishedMerge { rules, base, sides, result: &value, report: &account })?;
+    Ok(build_merged(account, places, value, Some(merged)))
 }
 
 impl MergeError {
     /// Replaces the internal index of the side with the caller's index.
-    fn named(self, places: &[usize]) -> Self {
+    fn with_caller_index(self, places: &[usize]) -> Self {
         match self {
             MergeError::Unaccounted { path, side } => {
                 MergeError::Unaccounted { path, side: places.get(side).copied().unwrap_or(side) }

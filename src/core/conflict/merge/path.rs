@@ -1,7 +1,7 @@
 //! Paths within a JSON value. Elements of lists are identified by their content, never by their position.
 //!
-//! During the merge, the current path is a [`Trail`]. A trail lives on the stack and needs no allocation. It becomes a
-//! [`Path`] only if there is something to report.
+//! During the merge, the current path is a [`BorrowedPath`]. A trail lives on the stack and needs no allocation. It becomes a
+//! [`MergePath`] only if there is something to report.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,11 +11,11 @@ use smallvec::SmallVec;
 
 /// A location in a JSON value. The empty path stands for the whole value.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Path(pub Vec<Step>);
+pub struct MergePath(pub Vec<MergePathStep>);
 
-/// One step of a [`Path`] into a JSON value: it selects a member of an object, or an element of a list.
+/// One step of a [`MergePath`] into a JSON value: it selects a member of an object, or an element of a list.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum MergePathStep {
     /// A key of an object.
     Key(String),
     /// An element of a list with merge keys. The names and values of these keys identify the element.
@@ -24,50 +24,50 @@ pub enum Step {
     Member(Json),
 }
 
-impl Path {
+impl MergePath {
     /// The part of `value` at this path.
     pub fn resolve<'a>(&self, value: &'a Json) -> Option<&'a Json> {
         self.0.iter().try_fold(value, |at, step| step.resolve(at))
     }
 
     /// Returns true if `other` equals this path or lies below it.
-    pub fn covers(&self, other: &Path) -> bool {
+    pub fn covers(&self, other: &MergePath) -> bool {
         other.0.starts_with(&self.0)
     }
 }
 
-impl Step {
+impl MergePathStep {
     fn resolve<'a>(&self, value: &'a Json) -> Option<&'a Json> {
         match self {
-            Step::Key(key) => value.as_object()?.get(key),
-            Step::Element(fields) => {
+            MergePathStep::Key(key) => value.as_object()?.get(key),
+            MergePathStep::Element(fields) => {
                 let is = |item: &&Json| fields.iter().all(|(name, value)| item.get(name) == Some(value));
                 value.as_array()?.iter().find(is)
             }
-            Step::Member(member) => value.as_array()?.iter().find(|item| *item == member),
+            MergePathStep::Member(member) => value.as_array()?.iter().find(|item| *item == member),
         }
     }
 }
 
-impl fmt::Display for Path {
+impl fmt::Display for MergePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.0.is_empty() {
             return f.write_str(".");
         }
         for (i, step) in self.0.iter().enumerate() {
             match step {
-                Step::Key(key) => {
+                MergePathStep::Key(key) => {
                     f.write_str(if i > 0 { "." } else { "" })?;
                     match is_bare(key) {
                         true => f.write_str(key)?,
                         false => write!(f, "{}", Json::from(key.as_str()))?,
                     }
                 }
-                Step::Element(fields) => {
+                MergePathStep::Element(fields) => {
                     let fields: Vec<_> = fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
                     write!(f, "[{}]", fields.join(","))?;
                 }
-                Step::Member(member) => write!(f, "[{member}]")?,
+                MergePathStep::Member(member) => write!(f, "[{member}]")?,
             }
         }
         Ok(())
@@ -81,80 +81,80 @@ pub(super) fn is_bare(key: &str) -> bool {
 
 /// The current path of the merge, as a linked list. Each recursive call stores one step in its stack frame.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Trail<'t> {
-    above: Option<&'t Trail<'t>>,
-    last: Last<'t>,
+pub(super) struct BorrowedPath<'t> {
+    parent: Option<&'t BorrowedPath<'t>>,
+    last: BorrowedStep<'t>,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Last<'t> {
+enum BorrowedStep<'t> {
     Root,
     Key(&'t str),
     Element(&'t [String], &'t Json),
     Member(&'t Json),
 }
 
-/// The steps of the merge's current path (a [`Trail`]) as strings, which are matched against the path patterns in the
+/// The steps of the merge's current path (a [`BorrowedPath`]) as strings, which are matched against the path patterns in the
 /// merge rules.
-pub(super) type Names<'t> = SmallVec<[Cow<'t, str>; 8]>;
+pub(super) type StepNames<'t> = SmallVec<[Cow<'t, str>; 8]>;
 
-impl<'t> Trail<'t> {
+impl<'t> BorrowedPath<'t> {
     pub fn root() -> Self {
-        Self { above: None, last: Last::Root }
+        Self { parent: None, last: BorrowedStep::Root }
     }
 
     pub fn key(&'t self, key: &'t str) -> Self {
-        Self { above: Some(self), last: Last::Key(key) }
+        Self { parent: Some(self), last: BorrowedStep::Key(key) }
     }
 
     /// An element of a list with these merge keys.
     pub fn element(&'t self, keys: &'t [String], element: &'t Json) -> Self {
-        Self { above: Some(self), last: Last::Element(keys, element) }
+        Self { parent: Some(self), last: BorrowedStep::Element(keys, element) }
     }
 
     pub fn member(&'t self, member: &'t Json) -> Self {
-        Self { above: Some(self), last: Last::Member(member) }
+        Self { parent: Some(self), last: BorrowedStep::Member(member) }
     }
 
-    pub fn names(&self) -> Names<'_> {
-        let mut names: Names<'_> = self.upwards().filter_map(|trail| trail.last.name()).collect();
+    pub fn names(&self) -> StepNames<'_> {
+        let mut names: StepNames<'_> = self.upwards().filter_map(|trail| trail.last.name()).collect();
         names.reverse();
         names
     }
 
-    pub fn to_path(self) -> Path {
+    pub fn to_path(self) -> MergePath {
         let mut steps: Vec<_> = self.upwards().filter_map(|trail| trail.last.to_step()).collect();
         steps.reverse();
-        Path(steps)
+        MergePath(steps)
     }
 
-    fn upwards(&self) -> impl Iterator<Item = &Trail<'t>> {
-        std::iter::successors(Some(self), |trail| trail.above)
+    fn upwards(&self) -> impl Iterator<Item = &BorrowedPath<'t>> {
+        std::iter::successors(Some(self), |trail| trail.parent)
     }
 }
 
-impl Last<'_> {
+impl BorrowedStep<'_> {
     fn name(&self) -> Option<Cow<'_, str>> {
         match self {
-            Last::Root => None,
-            Last::Key(key) => Some(Cow::Borrowed(key)),
-            Last::Element([only], element) => Some(text(&element[only.as_str()])),
-            Last::Element(keys, element) => {
+            BorrowedStep::Root => None,
+            BorrowedStep::Key(key) => Some(Cow::Borrowed(key)),
+            BorrowedStep::Element([only], element) => Some(text(&element[only.as_str()])),
+            BorrowedStep::Element(keys, element) => {
                 let parts: Vec<_> = keys.iter().map(|key| text(&element[key.as_str()])).collect();
                 Some(Cow::Owned(parts.join(",")))
             }
-            Last::Member(member) => Some(text(member)),
+            BorrowedStep::Member(member) => Some(text(member)),
         }
     }
 
-    fn to_step(self) -> Option<Step> {
+    fn to_step(self) -> Option<MergePathStep> {
         match self {
-            Last::Root => None,
-            Last::Key(key) => Some(Step::Key(key.to_owned())),
-            Last::Element(keys, element) => {
-                Some(Step::Element(keys.iter().map(|key| (key.clone(), element[key.as_str()].clone())).collect()))
-            }
-            Last::Member(member) => Some(Step::Member(member.clone())),
+            BorrowedStep::Root => None,
+            BorrowedStep::Key(key) => Some(MergePathStep::Key(key.to_owned())),
+            BorrowedStep::Element(keys, element) => Some(MergePathStep::Element(
+                keys.iter().map(|key| (key.clone(), element[key.as_str()].clone())).collect(),
+            )),
+            BorrowedStep::Member(member) => Some(MergePathStep::Member(member.clone())),
         }
     }
 }
@@ -176,7 +176,7 @@ mod tests {
         let value = json!({"a.b": {"ports": [{"name": "http", "port": 80}], "tags": ["x"]}});
         let keys = ["name".to_owned()];
         let element = &value["a.b"]["ports"][0];
-        let root = Trail::root();
+        let root = BorrowedPath::root();
         let list = root.key("a.b");
         let tags = root.key("a.b");
         let list = list.key("ports");
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_path_covers_itself_and_its_descendants() {
-        let root = Trail::root();
+        let root = BorrowedPath::root();
         let a = root.key("a");
         let b = root.key("b");
         let below = a.key("b");

@@ -16,15 +16,15 @@ const SEGMENTS_MAX: usize = super::bounds::DEPTH_MAX;
 /// Patterns are ordered by length. Patterns of equal length are compared from left to right, and a star sorts before a
 /// name. If two patterns match the same path, the more specific pattern sorts last.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pattern(Vec<Segment>);
+pub struct PathPattern(Vec<PatternSegment>);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Segment {
+enum PatternSegment {
     Any,
     Name(String),
 }
 
-impl Pattern {
+impl PathPattern {
     /// Parses a pattern. The error describes the problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut segments = Vec::new();
@@ -49,38 +49,38 @@ impl Pattern {
 
     /// Returns true if the pattern matches the path or one of its parents.
     pub fn covers<S: AsRef<str>>(&self, names: &[S]) -> bool {
-        let fits = |(segment, name): (&Segment, &S)| match segment {
-            Segment::Any => true,
-            Segment::Name(own) => own == name.as_ref(),
+        let fits = |(segment, name): (&PatternSegment, &S)| match segment {
+            PatternSegment::Any => true,
+            PatternSegment::Name(own) => own == name.as_ref(),
         };
         self.0.len() <= names.len() && self.0.iter().zip(names).all(fits)
     }
 
-    fn weight(&self) -> (usize, &[Segment]) {
+    fn weight(&self) -> (usize, &[PatternSegment]) {
         (self.0.len(), &self.0)
     }
 }
 
-impl PartialOrd for Pattern {
+impl PartialOrd for PathPattern {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Pattern {
+impl Ord for PathPattern {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.weight().cmp(&other.weight())
     }
 }
 
-impl fmt::Display for Pattern {
+impl fmt::Display for PathPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, segment) in self.0.iter().enumerate() {
             f.write_str(if i > 0 { "." } else { "" })?;
             match segment {
-                Segment::Any => f.write_str("*")?,
-                Segment::Name(name) if is_bare(name) => f.write_str(name)?,
-                Segment::Name(name) => write!(f, "{}", Json::from(name.as_str()))?,
+                PatternSegment::Any => f.write_str("*")?,
+                PatternSegment::Name(name) if is_bare(name) => f.write_str(name)?,
+                PatternSegment::Name(name) => write!(f, "{}", Json::from(name.as_str()))?,
             }
         }
         Ok(())
@@ -88,21 +88,21 @@ impl fmt::Display for Pattern {
 }
 
 /// Splits off the first segment. A quoted segment is a JSON string.
-fn first_segment(text: &str) -> Result<(Segment, &str), String> {
+fn first_segment(text: &str) -> Result<(PatternSegment, &str), String> {
     if text.starts_with('"') {
         let mut strings = serde_json::Deserializer::from_str(text).into_iter::<String>();
         let name = strings.next().and_then(Result::ok).ok_or("a quote is not closed")?;
-        return Ok((Segment::Name(name), text.get(strings.byte_offset()..).unwrap_or_default()));
+        return Ok((PatternSegment::Name(name), text.get(strings.byte_offset()..).unwrap_or_default()));
     }
     let end = text.find('.').unwrap_or(text.len());
     let (name, after) = text.split_at(end);
     match name {
         "" => Err("an empty step: write `a.b`, or `\"\"` for an empty key".to_owned()),
-        "*" => Ok((Segment::Any, after)),
+        "*" => Ok((PatternSegment::Any, after)),
         name if name.contains(['*', '"', '[', ']']) => {
             Err(format!("`{name}`: `*` matches only a whole key; quote a key that contains * \" [ or ]"))
         }
-        name => Ok((Segment::Name(name.to_owned()), after)),
+        name => Ok((PatternSegment::Name(name.to_owned()), after)),
     }
 }
 
@@ -110,8 +110,8 @@ fn first_segment(text: &str) -> Result<(Segment, &str), String> {
 mod tests {
     use super::*;
 
-    fn pattern(text: &str) -> Pattern {
-        Pattern::parse(text).unwrap()
+    fn pattern(text: &str) -> PathPattern {
+        PathPattern::parse(text).unwrap()
     }
 
     #[test]
@@ -135,14 +135,14 @@ mod tests {
     fn patterns_sort_by_length_and_then_stars_before_names() {
         let mut patterns = [pattern("*.b"), pattern("a"), pattern("a.*"), pattern("a.*.c"), pattern("a.b")];
         patterns.sort();
-        let texts: Vec<_> = patterns.iter().map(Pattern::to_string).collect();
+        let texts: Vec<_> = patterns.iter().map(PathPattern::to_string).collect();
         assert_eq!(texts, ["a", "*.b", "a.*", "a.b", "a.*.c"]);
     }
 
     #[test]
     fn invalid_patterns_are_refused() {
         for text in ["", "a.", ".a", "a..b", "a*", "\"a", "\"a\"b", "ports[0]"] {
-            assert!(Pattern::parse(text).is_err(), "{text}");
+            assert!(PathPattern::parse(text).is_err(), "{text}");
         }
     }
 }

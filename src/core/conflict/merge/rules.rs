@@ -18,7 +18,7 @@
 //! | key | meaning |
 //! |---|---|
 //! | `default` | the [`Strategy`] for every path that `strategies` does not cover, by default `newest` |
-//! | `strategies` | the strategy for a path and its descendants. The most specific [`Pattern`] wins |
+//! | `strategies` | the strategy for a path and its descendants. The most specific [`PathPattern`] wins |
 //! | `removal` | the result if one side edits a path and another removes it, see [`Removal`] |
 //! | `lists` | how the list at exactly this path merges, see [`ListRule`]. By default, as in `diff3` |
 //! | `atomic` | objects that merge as one value, such as CPU and memory that only make sense together |
@@ -30,8 +30,8 @@ use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value as Json, json};
 
-use super::path::Trail;
-use super::pattern::Pattern;
+use super::path::BorrowedPath;
+use super::pattern::PathPattern;
 use crate::crdt::named::named;
 use crate::document::json::{is_object, parse};
 use crate::document::{SchemaError, toml};
@@ -95,20 +95,20 @@ pub enum ListRule {
 /// A user's configuration of the three-way merge: for each path, the strategy for conflicting changes, how a list
 /// merges, and whether an object merges as one value. It also says whether a removal beats an edit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "Written")]
-pub struct Rules {
+#[serde(try_from = "RawMergeRules")]
+pub struct MergeRules {
     default: Strategy,
     removal: Removal,
     /// The most specific pattern comes first.
-    strategies: Vec<(Pattern, Strategy)>,
-    lists: Vec<(Pattern, ListRule)>,
-    atomic: Vec<Pattern>,
+    strategies: Vec<(PathPattern, Strategy)>,
+    lists: Vec<(PathPattern, ListRule)>,
+    atomic: Vec<PathPattern>,
 }
 
 /// An error in the text of the merge rules, with its position. Lines and columns count from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {cause}")]
-pub struct RulesError {
+pub struct MergeRulesError {
     /// The line of the mistake, counted from 1.
     pub line: usize,
     /// The position within that line.
@@ -117,17 +117,17 @@ pub struct RulesError {
     pub cause: String,
 }
 
-impl Rules {
+impl MergeRules {
     /// Parses JSON if the text starts with `{`, otherwise TOML.
-    pub fn parse(text: &str) -> Result<Self, RulesError> {
+    pub fn parse(text: &str) -> Result<Self, MergeRulesError> {
         if is_object(text) { from_json(text) } else { from_toml(text) }
     }
 
-    /// Returns JSON that [`Rules::parse`] can read.
+    /// Returns JSON that [`MergeRules::parse`] can read.
     pub fn to_json(&self) -> Json {
         let strategies: Map<_, _> = self.strategies.iter().map(|(at, s)| (at.to_string(), s.name().into())).collect();
         let lists: Map<_, _> = self.lists.iter().map(|(at, rule)| (at.to_string(), rule.to_json())).collect();
-        let atomic: Vec<_> = self.atomic.iter().map(Pattern::to_string).collect();
+        let atomic: Vec<_> = self.atomic.iter().map(PathPattern::to_string).collect();
         json!({
             "default": self.default.name(),
             "removal": self.removal.name(),
@@ -142,7 +142,7 @@ impl Rules {
         self.removal
     }
 
-    pub(super) fn strategy(&self, at: &Trail<'_>) -> Strategy {
+    pub(super) fn strategy(&self, at: &BorrowedPath<'_>) -> Strategy {
         if self.strategies.is_empty() {
             return self.default;
         }
@@ -155,11 +155,11 @@ impl Rules {
 
     /// Returns true if the strategy is used for any path. For an unused strategy, the caller can skip the lookup by
     /// path.
-    pub(in crate::conflict) fn mentions(&self, strategy: Strategy) -> bool {
+    pub(in crate::conflict) fn uses_strategy(&self, strategy: Strategy) -> bool {
         self.default == strategy || self.strategies.iter().any(|(_, own)| *own == strategy)
     }
 
-    pub(super) fn list(&self, at: &Trail<'_>) -> &ListRule {
+    pub(super) fn list_rule(&self, at: &BorrowedPath<'_>) -> &ListRule {
         if self.lists.is_empty() {
             return &ListRule::Atomic;
         }
@@ -168,13 +168,13 @@ impl Rules {
     }
 
     /// Returns true if no rule says how the list at this path merges.
-    pub(super) fn is_plain_list(&self, at: &Trail<'_>) -> bool {
+    pub(super) fn is_plain_list(&self, at: &BorrowedPath<'_>) -> bool {
         let has_rule = self.lists.iter().any(|(pattern, _)| pattern.matches(&at.names()));
         !has_rule && !self.is_atomic(at) && self.strategy(at) != Strategy::Union
     }
 
     /// Returns true if the object at this path is one value.
-    pub(super) fn is_atomic(&self, at: &Trail<'_>) -> bool {
+    pub(super) fn is_atomic(&self, at: &BorrowedPath<'_>) -> bool {
         !self.atomic.is_empty() && {
             let names = at.names();
             self.atomic.iter().any(|pattern| pattern.matches(&names))
@@ -230,18 +230,18 @@ fn choice<T: Clone>(json: &Json, choices: &[(&str, T)], what: &str) -> Result<T,
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]
-struct Written {
+struct RawMergeRules {
     default: Option<Json>,
     removal: Option<Json>,
-    strategies: Table,
-    lists: Table,
+    strategies: RawPatternTable,
+    lists: RawPatternTable,
     atomic: Vec<String>,
 }
 
-impl TryFrom<Written> for Rules {
+impl TryFrom<RawMergeRules> for MergeRules {
     type Error = String;
 
-    fn try_from(written: Written) -> Result<Self, String> {
+    fn try_from(written: RawMergeRules) -> Result<Self, String> {
         let default = written.default.as_ref().map_or(Ok(Strategy::default()), Strategy::read);
         let removals = Removal::ALL.map(|removal| (removal.name(), removal));
         let removal = written.removal.as_ref().map_or(Ok(Removal::default()), |name| choice(name, &removals, "choice"));
@@ -251,8 +251,8 @@ impl TryFrom<Written> for Rules {
         let atomic = written
             .atomic
             .iter()
-            .map(|text| Pattern::parse(text).map_err(|cause| format!("`atomic`, pattern `{text}`: {cause}")));
-        let mut rules = Rules {
+            .map(|text| PathPattern::parse(text).map_err(|cause| format!("`atomic`, pattern `{text}`: {cause}")));
+        let mut rules = MergeRules {
             default: default.map_err(|cause| format!("`default`: {cause}"))?,
             removal: removal.map_err(|cause| format!("`removal`: {cause}"))?,
             strategies: written.strategies.compile("strategies", Strategy::read)?,
@@ -268,14 +268,14 @@ impl TryFrom<Written> for Rules {
 /// The table `strategies` or `lists` of the merge rules as the user wrote it: path patterns and their rules, both not
 /// parsed yet.
 #[derive(Default)]
-struct Table(BTreeMap<String, Json>);
+struct RawPatternTable(BTreeMap<String, Json>);
 
-impl Table {
-    fn compile<T>(self, table: &str, read: fn(&Json) -> Result<T, String>) -> Result<Vec<(Pattern, T)>, String> {
-        let mut compiled: Vec<(Pattern, T)> = Vec::new();
+impl RawPatternTable {
+    fn compile<T>(self, table: &str, read: fn(&Json) -> Result<T, String>) -> Result<Vec<(PathPattern, T)>, String> {
+        let mut compiled: Vec<(PathPattern, T)> = Vec::new();
         for (text, json) in self.0 {
             let named = |cause| format!("`{table}`, rule `{text}`: {cause}");
-            let pattern = Pattern::parse(&text).map_err(named)?;
+            let pattern = PathPattern::parse(&text).map_err(named)?;
             if compiled.iter().any(|(other, _)| *other == pattern) {
                 return Err(named("the table already has this pattern, written differently".to_owned()));
             }
@@ -286,15 +286,15 @@ impl Table {
     }
 }
 
-impl<'de> Deserialize<'de> for Table {
+impl<'de> Deserialize<'de> for RawPatternTable {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Rows;
-        impl<'de> Visitor<'de> for Rows {
-            type Value = Table;
+        struct PatternTableVisitor;
+        impl<'de> Visitor<'de> for PatternTableVisitor {
+            type Value = RawPatternTable;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a table of patterns, each with its rule")
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Table, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawPatternTable, A::Error> {
                 let mut rows = BTreeMap::new();
                 while let Some((pattern, rule)) = map.next_entry::<String, Json>()? {
                     if rows.len() == PATTERNS_MAX {
@@ -305,19 +305,23 @@ impl<'de> Deserialize<'de> for Table {
                     }
                     rows.insert(pattern, rule);
                 }
-                Ok(Table(rows))
+                Ok(RawPatternTable(rows))
             }
         }
-        deserializer.deserialize_map(Rows)
+        deserializer.deserialize_map(PatternTableVisitor)
     }
 }
 
-fn from_json(text: &str) -> Result<Rules, RulesError> {
-    parse(text).map_err(|error| RulesError { line: error.line.max(1), column: error.column.max(1), cause: error.cause })
+fn from_json(text: &str) -> Result<MergeRules, MergeRulesError> {
+    parse(text).map_err(|error| MergeRulesError {
+        line: error.line.max(1),
+        column: error.column.max(1),
+        cause: error.cause,
+    })
 }
 
-fn from_toml(text: &str) -> Result<Rules, RulesError> {
-    toml::from_toml(text).map_err(|SchemaError { line, column, cause }| RulesError { line, column, cause })
+fn from_toml(text: &str) -> Result<MergeRules, MergeRulesError> {
+    toml::from_toml(text).map_err(|SchemaError { line, column, cause }| MergeRulesError { line, column, cause })
 }
 
 #[cfg(test)]
@@ -339,49 +343,49 @@ atomic = [\"spec.resources\"]
 \"spec.web\" = \"fail\"
 ";
 
-    fn at<T>(keys: &[&str], ask: impl FnOnce(&Trail<'_>) -> T) -> T {
-        fn down<T>(trail: &Trail<'_>, keys: &[&str], ask: impl FnOnce(&Trail<'_>) -> T) -> T {
+    fn at<T>(keys: &[&str], ask: impl FnOnce(&BorrowedPath<'_>) -> T) -> T {
+        fn down<T>(trail: &BorrowedPath<'_>, keys: &[&str], ask: impl FnOnce(&BorrowedPath<'_>) -> T) -> T {
             match keys {
                 [] => ask(trail),
                 [first, rest @ ..] => down(&trail.key(first), rest, ask),
             }
         }
-        down(&Trail::root(), keys, ask)
+        down(&BorrowedPath::root(), keys, ask)
     }
 
     #[test]
     fn toml_and_json_parse_to_the_same_result() {
-        let rules = Rules::parse(TOML).unwrap();
+        let rules = MergeRules::parse(TOML).unwrap();
         assert_eq!(rules.removal(), Removal::Wins);
-        assert_eq!(Rules::parse(&rules.to_json().to_string()), Ok(rules));
-        assert_eq!(Rules::parse(""), Ok(Rules::default()));
-        assert_eq!(Rules::parse("{}"), Ok(Rules::default()));
+        assert_eq!(MergeRules::parse(&rules.to_json().to_string()), Ok(rules));
+        assert_eq!(MergeRules::parse(""), Ok(MergeRules::default()));
+        assert_eq!(MergeRules::parse("{}"), Ok(MergeRules::default()));
     }
 
     #[test]
     fn the_longest_pattern_applies_to_its_path_and_all_descendants() {
-        let rules = Rules::parse(TOML).unwrap();
+        let rules = MergeRules::parse(TOML).unwrap();
         let strategy = |keys: &[&str]| at(keys, |trail| rules.strategy(trail));
         assert_eq!(strategy(&["spec", "web", "replicas"]), Strategy::Max);
         assert_eq!(strategy(&["spec", "web", "image"]), Strategy::Fail);
         assert_eq!(strategy(&["spec", "db"]), Strategy::Oldest);
-        assert!(rules.mentions(Strategy::Fail) && !rules.mentions(Strategy::Newest));
+        assert!(rules.uses_strategy(Strategy::Fail) && !rules.uses_strategy(Strategy::Newest));
     }
 
     #[test]
     fn list_rules_and_atomic_rules_apply_only_to_their_exact_path() {
-        let rules = Rules::parse(TOML).unwrap();
-        assert_eq!(at(&["spec", "tags"], |trail| rules.list(trail).clone()), ListRule::Set);
-        assert_eq!(at(&["spec", "tags", "x"], |trail| rules.list(trail).clone()), ListRule::Atomic);
+        let rules = MergeRules::parse(TOML).unwrap();
+        assert_eq!(at(&["spec", "tags"], |trail| rules.list_rule(trail).clone()), ListRule::Set);
+        assert_eq!(at(&["spec", "tags", "x"], |trail| rules.list_rule(trail).clone()), ListRule::Atomic);
         let keys = vec!["volume".to_owned(), "path".to_owned()];
-        assert_eq!(at(&["spec", "mounts"], |trail| rules.list(trail).clone()), ListRule::Keyed(keys));
+        assert_eq!(at(&["spec", "mounts"], |trail| rules.list_rule(trail).clone()), ListRule::Keyed(keys));
         assert!(at(&["spec", "resources"], |trail| rules.is_atomic(trail)));
         assert!(!at(&["spec"], |trail| rules.is_atomic(trail)));
     }
 
     #[track_caller]
     fn refused(text: &str, words: &[&str]) {
-        let error = Rules::parse(text).unwrap_err();
+        let error = MergeRules::parse(text).unwrap_err();
         words.iter().for_each(|word| assert!(error.to_string().contains(word), "{error}"));
     }
 
@@ -406,7 +410,7 @@ atomic = [\"spec.resources\"]
     #[test]
     fn rules_are_bounded() {
         let rows = |n: usize| (0..n).map(|i| format!("f{i} = \"max\"\n")).collect::<String>();
-        assert!(Rules::parse(&format!("[strategies]\n{}", rows(PATTERNS_MAX))).is_ok());
+        assert!(MergeRules::parse(&format!("[strategies]\n{}", rows(PATTERNS_MAX))).is_ok());
         refused(&format!("[strategies]\n{}", rows(PATTERNS_MAX + 1)), &["256"]);
     }
 }

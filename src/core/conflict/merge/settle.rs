@@ -5,14 +5,14 @@ use std::cmp::Ordering;
 
 use serde_json::{Number, Value as Json};
 
-use super::account::Why;
+use super::report::MergeReason;
 use super::rules::Strategy;
-use super::walk::{Group, Groups};
-use crate::conflict::extreme::are_ordered_strings;
+use super::walk::{ChangeGroup, ChangeGroups};
+use crate::conflict::min_max::are_ordered_strings;
 use crate::crdt::Value;
 
 /// Returns the index of the winning group, and the reason. If the strategy does not pick one, the newest wins.
-pub(super) fn pick(strategy: Strategy, groups: &Groups<'_>) -> (usize, Why) {
+pub(super) fn pick_winner(strategy: Strategy, groups: &ChangeGroups<'_>) -> (usize, MergeReason) {
     let places = || groups.iter().enumerate();
     let found = match strategy {
         Strategy::Newest => Some(0),
@@ -22,19 +22,19 @@ pub(super) fn pick(strategy: Strategy, groups: &Groups<'_>) -> (usize, Why) {
         Strategy::Min => places().min_by(|(_, a), (_, b)| compare(a, b)).map(|(at, _)| at),
         Strategy::Union | Strategy::SumOfChanges | Strategy::KeepBase | Strategy::Fail => None,
     };
-    found.map_or((0, Why::Misfit(strategy)), |at| (at, Why::Strategy(strategy)))
+    found.map_or((0, MergeReason::StrategyInapplicable(strategy)), |at| (at, MergeReason::Strategy(strategy)))
 }
 
 /// True if only the text of these values could order them. It would put `[4]` above `[16]`.
-fn lack_order(groups: &Groups<'_>) -> bool {
+fn lack_order(groups: &ChangeGroups<'_>) -> bool {
     let values: Vec<&Json> = groups.iter().filter_map(|group| group.value).collect();
     let all = |test: fn(&Json) -> bool| values.iter().all(|value| test(value));
     all(Json::is_array) || all(Json::is_object) || all(Json::is_string) && !are_ordered_strings(&values)
 }
 
 /// Uses the order of [`Value::compare`].
-fn compare(a: &Group<'_>, b: &Group<'_>) -> Ordering {
-    let value = |group: &Group<'_>| group.value.map(Value::from_json);
+fn compare(a: &ChangeGroup<'_>, b: &ChangeGroup<'_>) -> Ordering {
+    let value = |group: &ChangeGroup<'_>| group.value.map(Value::from_json);
     match (value(a), value(b)) {
         (Some(a), Some(b)) => Value::compare(&a, &b),
         (a, b) => a.is_some().cmp(&b.is_some()),
@@ -43,7 +43,7 @@ fn compare(a: &Group<'_>, b: &Group<'_>) -> Ordering {
 
 /// The base plus the change of each side. `None` if a value is not a number, or if JSON cannot represent the sum
 /// exactly.
-pub(super) fn sum(base: Option<&Json>, groups: &Groups<'_>) -> Option<Json> {
+pub(super) fn add_up_changes(base: Option<&Json>, groups: &ChangeGroups<'_>) -> Option<Json> {
     let base = match base {
         None => Number::from(0),
         Some(Json::Number(number)) => number.clone(),
@@ -59,14 +59,14 @@ pub(super) fn sum(base: Option<&Json>, groups: &Groups<'_>) -> Option<Json> {
     }
 }
 
-fn number<'a>(group: &Group<'a>) -> Option<&'a Number> {
+fn number<'a>(group: &ChangeGroup<'a>) -> Option<&'a Number> {
     match group.value {
         Some(Json::Number(number)) => Some(number),
         _ => None,
     }
 }
 
-/// Widens an integer to `i128`. [`sum`] adds at most 64 differences of 65 bits each, so it cannot overflow.
+/// Widens an integer to `i128`. [`add_up_changes`] adds at most 64 differences of 65 bits each, so it cannot overflow.
 fn integer(number: &Number) -> Option<i128> {
     number.as_i64().map(i128::from).or_else(|| number.as_u64().map(i128::from))
 }

@@ -5,19 +5,19 @@ use serde_json::{Value as Json, json};
 use super::bounds::{DEPTH_MAX, ENTRIES_MAX, SIDES_MAX};
 use super::*;
 
-fn rules(json: Json) -> Rules {
-    Rules::parse(&json.to_string()).unwrap()
+fn rules(json: Json) -> MergeRules {
+    MergeRules::parse(&json.to_string()).unwrap()
 }
 
 /// Merges the sides. Later ones in the list are newer.
-fn merged(base: Option<Json>, sides: &[Json], rules: &Rules) -> Result<Merged, MergeError> {
+fn merged(base: Option<Json>, sides: &[Json], rules: &MergeRules) -> Result<Merged, MergeError> {
     checked(base, sides, rules, &|_| Ok(()))
 }
 
 fn checked(
     base: Option<Json>,
     sides: &[Json],
-    rules: &Rules,
+    rules: &MergeRules,
     check: &dyn Fn(&Json) -> Result<(), String>,
 ) -> Result<Merged, MergeError> {
     let sides: Vec<Side<'_>> = sides.iter().zip(1..).map(|(value, rank)| Side { value, rank }).collect();
@@ -26,12 +26,12 @@ fn checked(
 
 /// The merged value, and a text for each overruled change.
 #[track_caller]
-fn merged_with_notes(base: Json, sides: &[Json], rules: &Rules) -> (Json, Vec<String>) {
+fn merged_with_notes(base: Json, sides: &[Json], rules: &MergeRules) -> (Json, Vec<String>) {
     let merged = merged(Some(base), sides, rules).unwrap();
     let losses = merged.overruled.iter().map(|loss| {
         let lost = match &loss.lost {
-            Change::Set(value) => value.to_string(),
-            Change::Removed => "removed".to_owned(),
+            SideChange::Set(value) => value.to_string(),
+            SideChange::Removed => "removed".to_owned(),
         };
         format!("{} = {lost} of {:?}", loss.path, loss.sides)
     });
@@ -39,7 +39,7 @@ fn merged_with_notes(base: Json, sides: &[Json], rules: &Rules) -> (Json, Vec<St
 }
 
 #[track_caller]
-fn clean(base: Json, sides: &[Json], rules: &Rules) -> Json {
+fn clean(base: Json, sides: &[Json], rules: &MergeRules) -> Json {
     let merged = merged(Some(base), sides, rules).unwrap();
     assert_eq!((&merged.overruled[..], merged.refused), (&[][..], None));
     merged.value
@@ -61,7 +61,7 @@ fn changes_of_different_fields_are_all_kept() {
         json!({"a": 1, "b": {"c": 2, "d": 1}, "gone": true}),
         json!({"a": 1, "b": {"c": 1, "d": 1, "new": [1]}}),
     ];
-    assert_eq!(clean(base, &sides, &Rules::default()), json!({"a": 2, "b": {"c": 2, "d": 1, "new": [1]}}));
+    assert_eq!(clean(base, &sides, &MergeRules::default()), json!({"a": 2, "b": {"c": 2, "d": 1, "new": [1]}}));
 }
 
 #[test]
@@ -69,18 +69,18 @@ fn the_same_change_on_several_sides_counts_once() {
     let sides = [json!({"a": 2}), json!({"a": 2}), json!({"a": 1})];
     let merged = merged(Some(json!({"a": 1})), &sides, &rules(json!({"default": "fail"}))).unwrap();
     assert_eq!((merged.value, merged.settled.len()), (json!({"a": 2}), 0));
-    assert_eq!(clean(json!({"a": 1}), &[json!({}), json!({})], &Rules::default()), json!({}));
+    assert_eq!(clean(json!({"a": 1}), &[json!({}), json!({})], &MergeRules::default()), json!({}));
 }
 
 #[test]
 fn the_newest_change_wins_and_the_others_are_reported() {
     let sides = [json!({"a": 2}), json!({"a": 3}), json!({"a": 2}), json!({"a": 4})];
-    let (value, losses) = merged_with_notes(json!({"a": 1}), &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(json!({"a": 1}), &sides, &MergeRules::default());
     assert_eq!(value, json!({"a": 4}));
     assert_eq!(losses, ["a = 2 of [2, 0]", "a = 3 of [1]"]);
-    let all = merged(Some(json!({"a": 1})), &sides, &Rules::default()).unwrap();
-    assert_eq!(all.overruled[0].kept, Change::Set(json!(4)));
-    assert_eq!(all.overruled[0].why, Why::Strategy(Strategy::Newest));
+    let all = merged(Some(json!({"a": 1})), &sides, &MergeRules::default()).unwrap();
+    assert_eq!(all.overruled[0].kept, SideChange::Set(json!(4)));
+    assert_eq!(all.overruled[0].why, MergeReason::Strategy(Strategy::Newest));
     assert_eq!(all.settled[0].sides, [3, 2, 1, 0]);
 }
 
@@ -145,11 +145,14 @@ fn a_strategy_that_does_not_apply_falls_back_to_the_newest_value() {
     for (base, older, newer) in cases {
         let merged = merged(Some(base), &[older, newer.clone()], &sum).unwrap();
         assert_eq!(merged.value, newer);
-        assert_eq!(merged.overruled[0].why, Why::Misfit(Strategy::SumOfChanges));
+        assert_eq!(merged.overruled[0].why, MergeReason::StrategyInapplicable(Strategy::SumOfChanges));
     }
     let union = rules(json!({"default": "union"}));
     let merged = merged(Some(json!({"l": [1]})), &[json!({"l": [1, 1]}), json!({"l": [2]})], &union).unwrap();
-    assert_eq!((merged.value, merged.overruled[0].why), (json!({"l": [2]}), Why::Misfit(Strategy::Union)));
+    assert_eq!(
+        (merged.value, merged.overruled[0].why),
+        (json!({"l": [2]}), MergeReason::StrategyInapplicable(Strategy::Union))
+    );
 }
 
 #[test]
@@ -170,7 +173,7 @@ fn the_removal_rule_decides_between_an_edit_and_a_removal() {
         let all = merged(Some(base()), &[older.clone(), newest.clone()], &rules).unwrap();
         assert_eq!(&all.value, stands, "{removal}");
         assert_eq!((all.overruled.len(), all.overruled[0].path.to_string()), (1, "a".to_owned()));
-        assert_eq!(all.overruled[0].lost == Change::Removed, stands == &edited);
+        assert_eq!(all.overruled[0].lost == SideChange::Removed, stands == &edited);
     }
 }
 
@@ -178,7 +181,7 @@ fn the_removal_rule_decides_between_an_edit_and_a_removal() {
 fn two_edits_merge_even_if_a_third_side_removed_the_value() {
     let base = json!({"a": {"x": 1, "y": 1}});
     let sides = [json!({"a": {"x": 2, "y": 1}}), json!({}), json!({"a": {"x": 1, "y": 2}})];
-    let (value, losses) = merged_with_notes(base, &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(base, &sides, &MergeRules::default());
     assert_eq!(value, json!({"a": {"x": 2, "y": 2}}));
     assert_eq!(losses, ["a = removed of [1]"]);
 }
@@ -187,7 +190,7 @@ fn two_edits_merge_even_if_a_third_side_removed_the_value() {
 fn the_strategy_chooses_a_type_and_the_values_of_that_type_merge() {
     let base = json!({"a": 1});
     let sides = [json!({"a": {"x": 1}}), json!({"a": "text"}), json!({"a": {"y": 2}})];
-    let (value, losses) = merged_with_notes(base.clone(), &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(base.clone(), &sides, &MergeRules::default());
     assert_eq!(value, json!({"a": {"x": 1, "y": 2}}));
     assert_eq!(losses, ["a = \"text\" of [1]"]);
     let (value, losses) = merged_with_notes(base.clone(), &sides, &rules(json!({"default": "min"})));
@@ -195,14 +198,14 @@ fn the_strategy_chooses_a_type_and_the_values_of_that_type_merge() {
     assert_eq!(losses, ["a = {\"y\":2} of [2]", "a = {\"x\":1} of [0]"]);
     contested_at(merged(Some(base), &sides, &rules(json!({"default": "fail"}))), "a");
     let (value, losses) =
-        merged_with_notes(json!({"a": {"x": 1}}), &[json!({"a": {"x": 2}}), json!({"a": 7})], &Rules::default());
+        merged_with_notes(json!({"a": {"x": 1}}), &[json!({"a": {"x": 2}}), json!({"a": 7})], &MergeRules::default());
     assert_eq!((value, losses.len()), (json!({"a": 7}), 1));
 }
 
 #[test]
 fn a_list_is_one_value_if_its_edits_collide() {
     let (value, losses) =
-        merged_with_notes(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [1]})], &Rules::default());
+        merged_with_notes(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [1]})], &MergeRules::default());
     assert_eq!(value, json!({"l": [1]}));
     assert_eq!(losses, ["l = [1,2,3] of [0]"]);
 }
@@ -269,12 +272,15 @@ fn sum_of_changes_and_keep_base_need_a_base() {
     let sum = rules(json!({"default": "sum_of_changes"}));
     assert_eq!(merged(None, &[json!({"n": 5}), json!({"n": 5})], &sum).unwrap().value, json!({"n": 5}));
     let other = merged(None, &[json!({"n": 5}), json!({"n": 6})], &sum).unwrap();
-    assert_eq!((other.value, other.overruled[0].why), (json!({"n": 6}), Why::Misfit(Strategy::SumOfChanges)));
+    assert_eq!(
+        (other.value, other.overruled[0].why),
+        (json!({"n": 6}), MergeReason::StrategyInapplicable(Strategy::SumOfChanges))
+    );
     let keep = rules(json!({"default": "keep_base"}));
     assert_eq!(merged(None, &[json!(1), json!(2)], &keep), Err(MergeError::NothingLeft));
     let left_out = merged(None, &[json!({"n": 1}), json!({"n": 2})], &keep).unwrap();
     assert_eq!((left_out.value, left_out.overruled.len()), (json!({}), 2));
-    assert_eq!(left_out.overruled[0].kept, Change::Removed);
+    assert_eq!(left_out.overruled[0].kept, SideChange::Removed);
 }
 
 #[test]
@@ -294,18 +300,18 @@ fn a_refused_merge_falls_back_to_the_newest_side_and_lists_the_rest() {
         true => Ok(()),
         false => Err(format!("used {} of {}", value["used"], value["max"])),
     };
-    let back = checked(Some(base), &sides, &Rules::default(), &check).unwrap();
+    let back = checked(Some(base), &sides, &MergeRules::default(), &check).unwrap();
     assert_eq!((&back.value, back.refused.as_deref()), (&sides[1], Some("used 8 of 5")));
     let losses: Vec<_> = back.overruled.iter().map(|loss| (loss.path.to_string(), loss.why)).collect();
-    assert_eq!(losses, [("note".to_owned(), Why::Refused), ("used".to_owned(), Why::Refused)]);
-    assert_eq!(back.overruled[1].kept, Change::Set(json!(0)));
+    assert_eq!(losses, [("note".to_owned(), MergeReason::Refused), ("used".to_owned(), MergeReason::Refused)]);
+    assert_eq!(back.overruled[1].kept, SideChange::Set(json!(0)));
 }
 
 #[test]
 fn the_error_names_both_causes_if_the_newest_side_is_refused_too() {
     let check = |value: &Json| Err(format!("not {value}"));
     let sides = [json!({"a": 2, "b": 1}), json!({"a": 1, "b": 2})];
-    let error = checked(Some(json!({"a": 1, "b": 1})), &sides, &Rules::default(), &check).unwrap_err();
+    let error = checked(Some(json!({"a": 1, "b": 1})), &sides, &MergeRules::default(), &check).unwrap_err();
     let text = error.to_string();
     assert!(text.contains(r#"not {"a":2,"b":2}"#) && text.contains(r#"not {"a":1,"b":2}"#), "{text}");
 }
@@ -317,23 +323,23 @@ fn the_larger_value_wins_if_ranks_are_equal() {
     let base = json!({"a": 1});
     for sides in [[&small, &large], [&large, &small]] {
         let sides = sides.map(|value| Side { value, rank: 7 });
-        assert_eq!(merge(Some(&base), &sides, &Rules::default(), &|_| Ok(())).unwrap().value, large);
+        assert_eq!(merge(Some(&base), &sides, &MergeRules::default(), &|_| Ok(())).unwrap().value, large);
     }
 }
 
 #[test]
 fn exceeding_a_limit_is_an_error() {
-    assert_eq!(merged(None, &[], &Rules::default()), Err(MergeError::Sides(0)));
+    assert_eq!(merged(None, &[], &MergeRules::default()), Err(MergeError::Sides(0)));
     let many = vec![json!(1); SIDES_MAX + 1];
-    assert_eq!(merged(None, &many, &Rules::default()), Err(MergeError::Sides(SIDES_MAX + 1)));
-    assert_eq!(merged(None, &many[1..], &Rules::default()).unwrap().value, json!(1));
+    assert_eq!(merged(None, &many, &MergeRules::default()), Err(MergeError::Sides(SIDES_MAX + 1)));
+    assert_eq!(merged(None, &many[1..], &MergeRules::default()).unwrap().value, json!(1));
     let deep = (0..=DEPTH_MAX).fold(json!(1), |inner, _| json!({ "a": inner }));
-    let error = merged(Some(json!(0)), &[json!(1), deep], &Rules::default()).unwrap_err();
+    let error = merged(Some(json!(0)), &[json!(1), deep], &MergeRules::default()).unwrap_err();
     assert_eq!(error, MergeError::TooDeep { which: "side 1".to_owned() });
     let wide = json!(vec![0; NODES_MAX / 2]);
-    assert_eq!(merged(None, &[wide.clone(), wide], &Rules::default()), Err(MergeError::TooLarge));
+    assert_eq!(merged(None, &[wide.clone(), wide], &MergeRules::default()), Err(MergeError::TooLarge));
     let fields = |n: usize, value: i64| Json::Object((0..n).map(|i| (format!("f{i}"), json!(value))).collect());
-    let of = |n| merged(Some(fields(n, 0)), &[fields(n, 1), fields(n, 2)], &Rules::default());
+    let of = |n| merged(Some(fields(n, 0)), &[fields(n, 1), fields(n, 2)], &MergeRules::default());
     assert_eq!(of(ENTRIES_MAX).unwrap().overruled.len(), ENTRIES_MAX);
     assert!(matches!(of(ENTRIES_MAX + 1), Err(MergeError::TooManyChanges { .. })));
 }
@@ -341,7 +347,7 @@ fn exceeding_a_limit_is_an_error() {
 #[test]
 fn the_deepest_values_merge() {
     let nested = |leaf: i64| (0..DEPTH_MAX).fold(json!(leaf), |inner, i| json!({ "a": inner, "i": i }));
-    let (value, losses) = merged_with_notes(nested(0), &[nested(1), nested(2)], &Rules::default());
+    let (value, losses) = merged_with_notes(nested(0), &[nested(1), nested(2)], &MergeRules::default());
     assert_eq!((value, losses.len()), (nested(2), 1));
 }
 
@@ -349,29 +355,29 @@ fn the_deepest_values_merge() {
 fn verification_refuses_a_forged_report() {
     let base = json!({"a": 1, "b": {"c": 1}});
     let side = json!({"a": 2, "b": {"c": 2}});
-    let rules = Rules::default();
-    let proof = |result: &Json, account: &Account<'_>| {
-        verify(&Case { rules: &rules, base: Some(&base), sides: &[&side], result, account })
+    let rules = MergeRules::default();
+    let proof = |result: &Json, account: &MergeReportBuilder<'_>| {
+        verify(&FinishedMerge { rules: &rules, base: Some(&base), sides: &[&side], result, report: account })
     };
-    let nothing = Account::default();
+    let nothing = MergeReportBuilder::default();
     assert_eq!(proof(&side, &nothing), Ok(()));
-    let lost = |path: Path| Err(MergeError::Unaccounted { path, side: 0 });
-    let root = Trail::root();
+    let lost = |path: MergePath| Err(MergeError::Unaccounted { path, side: 0 });
+    let root = BorrowedPath::root();
     let a = root.key("a");
     let b = root.key("b");
     let half = json!({"a": 2, "b": {"c": 1}});
     assert_eq!(proof(&half, &nothing), lost(b.key("c").to_path()));
-    let entry = |at: &Trail<'_>, side: usize| {
-        let mut account = Account::default();
-        account.overrule(at, None, Sides::from_slice(&[side]), Why::Refused).unwrap();
+    let entry = |at: &BorrowedPath<'_>, side: usize| {
+        let mut account = MergeReportBuilder::default();
+        account.record_overruled(at, None, SideIndexes::from_slice(&[side]), MergeReason::Refused).unwrap();
         account
     };
     assert_eq!(proof(&half, &entry(&b, 0)), Ok(()));
     assert_eq!(proof(&half, &entry(&root, 0)), Ok(()));
     assert!(proof(&half, &entry(&b, 1)).is_err(), "another side's entry");
     assert!(proof(&half, &entry(&a, 0)).is_err(), "another path's entry");
-    let mut sum = Account::default();
-    sum.settle(&a, Sides::from_slice(&[0]), Why::Strategy(Strategy::SumOfChanges)).unwrap();
+    let mut sum = MergeReportBuilder::default();
+    sum.record_settled(&a, SideIndexes::from_slice(&[0]), MergeReason::Strategy(Strategy::SumOfChanges)).unwrap();
     assert_eq!(proof(&json!({"a": 3, "b": {"c": 2}}), &sum), lost(a.to_path()), "a sum that does not add up");
 }
 

@@ -9,33 +9,33 @@ use serde_json::{Map, Value as Json};
 use smallvec::SmallVec;
 
 use super::MergeError;
-use super::account::{Account, Sides, Why};
 use super::diff3;
-use super::members::{Elements, Entries, next_key};
-use super::path::Trail;
-use super::rules::{ListRule, Removal, Rules, Strategy};
-use super::settle::{pick, sum};
+use super::members::{ElementsByIdentity, SortedMembers, next_key};
+use super::path::BorrowedPath;
+use super::report::{MergeReason, MergeReportBuilder, SideIndexes};
+use super::rules::{ListRule, MergeRules, Removal, Strategy};
+use super::settle::{add_up_changes, pick_winner};
 
 /// The value that one side (one of the versions that are merged) has at the current path, or `None` if it has nothing
 /// there. The newest side has the number 0.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct View<'a> {
+pub(super) struct SideValue<'a> {
     pub side: usize,
     pub value: Option<&'a Json>,
 }
 
-pub(super) type Views<'a> = SmallVec<[View<'a>; 4]>;
+pub(super) type SideValues<'a> = SmallVec<[SideValue<'a>; 4]>;
 
 /// The sides of a merge that made the same change at the current path: they all wrote `value`, or all removed the value
 /// if it is `None`.
 #[derive(Clone, Debug)]
-pub(super) struct Group<'a> {
+pub(super) struct ChangeGroup<'a> {
     pub value: Option<&'a Json>,
     /// The newest side comes first.
-    pub sides: Sides,
+    pub sides: SideIndexes,
 }
 
-pub(super) type Groups<'a> = SmallVec<[Group<'a>; 2]>;
+pub(super) type ChangeGroups<'a> = SmallVec<[ChangeGroup<'a>; 2]>;
 
 /// The result of the merge at one path, expressed as a change to the base so that unchanged parts need no copy.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(super) enum PathOutcome<'a> {
 /// How the merge treats a value: as an object that merges by key, as a list that merges by its rule, or as a single
 /// value. Only values of the same kind merge with each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind<'r> {
+enum ValueShape<'r> {
     Object,
     List(&'r ListRule),
     One,
@@ -59,32 +59,36 @@ enum Kind<'r> {
 
 /// The state of one three-way merge while it descends through the values: the rules, and the report so far.
 #[derive(Debug)]
-pub(super) struct Walk<'a, 'r> {
-    rules: &'r Rules,
+pub(super) struct ThreeWayMerger<'a, 'r> {
+    rules: &'r MergeRules,
     /// True if numbers may be added up. Sums need a base. Without a base, the same value would count once for each side
     /// that has it.
     sums: bool,
-    pub account: Account<'a>,
+    pub report: MergeReportBuilder<'a>,
 }
 
-impl<'a, 'r> Walk<'a, 'r> {
-    pub fn new(rules: &'r Rules, has_base: bool) -> Self {
-        Self { rules, sums: has_base && rules.mentions(Strategy::SumOfChanges), account: Account::default() }
+impl<'a, 'r> ThreeWayMerger<'a, 'r> {
+    pub fn new(rules: &'r MergeRules, has_base: bool) -> Self {
+        Self {
+            rules,
+            sums: has_base && rules.uses_strategy(Strategy::SumOfChanges),
+            report: MergeReportBuilder::default(),
+        }
     }
 
     /// Merges the values at one path. `views` has the same order as the sides.
-    pub fn value(
+    pub fn merge_value(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        views: &[View<'a>],
+        views: &[SideValue<'a>],
     ) -> Result<PathOutcome<'a>, MergeError> {
         // Objects are compared member by member. Comparing whole objects would compare a nested value once for each
         // object that contains it.
         let by_member =
             base.is_none_or(Json::is_object) && views.iter().all(|view| view.value.is_some_and(Json::is_object));
         if by_member && !self.rules.is_atomic(at) {
-            return self.members(at, base, views);
+            return self.merge_members(at, base, views);
         }
         if views.iter().all(|view| view.value == base) {
             return Ok(PathOutcome::Base);
@@ -92,32 +96,33 @@ impl<'a, 'r> Walk<'a, 'r> {
         let groups = groups(base, views);
         match &groups[..] {
             [only] if !self.adds_up(at, only) => Ok(only.value.map_or(PathOutcome::Remove, PathOutcome::Take)),
-            _ => self.contested(at, base, groups),
+            _ => self.merge_contested(at, base, groups),
         }
     }
 
-    fn members(
+    fn merge_members(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        views: &[View<'a>],
+        views: &[SideValue<'a>],
     ) -> Result<PathOutcome<'a>, MergeError> {
-        let mut own = Entries::of(base);
-        let mut theirs: SmallVec<[Entries<'a>; 4]> = views.iter().map(|view| Entries::of(view.value)).collect();
+        let mut own = SortedMembers::of(base);
+        let mut theirs: SmallVec<[SortedMembers<'a>; 4]> =
+            views.iter().map(|view| SortedMembers::of(view.value)).collect();
         let mut changed = Vec::new();
-        let mut row = Views::new();
+        let mut row = SideValues::new();
         while let Some(key) = next_key(&own, &theirs) {
             let base = own.take(&key);
             row.clear();
             for (view, entries) in views.iter().zip(&mut theirs) {
-                row.push(View { side: view.side, value: entries.take(&key) });
+                row.push(SideValue { side: view.side, value: entries.take(&key) });
             }
             // Usually, no side changed the member. Members that are objects are compared later, when the walk reaches
             // them.
             if base.is_some_and(|base| !base.is_object()) && row.iter().all(|view| view.value == base) {
                 continue;
             }
-            match self.value(&at.key(key.name), base, &row)? {
+            match self.merge_value(&at.key(key.name), base, &row)? {
                 PathOutcome::Base => {}
                 outcome => changed.push((key.name, outcome)),
             }
@@ -125,40 +130,40 @@ impl<'a, 'r> Walk<'a, 'r> {
         Ok(match base {
             Some(Json::Object(_)) if changed.is_empty() => PathOutcome::Base,
             Some(Json::Object(_)) => PathOutcome::Members(changed),
-            _ => PathOutcome::Whole(built(changed)),
+            _ => PathOutcome::Whole(build_object(changed)),
         })
     }
 
     /// Resolves a path that several sides changed. Their changes either differ or must be added up.
-    fn contested(
+    fn merge_contested(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        mut groups: Groups<'a>,
+        mut groups: ChangeGroups<'a>,
     ) -> Result<PathOutcome<'a>, MergeError> {
         if let Some(removal) = groups.iter().position(|group| group.value.is_none()) {
             let strategy = self.rules.strategy(at);
-            if let Some(outcome) = self.none_wins(at, strategy, &groups)? {
+            if let Some(outcome) = self.reject_all_changes(at, strategy, &groups)? {
                 return Ok(outcome);
             }
             let rule = self.rules.removal();
-            let why = Why::Removal(rule);
-            self.account.settle(at, all_sides(&groups), why)?;
+            let why = MergeReason::Removal(rule);
+            self.report.record_settled(at, all_sides(&groups), why)?;
             let removed = groups.remove(removal);
             if rule == Removal::Wins || (rule == Removal::Newest && removal == 0) {
                 self.overrule(at, groups, why)?;
                 return Ok(PathOutcome::Remove);
             }
-            self.account.overrule(at, None, removed.sides, why)?;
+            self.report.record_overruled(at, None, removed.sides, why)?;
         }
-        self.edited(at, base, groups)
+        self.merge_edits(at, base, groups)
     }
 
-    fn edited(
+    fn merge_edits(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        mut groups: Groups<'a>,
+        mut groups: ChangeGroups<'a>,
     ) -> Result<PathOutcome<'a>, MergeError> {
         let Some(first) = groups.first() else { return Ok(PathOutcome::Base) };
         if groups.len() == 1 && !self.adds_up(at, first) {
@@ -167,14 +172,14 @@ impl<'a, 'r> Walk<'a, 'r> {
         let mut kind = self.kind(at, first.value);
         if groups.iter().any(|group| self.kind(at, group.value) != kind) {
             let strategy = self.rules.strategy(at);
-            if let Some(outcome) = self.none_wins(at, strategy, &groups)? {
+            if let Some(outcome) = self.reject_all_changes(at, strategy, &groups)? {
                 return Ok(outcome);
             }
-            let why = Why::Types(strategy);
-            self.account.settle(at, all_sides(&groups), why)?;
-            let (winner, _) = pick(strategy, &groups);
+            let why = MergeReason::Types(strategy);
+            self.report.record_settled(at, all_sides(&groups), why)?;
+            let (winner, _) = pick_winner(strategy, &groups);
             kind = self.kind(at, groups.get(winner).and_then(|group| group.value));
-            let (same, others): (Groups<'a>, Groups<'a>) =
+            let (same, others): (ChangeGroups<'a>, ChangeGroups<'a>) =
                 groups.into_iter().partition(|group| self.kind(at, group.value) == kind);
             self.overrule(at, others, why)?;
             groups = same;
@@ -183,71 +188,81 @@ impl<'a, 'r> Walk<'a, 'r> {
             }
         }
         let merged = match kind {
-            Kind::Object => Some(self.members(at, base.filter(|base| base.is_object()), &views(&groups))?),
-            Kind::List(rule) => self.list(at, rule, base, &views(&groups))?,
-            Kind::One => match self.plain_list(at, base, &groups) {
+            ValueShape::Object => {
+                Some(self.merge_members(at, base.filter(|base| base.is_object()), &side_values(&groups))?)
+            }
+            ValueShape::List(rule) => self.merge_list(at, rule, base, &side_values(&groups))?,
+            ValueShape::One => match self.merge_plain_list(at, base, &groups) {
                 Some(items) => {
-                    self.account.settle(at, all_sides(&groups), Why::Apart)?;
+                    self.report.record_settled(at, all_sides(&groups), MergeReason::DisjointEdits)?;
                     Some(PathOutcome::Whole(items.into()))
                 }
                 None => None,
             },
         };
-        merged.map_or_else(|| self.one(at, base, groups), Ok)
+        merged.map_or_else(|| self.merge_atomic(at, base, groups), Ok)
     }
 
     /// Merges lists without a rule. Returns `None` for other values, and if that would lose a change.
-    fn plain_list(&self, at: &Trail<'_>, base: Option<&'a Json>, groups: &Groups<'a>) -> Option<Vec<Json>> {
+    fn merge_plain_list(
+        &self,
+        at: &BorrowedPath<'_>,
+        base: Option<&'a Json>,
+        groups: &ChangeGroups<'a>,
+    ) -> Option<Vec<Json>> {
         let base = base?.as_array().filter(|_| self.rules.is_plain_list(at))?;
-        let sides: Option<Vec<_>> = views(groups).iter().map(|view| Some(view.value?.as_array()?.as_slice())).collect();
-        diff3::merged(base, &sides?, |old, changed| {
-            let row = Views::from_iter(changed.iter().enumerate().map(|(side, it)| View { side, value: Some(*it) }));
-            let mut inside = Walk::new(self.rules, true);
-            let outcome = inside.value(&at.member(old), Some(old), &row).ok()?;
-            outcome.into_json(Some(old)).filter(|_| inside.account.overruled.is_empty())
+        let sides: Option<Vec<_>> =
+            side_values(groups).iter().map(|view| Some(view.value?.as_array()?.as_slice())).collect();
+        diff3::merge_lists(base, &sides?, |old, changed| {
+            let row = SideValues::from_iter(
+                changed.iter().enumerate().map(|(side, it)| SideValue { side, value: Some(*it) }),
+            );
+            let mut inside = ThreeWayMerger::new(self.rules, true);
+            let outcome = inside.merge_value(&at.member(old), Some(old), &row).ok()?;
+            outcome.into_json(Some(old)).filter(|_| inside.report.overruled.is_empty())
         })
     }
 
     /// Resolves different values that cannot be merged further. Picks one of them, or computes their sum or union.
-    fn one(
+    fn merge_atomic(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        mut groups: Groups<'a>,
+        mut groups: ChangeGroups<'a>,
     ) -> Result<PathOutcome<'a>, MergeError> {
         let strategy = self.rules.strategy(at);
-        if let Some(outcome) = self.none_wins(at, strategy, &groups)? {
+        if let Some(outcome) = self.reject_all_changes(at, strategy, &groups)? {
             return Ok(outcome);
         }
         let sides = all_sides(&groups);
         let together = match strategy {
-            Strategy::SumOfChanges if self.sums => sum(base, &groups),
+            Strategy::SumOfChanges if self.sums => add_up_changes(base, &groups),
             Strategy::Union => self.union(at, base, &groups)?,
             _ => None,
         };
         if let Some(together) = together {
-            self.account.settle(at, sides, Why::Strategy(strategy))?;
+            self.report.record_settled(at, sides, MergeReason::Strategy(strategy))?;
             return Ok(PathOutcome::Whole(together));
         }
-        let (winner, why) = pick(strategy, &groups);
-        self.account.settle(at, sides, why)?;
+        let (winner, why) = pick_winner(strategy, &groups);
+        self.report.record_settled(at, sides, why)?;
         let winner = groups.remove(winner);
         self.overrule(at, groups, why)?;
         Ok(winner.value.map_or(PathOutcome::Remove, PathOutcome::Take))
     }
 
     /// Handles the strategies that reject all changes to a contested path.
-    fn none_wins(
+    fn reject_all_changes(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         strategy: Strategy,
-        groups: &Groups<'a>,
+        groups: &ChangeGroups<'a>,
     ) -> Result<Option<PathOutcome<'a>>, MergeError> {
         match strategy {
             Strategy::Fail => Err(MergeError::Contested { path: at.to_path() }),
             Strategy::KeepBase => {
-                let why = Why::Strategy(strategy);
-                self.account.settle(at, all_sides(groups), why)?;
+                let why = MergeReason::Strategy(strategy);
+                self.report.record_settled(at, all_sides(groups), why)?;
                 self.overrule(at, groups.clone(), why)?;
                 Ok(Some(PathOutcome::Base))
             }
@@ -256,12 +271,12 @@ impl<'a, 'r> Walk<'a, 'r> {
     }
 
     /// Merges lists by their elements. Returns `None` if the elements of a list are not unique.
-    fn list(
+    fn merge_list(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         rule: &ListRule,
         base: Option<&'a Json>,
-        views: &[View<'a>],
+        views: &[SideValue<'a>],
     ) -> Result<Option<PathOutcome<'a>>, MergeError> {
         let Some((own, theirs)) = list_elements(rule, base, views) else { return Ok(None) };
         // The elements of the base come first. The added elements follow, from the newest side to the oldest. This
@@ -271,17 +286,17 @@ impl<'a, 'r> Walk<'a, 'r> {
             let kept = own.get(identity);
             let ListRule::Keyed(keys) = rule else {
                 let added = kept.is_none();
-                if added || theirs.iter().all(|elements| elements.has(identity)) {
+                if added || theirs.iter().all(|elements| elements.contains(identity)) {
                     items.push(item.clone());
                 }
                 continue;
             };
-            let row: Views<'a> = views
+            let row: SideValues<'a> = views
                 .iter()
                 .zip(&theirs)
-                .map(|(view, elements)| View { side: view.side, value: elements.get(identity) })
+                .map(|(view, elements)| SideValue { side: view.side, value: elements.get(identity) })
                 .collect();
-            let outcome = self.value(&at.element(keys, item), kept, &row)?;
+            let outcome = self.merge_value(&at.element(keys, item), kept, &row)?;
             items.extend(outcome.into_json(kept));
         }
         Ok(Some(PathOutcome::Whole(Json::Array(items))))
@@ -290,88 +305,98 @@ impl<'a, 'r> Walk<'a, 'r> {
     /// Returns the union of the changed lists. Returns `None` if the values are not lists of unique elements.
     fn union(
         &mut self,
-        at: &Trail<'_>,
+        at: &BorrowedPath<'_>,
         base: Option<&'a Json>,
-        groups: &Groups<'a>,
+        groups: &ChangeGroups<'a>,
     ) -> Result<Option<Json>, MergeError> {
-        let views = views(groups);
+        let views = side_values(groups);
         if !views.iter().all(|view| view.value.is_some_and(Json::is_array)) {
             return Ok(None);
         }
         let Some((own, theirs)) = list_elements(&ListRule::Set, base, &views) else { return Ok(None) };
         let mut items = Vec::new();
         for (identity, item) in distinct(&own, &theirs) {
-            let holds = |elements: &&Elements<'_>| elements.has(identity);
+            let holds = |elements: &&ElementsByIdentity<'_>| elements.contains(identity);
             if !theirs.iter().any(|elements| holds(&elements)) {
                 continue;
             }
             items.push(item.clone());
-            let without = views.iter().zip(&theirs).filter(|(_, elements)| !elements.has(identity));
-            let removed: Sides = without.map(|(view, _)| view.side).collect();
-            if own.has(identity) && !removed.is_empty() {
-                self.account.overrule(&at.member(item), None, removed, Why::Strategy(Strategy::Union))?;
+            let without = views.iter().zip(&theirs).filter(|(_, elements)| !elements.contains(identity));
+            let removed: SideIndexes = without.map(|(view, _)| view.side).collect();
+            if own.contains(identity) && !removed.is_empty() {
+                self.report.record_overruled(
+                    &at.member(item),
+                    None,
+                    removed,
+                    MergeReason::Strategy(Strategy::Union),
+                )?;
             }
         }
         Ok(Some(Json::Array(items)))
     }
 
-    fn kind(&self, at: &Trail<'_>, value: Option<&Json>) -> Kind<'r> {
+    fn kind(&self, at: &BorrowedPath<'_>, value: Option<&Json>) -> ValueShape<'r> {
         match value {
-            Some(Json::Object(_)) if !self.rules.is_atomic(at) => Kind::Object,
-            Some(Json::Array(_)) => match self.rules.list(at) {
-                ListRule::Atomic => Kind::One,
-                rule => Kind::List(rule),
+            Some(Json::Object(_)) if !self.rules.is_atomic(at) => ValueShape::Object,
+            Some(Json::Array(_)) => match self.rules.list_rule(at) {
+                ListRule::Atomic => ValueShape::One,
+                rule => ValueShape::List(rule),
             },
-            _ => Kind::One,
+            _ => ValueShape::One,
         }
     }
 
     /// Returns true if equal changes of several sides count once for each side.
-    fn adds_up(&self, at: &Trail<'_>, group: &Group<'_>) -> bool {
+    fn adds_up(&self, at: &BorrowedPath<'_>, group: &ChangeGroup<'_>) -> bool {
         self.sums
             && group.sides.len() > 1
             && group.value.is_some_and(Json::is_number)
             && self.rules.strategy(at) == Strategy::SumOfChanges
     }
 
-    fn overrule(&mut self, at: &Trail<'_>, groups: Groups<'a>, why: Why) -> Result<(), MergeError> {
-        groups.into_iter().try_for_each(|group| self.account.overrule(at, group.value, group.sides, why))
+    fn overrule(
+        &mut self,
+        at: &BorrowedPath<'_>,
+        groups: ChangeGroups<'a>,
+        why: MergeReason,
+    ) -> Result<(), MergeError> {
+        groups.into_iter().try_for_each(|group| self.report.record_overruled(at, group.value, group.sides, why))
     }
 }
 
 /// Groups equal changes. The group with the newest side comes first.
-fn groups<'a>(base: Option<&'a Json>, views: &[View<'a>]) -> Groups<'a> {
-    let mut groups = Groups::new();
+fn groups<'a>(base: Option<&'a Json>, views: &[SideValue<'a>]) -> ChangeGroups<'a> {
+    let mut groups = ChangeGroups::new();
     for view in views.iter().filter(|view| view.value != base) {
         match groups.iter_mut().find(|group| group.value == view.value) {
             Some(group) => group.sides.push(view.side),
-            None => groups.push(Group { value: view.value, sides: Sides::from_slice(&[view.side]) }),
+            None => groups.push(ChangeGroup { value: view.value, sides: SideIndexes::from_slice(&[view.side]) }),
         }
     }
     groups
 }
 
-fn views<'a>(groups: &Groups<'a>) -> Views<'a> {
-    let each = |group: &Group<'a>| {
+fn side_values<'a>(groups: &ChangeGroups<'a>) -> SideValues<'a> {
+    let each = |group: &ChangeGroup<'a>| {
         let value = group.value;
-        group.sides.iter().map(move |side| View { side: *side, value }).collect::<Views<'a>>()
+        group.sides.iter().map(move |side| SideValue { side: *side, value }).collect::<SideValues<'a>>()
     };
-    let mut views: Views<'a> = groups.iter().flat_map(each).collect();
+    let mut views: SideValues<'a> = groups.iter().flat_map(each).collect();
     views.sort_unstable_by_key(|view| view.side);
     views
 }
 
-fn all_sides(groups: &Groups<'_>) -> Sides {
+fn all_sides(groups: &ChangeGroups<'_>) -> SideIndexes {
     groups.iter().flat_map(|group| group.sides.iter().copied()).collect()
 }
 
-type ListElements<'a> = (Elements<'a>, Vec<Elements<'a>>);
+type ListElements<'a> = (ElementsByIdentity<'a>, Vec<ElementsByIdentity<'a>>);
 
 /// A base that is not a list counts as an empty one.
-fn list_elements<'a>(rule: &ListRule, base: Option<&'a Json>, views: &[View<'a>]) -> Option<ListElements<'a>> {
+fn list_elements<'a>(rule: &ListRule, base: Option<&'a Json>, views: &[SideValue<'a>]) -> Option<ListElements<'a>> {
     let of = |value: Option<&'a Json>| match value {
-        Some(Json::Array(items)) => Elements::of(items, rule),
-        _ => Some(Elements::default()),
+        Some(Json::Array(items)) => ElementsByIdentity::of(items, rule),
+        _ => Some(ElementsByIdentity::default()),
     };
     let theirs: Option<Vec<_>> = views.iter().map(|view| of(view.value)).collect();
     Some((of(base)?, theirs?))
@@ -380,11 +405,11 @@ fn list_elements<'a>(rule: &ListRule, base: Option<&'a Json>, views: &[View<'a>]
 /// Returns each element once. The elements of the base come first. The added elements follow, from the newest side to
 /// the oldest.
 fn distinct<'s, 'a>(
-    own: &'s Elements<'a>,
-    theirs: &'s [Elements<'a>],
+    own: &'s ElementsByIdentity<'a>,
+    theirs: &'s [ElementsByIdentity<'a>],
 ) -> impl Iterator<Item = (&'s [u8], &'a Json)> + 's {
     let is_new = move |side: usize, identity: &[u8]| {
-        !own.has(identity) && !theirs.iter().take(side).any(|newer| newer.has(identity))
+        !own.contains(identity) && !theirs.iter().take(side).any(|newer| newer.contains(identity))
     };
     let added = theirs
         .iter()
@@ -410,7 +435,7 @@ impl PathOutcome<'_> {
     }
 }
 
-fn built(changed: Vec<(&str, PathOutcome<'_>)>) -> Json {
+fn build_object(changed: Vec<(&str, PathOutcome<'_>)>) -> Json {
     let entries = changed.into_iter().filter_map(|(key, outcome)| Some((key.to_owned(), outcome.into_json(None)?)));
     Json::Object(entries.collect())
 }

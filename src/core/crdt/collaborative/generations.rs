@@ -19,10 +19,10 @@ use std::collections::BTreeSet;
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{CHANGES, CellChange, Cells};
+use super::{AutomergeCells, CHANGES, SuffixedCellOp};
 use crate::crdt::field::{TypedCell, state_of};
-use crate::crdt::plan::Plan;
-use crate::crdt::{Change, FieldKind, Live, State, Value, json, text};
+use crate::crdt::plan::OpCollector;
+use crate::crdt::{CellOp, CellState, FieldKind, LiveEntry, Value, json, text};
 
 /// The `sub` of the cell with the generations.
 pub const GENERATIONS: &[u8] = b"@";
@@ -36,7 +36,7 @@ fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
     Value::Bytes(ids.iter().take(IDS_MAX).copied().flat_map(u64::to_le_bytes).collect()).encode()
 }
 
-fn ids<'a>(entry: &Live<'a>) -> impl Iterator<Item = u64> + use<'a> {
+fn ids<'a>(entry: &LiveEntry<'a>) -> impl Iterator<Item = u64> + use<'a> {
     entry.value.get(1..).unwrap_or_default().as_chunks().0.iter().copied().map(u64::from_le_bytes)
 }
 
@@ -45,7 +45,7 @@ fn is_of_older_value(id: u64) -> bool {
 }
 
 /// The ids that a new edit depends on.
-pub(super) fn known(seen: &[TypedCell<'_>], kind: FieldKind) -> BTreeSet<u64> {
+pub(super) fn known_ids(seen: &[TypedCell<'_>], kind: FieldKind) -> BTreeSet<u64> {
     let generations = state_of(seen, kind, GENERATIONS);
     let ties = state_of(seen, kind, TIES);
     generations
@@ -57,22 +57,22 @@ pub(super) fn known(seen: &[TypedCell<'_>], kind: FieldKind) -> BTreeSet<u64> {
 }
 
 /// The id of the value that the field has in other types than `kind`.
-pub(super) fn of_older_value(seen: &[TypedCell<'_>], kind: FieldKind) -> Option<u64> {
+pub(super) fn id_of_older_value(seen: &[TypedCell<'_>], kind: FieldKind) -> Option<u64> {
     let entries = seen.iter().filter(|cell| cell.kind != kind).flat_map(|cell| &cell.state.live);
     let hashes = entries.map(|entry| xxh3_64_with_seed(&entry.replica.to_bytes(), entry.dot.seq()));
     hashes.reduce(u64::wrapping_add).map(|id| id | 1)
 }
 
-/// True if this cell has the ties of a value. Call [`hide`] before you read such a value.
+/// True if this cell has the ties of a value. Call [`hide_overruled`] before you read such a value.
 pub fn has_ties(cell: &TypedCell<'_>) -> bool {
     cell.kind.is_collaborative() && cell.sub == TIES
 }
 
 /// Hides the edits whose generations were removed, and an older value that the edits contain.
-pub fn hide(seen: &mut [TypedCell<'_>], kind: FieldKind) {
+pub fn hide_overruled(seen: &mut [TypedCell<'_>], kind: FieldKind) {
     let ties = state_of(seen, kind, TIES).live;
     let generations: BTreeSet<u64> = state_of(seen, kind, GENERATIONS).live.iter().flat_map(ids).collect();
-    let older = of_older_value(seen, kind);
+    let older = id_of_older_value(seen, kind);
     let is_contained = ties.iter().flat_map(ids).any(|id| Some(id) == older);
     // If a node without the schema has changed the older value, the edits stay, and its value is their sibling.
     let is_changed = older.is_some() && !is_contained;
@@ -81,58 +81,64 @@ pub fn hide(seen: &mut [TypedCell<'_>], kind: FieldKind) {
     for cell in
         seen.iter_mut().filter(|cell| cell.kind == kind && cell.sub != GENERATIONS || cell.kind != kind && is_contained)
     {
-        let hides = |entry: &Live<'_>| cell.kind != kind || loose.contains(&entry.replica);
+        let hides = |entry: &LiveEntry<'_>| cell.kind != kind || loose.contains(&entry.replica);
         cell.hidden.extend(cell.state.live.iter().filter(|entry| hides(entry)));
         cell.state.live.retain(|entry| !hides(entry));
     }
 }
 
 /// Adds a generation or a tie with these ids to `changes`. Removes the ties of writers that have no entry left.
-pub(super) fn tie(
-    plan: &Plan<'_>,
+pub(super) fn tie_to_generations(
+    plan: &OpCollector<'_>,
     seen: &[TypedCell<'_>],
     kind: FieldKind,
     mut ids: BTreeSet<u64>,
     writes_generation: bool,
-    changes: &mut Vec<CellChange>,
+    changes: &mut Vec<SuffixedCellOp>,
 ) {
     let me = plan.writer.id();
-    let cells = Cells::of(seen, kind);
-    let is_replaced = |entry: &Live<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
+    let cells = AutomergeCells::of(seen, kind);
+    let is_replaced = |entry: &LiveEntry<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
     let left = || cells.snapshots.live.iter().chain(&cells.changes.live).filter(|entry| !is_replaced(entry));
     let generations = state_of(seen, kind, GENERATIONS);
     let ties = state_of(seen, kind, TIES);
-    let is_over = |tie: &&Live<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
+    let is_over = |tie: &&LiveEntry<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
     let mut supersedes: Vec<_> = ties.live.iter().filter(is_over).map(|tie| tie.dot).collect();
     if writes_generation {
         if ids.is_empty() {
             ids.insert(plan.writer.versioning.new_id(me, plan.name.as_bytes()) & !1);
         }
         changes.push((GENERATIONS, generations.replace(encode(&ids))));
-        changes.extend((!supersedes.is_empty()).then_some((TIES, Change { value: None, supersedes })));
+        changes.extend((!supersedes.is_empty()).then_some((TIES, CellOp { value: None, supersedes })));
         return;
     }
     // The generations are in other cells, so they stay. But no node applies the edit before them (rule R1).
     let older = seen.iter().filter(|cell| cell.kind != kind).flat_map(|it| it.state.live.iter().chain(&it.hidden));
     supersedes.extend(generations.live.iter().chain(older.take(1)).map(|entry| entry.dot).chain(ties.tombstones));
-    changes.push((TIES, Change { value: Some(encode(&ids)), supersedes }));
+    changes.push((TIES, CellOp { value: Some(encode(&ids)), supersedes }));
 }
 
 /// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
 /// value that it gave. Of a large text, only the inserted parts are left.
-pub fn overruled_edits<'a>(seen: &[TypedCell<'a>], is_wanted: impl Fn(&Live<'_>) -> bool) -> Vec<(Live<'a>, Json)> {
+pub fn overruled_edits<'a>(
+    seen: &[TypedCell<'a>],
+    is_wanted: impl Fn(&LiveEntry<'_>) -> bool,
+) -> Vec<(LiveEntry<'a>, Json)> {
     let mut edits = Vec::new();
     for ties in seen.iter().filter(|cell| has_ties(cell)) {
         let hidden = |sub: &[u8]| {
             let cell = seen.iter().find(|cell| cell.kind == ties.kind && cell.sub == sub);
-            State { live: cell.iter().flat_map(|cell| cell.hidden.iter().copied()).collect(), ..State::default() }
+            CellState {
+                live: cell.iter().flat_map(|cell| cell.hidden.iter().copied()).collect(),
+                ..CellState::default()
+            }
         };
         let Some(newest) = ties.hidden.iter().max_by_key(|tie| tie.rank()).filter(|tie| is_wanted(tie)) else {
             continue;
         };
-        let cells = Cells { snapshots: hidden(b""), changes: hidden(CHANGES), ..Cells::default() };
+        let cells = AutomergeCells { snapshots: hidden(b""), changes: hidden(CHANGES), ..AutomergeCells::default() };
         let value = match ties.kind {
-            FieldKind::Text => text::read(&cells).or_else(|| Some(text::inserted(&cells).into())),
+            FieldKind::Text => text::read(&cells).or_else(|| Some(text::inserted_text(&cells).into())),
             _ => json::read(&cells),
         };
         edits.push((*newest, value.unwrap_or_default()));

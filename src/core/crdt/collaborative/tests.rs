@@ -18,13 +18,13 @@ pub struct Field {
 }
 
 impl Field {
-    pub fn cells(&self) -> Cells<'_> {
-        let mut cells = Cells::default();
+    pub fn cells(&self) -> AutomergeCells<'_> {
+        let mut cells = AutomergeCells::default();
         for (dot, (sub, value)) in &self.entries {
             let state = if sub.is_empty() { &mut cells.snapshots } else { &mut cells.changes };
             let replica = replica(dot.slot().0 as u8);
-            match value.as_deref().map(creation::bare) {
-                Some(value) => state.live.push(Live { dot: *dot, replica, at: HybridTime(dot.seq()), value }),
+            match value.as_deref().map(creation::strip_creation_ids) {
+                Some(value) => state.live.push(LiveEntry { dot: *dot, replica, at: HybridTime(dot.seq()), value }),
                 None => state.tombstones.push(*dot),
             }
         }
@@ -32,11 +32,11 @@ impl Field {
     }
 
     /// The field after replica `n` wrote this edit.
-    pub fn after(&self, n: u8, draft: Result<Draft, EditError>) -> Self {
-        self.with(n, draft.unwrap().place(&self.cells(), replica(n)).expect("the draft is based on these cells"))
+    pub fn after(&self, n: u8, draft: Result<EditDraft, EditError>) -> Self {
+        self.with(n, draft.unwrap().to_ops(&self.cells(), replica(n)).expect("the draft is based on these cells"))
     }
 
-    fn with(&self, n: u8, ops: Vec<CellChange>) -> Self {
+    fn with(&self, n: u8, ops: Vec<SuffixedCellOp>) -> Self {
         static SEQ: AtomicU64 = AtomicU64::new(1);
         let mut field = self.clone();
         for (sub, change) in ops {
@@ -169,9 +169,9 @@ fn a_draft_stays_valid_after_remote_edits_but_not_after_local_edits() {
     let first = Field::default().edited(1, TextEdit::Set(&long(5, 20_000)));
     let draft = text::edit(&first.cells(), replica(1), &[insert(0, "draft ")]).unwrap();
     let by_other = first.edited(2, insert(20_000, " other"));
-    let both = by_other.with(1, draft.place(&by_other.cells(), replica(1)).unwrap());
+    let both = by_other.with(1, draft.to_ops(&by_other.cells(), replica(1)).unwrap());
     assert_eq!(both.text(), format!("draft {} other", first.text()));
     let by_me = first.edited(1, insert(0, "first "));
-    assert_eq!(draft.place(&by_me.cells(), replica(1)), None);
-    assert_eq!(draft.place(&first.removed(2).cells(), replica(1)), None);
+    assert_eq!(draft.to_ops(&by_me.cells(), replica(1)), None);
+    assert_eq!(draft.to_ops(&first.removed(2).cells(), replica(1)), None);
 }

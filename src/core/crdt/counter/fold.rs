@@ -6,7 +6,7 @@
 //! Rewriting these copies would be wrong too: the rewritten assignment would compete with a concurrent one. So a fold
 //! leaves them alone, and notes what its shares add *under each assignment that it knows*.
 //!
-//! That is enough, because the caller waits until the shares are [`Final`]. Any assignment or removal that the fold
+//! That is enough, because the caller waits until the shares are [`FinalShares`]. Any assignment or removal that the fold
 //! does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal cancels
 //! it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
 //!
@@ -24,15 +24,15 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    Assignment, COPIES_MAX, Share, cell_at, encode_shares, is_assigned, is_counter, newest, read_copies, removal_key,
-    shares,
+    COPIES_MAX, CounterAssignment, Share, cell_at, encode_shares, is_assigned, is_counter, newest, read_copies,
+    removal_key, shares,
 };
 use crate::clock::Clock;
-use crate::crdt::cell::{Lookup, PlannedOp};
+use crate::crdt::cell::{CellLookup, PlannedOp};
 use crate::crdt::creation::mark_as_newer;
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::kind::FieldKind;
-use crate::crdt::live::Live;
+use crate::crdt::live::LiveEntry;
 use crate::crdt::map;
 use crate::crdt::value::Value;
 
@@ -40,7 +40,7 @@ use crate::crdt::value::Value;
 /// that the cluster has forgotten, up to a given *mark* (a numbered record of forgotten nodes). The caller guarantees
 /// that every member has these shares, and that this node has all that a member wrote before it had them.
 #[derive(Clone, Copy, Debug)]
-pub struct Final<'a> {
+pub struct FinalShares<'a> {
     /// For each forgotten node, the number of the mark that lists it, by the [key](crate::clock::NodeId::key) of the
     /// node.
     pub marks: &'a BTreeMap<u64, u64>,
@@ -50,7 +50,7 @@ pub struct Final<'a> {
     pub settled: &'a Clock,
 }
 
-impl Final<'_> {
+impl FinalShares<'_> {
     fn mark_of(&self, share: &Share) -> Option<u64> {
         self.marks.get(&share.node).copied().filter(|mark| *mark <= self.last)
     }
@@ -70,7 +70,7 @@ pub(super) struct Fold {
 impl Fold {
     /// `None` for a share.
     #[inline]
-    pub(super) fn of(entry: &Live<'_>) -> Option<Self> {
+    pub(super) fn of(entry: &LiveEntry<'_>) -> Option<Self> {
         if Value::is_count(entry.value) { None } else { Self::decode(entry.value) }
     }
 
@@ -81,7 +81,7 @@ impl Fold {
     }
 
     /// What the shares add to the count if this assignment wins.
-    pub(super) fn amount(&self, assignment: &Assignment) -> i128 {
+    pub(super) fn amount(&self, assignment: &CounterAssignment) -> i128 {
         self.amounts.get(&key_of(assignment)).copied().unwrap_or(0)
     }
 
@@ -128,7 +128,7 @@ impl Fold {
 pub(super) const NO_NODE: u64 = 0;
 
 /// Only the copies of an assignment decide what the shares add to it.
-fn key_of(assignment: &Assignment) -> u64 {
+fn key_of(assignment: &CounterAssignment) -> u64 {
     xxh3_64(&encode_shares(&assignment.seen))
 }
 
@@ -139,22 +139,22 @@ fn last_removed(kind: FieldKind, removed: &[Share]) -> u64 {
 
 /// The ops that fold the final shares of a field, or of one key of a map. They change no count.
 pub(crate) fn plan(
-    document: &dyn Lookup,
+    document: &dyn CellLookup,
     (field, key): (&str, Option<&str>),
     seen: &[TypedCell<'_>],
-    until: Final<'_>,
+    until: FinalShares<'_>,
 ) -> Vec<PlannedOp> {
     // Among values of different types the newest wins, and a fold would make the counter the newest.
     let has_conflict = live_kinds(seen).into_iter().any(|kind| kind.is_counter() && !is_assigned(seen, kind));
     if has_conflict || !seen.iter().any(is_counter) {
         return Vec::new();
     }
-    let keys = [map::register_cell(field, FieldKind::Contested, key), removal_key(field, key)];
+    let keys = [map::register_cell_key(field, FieldKind::Contested, key), removal_key(field, key)];
     let register = cell_at(document, &keys[0]);
     let record = cell_at(document, &keys[1]);
-    let assigned = register.entries().filter_map(|entry| Assignment::decode(entry.value?));
-    let mut count = Count {
-        assignments: assigned.chain([Assignment::default()]).collect(),
+    let assigned = register.entries().filter_map(|entry| CounterAssignment::decode(entry.value?));
+    let mut count = FoldPlanner {
+        assignments: assigned.chain([CounterAssignment::default()]).collect(),
         shares: shares(seen).map(|(kind, entry)| Share::of(kind, entry)).collect(),
         removed: read_copies(record.packed),
     };
@@ -170,7 +170,7 @@ pub(crate) fn plan(
     }
     let (needless, kept): (Vec<_>, Vec<_>) =
         newest(&count.removed).into_values().partition(|copy| until.mark_of(copy).is_some());
-    if !needless.is_empty() && record.valued().all(|entry| until.settled.covers(entry.dot)) {
+    if !needless.is_empty() && record.live_entries().all(|entry| until.settled.covers(entry.dot)) {
         let value = (!kept.is_empty()).then(|| Value::Bytes(encode_shares(kept.iter().take(COPIES_MAX))).encode());
         ops.push(PlannedOp { value, ..PlannedOp::removal_of(record) });
     }
@@ -179,15 +179,15 @@ pub(crate) fn plan(
 
 /// A working copy of a counter's state while a fold is planned: its assignments, the shares that are not folded, and
 /// the copies of removed shares. The plan compares the count with and without the folded shares to find what they add.
-struct Count {
-    assignments: Vec<Assignment>,
+struct FoldPlanner {
+    assignments: Vec<CounterAssignment>,
     shares: Vec<Share>,
     removed: Vec<Share>,
 }
 
-impl Count {
+impl FoldPlanner {
     /// Plans the op for the cell of one kind. Also removes folds that are cancelled or needless.
-    fn fold(&mut self, cell: &TypedCell<'_>, until: Final<'_>) -> Option<PlannedOp> {
+    fn fold(&mut self, cell: &TypedCell<'_>, until: FinalShares<'_>) -> Option<PlannedOp> {
         let earlier = Fold::of_cell(cell);
         let live = &cell.state.live;
         let folded = earlier.as_ref().map_or(0, |fold| fold.last).max(last_removed(cell.kind, &self.removed));
@@ -204,7 +204,7 @@ impl Count {
         };
         let before = self.shares.clone();
         self.shares.retain(|share| !new.contains_key(&share.writer));
-        let amount = |it: &Assignment| {
+        let amount = |it: &CounterAssignment| {
             let added = it.count(&before, &self.removed) - it.count(&self.shares, &self.removed);
             (key_of(it), added + earlier.as_ref().map_or(0, |fold| fold.amount(it)))
         };

@@ -6,14 +6,14 @@ fn check(kind: FieldKind, overflow: Overflow, others: i128, by: i128) -> Result<
     let value = share(others).encode();
     let me = entry(1, 1, 1, b"").replica;
     let theirs = entry(2, 1, 1, &value);
-    let state = State { live: [theirs].into_iter().collect(), ..State::default() };
-    Ok(match counter.step(&state, Origin::new(me, 1), 0, by)? {
-        Step::Nothing => None,
-        Step::Share(change) => {
+    let state = CellState { live: [theirs].into_iter().collect(), ..CellState::default() };
+    Ok(match counter.apply_overflow_policy(&state, ShareOrigin::new(me, 1), 0, by)? {
+        IncrementPlan::Nothing => None,
+        IncrementPlan::Share(change) => {
             assert!(change.supersedes.is_empty(), "a share of another replica was superseded");
             Some(counter.bounded(others + net(&change.value.unwrap())))
         }
-        Step::Restart(change) => Some(counter.bounded(net(&change.value.unwrap()))),
+        IncrementPlan::Restart(change) => Some(counter.bounded(net(&change.value.unwrap()))),
     })
 }
 
@@ -47,8 +47,8 @@ fn a_sum_past_the_bound_reads_within_bounds_and_can_be_decremented() {
 fn a_share_stores_only_the_difference_if_it_would_overflow() {
     let value = Value::Count { up: u64::MAX, down: u64::MAX - 3 }.encode();
     let mine = entry(1, 4, 1, &value);
-    let state = State { live: [mine].into_iter().collect(), ..State::default() };
-    let change = own_share(&state, Origin::new(mine.replica, 5), 5);
+    let state = CellState { live: [mine].into_iter().collect(), ..CellState::default() };
+    let change = own_share(&state, ShareOrigin::new(mine.replica, 5), 5);
     assert_eq!(net(&change.value.unwrap()), 8);
     assert_eq!(change.supersedes, [mine.dot]);
 }
@@ -63,7 +63,7 @@ fn copy(start: u8, seq: u64, net: i128) -> Share {
 
 #[test]
 fn a_share_that_a_later_start_takes_over_does_not_count_as_growth() {
-    let reset = Assignment { value: 0, seen: vec![copy(1, 1, 100), copy(2, 1, 5)] };
+    let reset = CounterAssignment { value: 0, seen: vec![copy(1, 1, 100), copy(2, 1, 5)] };
     assert_eq!(reset.count(&[copy(1, 1, 100), copy(2, 2, 7)], &[]), 2);
     assert_eq!(reset.count(&[copy(2, 2, 107)], &[]), 2);
     // Here the first share is gone because it was removed.
@@ -74,13 +74,13 @@ fn a_share_that_a_later_start_takes_over_does_not_count_as_growth() {
 fn begun(start: u8, began: u64, net: i128, has_inherited: bool) -> Share {
     let mut entry = entry(1, began + 1, 1, b"");
     entry.replica.incarnation.0[0] = start;
-    let value = Origin { has_inherited, ..Origin::new(entry.replica, began) }.share(net).encode();
-    Share::of(FieldKind::PnCounter, &Live { value: &value, ..entry })
+    let value = ShareOrigin { has_inherited, ..ShareOrigin::new(entry.replica, began) }.share(net).encode();
+    Share::of(FieldKind::PnCounter, &LiveEntry { value: &value, ..entry })
 }
 
 #[test]
 fn without_the_copies_of_a_removal_an_assignment_subtracts_no_share_that_began_again() {
-    let reset = Assignment { value: 0, seen: vec![copy(1, 5, 100)] };
+    let reset = CounterAssignment { value: 0, seen: vec![copy(1, 5, 100)] };
     for added in [1, 100, 150, -7] {
         assert_eq!(reset.count(&[begun(1, 5, 100 + added, false)], &[]), added, "the share that the reset saw");
         assert_eq!(reset.count(&[begun(1, 6, added, false)], &[]), added, "a later share of the same start");
@@ -94,14 +94,14 @@ fn without_the_copies_of_a_removal_an_assignment_subtracts_no_share_that_began_a
 fn a_share_of_an_earlier_version_has_no_origin() {
     let replica = entry(1, 1, 1, b"").replica;
     for (up, down) in [(0, 0), (9, 4), (1 << 62, 1 << 62), (u64::MAX, (1 << 62) + 5)] {
-        assert_eq!(Origin::of(replica, &Value::Count { up, down }.encode()), None);
+        assert_eq!(ShareOrigin::of(replica, &Value::Count { up, down }.encode()), None);
     }
 }
 
 #[test]
 fn copies_are_needed_while_a_share_or_an_assignment_builds_on_them() {
     let removed = [copy(1, 1, 100)];
-    let assigned = |seen| [Assignment { value: 0, seen: vec![seen] }];
+    let assigned = |seen| [CounterAssignment { value: 0, seen: vec![seen] }];
     assert!(are_needless(&removed, &[], &[]));
     assert!(!are_needless(&removed, &[copy(1, 2, 104)], &[]));
     assert!(!are_needless(&removed, &[], &assigned(removed[0])));
@@ -110,8 +110,8 @@ fn copies_are_needed_while_a_share_or_an_assignment_builds_on_them() {
 
 #[test]
 fn readers_of_a_register_see_the_assigned_value() {
-    let assignment = Assignment { value: 7, seen: vec![copy(1, 1, 100)] };
+    let assignment = CounterAssignment { value: 7, seen: vec![copy(1, 1, 100)] };
     let bytes = assignment.encode().unwrap();
     assert_eq!(Value::decode(&bytes), Ok(Value::Int(7)));
-    assert_eq!(Assignment::decode(&bytes), Some(assignment));
+    assert_eq!(CounterAssignment::decode(&bytes), Some(assignment));
 }

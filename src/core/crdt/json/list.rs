@@ -13,33 +13,33 @@ use automerge::{AutoCommit, AutomergeError, ObjId, ROOT, ReadDoc, ScalarValue};
 /// Where one element of a list is in the underlying Automerge list: the index at which its value is stored, and the
 /// indexes of the pointers that moves have inserted for it. Readers see a moved element at its first pointer.
 #[derive(Clone, Debug)]
-pub struct Element {
+pub struct ElementPosition {
     pub stored: usize,
     /// Sorted. Concurrent moves leave several.
     pub pointers: Vec<usize>,
 }
 
-impl Element {
+impl ElementPosition {
     fn unmoved(stored: usize) -> Self {
         Self { stored, pointers: Vec::new() }
     }
 
     /// The index that decides where readers see the element.
-    pub fn place(&self) -> usize {
+    pub fn display_index(&self) -> usize {
         self.pointers.first().copied().unwrap_or(self.stored)
     }
 
     /// A new pointer to the present value of the element.
-    pub fn pointer(&self, document: &mut AutoCommit, list: &ObjId) -> Result<ScalarValue, AutomergeError> {
+    pub fn new_pointer(&self, document: &mut AutoCommit, list: &ObjId) -> Result<ScalarValue, AutomergeError> {
         let (_, id) = document.get(list, self.stored)?.ok_or(AutomergeError::InvalidIndex(self.stored))?;
         document.put(ROOT, list.to_string(), true)?;
         Ok(ScalarValue::Bytes(id.to_string().into_bytes()))
     }
 
     /// Call this after the element may have got a new value, so that it keeps its place.
-    pub fn follow(&self, document: &mut AutoCommit, list: &ObjId) -> Result<(), AutomergeError> {
+    pub fn update_pointer(&self, document: &mut AutoCommit, list: &ObjId) -> Result<(), AutomergeError> {
         let Some(first) = self.pointers.first() else { return Ok(()) };
-        let pointer = self.pointer(document, list)?;
+        let pointer = self.new_pointer(document, list)?;
         document.put(list, *first, pointer)
     }
 }
@@ -54,10 +54,10 @@ fn has_moves(document: &AutoCommit, list: &ObjId) -> bool {
 }
 
 /// The elements in the order in which readers see them.
-pub fn elements(document: &AutoCommit, list: &ObjId) -> Vec<Element> {
+pub fn elements(document: &AutoCommit, list: &ObjId) -> Vec<ElementPosition> {
     let indexes = 0..document.length(list);
     if !has_moves(document, list) {
-        return indexes.map(Element::unmoved).collect();
+        return indexes.map(ElementPosition::unmoved).collect();
     }
     let mut elements = Vec::new();
     let mut by_id = BTreeMap::new();
@@ -68,30 +68,30 @@ pub fn elements(document: &AutoCommit, list: &ObjId) -> Vec<Element> {
             pointers.push((index, id.clone()));
         } else {
             by_id.extend(values.iter().map(|(_, id)| (id.to_string().into_bytes(), elements.len())));
-            elements.push(Element::unmoved(index));
+            elements.push(ElementPosition::unmoved(index));
         }
     }
     for (index, element) in pointers.iter().filter_map(|(index, id)| Some((*index, *by_id.get(id)?))) {
         elements[element].pointers.push(index);
     }
-    elements.sort_by_key(Element::place);
+    elements.sort_by_key(ElementPosition::display_index);
     elements
 }
 
 /// The element that readers see at this index.
-pub fn element(document: &AutoCommit, list: &ObjId, index: usize) -> Result<Element, AutomergeError> {
+pub fn element(document: &AutoCommit, list: &ObjId, index: usize) -> Result<ElementPosition, AutomergeError> {
     match has_moves(document, list) {
         true => elements(document, list).into_iter().nth(index).ok_or(AutomergeError::InvalidIndex(index)),
-        false => Ok(Element::unmoved(index)),
+        false => Ok(ElementPosition::unmoved(index)),
     }
 }
 
 /// Where to insert, so that readers see `count` elements before the new one. `None` stands for all of them.
-pub fn gap(document: &AutoCommit, list: &ObjId, count: Option<usize>) -> Result<usize, AutomergeError> {
+pub fn insertion_index(document: &AutoCommit, list: &ObjId, count: Option<usize>) -> Result<usize, AutomergeError> {
     match count {
         None => Ok(document.length(list)),
         Some(0) => Ok(0),
-        Some(count) => Ok(element(document, list, count - 1)?.place() + 1),
+        Some(count) => Ok(element(document, list, count - 1)?.display_index() + 1),
     }
 }
 

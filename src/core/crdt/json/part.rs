@@ -5,12 +5,12 @@ use automerge::{AutoCommit, ObjId, ObjType, Prop, ReadDoc, ScalarValue, Value};
 use serde_json::{Map, Value as Json};
 
 use super::list;
-use crate::crdt::alignment::{Identity, identity_by};
+use crate::crdt::alignment::{ElementIdentity, identity_by};
 
 /// A node in the tree of a `json` field's value: an object, a list or a scalar as readers see it, with its Automerge id
 /// and its children.
 #[derive(Debug)]
-pub struct Part {
+pub struct JsonNode {
     /// The Automerge op that wrote this part.
     pub id: ObjId,
     /// The concurrent values at the same place that lost against this one.
@@ -20,10 +20,10 @@ pub struct Part {
     /// The scalar. For an object or a list, this is an empty one, and the content is in `children`.
     pub value: Json,
     /// The members are sorted by their keys.
-    pub children: Vec<Part>,
+    pub children: Vec<JsonNode>,
 }
 
-impl Part {
+impl JsonNode {
     pub fn at(document: &AutoCommit, parent: &ObjId, prop: Prop) -> Option<Self> {
         let mut values = document.get_all(parent, prop.clone()).ok()?;
         let (value, id) = values.pop()?;
@@ -56,12 +56,12 @@ impl Part {
         self.children.binary_search_by(|child| child.key().cmp(&Some(key))).ok().map(|at| &self.children[at])
     }
 
-    pub fn identity(&self) -> Option<Identity<'_>> {
+    pub fn identity(&self) -> Option<ElementIdentity<'_>> {
         identity_by(|name| Some(&self.member(name)?.value))
     }
 
     /// This part, and all parts inside it.
-    pub fn all(&self) -> impl Iterator<Item = &Self> {
+    pub fn descendants(&self) -> impl Iterator<Item = &Self> {
         let mut open = vec![self];
         std::iter::from_fn(move || open.pop().inspect(|part| open.extend(&part.children)))
     }

@@ -119,6 +119,6 @@ fn one_file_may_hold_several_collections() {
 fn a_renamed_field_that_only_the_losing_schema_has_keeps_its_names() {
     let loser = Schema::parse("[fields.v]\ntype = \"lww\"\nrenamed_from = [\"u\"]").unwrap();
     let mut winner = Schema::default();
-    winner.absorb(&loser);
+    winner.merge_concurrent(&loser);
     assert_eq!(winner, loser);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
-use crate::crdt::counter::fold::Final;
+use crate::crdt::counter::fold::FinalShares;
 use crate::document::folding::plan_folds;
 
 /// The replicas from this number on are forgotten, one after the other.
@@ -13,7 +13,7 @@ const REPLICAS: usize = 9;
 fn fold(world: &mut ReplicatedDocument, at: usize, last: usize, settled: &Clock) -> usize {
     let marks = (PERMANENT..REPLICAS).map(|n| replica_id(n).node.key()).zip(1..).collect();
     let replica = &world.replicas[at];
-    let until = Final { marks: &marks, last: last as u64, settled };
+    let until = FinalShares { marks: &marks, last: last as u64, settled };
     let ops = plan_folds(&replica.document, &world.schema, &replica.replica_table, until);
     world.apply(at, ops.concat())
 }
@@ -92,7 +92,7 @@ fn a_later_share_that_arrives_after_its_fold_is_dropped() {
         world.sync();
     }
     assert_eq!(world.fields(1), json!({ "restarts": 60 }));
-    assert_eq!(world.replicas[1].document.cells_of("restarts").flat_map(|cell| cell.valued()).count(), 1);
+    assert_eq!(world.replicas[1].document.cells_of("restarts").flat_map(|cell| cell.live_entries()).count(), 1);
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn a_counter_with_any_number_of_shares_can_be_reset_and_removed() {
         world.replicas[0].document = full.clone();
         for (op, seq) in world.plan(0, &Write::Edits(vec![edit])).unwrap().iter().zip(10..) {
             assert!(op.value.iter().all(|value| Value::decode(value).is_ok()));
-            op.try_on(&mut world.replicas[0].document, Dot::new(Slot(0), seq));
+            op.apply_to_copy(&mut world.replicas[0].document, Dot::new(Slot(0), seq));
         }
         assert_eq!(world.fields(0), expected);
     }

@@ -3,9 +3,9 @@
 use serde_json::{Map, Value as Json};
 
 use crate::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable};
-use crate::crdt::based::{Tips, Versioning};
+use crate::crdt::ancestry::{ChainTips, Versioning};
 use crate::crdt::cell::apply_op;
-use crate::document::draft::Drafts;
+use crate::document::draft::EditDrafts;
 use crate::document::{EntryRef, *};
 
 pub const SCHEMA: &str = r#"
@@ -122,9 +122,9 @@ impl ReplicatedDocument {
             schema: &self.schema,
             replica_table: &replica.replica_table,
             me,
-            versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
-            drafts: &Drafts::inline(),
-            saves_room: false,
+            versioning: Versioning { tips: &ChainTips::default(), next_seq: replica.seq + 1, document: "a/1" },
+            drafts: &EditDrafts::inline(),
+            is_size_limited: false,
             may_have_leftovers: true,
         };
         let mut ops = Vec::new();

@@ -7,7 +7,7 @@ use crate::conflict::detect::Class;
 use crate::crdt::FieldKind;
 use crate::document::rule::Severity;
 use crate::engine::Now;
-use crate::engine::timing::Timing;
+use crate::engine::timing::DurationHistogram;
 use crate::history::audit::Kind;
 
 /// The maximum number of policies with their own counter. It equals the number of policies that can be active at once.
@@ -17,7 +17,7 @@ const OTHERS: &str = "others";
 
 /// Counters of audit records, conflicts and resolutions since the start of the process, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct AuditCounts {
     /// The number of records of each kind.
     pub records: BTreeMap<Kind, u64>,
     /// The number of new conflicts of each class and severity.
@@ -25,7 +25,7 @@ pub struct Counts {
     /// The number of resolutions for each strategy and outcome.
     pub resolutions: BTreeMap<(&'static str, &'static str), u64>,
     /// The time from the newest sibling of a conflict to its resolution, for each strategy.
-    pub took: BTreeMap<&'static str, Timing>,
+    pub took: BTreeMap<&'static str, DurationHistogram>,
     /// The number of conflicts that needed a decision when they were detected.
     pub manual: u64,
     /// How many of the detected conflicts were broken invariants.
@@ -36,20 +36,20 @@ pub struct Counts {
     pub merges: BTreeMap<&'static str, u64>,
 }
 
-impl Counts {
-    pub(super) fn record(&mut self, kind: Kind) {
+impl AuditCounts {
+    pub(super) fn count_record(&mut self, kind: Kind) {
         *self.records.entry(kind).or_default() += 1;
     }
 
-    pub(super) fn detected(&mut self, conflict: &Conflict) {
+    pub(super) fn count_detection(&mut self, conflict: &Conflict) {
         *self.detected.entry((conflict.class, conflict.severity)).or_default() += 1;
         self.invariants += u64::from(conflict.class == Class::Invariant);
         self.manual += u64::from(conflict.status.waits());
-        self.applied(conflict);
+        self.count_policy_use(conflict);
     }
 
     /// Counts the policy that chose the resolver.
-    pub(super) fn applied(&mut self, conflict: &Conflict) {
+    pub(super) fn count_policy_use(&mut self, conflict: &Conflict) {
         if let Some(policy) = &conflict.policy {
             let name = policy.split(['@', '/']).next().unwrap_or_default();
             let known = self.policies.contains_key(name) || self.policies.len() < POLICIES_MAX;
@@ -57,17 +57,17 @@ impl Counts {
         }
     }
 
-    pub(super) fn resolved(&mut self, strategy: &'static str, outcome: &'static str) {
+    pub(super) fn count_resolution(&mut self, strategy: &'static str, outcome: &'static str) {
         *self.resolutions.entry((strategy, outcome)).or_default() += 1;
     }
 
     /// A broken rule has no siblings, and is not timed.
-    pub(super) fn timed(&mut self, strategy: &'static str, conflict: &Conflict, now: Now) {
+    pub(super) fn record_resolution_time(&mut self, strategy: &'static str, conflict: &Conflict, now: Now) {
         let Some(at_ms) = conflict.siblings.iter().map(|sibling| sibling.at).max() else { return };
         self.took.entry(strategy).or_default().record(now.wall_ms.saturating_sub(at_ms).saturating_mul(1_000));
     }
 
-    pub(in crate::engine) fn merged(&mut self, kind: FieldKind) {
+    pub(in crate::engine) fn count_merge(&mut self, kind: FieldKind) {
         *self.merges.entry(kind.name()).or_default() += 1;
     }
 }

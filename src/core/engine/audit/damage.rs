@@ -3,17 +3,18 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::{Audit, Context};
-use crate::engine::disk::salvage::{Loss, ReadBack};
-use crate::history::audit::{Entry, Finding, Kind};
+use super::{Audit, AuditContext};
+use crate::engine::disk::salvage::{SalvagedRowCounts, StoreLoss};
+use crate::history::audit::{AuditEntry, Finding, Kind};
 
 const TEXT: &str = "the store was damaged, and this node set it aside. It gets the documents from its peers, and sends \
                     them its own writes that it could still read. The ledger is lost, and so are all other writes that \
                     only this node had";
 
 impl Audit {
-    pub(super) fn record_loss(&mut self, loss: Loss, own_batches: usize, cx: &mut Context<'_>) {
-        let entry = |it: &ReadBack| (it.tree.to_owned(), json!({ "rows": it.rows, "bad": it.bad, "whole": it.whole }));
+    pub(super) fn record_loss(&mut self, loss: StoreLoss, own_batches: usize, cx: &mut AuditContext<'_>) {
+        let entry =
+            |it: &SalvagedRowCounts| (it.tree.to_owned(), json!({ "rows": it.rows, "bad": it.bad, "whole": it.whole }));
         let trees: Map<String, Json> = loss.trees.iter().map(entry).collect();
         let missing = self.at_start.findings.iter().map(|finding| match finding {
             Finding::Deleted { first, last } => last - first + 1,
@@ -27,6 +28,6 @@ impl Audit {
                 "findings": self.at_start.findings.len() as u64 + self.at_start.more_findings,
             },
         });
-        self.record(Entry::new(Kind::Damage, self.chain.node().to_string(), cx.now.wall_ms).detail(detail), cx);
+        self.record(AuditEntry::new(Kind::Damage, self.chain.node().to_string(), cx.now.wall_ms).detail(detail), cx);
     }
 }

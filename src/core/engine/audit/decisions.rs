@@ -6,22 +6,22 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::events::{MANUAL, nodes, present, text};
-use super::log::brief;
-use super::{Audit, Context};
+use super::events::{MANUAL, nodes_of_replicas, text_field, without_empty_fields};
+use super::log::abbreviated;
+use super::{Audit, AuditContext};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::policy::To;
 use crate::document::address::split_name;
 use crate::document::collections::TOKENS;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
-use crate::history::audit::mark::MARK_REPLICAS_MAX;
-use crate::history::audit::{Kind, Mark};
+use crate::history::audit::rollback::MARK_REPLICAS_MAX;
+use crate::history::audit::{Kind, RollbackMark};
 
 impl Audit {
     /// Records the change if the document is a policy, a schema, a token or a conflict note.
-    pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
-        if !self.awake {
+    pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, cx: &mut AuditContext<'_>) {
+        if !self.is_recording {
             return;
         }
         match split_name(name) {
@@ -32,7 +32,7 @@ impl Audit {
         }
     }
 
-    fn record_decision(&mut self, id: &str, name: &Arc<str>, cx: &mut Context<'_>) {
+    fn record_decision(&mut self, id: &str, name: &Arc<str>, cx: &mut AuditContext<'_>) {
         let Some(decision) = decision_of(id, cx) else { return };
         let kind = match decision.get("status").and_then(Json::as_str) {
             Some("resolved") => Kind::Resolved,
@@ -43,50 +43,50 @@ impl Audit {
         };
         // If a decision was taken back, the note names two people. Record the person who took the decision back.
         let by = match kind {
-            Kind::Reopened => text(&decision, "reopened_by"),
-            Kind::Undone => text(&decision, "undone_by").or_else(|| text(&decision, "by")),
-            _ => text(&decision, "by"),
+            Kind::Reopened => text_field(&decision, "reopened_by"),
+            Kind::Undone => text_field(&decision, "undone_by").or_else(|| text_field(&decision, "by")),
+            _ => text_field(&decision, "by"),
         };
         let writer = writer_of(name, cx).map(|node| node.to_string());
-        let document = text(&decision, "document");
-        let field = text(&decision, "field");
+        let document = text_field(&decision, "document");
+        let field = text_field(&decision, "field");
         let before = mark_before(&[name, document.as_deref().unwrap_or_default()], cx);
         let outcome = match kind {
             Kind::Resolved => "decided",
             Kind::Reopened => "reopened",
             _ => "undone",
         };
-        self.counts.resolved(MANUAL, outcome);
+        self.counts.count_resolution(MANUAL, outcome);
         let siblings = decision.get("siblings").and_then(Json::as_array);
         let replicas = siblings.into_iter().flatten().filter_map(|sibling| sibling["replica"].as_str());
         let detail = json!({
-            STRATEGY: MANUAL, VALUE: decision.get("value").map(brief), "how": decision.get("how").map(brief),
-            NODES: nodes(replicas), "dot": decision.get("dot"), "written_at": writer,
+            STRATEGY: MANUAL, VALUE: decision.get("value").map(abbreviated), "how": decision.get("how").map(abbreviated),
+            NODES: nodes_of_replicas(replicas), "dot": decision.get("dot"), "written_at": writer,
             BEFORE: before.map(|mark| mark.to_value()),
         });
         let mut entry = self.entry(kind, cx.now).conflict(id);
         entry.document = document;
         entry.field = field;
         entry.actor = by.or(writer).unwrap_or(entry.actor);
-        self.record(entry.detail(present(detail)), cx);
+        self.record(entry.detail(without_empty_fields(detail)), cx);
     }
 
     /// Records an escalation. The note contains the action and the policy.
-    fn record_escalated(&mut self, id: &str, name: &Arc<str>, note: &Map<String, Json>, cx: &mut Context<'_>) {
-        let Some(to) = text(note, "to").and_then(|to| To::named(&to)) else { return };
+    fn record_escalated(&mut self, id: &str, name: &Arc<str>, note: &Map<String, Json>, cx: &mut AuditContext<'_>) {
+        let Some(to) = text_field(note, "to").and_then(|to| To::named(&to)) else { return };
         let writer = writer_of(name, cx).map(|node| node.to_string());
-        self.counts.resolved(to.name(), ESCALATED);
+        self.counts.count_resolution(to.name(), ESCALATED);
         let mut entry = self.entry(Kind::Escalated, cx.now).conflict(id);
-        entry.document = text(note, "document");
-        entry.field = text(note, "field");
-        entry.actor = text(note, "by").or_else(|| writer.clone()).unwrap_or(entry.actor);
+        entry.document = text_field(note, "document");
+        entry.field = text_field(note, "field");
+        entry.actor = text_field(note, "by").or_else(|| writer.clone()).unwrap_or(entry.actor);
         let detail = json!({
             "to": to.name(), "policy": note.get("policy"), "noted_ms": note.get("at_ms"), "written_at": writer,
         });
-        self.record(entry.detail(present(detail)), cx);
+        self.record(entry.detail(without_empty_fields(detail)), cx);
     }
 
-    fn record_definition(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+    fn record_definition(&mut self, name: &Arc<str>, cx: &mut AuditContext<'_>) {
         let view = cx.documents.view(name);
         let definition = view.as_ref().and_then(|view| view.fields.get(crate::engine::schemas::DEFINITION));
         let hash = definition.map(|json| blake3::hash(json.to_string().as_bytes()).to_hex()[..32].to_owned());
@@ -94,18 +94,18 @@ impl Audit {
         let mut entry = self.entry(Kind::PolicyChanged, cx.now).document(&**name);
         entry.actor = writer_of(name, cx).map_or(entry.actor, |node| node.to_string());
         let detail = json!({
-            "definition": definition.map(brief), "hash": hash, "removed": definition.is_none(), BEFORE: before,
+            "definition": definition.map(abbreviated), "hash": hash, "removed": definition.is_none(), BEFORE: before,
         });
-        self.record(entry.detail(present(detail)), cx);
+        self.record(entry.detail(without_empty_fields(detail)), cx);
     }
 }
 
-pub(super) fn decision_of(id: &str, cx: &Context<'_>) -> Option<Map<String, Json>> {
+pub(super) fn decision_of(id: &str, cx: &AuditContext<'_>) -> Option<Map<String, Json>> {
     Some(cx.documents.view(&decision_name(id))?.fields)
 }
 
 /// The newest op of a document.
-fn newest_of(name: &str, cx: &Context<'_>) -> Option<(Dot, HybridTime)> {
+fn newest_of(name: &str, cx: &AuditContext<'_>) -> Option<(Dot, HybridTime)> {
     let entries = cx.documents.state.document(name)?.cells().flat_map(|cell| cell.entries());
     let rank = |entry: &crate::crdt::cell::EntryRef<'_>| {
         (entry.at, *cx.documents.state.replica_table().id(entry.dot.slot()), entry.dot.seq())
@@ -114,7 +114,7 @@ fn newest_of(name: &str, cx: &Context<'_>) -> Option<(Dot, HybridTime)> {
 }
 
 /// The node that last wrote this document.
-pub(super) fn writer_of(name: &str, cx: &Context<'_>) -> Option<NodeId> {
+pub(super) fn writer_of(name: &str, cx: &AuditContext<'_>) -> Option<NodeId> {
     newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table().id(dot.slot()).node)
 }
 
@@ -122,7 +122,7 @@ pub(super) fn writer_of(name: &str, cx: &Context<'_>) -> Option<NodeId> {
 ///
 /// All ops of a transaction have the same replica and timestamp. This function searches all documents in `names`
 /// for these ops. The op with the lowest seq is the start of the transaction.
-pub(super) fn mark_before(names: &[&str], cx: &Context<'_>) -> Option<Mark> {
+pub(super) fn mark_before(names: &[&str], cx: &AuditContext<'_>) -> Option<RollbackMark> {
     let (newest, at) = newest_of(names.first()?, cx)?;
     let documents = names.iter().filter_map(|name| cx.documents.state.document(name));
     let entries = documents.flat_map(|document| document.cells()).flat_map(|cell| cell.entries());
@@ -134,7 +134,7 @@ pub(super) fn mark_before(names: &[&str], cx: &Context<'_>) -> Option<Mark> {
     });
     // One row too many is enough to make the mark leave out its clock.
     let clock = clock.filter(|(_, seq)| *seq > 0).take(MARK_REPLICAS_MAX + 1);
-    Some(Mark::new(HybridTime(at.0.saturating_sub(1)), clock.collect()))
+    Some(RollbackMark::new(HybridTime(at.0.saturating_sub(1)), clock.collect()))
 }
 
 pub(super) fn decision_name(id: &str) -> String {

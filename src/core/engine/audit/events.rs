@@ -20,19 +20,19 @@
 use serde_json::{Map, Value as Json, json};
 
 use super::decisions::{decision_name, decision_of, mark_before, writer_of};
-use super::log::brief;
-use super::{Audit, Context};
+use super::log::abbreviated;
+use super::{Audit, AuditContext};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::document::rule::Severity;
 use crate::document::{Sibling, path};
 use crate::engine::Now;
-use crate::engine::checkpoint::Header;
+use crate::engine::checkpoint::CheckpointHeader;
 use crate::engine::members::member::Member;
 use crate::engine::paxos::Voters;
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
-use crate::history::audit::{Entry, Kind};
+use crate::history::audit::{AuditEntry, Kind};
 
 /// The strategy name for a decision by a person.
 pub(super) const MANUAL: &str = "manual";
@@ -46,51 +46,54 @@ const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 const NODES_MAX: usize = 16;
 
 impl Audit {
-    pub(super) fn entry(&self, kind: Kind, now: Now) -> Entry {
-        Entry::new(kind, self.actor.clone(), now.wall_ms)
+    pub(super) fn entry(&self, kind: Kind, now: Now) -> AuditEntry {
+        AuditEntry::new(kind, self.actor.clone(), now.wall_ms)
     }
 
-    pub(super) fn record_detected(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
+    pub(super) fn record_detected(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
         self.record_found(conflict, conflict.status.waits() || conflict.severity == Severity::Critical, cx);
     }
 
     /// Records a conflict that may be one of thousands, such as a conflict across documents. The record may be grouped.
-    pub(super) fn record_one_of_many(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
+    pub(super) fn record_detected_or_group(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
         self.record_found(conflict, false, cx);
     }
 
     /// If `always` is true, the conflict gets its own record even if the rate limit is exceeded.
-    fn record_found(&mut self, conflict: &Conflict, always: bool, cx: &mut Context<'_>) {
-        if !self.awake {
+    fn record_found(&mut self, conflict: &Conflict, always: bool, cx: &mut AuditContext<'_>) {
+        if !self.is_recording {
             return;
         }
-        self.counts.detected(conflict);
+        self.counts.count_detection(conflict);
         let settled = !conflict.status.waits();
         let strategy = conflict.resolver.unwrap_or("none");
-        self.counts.resolved(strategy, if settled { "settled" } else { "waits" });
+        self.counts.count_resolution(strategy, if settled { "settled" } else { "waits" });
         if settled {
-            self.counts.timed(strategy, conflict, cx.now);
+            self.counts.record_resolution_time(strategy, conflict, cx.now);
         }
         let mono_ms = cx.now.mono_ms();
-        if !always && !self.flood.takes(1 + u64::from(settled), mono_ms) {
-            return self.flood.group(Kind::Detected, conflict, strategy, mono_ms);
+        if !always && !self.conflict_limiter.try_acquire(1 + u64::from(settled), mono_ms) {
+            return self.conflict_limiter.add_to_summary(Kind::Detected, conflict, strategy, mono_ms);
         }
         let detail = json!({
             NODES: nodes_of(conflict), "class": conflict.class, "severity": conflict.severity, "status": conflict.status,
             "resolver": conflict.resolver, "policy": conflict.policy, "rule": conflict.rule, "cause": conflict.cause,
             "others": conflict.others.iter().take(NODES_MAX).collect::<Vec<_>>(),
         });
-        self.record(about(self.entry(Kind::Detected, cx.now), conflict).detail(present(detail)), cx);
+        self.record(
+            with_conflict(self.entry(Kind::Detected, cx.now), conflict).detail(without_empty_fields(detail)),
+            cx,
+        );
         if settled {
             self.record_settled(conflict, cx);
         }
     }
 
-    fn record_settled(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
-        let value = conflict.value.as_ref().map(brief);
+    fn record_settled(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
+        let value = conflict.value.as_ref().map(abbreviated);
         let detail = json!({ STRATEGY: conflict.resolver, VALUE: value, "policy": conflict.policy });
-        let kind = if went_back(conflict) { Kind::RolledBack } else { Kind::Resolved };
-        let mut entry = about(self.entry(kind, cx.now), conflict).detail(present(detail));
+        let kind = if was_rolled_back(conflict) { Kind::RolledBack } else { Kind::Resolved };
+        let mut entry = with_conflict(self.entry(kind, cx.now), conflict).detail(without_empty_fields(detail));
         if let Some(policy) = &conflict.policy {
             entry.actor = format!("policy/{policy}");
         }
@@ -98,71 +101,84 @@ impl Audit {
     }
 
     /// Records a change of a known conflict. Either a resolver chose a value, or the conflict needs a decision again.
-    pub(super) fn record_turned(&mut self, before: &Conflict, conflict: &Conflict, cx: &mut Context<'_>) {
+    pub(super) fn record_conflict_change(&mut self, before: &Conflict, conflict: &Conflict, cx: &mut AuditContext<'_>) {
         match (before.status.waits(), conflict.status.waits()) {
             (_, false) if before.has_changed(conflict) => {
                 let strategy = conflict.resolver.unwrap_or("none");
                 let mono_ms = cx.now.mono_ms();
-                self.counts.resolved(strategy, "settled");
-                self.counts.applied(conflict);
+                self.counts.count_resolution(strategy, "settled");
+                self.counts.count_policy_use(conflict);
                 if before.status.waits() {
-                    self.counts.timed(strategy, conflict, cx.now);
+                    self.counts.record_resolution_time(strategy, conflict, cx.now);
                 }
                 // A change of a policy can resolve thousands of conflicts in one step.
-                match self.flood.takes(1, mono_ms) {
+                match self.conflict_limiter.try_acquire(1, mono_ms) {
                     true => self.record_settled(conflict, cx),
-                    false => self.flood.group(Kind::Resolved, conflict, strategy, mono_ms),
+                    false => self.conflict_limiter.add_to_summary(Kind::Resolved, conflict, strategy, mono_ms),
                 }
             }
-            (false, true) if self.recorded_conflicts.are_many() && !self.flood.takes(1, cx.now.mono_ms()) => {
-                self.flood.group(Kind::Reopened, conflict, conflict.resolver.unwrap_or("none"), cx.now.mono_ms());
+            (false, true)
+                if self.recorded_conflicts.are_many() && !self.conflict_limiter.try_acquire(1, cx.now.mono_ms()) =>
+            {
+                self.conflict_limiter.add_to_summary(
+                    Kind::Reopened,
+                    conflict,
+                    conflict.resolver.unwrap_or("none"),
+                    cx.now.mono_ms(),
+                );
             }
             (false, true) => {
                 let detail =
                     json!({ "status": conflict.status, "resolver": conflict.resolver, "cause": conflict.cause });
-                self.record(about(self.entry(Kind::Reopened, cx.now), conflict).detail(present(detail)), cx);
+                self.record(
+                    with_conflict(self.entry(Kind::Reopened, cx.now), conflict).detail(without_empty_fields(detail)),
+                    cx,
+                );
             }
             _ => {}
         }
     }
 
-    pub(super) fn record_ended(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
-        if !self.awake {
+    pub(super) fn record_ended(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
+        if !self.is_recording {
             return;
         }
         // If the wait timed out after a decision on the other side of a partition, the note has the status and the
         // author of the timeout.
         let is_late = |note: &Map<String, Json>| conflict.escalated == Some(To::Fallback) && note.contains_key("how");
-        let decision =
-            decision_of(&conflict.id, cx).filter(|note| by_somebody(note) || !conflict.status.waits() && is_late(note));
+        let decision = decision_of(&conflict.id, cx)
+            .filter(|note| is_explicit_decision(note) || !conflict.status.waits() && is_late(note));
         if conflict.status.waits() {
             let is_vote = |decision: &Map<String, Json>| decision.get("how").is_some_and(|how| how == VOTE);
             let strategy = decision.as_ref().map_or(WRITE, |decision| if is_vote(decision) { VOTE } else { MANUAL });
-            self.counts.timed(strategy, conflict, cx.now);
+            self.counts.record_resolution_time(strategy, conflict, cx.now);
         }
         match (conflict.status.waits(), decision) {
             // The decision has its own record.
             (true, Some(_)) => {}
             (true, None) => {
-                self.counts.resolved(WRITE, "settled");
-                let mut entry = about(self.entry(Kind::Resolved, cx.now), conflict);
+                self.counts.count_resolution(WRITE, "settled");
+                let mut entry = with_conflict(self.entry(Kind::Resolved, cx.now), conflict);
                 entry.actor = writer_of(&conflict.document, cx).map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
                 let view = cx.documents.view(&conflict.document);
-                let value = view.as_ref().and_then(|view| path::get(&view.fields, field)).map(brief);
-                self.record(entry.detail(present(json!({ STRATEGY: WRITE, VALUE: value }))), cx);
+                let value = view.as_ref().and_then(|view| path::get(&view.fields, field)).map(abbreviated);
+                self.record(entry.detail(without_empty_fields(json!({ STRATEGY: WRITE, VALUE: value }))), cx);
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
-                let mut entry = about(self.entry(Kind::Overruled, cx.now), conflict);
+                let mut entry = with_conflict(self.entry(Kind::Overruled, cx.now), conflict);
                 let writer = || writer_of(&conflict.document, cx).map(|node| node.to_string());
-                let by = text(&decision, "by").filter(|_| by_somebody(&decision));
+                let by = text_field(&decision, "by").filter(|_| is_explicit_decision(&decision));
                 entry.actor = by.or_else(writer).unwrap_or(entry.actor);
-                let shown = conflict.value.as_ref().map(brief);
-                let value = decision.get("value").map(brief);
+                let shown = conflict.value.as_ref().map(abbreviated);
+                let value = decision.get("value").map(abbreviated);
                 let before = mark_before(&[&decision_name(&conflict.id), &conflict.document], cx);
                 let before = before.map(|mark| mark.to_value());
-                self.counts.resolved(MANUAL, "overruled");
-                self.record(entry.detail(present(json!({ "shown": shown, VALUE: value, BEFORE: before }))), cx);
+                self.counts.count_resolution(MANUAL, "overruled");
+                self.record(
+                    entry.detail(without_empty_fields(json!({ "shown": shown, VALUE: value, BEFORE: before }))),
+                    cx,
+                );
             }
             (false, _) => {}
         }
@@ -170,22 +186,25 @@ impl Audit {
 
     /// Records the end of a conflict. The record may be grouped. `missed` is true if an earlier process stopped before
     /// it recorded the end. In that case, the writer that ended the conflict is unknown.
-    pub(super) fn record_end_of_many(&mut self, conflict: &Conflict, missed: bool, cx: &mut Context<'_>) {
+    pub(super) fn record_ended_or_group(&mut self, conflict: &Conflict, missed: bool, cx: &mut AuditContext<'_>) {
         // The decision has its own record.
-        if missed && decision_of(&conflict.id, cx).is_some_and(|decision| by_somebody(&decision)) {
+        if missed && decision_of(&conflict.id, cx).is_some_and(|decision| is_explicit_decision(&decision)) {
             return;
         }
         let mono_ms = cx.now.mono_ms();
-        if !self.flood.takes(1, mono_ms) {
-            self.counts.resolved(WRITE, "settled");
-            return self.flood.group(Kind::Resolved, conflict, WRITE, mono_ms);
+        if !self.conflict_limiter.try_acquire(1, mono_ms) {
+            self.counts.count_resolution(WRITE, "settled");
+            return self.conflict_limiter.add_to_summary(Kind::Resolved, conflict, WRITE, mono_ms);
         }
         if !missed {
             return self.record_ended(conflict, cx);
         }
-        self.counts.resolved(WRITE, "settled");
+        self.counts.count_resolution(WRITE, "settled");
         let detail = json!({ STRATEGY: WRITE, "rule": conflict.rule, "missed": true });
-        self.record(about(self.entry(Kind::Resolved, cx.now), conflict).detail(present(detail)), cx);
+        self.record(
+            with_conflict(self.entry(Kind::Resolved, cx.now), conflict).detail(without_empty_fields(detail)),
+            cx,
+        );
     }
 
     /// Records that a member has joined, left or returned. Every member records this change. If each of them published
@@ -197,9 +216,9 @@ impl Audit {
         before: Option<&Member>,
         after: Option<&Member>,
         is_voter: bool,
-        cx: &mut Context<'_>,
+        cx: &mut AuditContext<'_>,
     ) {
-        if !self.awake || before == after {
+        if !self.is_recording || before == after {
             return;
         }
         let is_in = |member: Option<&Member>| member.is_some_and(|member| !member.left);
@@ -214,67 +233,74 @@ impl Audit {
             _ => return,
         };
         let routine = after.filter(|member| member.expiry.is_ephemeral);
-        if routine.is_some_and(|member| self.turnover.groups(change, &member.name, cx.now.mono_ms())) {
+        if routine
+            .is_some_and(|member| self.turnover_limiter.summarize_if_over_limit(change, &member.name, cx.now.mono_ms()))
+        {
             return;
         }
         let called = after.or(before).map(|member| member.name.clone());
         let mut entry = self.entry(Kind::MemberChanged, cx.now).document(name);
         entry.actor = by.map_or(entry.actor, |node| node.to_string());
-        let entry = entry.detail(present(json!({ "change": change, "name": called })));
+        let entry = entry.detail(without_empty_fields(json!({ "change": change, "name": called })));
         let own = self.chain.node();
         if is_voter || *node == own || by == Some(own) {
             self.record(entry, cx)
         } else {
-            self.record_quietly(entry, cx)
+            self.record_without_signing(entry, cx)
         }
     }
 
     /// Records that an operator used this node to replace lost voters.
-    pub(in crate::engine) fn record_recovery(&mut self, voters: &Voters, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn record_recovery(&mut self, voters: &Voters, cx: &mut AuditContext<'_>) {
         let entry = self.entry(Kind::MemberChanged, cx.now);
         self.record(entry.detail(json!({ "change": "voters_recovered", "version": voters.version })), cx);
     }
 
     /// Records that this node created its cluster from a checkpoint.
-    pub(in crate::engine) fn record_restore(&mut self, checkpoint: &Header, voters: &Voters, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn record_restore(
+        &mut self,
+        checkpoint: &CheckpointHeader,
+        voters: &Voters,
+        cx: &mut AuditContext<'_>,
+    ) {
         let entry = self.entry(Kind::MemberChanged, cx.now);
         let detail = json!({ "change": "cluster_restored", "checkpoint": checkpoint.id, "version": voters.version });
         self.record(entry.detail(detail), cx);
     }
 
-    pub(super) fn close_groups(&mut self, cx: &mut Context<'_>) {
-        if let Some(detail) = self.turnover.close(cx.now.mono_ms()) {
+    pub(super) fn record_due_summaries(&mut self, cx: &mut AuditContext<'_>) {
+        if let Some(detail) = self.turnover_limiter.take_due_summary(cx.now.mono_ms()) {
             let entry = self.entry(Kind::MemberChanged, cx.now);
-            self.record_quietly(entry.detail(detail), cx);
+            self.record_without_signing(entry.detail(detail), cx);
         }
-        while let Some((kind, detail)) = self.flood.close(cx.now.mono_ms()) {
+        while let Some((kind, detail)) = self.conflict_limiter.take_due_summary(cx.now.mono_ms()) {
             let entry = self.entry(kind, cx.now);
             self.record(entry.detail(detail), cx);
         }
     }
 
     /// Records the incidents that were raised since the last call.
-    pub(in crate::engine) fn record_incidents(&mut self, cx: &mut Context<'_>) {
-        for (at_ms, incident) in cx.out.take_unrecorded() {
-            let entry = Entry::new(Kind::Damage, self.chain.node().to_string(), at_ms);
+    pub(in crate::engine) fn record_incidents(&mut self, cx: &mut AuditContext<'_>) {
+        for (at_ms, incident) in cx.out.take_unaudited_incidents() {
+            let entry = AuditEntry::new(Kind::Damage, self.chain.node().to_string(), at_ms);
             self.record(entry.detail(json!({ "alarm": incident.kind(), "text": incident.to_string() })), cx);
         }
     }
 }
 
 /// True if the resolver restored the value from before the concurrent writes, instead of choosing a sibling.
-fn went_back(conflict: &Conflict) -> bool {
+fn was_rolled_back(conflict: &Conflict) -> bool {
     let is_shown = |sibling: &Sibling| Some(&sibling.value) == conflict.value.as_ref();
     let back = conflict.resolver.is_some_and(|resolver| GOING_BACK.contains(&resolver));
     back && !conflict.siblings.is_empty() && !conflict.siblings.iter().any(is_shown)
 }
 
 /// Returns true if the note says that a person or a node ended the conflict.
-fn by_somebody(decision: &Map<String, Json>) -> bool {
+fn is_explicit_decision(decision: &Map<String, Json>) -> bool {
     decision.get("status").is_some_and(|status| status == "resolved" || status == "undone")
 }
 
-fn about(entry: Entry, conflict: &Conflict) -> Entry {
+fn with_conflict(entry: AuditEntry, conflict: &Conflict) -> AuditEntry {
     let entry = entry.conflict(conflict.id.as_str()).document(conflict.document.as_str());
     match &conflict.field {
         Some(field) => entry.field(field.as_str()),
@@ -284,10 +310,10 @@ fn about(entry: Entry, conflict: &Conflict) -> Entry {
 
 /// The nodes that wrote the siblings.
 fn nodes_of(conflict: &Conflict) -> Vec<String> {
-    nodes(conflict.siblings.iter().map(|sibling| sibling.replica.as_str()))
+    nodes_of_replicas(conflict.siblings.iter().map(|sibling| sibling.replica.as_str()))
 }
 
-pub(super) fn nodes<'a>(replicas: impl Iterator<Item = &'a str>) -> Vec<String> {
+pub(super) fn nodes_of_replicas<'a>(replicas: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut nodes: Vec<String> = replicas.filter_map(|id| Some(id.split('/').next()?.to_owned())).collect();
     nodes.sort_unstable();
     nodes.dedup();
@@ -295,12 +321,12 @@ pub(super) fn nodes<'a>(replicas: impl Iterator<Item = &'a str>) -> Vec<String> 
     nodes
 }
 
-pub(super) fn text(fields: &Map<String, Json>, name: &str) -> Option<String> {
+pub(super) fn text_field(fields: &Map<String, Json>, name: &str) -> Option<String> {
     fields.get(name).and_then(Json::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
 /// Removes null values and empty arrays from the details of a record.
-pub(super) fn present(mut detail: Json) -> Json {
+pub(super) fn without_empty_fields(mut detail: Json) -> Json {
     if let Json::Object(members) = &mut detail {
         members.retain(|_, value| !value.is_null() && value.as_array().is_none_or(|items| !items.is_empty()));
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::rows::Rows;
+use super::rows::AuditWriteBuffer;
 use crate::clock::NodeId;
-use crate::history::audit::archive::{Archive, range_of};
+use crate::history::audit::imported_chains::{ImportedChainRanges, imported_key_range};
 use crate::history::audit::row::{BASE_KEY, imported_key, key_of, split_imported};
-use crate::history::audit::{Check, ImportError, Imported, SignedHead};
+use crate::history::audit::{ImportError, Imported, SignedHead, VerifySignatureFn};
 
 /// The maximum total size of all imported chains. They are kept in memory, like this node's own chain.
 pub const IMPORTED_BYTES_MAX: usize = 64 << 20;
@@ -15,7 +15,7 @@ type ImportedRows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug)]
 pub struct ImportedChains {
-    archive: Archive,
+    archive: ImportedChainRanges,
     /// Rows by their keys in the tree `audit`.
     rows: ImportedRows,
     bytes: usize,
@@ -40,19 +40,19 @@ pub enum ChainImportError {
 }
 
 impl ImportedChains {
-    pub(super) fn load(own: NodeId, rows: ImportedRows, check: Check<'_>) -> Self {
-        let (archive, _) = Archive::load(own, &rows, check, |_, _| {});
+    pub(super) fn load(own: NodeId, rows: ImportedRows, check: VerifySignatureFn<'_>) -> Self {
+        let (archive, _) = ImportedChainRanges::load(own, &rows, check, |_, _| {});
         let bytes = rows.values().map(Vec::len).sum();
         Self { archive, rows, bytes }
     }
 
-    pub fn archive(&self) -> &Archive {
+    pub fn archive(&self) -> &ImportedChainRanges {
         &self.archive
     }
 
     /// The imported chain of `node`. The keys are the same as in the store of `node` itself.
     pub fn chain(&self, node: &NodeId) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let (first, end) = range_of(node);
+        let (first, end) = imported_key_range(node);
         let own_key = |key| split_imported(key).map_or(BASE_KEY, |(_, key)| key);
         self.rows.range(first..end).map(move |(key, row)| (own_key(key), row.as_slice()))
     }
@@ -65,13 +65,13 @@ impl ImportedChains {
         &mut self,
         text: &str,
         known: &[SignedHead],
-        check: Check<'_>,
-        rows: &mut Rows,
+        check: VerifySignatureFn<'_>,
+        rows: &mut AuditWriteBuffer,
     ) -> Result<Imported, ChainImportError> {
         let mut kept = Vec::new();
         let mut archive = self.archive.clone();
         let imported = archive.import(text.lines(), known, check, &mut |row| kept.push(row))?;
-        let (first, end) = range_of(&imported.node);
+        let (first, end) = imported_key_range(&imported.node);
         let before: Vec<Vec<u8>> = self.rows.range(first..end).map(|(key, _)| key.clone()).collect();
         let freed: usize = before.iter().filter_map(|key| self.rows.get(key)).map(Vec::len).sum();
         let bytes = self.bytes - freed + kept.iter().map(|row| row.bytes.len()).sum::<usize>();

@@ -4,9 +4,9 @@
 //! | file | purpose |
 //! |---|---|
 //! | [`log`], [`rows`] | hold the chain in memory, and buffer changes for the disk |
-//! | [`look`] | reads, exports and verifies chains |
-//! | [`retain`] | removes the oldest records |
-//! | [`flood`], [`turnover`] | group the records of conflicts and of ephemeral members if there are many |
+//! | [`queries`] | reads, exports and verifies chains |
+//! | [`pruning`] | removes the oldest records |
+//! | [`conflict_limiter`], [`turnover`] | group the records of conflicts and of ephemeral members if there are many |
 //! | [`timeline`] | records lost members, moved VMs and alerts, within a budget |
 //! | [`signed_heads`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
@@ -19,17 +19,17 @@
 //! Records are not replicated and change no digest. Only the newest signed head is replicated. The node writes it to
 //! the field `audit` of `members/<node>` at most once a minute.
 
+pub(crate) mod conflict_limiter;
 pub(crate) mod counts;
 pub(crate) mod damage;
 mod decisions;
 mod events;
-pub(crate) mod flood;
 pub(crate) mod imported_chains;
 pub(crate) mod log;
-mod look;
+mod pruning;
 mod publish;
+mod queries;
 pub(crate) mod recorded_conflicts;
-mod retain;
 mod rows;
 pub(crate) mod signed_heads;
 mod timeline;
@@ -41,8 +41,8 @@ mod restart_tests;
 #[cfg(test)]
 mod tests;
 
-pub use counts::Counts;
+pub use counts::AuditCounts;
 pub use imported_chains::ChainImportError;
 pub use log::Audit;
-pub(super) use log::Context;
-pub use look::Verified;
+pub(super) use log::AuditContext;
+pub use queries::Verified;

@@ -4,7 +4,7 @@
 
 use serde_json::Value as Json;
 
-use super::{Audit, Context};
+use super::{Audit, AuditContext};
 use crate::clock::NodeId;
 use crate::engine::Now;
 use crate::engine::members::Membership;
@@ -24,7 +24,7 @@ const AGAIN_MS: u64 = 1_000;
 
 impl Audit {
     /// Schedules the first signed head. It comes at least a minute after the last signed head of the previous process.
-    pub(super) fn plan_signed_head(&mut self, cx: &Context<'_>) {
+    pub(super) fn schedule_first_signed_head(&mut self, cx: &AuditContext<'_>) {
         let own = self.chain.node();
         let last_ms = self.signed_heads.of(&own).map(|signed_head| signed_head.at_ms).max().unwrap_or(0);
         let since_ms = cx.now.wall_ms.saturating_sub(last_ms);
@@ -33,7 +33,7 @@ impl Audit {
     }
 
     /// Returns the signed head from a member's document. Returns `None` unless it has that member's valid signature.
-    fn published_signed_head_of(&self, node: &NodeId, cx: &Context<'_>) -> Option<SignedHead> {
+    fn published_signed_head_of(&self, node: &NodeId, cx: &AuditContext<'_>) -> Option<SignedHead> {
         let view = cx.documents.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
         let signed_head =
             view.fields.get(AUDIT).and_then(Json::as_str).and_then(|hex| SignedHead::from_hex(hex).ok())?;
@@ -43,24 +43,24 @@ impl Audit {
     }
 
     /// Stores the signed head from a member's document.
-    pub(in crate::engine) fn hold_signed_head(&mut self, node: &NodeId, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn store_signed_head(&mut self, node: &NodeId, cx: &mut AuditContext<'_>) {
         if let Some(signed_head) = self.published_signed_head_of(node, cx) {
             self.signed_heads.make_room(
                 node,
                 |node| cx.membership.members().get(node).is_some_and(|it| it.left),
                 &mut self.rows,
             );
-            self.signed_heads.hold(&signed_head, *node == self.chain.node(), &mut self.rows);
-            cx.out.commit.touch();
+            self.signed_heads.insert(&signed_head, *node == self.chain.node(), &mut self.rows);
+            cx.out.commit.request();
         }
     }
 
     /// Drops the signed heads of other nodes that the cluster has forgotten. Their audits have ended with their hosts.
-    pub(in crate::engine) fn drop_forgotten(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn drop_forgotten(&mut self, cx: &mut AuditContext<'_>) {
         let own = self.chain.node();
         let members = cx.membership.members();
-        self.signed_heads.drop_of(|node| *node != own && members.is_forgotten(node), &mut self.rows);
-        cx.out.commit.touch();
+        self.signed_heads.remove_nodes(|node| *node != own && members.is_forgotten(node), &mut self.rows);
+        cx.out.commit.request();
     }
 
     /// The newest signed head that this node wrote to its member document.
@@ -73,23 +73,24 @@ impl Audit {
         now.mono_ms() >= self.due_ms.saturating_add(self.spread_ms(membership))
             && membership.cluster().is_some()
             && membership.members().is_present(&self.chain.node())
-            && (self.awaits_signed_head.is_some() && self.chain.is_signing_due(u64::MAX) || self.marked.is_some())
+            && (self.awaits_signed_head.is_some() && self.chain.is_signing_due(u64::MAX)
+                || self.unpublished_head.is_some())
     }
 
     /// Signs the head that is due. Write it to this node's member document, and call [`Audit::on_published`].
-    pub(in crate::engine) fn next_signed_head(&mut self, cx: &mut Context<'_>) -> Option<SignedHead> {
+    pub(in crate::engine) fn next_signed_head(&mut self, cx: &mut AuditContext<'_>) -> Option<SignedHead> {
         if !self.is_signed_head_due(cx.membership, cx.now) {
             return None;
         }
         self.due_ms = cx.now.mono_ms() + SIGNING_MS - self.spread_ms(cx.membership);
-        self.mark_head(cx);
-        self.marked
+        self.sign_head(cx);
+        self.unpublished_head
     }
 
     /// `signed_head` is `None` if the write was refused.
     pub(in crate::engine) fn on_published(&mut self, signed_head: Option<SignedHead>, now: Now) {
         match signed_head {
-            Some(_) => (self.published, self.marked) = (signed_head, None),
+            Some(_) => (self.published, self.unpublished_head) = (signed_head, None),
             None => self.due_ms = now.mono_ms() + AGAIN_MS,
         }
     }

@@ -13,13 +13,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::flood::BURST;
-use super::rows::Rows;
-use super::{Audit, Context};
-use crate::conflict::detect::across;
+use super::conflict_limiter::BURST;
+use super::rows::AuditWriteBuffer;
+use super::{Audit, AuditContext};
+use crate::conflict::detect::cross_document;
 use crate::conflict::{Conflict, Status};
-use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::conflicts::{Difference, Finding};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::engine::conflicts::{ConflictListDiff, DetectionFinding};
 
 const PREFIX: u8 = 2;
 const VERSION: u8 = 1;
@@ -57,7 +57,7 @@ impl RecordedConflicts {
         self.recorded.get(collection).is_some_and(|recorded| recorded.contains_key(id))
     }
 
-    fn begin(&mut self, collection: &str, conflict: &Conflict, rows: &mut Rows) {
+    fn begin(&mut self, collection: &str, conflict: &Conflict, rows: &mut AuditWriteBuffer) {
         if self.len < RECORDED_CONFLICTS_MAX && !rows.is_full() {
             rows.put(key_of(&conflict.id), encode(collection, conflict));
             self.insert(collection, remembered(conflict));
@@ -69,7 +69,7 @@ impl RecordedConflicts {
         self.len += usize::from(recorded.insert(conflict.id.clone(), conflict).is_none());
     }
 
-    fn end(&mut self, collection: &str, id: &str, rows: &mut Rows) {
+    fn end(&mut self, collection: &str, id: &str, rows: &mut AuditWriteBuffer) {
         let Some(recorded) = self.recorded.get_mut(collection) else { return };
         if recorded.remove(id).is_some() {
             self.len -= 1;
@@ -106,7 +106,7 @@ fn remembered(conflict: &Conflict) -> Conflict {
 }
 
 fn encode(collection: &str, conflict: &Conflict) -> Vec<u8> {
-    let mut writer = Writer::new();
+    let mut writer = ByteWriter::new();
     writer.u8(VERSION);
     writer.slice(collection.as_bytes());
     writer.slice(conflict.document.as_bytes());
@@ -117,7 +117,7 @@ fn encode(collection: &str, conflict: &Conflict) -> Vec<u8> {
 
 fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Utf8);
-    let mut reader = Reader::new(row);
+    let mut reader = ByteReader::new(row);
     reader.version(VERSION)?;
     let collection = text(reader.slice()?)?;
     let document = text(reader.slice()?)?;
@@ -129,20 +129,20 @@ fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
 
 impl Audit {
     /// Records a result of the search for conflicts.
-    pub(in crate::engine) fn record_finding(&mut self, finding: &Finding, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn record_finding(&mut self, finding: &DetectionFinding, cx: &mut AuditContext<'_>) {
         match finding {
-            Finding::Within(difference) => self.record_within(difference, cx),
-            Finding::Unlisted(conflicts) => {
+            DetectionFinding::Within(difference) => self.record_within(difference, cx),
+            DetectionFinding::Unlisted(conflicts) => {
                 conflicts.iter().for_each(|conflict| self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows));
             }
-            Finding::Across(collection, difference) => self.record_across(collection, difference, cx),
-            Finding::Merged(kind) => self.counts.merged(*kind),
+            DetectionFinding::Across(collection, difference) => self.record_across(collection, difference, cx),
+            DetectionFinding::Merged(kind) => self.counts.count_merge(*kind),
         }
     }
 
     /// Records how the conflicts within one document have changed.
-    fn record_within(&mut self, difference: &Difference, cx: &mut Context<'_>) {
-        if !self.awake {
+    fn record_within(&mut self, difference: &ConflictListDiff, cx: &mut AuditContext<'_>) {
+        if !self.is_recording {
             return;
         }
         for (conflict, earlier) in &difference.found {
@@ -150,9 +150,9 @@ impl Audit {
             match earlier {
                 // An earlier process recorded this conflict, and the store was rebuilt afterwards.
                 None if recorded => {}
-                None if self.is_one_of_many(conflict) => self.record_one_of_many(conflict, cx),
+                None if self.is_one_of_many(conflict) => self.record_detected_or_group(conflict, cx),
                 None => self.record_detected(conflict, cx),
-                Some(earlier) => self.record_turned(earlier, conflict, cx),
+                Some(earlier) => self.record_conflict_change(earlier, conflict, cx),
             }
             match conflict.status.waits() {
                 true if !recorded => self.begin_one(WITHIN, conflict, cx),
@@ -162,7 +162,7 @@ impl Audit {
         }
         for conflict in &difference.ended {
             match self.is_one_of_many(conflict) {
-                true => self.record_end_of_many(conflict, false, cx),
+                true => self.record_ended_or_group(conflict, false, cx),
                 false => self.record_ended(conflict, cx),
             }
             self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows);
@@ -175,34 +175,35 @@ impl Audit {
 
     /// The previous process may have stopped before it recorded the start or the end of some conflicts. This function
     /// adds the missing records for conflicts within one document. It runs once after startup.
-    pub(super) fn recall_within(&mut self, cx: &mut Context<'_>) {
-        if self.recalled || lacks_documents(cx) || cx.documents.conflicts.is_behind() {
+    pub(super) fn record_missed_conflicts(&mut self, cx: &mut AuditContext<'_>) {
+        if self.has_recorded_missed || lacks_documents(cx) || cx.documents.conflicts.is_behind() {
             return;
         }
-        self.recalled = true;
+        self.has_recorded_missed = true;
         let waits = |conflict: &&Conflict| conflict.status.waits();
         let conflicts = cx.documents.conflicts;
-        let listed: Vec<Conflict> = conflicts.within().chain(conflicts.counts()).filter(waits).cloned().collect();
+        let listed: Vec<Conflict> =
+            conflicts.in_single_documents().chain(conflicts.overflow_summaries()).filter(waits).cloned().collect();
         for conflict in
             listed.iter().filter(|conflict| !self.recorded_conflicts.holds(WITHIN, &conflict.id)).collect::<Vec<_>>()
         {
-            self.record_one_of_many(conflict, cx);
+            self.record_detected_or_group(conflict, cx);
             self.begin_one(WITHIN, conflict, cx);
         }
         let current = listed.iter().map(|conflict| conflict.id.as_str()).collect();
         self.end_missed(WITHIN, &current, cx);
     }
 
-    fn begin_one(&mut self, collection: &str, conflict: &Conflict, cx: &mut Context<'_>) {
+    fn begin_one(&mut self, collection: &str, conflict: &Conflict, cx: &mut AuditContext<'_>) {
         self.recorded_conflicts.begin(collection, conflict, &mut self.rows);
-        cx.out.commit.touch();
+        cx.out.commit.request();
     }
 
     /// Records which conflicts across documents began or ended. Call this after checking the rules of a collection.
-    fn record_across(&mut self, collection: &str, difference: &Difference, cx: &mut Context<'_>) {
+    fn record_across(&mut self, collection: &str, difference: &ConflictListDiff, cx: &mut AuditContext<'_>) {
         for (conflict, earlier) in &difference.found {
             if earlier.is_none() && !self.recorded_conflicts.holds(collection, &conflict.id) {
-                self.record_one_of_many(conflict, cx);
+                self.record_detected_or_group(conflict, cx);
                 self.begin_one(collection, conflict, cx);
             }
         }
@@ -213,20 +214,20 @@ impl Audit {
         self.end_missed(collection, &current, cx);
     }
 
-    fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, cx: &mut Context<'_>) {
+    fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, cx: &mut AuditContext<'_>) {
         // The buffer is full only if the disk has stored nothing for days. The end of the conflict is recorded when the
         // disk works again, or at the next startup.
         if self.rows.is_full() {
             return;
         }
-        self.record_end_of_many(conflict, missed, cx);
+        self.record_ended_or_group(conflict, missed, cx);
         self.recorded_conflicts.end(collection, &conflict.id, &mut self.rows);
-        cx.out.commit.touch();
+        cx.out.commit.request();
     }
 
     /// Records the end of each remembered conflict that no longer exists. `current` has the ids of the current
     /// conflicts.
-    fn end_missed(&mut self, collection: &str, current: &BTreeSet<&str>, cx: &mut Context<'_>) {
+    fn end_missed(&mut self, collection: &str, current: &BTreeSet<&str>, cx: &mut AuditContext<'_>) {
         if lacks_documents(cx) {
             return;
         }
@@ -237,9 +238,10 @@ impl Audit {
 
     /// A collection may have lost its last rule across documents. Such a collection is no longer checked. So this
     /// function records the end of the conflicts that the removed rules had found.
-    pub(super) fn end_conflicts_without_rules(&mut self, cx: &mut Context<'_>) {
-        let with_rules =
-            |collection: &String| collection == WITHIN || across::has_rules(&cx.documents.schemas.detector(collection));
+    pub(super) fn end_conflicts_without_rules(&mut self, cx: &mut AuditContext<'_>) {
+        let with_rules = |collection: &String| {
+            collection == WITHIN || cross_document::has_cross_document_rules(&cx.documents.schemas.detector(collection))
+        };
         let gone: Vec<String> =
             self.recorded_conflicts.recorded.keys().filter(|name| !with_rules(name)).cloned().collect();
         for collection in gone {
@@ -250,7 +252,7 @@ impl Audit {
 
 /// Returns true while a rebuilt store waits for its documents. Missing documents do not mean that their conflicts
 /// have ended.
-fn lacks_documents(cx: &Context<'_>) -> bool {
+fn lacks_documents(cx: &AuditContext<'_>) -> bool {
     cx.documents.config.rebuilt && !cx.membership.has_current_data()
 }
 
@@ -267,7 +269,7 @@ mod tests {
     #[test]
     fn recorded_conflicts_are_loaded_from_their_rows() {
         let mut recorded_conflicts = RecordedConflicts::default();
-        let mut rows = Rows::default();
+        let mut rows = AuditWriteBuffer::default();
         (0..9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         recorded_conflicts.begin("hosts", &Conflict { field: None, ..conflict(9) }, &mut rows);
         recorded_conflicts.end("vms", &conflict(4).id, &mut rows);
@@ -282,7 +284,7 @@ mod tests {
     #[test]
     fn the_number_of_remembered_conflicts_is_bounded() {
         let mut recorded_conflicts = RecordedConflicts::default();
-        let mut rows = Rows::default();
+        let mut rows = AuditWriteBuffer::default();
         (0..RECORDED_CONFLICTS_MAX + 9).for_each(|n| recorded_conflicts.begin("vms", &conflict(n), &mut rows));
         assert_eq!((recorded_conflicts.len, rows.take().len()), (RECORDED_CONFLICTS_MAX, RECORDED_CONFLICTS_MAX));
         (0..WAITING_MAX).for_each(|n| rows.remove(n.to_be_bytes().to_vec()));

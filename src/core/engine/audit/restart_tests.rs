@@ -3,12 +3,12 @@
 use serde_json::json;
 
 use super::tests::{records, rules};
-use crate::engine::Loaded;
-use crate::engine::disk::salvage::{Loss, ReadBack};
-use crate::engine::rows::persist::Tree;
+use crate::engine::LoadedStore;
+use crate::engine::disk::salvage::{SalvagedRowCounts, StoreLoss};
+use crate::engine::rows::persist::StoreTree;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::history::audit::Kind;
-use crate::history::audit::row::{key_of, own_range};
+use crate::history::audit::row::{key_of, own_key_range};
 
 /// Creates pairs of VMs. Both VMs of a pair have the same address.
 fn shared(world: &mut TestCluster, pairs: std::ops::Range<usize>) {
@@ -101,7 +101,7 @@ fn thousands_of_conflicts_across_documents_are_recorded_once_in_groups() {
     assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (2_000, 2_000));
     let written = records(&world, 0, &[Kind::Detected, Kind::Resolved]).len();
     assert!(written < 700, "{written} records");
-    let standing = world.disk(0).keys().filter(|(tree, key)| *tree == Tree::Audit && key[0] == 2).count();
+    let standing = world.disk(0).keys().filter(|(tree, key)| *tree == StoreTree::Audit && key[0] == 2).count();
     assert_eq!(standing, 0, "no conflict is remembered any more");
 }
 
@@ -112,15 +112,15 @@ fn a_rebuilt_store_records_its_loss_and_does_not_end_open_conflicts() {
     shared(&mut world, 0..3);
     world.settle();
     let mut disk = world.disk(1);
-    disk.retain(|(tree, key), _| *tree == Tree::Audit && *key != key_of(1));
+    disk.retain(|(tree, key), _| *tree == StoreTree::Audit && *key != key_of(1));
     let cluster = world.replica(0).cluster();
     let audit = load(&disk).unwrap().audit;
-    let trees = vec![ReadBack { tree: "audit", rows: 5, bad: 1, whole: false }];
-    let loss = Some(Loss { reason: "a page is zeros".into(), set_aside: "store.damaged-1".into(), trees });
-    world.damaged = Some(Loaded { cluster, audit, loss, ..Loaded::default() });
+    let trees = vec![SalvagedRowCounts { tree: "audit", rows: 5, bad: 1, whole: false }];
+    let loss = Some(StoreLoss { reason: "a page is zeros".into(), set_aside: "store.damaged-1".into(), trees });
+    world.damaged = Some(LoadedStore { cluster, audit, loss, ..LoadedStore::default() });
     world.restart(1, Some(disk));
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     let damage = records(&world, 1, &[Kind::Damage]);
     assert_eq!(damage.len(), 1, "{damage:?}");
     let detail = &damage[0].detail;
@@ -138,9 +138,9 @@ fn a_signed_head_at_another_node_reveals_deleted_records() {
     let own = world.id(0);
     assert!(world.replica(1).audit().signed_heads().of(&own).count() > 0);
     let mut disk = world.disk(0);
-    let (first, end) = own_range();
+    let (first, end) = own_key_range();
     // An attacker who controls the disk also deletes the node's own signed heads.
-    disk.retain(|(tree, key), _| *tree != Tree::Audit || (*key >= first && *key < end && *key != key_of(1)));
+    disk.retain(|(tree, key), _| *tree != StoreTree::Audit || (*key >= first && *key < end && *key != key_of(1)));
     world.restart(0, Some(disk));
     world.settle();
     let verified = world.replica(0).audit().verify(&own).unwrap();
@@ -167,7 +167,7 @@ fn an_imported_chain_may_end_before_the_newest_signed_head_but_a_local_chain_may
     // Cut off the newest records of the node's own log.
     let mut disk = world.disk(0);
     let last = imported.report.last.unwrap();
-    disk.retain(|(tree, key), _| *tree != Tree::Audit || key[0] != 0 || *key <= key_of(last).to_vec());
+    disk.retain(|(tree, key), _| *tree != StoreTree::Audit || key[0] != 0 || *key <= key_of(last).to_vec());
     world.restart(0, Some(disk));
     let verified = world.replica(0).audit().verify(&own).unwrap();
     for report in [verified.at_start.as_ref().unwrap(), &verified.now] {

@@ -9,9 +9,9 @@ pub const WAITING_MAX: usize = 1 << 18;
 /// The audit's writes that wait for the next commit. It keeps the latest value of each key, or `None` to remove the
 /// key.
 #[derive(Debug, Default)]
-pub struct Rows(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
+pub struct AuditWriteBuffer(BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
-impl Rows {
+impl AuditWriteBuffer {
     pub(super) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.0.insert(key, Some(value));
     }

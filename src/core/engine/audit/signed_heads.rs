@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use super::rows::Rows;
+use super::rows::AuditWriteBuffer;
 use crate::clock::NodeId;
 use crate::history::audit::{Hash, SignedHead};
 
@@ -52,21 +52,21 @@ impl SignedHeads {
 
     /// If the limit on nodes keeps a present member out, drops the signed heads of a member that has left. That
     /// member's document still has its last signed head.
-    pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
+    pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut AuditWriteBuffer) {
         if self.of.len() >= NODES_MAX && !self.of.contains_key(node) && !has_left(node) {
             let departed = self.of.keys().copied().find(has_left);
-            self.drop_of(|node| Some(*node) == departed, rows);
+            self.remove_nodes(|node| Some(*node) == departed, rows);
         }
     }
 
-    pub(super) fn drop_of(&mut self, is_gone: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
+    pub(super) fn remove_nodes(&mut self, is_gone: impl Fn(&NodeId) -> bool, rows: &mut AuditWriteBuffer) {
         for (_, dropped) in self.of.extract_if(.., |node, _| is_gone(node)) {
             dropped.values().for_each(|signed_head| rows.remove(key_of(signed_head)));
         }
     }
 
     /// Stores a new signed head. The caller must have checked its signature.
-    pub(super) fn hold(&mut self, signed_head: &SignedHead, own: bool, rows: &mut Rows) {
+    pub(super) fn insert(&mut self, signed_head: &SignedHead, own: bool, rows: &mut AuditWriteBuffer) {
         let is_one_too_many = !self.of.contains_key(&signed_head.node) && self.of.len() >= NODES_MAX;
         if !own && (is_one_too_many || rows.is_full()) {
             return;
@@ -104,8 +104,8 @@ mod tests {
     #[test]
     fn old_signed_heads_are_thinned_and_the_newest_all_kept() {
         let mut signed_heads = SignedHeads::new(64);
-        let mut rows = Rows::default();
-        (0..1_000).for_each(|n| signed_heads.hold(&signed_head(n), false, &mut rows));
+        let mut rows = AuditWriteBuffer::default();
+        (0..1_000).for_each(|n| signed_heads.insert(&signed_head(n), false, &mut rows));
         let held: Vec<u64> = signed_heads.of(&NodeId([7; 32])).map(|signed_head| signed_head.index).collect();
         assert!(held.len() <= 64 && held.ends_with(&[997, 998, 999]), "{held:?}");
         assert!(held[0] < 900, "some of the old ones stay: {held:?}");

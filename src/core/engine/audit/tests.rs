@@ -6,11 +6,11 @@ use crate::clock::NodeId;
 use crate::document::{Edit, Write};
 use crate::engine::fixture::Fixture;
 use crate::engine::replica::lend;
-use crate::engine::rows::persist::Tree;
+use crate::engine::rows::persist::StoreTree;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Awaited, Limits};
-use crate::history::audit::retention::Retention;
-use crate::history::audit::{Entry, Kind, Query, Record};
+use crate::engine::{AwaitedDurability, Limits};
+use crate::history::audit::retention::AuditRetention;
+use crate::history::audit::{AuditEntry, Kind, Query, Record};
 
 pub(super) fn records(world: &TestCluster, node: usize, kinds: &[Kind]) -> Vec<Record> {
     let query = Query { kinds: kinds.to_vec(), ..Query::default() };
@@ -42,7 +42,7 @@ fn decide(world: &mut TestCluster, node: usize, status: &str) {
     ];
     let writes = writes.map(|(name, write)| (crate::document::Address::parse(&name).unwrap(), write));
     let now = world.now;
-    world.nodes[node].replica.write(&writes, Awaited::Here, now).unwrap();
+    world.nodes[node].replica.write(&writes, AwaitedDurability::Here, now).unwrap();
     world.settle();
 }
 
@@ -137,7 +137,7 @@ fn a_node_signs_once_a_minute_and_is_silent_when_nothing_is_new() {
     }
     let more = signed_heads(&world, 0) - held;
     assert!((1..=2).contains(&more), "80 s of changes: {more} more signed heads");
-    assert!(world.agree());
+    assert!(world.has_converged());
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn only_a_voter_signs_the_join_of_another_member_at_once() {
         world.replica(node).audit().bounds().unwrap().1 - signed_head
     };
     wait(&mut world);
-    let voter = (0..2).find(|node| world.replica(*node).ballots().is_voter(&world.id(*node))).unwrap();
+    let voter = (0..2).find(|node| world.replica(*node).consensus().is_voter(&world.id(*node))).unwrap();
     world.join_as("new");
     wait(&mut world);
     assert_eq!([unproven(&world, voter), unproven(&world, 1 - voter)], [0, 1]);
@@ -169,8 +169,8 @@ fn the_oldest_records_are_cut_at_a_signed_head_and_the_rest_still_verifies() {
     world.settle();
     let audit = world.replica(0).audit();
     assert!(audit.records().len() <= Limits::default().audit_records + 1, "{}", audit.records().len());
-    assert!(audit.chain().span().0 > 0, "some records were removed");
-    let on_disk = world.disk(0).keys().filter(|(tree, key)| *tree == Tree::Audit && key[0] == 0).count();
+    assert!(audit.chain().index_range().0 > 0, "some records were removed");
+    let on_disk = world.disk(0).keys().filter(|(tree, key)| *tree == StoreTree::Audit && key[0] == 0).count();
     assert_eq!(on_disk, audit.records().len());
     let verified = world.replica(0).audit().verify(&world.id(0)).unwrap();
     assert!(verified.whole && verified.now.base.is_some(), "{verified:?}");
@@ -192,7 +192,7 @@ fn a_small_audit_stays_small_and_still_verifies() {
     let own = world.replica(0).audit();
     let other = world.replica(1).audit();
     let signed_heads: Vec<_> = other.signed_heads().of(&world.id(0)).copied().collect();
-    assert!(own.chain().span().0 > 48 && signed_heads.iter().any(|it| it.index >= own.chain().span().0));
+    assert!(own.chain().index_range().0 > 48 && signed_heads.iter().any(|it| it.index >= own.chain().index_range().0));
     assert!(own.verify(&world.id(0)).unwrap().whole);
 }
 
@@ -254,20 +254,20 @@ fn old_records_are_removed_even_if_there_are_few() {
         world.put(0, "policies/p", json!({ "definition": { "rules": [], "about": n.to_string() } }));
         (0..9).for_each(|_| world.settle());
     };
-    let first = |world: &TestCluster| world.replica(0).audit().chain().span().0;
+    let first = |world: &TestCluster| world.replica(0).audit().chain().index_range().0;
     policy(&mut world, 1);
-    let year_ms = Retention::default().keep_ms;
-    world.pass(year_ms / 2);
+    let year_ms = AuditRetention::default().keep_ms;
+    world.advance_time(year_ms / 2);
     policy(&mut world, 2);
     world.now.wall_ms += 10 * year_ms;
     world.restart(0, None);
     (0..9).for_each(|_| world.settle());
     assert_eq!(first(&world), 0, "a start with a wrong clock removes nothing");
     world.now.wall_ms -= 10 * year_ms;
-    world.pass(year_ms / 2 - 3_600_000);
+    world.advance_time(year_ms / 2 - 3_600_000);
     world.settle();
     assert_eq!(first(&world), 0, "no record is a year old");
-    world.pass(2 * 3_600_000);
+    world.advance_time(2 * 3_600_000);
     world.settle();
     let kept = first(&world);
     let of_policy = records(&world, 0, &[Kind::PolicyChanged]);
@@ -278,10 +278,10 @@ fn old_records_are_removed_even_if_there_are_few() {
     world.settle();
     assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
     // Years later, only `Retained` records remain. They cause no further cuts.
-    (0..6).for_each(|_| (world.pass(year_ms / 2), (0..9).for_each(|_| world.settle())).1);
+    (0..6).for_each(|_| (world.advance_time(year_ms / 2), (0..9).for_each(|_| world.settle())).1);
     assert!(records(&world, 0, &[Kind::PolicyChanged]).is_empty());
     let quiet = (first(&world), records(&world, 0, &[]).len());
-    (0..4).for_each(|_| (world.pass(year_ms), (0..9).for_each(|_| world.settle())).1);
+    (0..4).for_each(|_| (world.advance_time(year_ms), (0..9).for_each(|_| world.settle())).1);
     assert_eq!((first(&world), records(&world, 0, &[]).len()), quiet);
 }
 
@@ -290,7 +290,7 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     let mut node = Fixture::new(1);
     node.add_member(node.own.id.node);
     let mut audit = super::Audit::load(node.own.keys.clone(), Default::default(), &Limits::default());
-    audit.wake(None, 0, &mut lend!(audit, node, node.now));
+    audit.start_recording(None, 0, &mut lend!(audit, node, node.now));
     audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
     node.pass(120_000);
     let first = audit.next_signed_head(&mut lend!(audit, node, node.now));
@@ -299,11 +299,11 @@ fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
     audit.rows.take();
     let mut looks = Vec::new();
     for _ in 0..1_800 {
-        let due_ms = audit.aged_ms;
+        let due_ms = audit.next_age_check_ms;
         node.pass(100);
         assert_eq!(audit.next_signed_head(&mut lend!(audit, node, node.now)), None);
         audit.on_tick(&mut lend!(audit, node, node.now));
-        looks.extend((audit.aged_ms != due_ms).then_some(audit.aged_ms));
+        looks.extend((audit.next_age_check_ms != due_ms).then_some(audit.next_age_check_ms));
     }
     assert!((2..=3).contains(&looks.len()), "three minutes: {looks:?}");
     assert_eq!((node.out.drain().count(), audit.rows.take().len()), (0, 0));
@@ -316,13 +316,13 @@ fn the_members_of_a_quiet_cluster_do_not_all_publish_at_once_after_the_same_even
         node.add_member(node.own.id.node);
         (0..200).for_each(|other| node.add_member(NodeId([other; 32])));
         let mut audit = super::Audit::load(node.own.keys.clone(), Default::default(), &Limits::default());
-        audit.wake(None, 0, &mut lend!(audit, node, node.now));
+        audit.start_recording(None, 0, &mut lend!(audit, node, node.now));
         audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
         node.pass(120_000);
         let first = audit.next_signed_head(&mut lend!(audit, node, node.now));
         audit.on_published(Some(first.unwrap()), node.now);
         node.pass(600_000);
-        audit.record(Entry::new(Kind::PolicyChanged, "ada", node.now.wall_ms), &mut lend!(audit, node, node.now));
+        audit.record(AuditEntry::new(Kind::PolicyChanged, "ada", node.now.wall_ms), &mut lend!(audit, node, node.now));
         audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
         let is_due = |_: &u32| {
             node.pass(1_000);
@@ -344,7 +344,7 @@ fn many_ephemeral_members_share_a_record_but_a_permanent_one_has_its_own() {
         world.put(0, &format!("members/{}", NodeId(blake3::hash(format!("{n}").as_bytes()).into())), member);
     }
     assert_eq!(count(&world) - before, 256 + 1);
-    world.pass(3_600_000);
+    world.advance_time(3_600_000);
     let mut rows = world.replica(0).audit().records().values().map(|row| Record::decode(row).unwrap());
     let shared = rows.find(|record| record.detail["change"] == "turnover").unwrap();
     assert_eq!((&shared.detail["counts"], &shared.detail["names"][0]), (&json!({ "joined": 44 }), &json!("host-256")));

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 
-use super::{Audit, Context};
-use crate::engine::vms::Move;
+use super::{Audit, AuditContext};
+use crate::engine::vms::VmMove;
 use crate::history::audit::detail::HOSTS;
-use crate::history::audit::{Entry, Kind};
+use crate::history::audit::{AuditEntry, Kind};
 
 const HOUR_MS: u64 = 3_600_000;
 /// The budget gains one unit in this time. A record takes a unit for each `UNIT_BYTES` of its detail.
@@ -32,19 +32,19 @@ const HOSTS_MAX: usize = 8;
 /// The rate limit for audit records of routine events, such as lost members, moved VMs and alerts. It keeps them from
 /// pushing other records out of the audit. Events beyond the limit are only counted. All times are monotonic, in ms.
 #[derive(Debug, Default)]
-pub struct Budget {
+pub struct RoutineEventLimiter {
     /// The time at which the budget is full again. Each record moves it ahead.
     spent_until_ms: u64,
     /// The same time for the repeats of each recent event. Only an event that gets a record is added, so the budget
     /// bounds this map.
     repeats: BTreeMap<String, u64>,
-    left_out: Option<LeftOut>,
+    left_out: Option<SuppressedEvents>,
     next_report_ms: u64,
 }
 
 /// Counts the events that exceeded the budget, until one summary record reports them.
 #[derive(Debug)]
-struct LeftOut {
+struct SuppressedEvents {
     kind: Kind,
     due_ms: u64,
     counts: BTreeMap<&'static str, u64>,
@@ -53,13 +53,13 @@ struct LeftOut {
 
 impl Audit {
     /// Records a routine event. It makes no signed head due, because every member sees the same event.
-    pub(in crate::engine) fn record_event(&mut self, entry: Entry, cx: &mut Context<'_>) {
-        if self.awake && self.timeline.admits(&entry, cx.now.mono_ms()) {
-            self.record_quietly(entry, cx);
+    pub(in crate::engine) fn record_routine_event(&mut self, entry: AuditEntry, cx: &mut AuditContext<'_>) {
+        if self.is_recording && self.event_limiter.admits(&entry, cx.now.mono_ms()) {
+            self.record_without_signing(entry, cx);
         }
     }
 
-    pub(in crate::engine) fn record_move(&mut self, vm: &str, moved: &Move, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn record_vm_move(&mut self, vm: &str, moved: &VmMove, cx: &mut AuditContext<'_>) {
         let host_of = |worker: &str| {
             let view = cx.documents.view(&format!("workers/{worker}"))?;
             view.fields.get("automatic")?["host"].as_str().map(str::to_owned)
@@ -68,24 +68,24 @@ impl Audit {
         let to = &*moved.to;
         let hosts = [from, to].into_iter().flat_map(|worker| host_of(worker).into_iter().chain([worker.to_owned()]));
         let cells = cx.documents.state.document(vm).into_iter().flat_map(|document| document.cells_of("host"));
-        let moved_ms = cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
+        let moved_ms = cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.at.ms()).max();
         let detail = json!({
             "from": from, "to": to, "stop_confirmed": moved.is_stop_confirmed, "moved_ms": moved_ms,
             HOSTS: BTreeSet::from_iter(hosts),
         });
-        self.record_event(self.entry(Kind::VmMoved, cx.now).document(vm).detail(detail), cx);
+        self.record_routine_event(self.entry(Kind::VmMoved, cx.now).document(vm).detail(detail), cx);
     }
 
-    pub(super) fn record_left_out(&mut self, cx: &mut Context<'_>) {
-        if let Some((kind, detail)) = self.timeline.report(cx.now.mono_ms()) {
-            self.record_quietly(self.entry(kind, cx.now).detail(detail), cx);
+    pub(super) fn record_suppressed_events(&mut self, cx: &mut AuditContext<'_>) {
+        if let Some((kind, detail)) = self.event_limiter.report(cx.now.mono_ms()) {
+            self.record_without_signing(self.entry(kind, cx.now).detail(detail), cx);
         }
     }
 }
 
-impl Budget {
+impl RoutineEventLimiter {
     /// Returns true if the event gets a record. Otherwise it is counted.
-    fn admits(&mut self, Entry { kind, document, detail, .. }: &Entry, now_ms: u64) -> bool {
+    fn admits(&mut self, AuditEntry { kind, document, detail, .. }: &AuditEntry, now_ms: u64) -> bool {
         let event = json!([document, detail["change"], detail["alert"], detail["subject"]]).to_string();
         let units = (detail.to_string().len() as u64).div_ceil(UNIT_BYTES);
         let burst = if *kind == Kind::MemberChanged { BURST } else { BURST - RESERVE };
@@ -99,7 +99,8 @@ impl Budget {
         }
         let kind = *kind;
         let due_ms = self.next_report_ms.max(now_ms + REPORT_MS);
-        let left_out = self.left_out.get_or_insert(LeftOut { kind, due_ms, counts: [].into(), hosts: [].into() });
+        let left_out =
+            self.left_out.get_or_insert(SuppressedEvents { kind, due_ms, counts: [].into(), hosts: [].into() });
         *left_out.counts.entry(kind.name()).or_default() += 1;
         let hosts = detail[HOSTS].as_array().into_iter().flatten().filter_map(Json::as_str);
         let room = HOSTS_MAX - left_out.hosts.len();
@@ -109,7 +110,8 @@ impl Budget {
 
     /// The kind and the detail of the record that counts the events that were left out, once it is due.
     fn report(&mut self, now_ms: u64) -> Option<(Kind, Json)> {
-        let LeftOut { kind, counts, hosts, .. } = self.left_out.take_if(|left_out| now_ms >= left_out.due_ms)?;
+        let SuppressedEvents { kind, counts, hosts, .. } =
+            self.left_out.take_if(|left_out| now_ms >= left_out.due_ms)?;
         self.next_report_ms = now_ms + HOUR_MS;
         Some((kind, json!({ "change": "left_out", "counts": counts, HOSTS: hosts })))
     }
@@ -120,14 +122,15 @@ mod tests {
     use super::*;
     use crate::engine::Limits;
 
-    fn alert(subject: u64) -> Entry {
-        Entry::new(Kind::Alert, "n", 0).detail(json!({ "change": "fired", "alert": "vm_down", "subject": subject }))
+    fn alert(subject: u64) -> AuditEntry {
+        AuditEntry::new(Kind::Alert, "n", 0)
+            .detail(json!({ "change": "fired", "alert": "vm_down", "subject": subject }))
     }
 
     #[test]
     fn a_year_of_alerts_is_counted_and_leaves_most_of_the_audit_to_other_records() {
         const EVERY_MS: u64 = 600_000;
-        let mut budget = Budget::default();
+        let mut budget = RoutineEventLimiter::default();
         let mut single = 0;
         let mut reports = Vec::new();
         let events = 365 * 24 * HOUR_MS / EVERY_MS;
@@ -135,7 +138,7 @@ mod tests {
             single += u64::from(budget.admits(&alert(n), n * EVERY_MS));
             reports.extend(budget.report(n * EVERY_MS));
         }
-        let lost = Entry::new(Kind::MemberChanged, "n", 0).detail(json!({ "change": "unreachable" }));
+        let lost = AuditEntry::new(Kind::MemberChanged, "n", 0).detail(json!({ "change": "unreachable" }));
         assert!(budget.admits(&lost, events * EVERY_MS), "the alerts have left a reserve");
         reports.extend(budget.report(u64::MAX / 2));
         assert_eq!(single + reports.iter().map(|it| it.1["counts"]["alert"].as_u64().unwrap()).sum::<u64>(), events);
@@ -144,7 +147,7 @@ mod tests {
 
     #[test]
     fn a_flapping_alert_is_counted_after_a_minute_and_hides_no_other_one() {
-        let mut budget = Budget::default();
+        let mut budget = RoutineEventLimiter::default();
         assert_eq!((0..10_000).filter(|_| budget.admits(&alert(1), 0)).count() as u64, REPEATS);
         assert!((2..1_000).all(|subject| budget.admits(&alert(subject), 0)));
         assert_eq!(budget.report(REPORT_MS).unwrap().1["counts"]["alert"], 10_000 - REPEATS);

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use serde_json::{Map, Value as Json, json};
 
 use super::decisions::writer_of;
-use super::events::present;
-use super::{Audit, Context};
+use super::events::without_empty_fields;
+use super::{Audit, AuditContext};
 use crate::document::collections::TOKENS;
-use crate::history::audit::{Entry, Kind};
+use crate::history::audit::{AuditEntry, Kind};
 
 /// The state of each access token as the audit last recorded it, by the name of the token's document. A comparison with
 /// this state tells which change to record next.
@@ -38,14 +38,14 @@ impl RecordedToken {
 
 impl Audit {
     /// Notes the tokens of the store at a start. An earlier process has recorded them.
-    pub(super) fn recall_tokens(&mut self, cx: &Context<'_>) {
+    pub(super) fn load_recorded_tokens(&mut self, cx: &AuditContext<'_>) {
         let names = cx.documents.state.collection(TOKENS).map(|(name, _)| name.clone());
         let tokens =
             names.filter_map(|name| RecordedToken::of(&cx.documents.view(&name)?.fields).map(|token| (name, token)));
         self.tokens = tokens.collect();
     }
 
-    pub(super) fn record_token(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+    pub(super) fn record_token(&mut self, name: &Arc<str>, cx: &mut AuditContext<'_>) {
         let fields = cx.documents.view(name).map(|view| view.fields).unwrap_or_default();
         let Some(token) = RecordedToken::of(&fields) else {
             if self.tokens.remove(name).is_some() {
@@ -76,9 +76,9 @@ impl Audit {
     }
 
     /// Without `by`, the actor is the node that wrote the document.
-    fn record_token_change(&mut self, name: &str, by: Option<&str>, detail: Json, cx: &mut Context<'_>) {
+    fn record_token_change(&mut self, name: &str, by: Option<&str>, detail: Json, cx: &mut AuditContext<'_>) {
         let actor = by.map(str::to_owned).or_else(|| writer_of(name, cx).map(|node| node.to_string()));
-        let entry = Entry::new(Kind::TokenChanged, actor.as_deref().unwrap_or("unknown"), cx.now.wall_ms);
-        self.record(entry.document(name).detail(present(detail)), cx);
+        let entry = AuditEntry::new(Kind::TokenChanged, actor.as_deref().unwrap_or("unknown"), cx.now.wall_ms);
+        self.record(entry.document(name).detail(without_empty_fields(detail)), cx);
     }
 }

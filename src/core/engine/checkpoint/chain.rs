@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::io::BufRead;
 use std::sync::Arc;
 
-use super::cursor::{Cursor, Rows, Saved, damaged, resolve};
-use super::format::{BlockWriter, Damage, FileWriter, Record};
-use super::{CheckpointError, Header};
+use super::cursor::{CheckpointCursor, CheckpointPreamble, SavedPage, damaged, fill_unchanged_pages};
+use super::format::{BlockWriter, CheckpointRecord, DamageReason, FileWriter};
+use super::{CheckpointError, CheckpointHeader};
 use crate::clock::Dot;
 use crate::document::Document;
 use crate::document::codec::encode_serde;
-use crate::engine::Loader;
+use crate::engine::StoreLoader;
 use crate::engine::fingerprint::{cell_hash, document_hash};
 use crate::engine::hooks::Hooks;
 use crate::engine::paxos::Registers;
-use crate::engine::rows::persist::Tree;
+use crate::engine::rows::persist::StoreTree;
 use crate::engine::state::State;
 
 type Result<T> = std::result::Result<T, CheckpointError>;
@@ -29,7 +29,7 @@ const MISMATCH: &str = "its contents do not match its header";
 /// ones, and have passed all checks.
 #[derive(Debug)]
 pub struct Checkpoint {
-    pub(in crate::engine) header: Header,
+    pub(in crate::engine) header: CheckpointHeader,
     pub(in crate::engine) state: State,
     pub(in crate::engine) registers: Arc<Registers>,
 }
@@ -37,11 +37,11 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// Restores a chain into memory and verifies it. Pass the full checkpoint first.
     pub fn load(chain: &[impl AsRef<[u8]>]) -> Result<Self> {
-        Chain::of(chain)?.load()
+        CheckpointChain::of(chain)?.load()
     }
 
     /// The header of the last file.
-    pub fn header(&self) -> &Header {
+    pub fn header(&self) -> &CheckpointHeader {
         &self.header
     }
 
@@ -59,16 +59,16 @@ impl Checkpoint {
 /// A reader over the open files of a full checkpoint and the incremental ones that follow it. It can verify them, load
 /// them into memory, or merge them into one full checkpoint.
 #[derive(Debug)]
-pub struct Chain<R> {
+pub struct CheckpointChain<R> {
     /// The header of the last checkpoint.
-    header: Header,
-    rows: Rows,
-    cursors: Vec<Cursor<R>>,
+    header: CheckpointHeader,
+    rows: CheckpointPreamble,
+    cursors: Vec<CheckpointCursor<R>>,
     /// The documents in the shipped changes. These are too many checkpoints to read side by side.
-    changes: BTreeMap<String, Vec<Saved>>,
+    changes: BTreeMap<String, Vec<SavedPage>>,
 }
 
-impl<'a> Chain<&'a [u8]> {
+impl<'a> CheckpointChain<&'a [u8]> {
     /// Opens files that are in memory. Pass the full checkpoint first.
     pub fn of(files: &'a [impl AsRef<[u8]>]) -> Result<Self> {
         let none = || CheckpointError::BrokenChain("there is no checkpoint".to_owned());
@@ -79,11 +79,11 @@ impl<'a> Chain<&'a [u8]> {
     }
 }
 
-impl<R: BufRead> Chain<R> {
+impl<R: BufRead> CheckpointChain<R> {
     /// Begins with a full checkpoint.
     pub fn open(full: R) -> Result<Self> {
-        let mut cursor = Cursor::open(full)?;
-        let mut rows = Rows::default();
+        let mut cursor = CheckpointCursor::open(full)?;
+        let mut rows = CheckpointPreamble::default();
         check_parent(&cursor.header, None)?;
         cursor.read_rows(&mut rows)?;
         Ok(Self { header: cursor.header.clone(), rows, cursors: vec![cursor], changes: BTreeMap::new() })
@@ -102,14 +102,14 @@ impl<R: BufRead> Chain<R> {
             let mut cursor = self.follow(&mut file)?;
             while let Some((name, mut pages)) = cursor.next_document()? {
                 if let Some(previous) = self.changes.get(&name) {
-                    resolve(&mut pages, previous).map_err(|damage| self.damaged(&damage))?;
+                    fill_unchanged_pages(&mut pages, previous).map_err(|damage| self.damaged(&damage))?;
                 }
                 self.changes.insert(name, pages);
             }
             if self.header.id == last_id {
                 return Ok(());
             }
-            if cursor.ends_file() {
+            if cursor.is_at_end_of_file() {
                 return Err(self.damaged(&format!("its file ends before {last_id}")));
             }
         }
@@ -119,9 +119,9 @@ impl<R: BufRead> Chain<R> {
     pub fn load(mut self) -> Result<Checkpoint> {
         let mut loader = self.loader()?;
         while let Some((name, document)) = self.next_document(loader.state())? {
-            loader.state().adopt(name.into(), document);
+            loader.state().load_document(name.into(), document);
         }
-        let loaded = loader.replay(Hooks::default()).and_then(|replay| replay.finish(0));
+        let loaded = loader.into_replay(Hooks::default()).and_then(|replay| replay.finish(0));
         let state = loaded.map_err(|error| self.damaged(&error))?.state;
         if state.digest() != self.header.digest {
             return Err(self.damaged(&MISMATCH));
@@ -129,22 +129,22 @@ impl<R: BufRead> Chain<R> {
         Ok(Checkpoint { header: self.header, state, registers: Arc::new(self.rows.registers) })
     }
 
-    /// Makes the checks of [`Chain::load`], but keeps no document. Returns the header for [`Chain::fold`].
-    pub fn verify(self) -> Result<Header> {
+    /// Makes the checks of [`CheckpointChain::load`], but keeps no document. Returns the header for [`CheckpointChain::merge_into_full`].
+    pub fn verify(self) -> Result<CheckpointHeader> {
         self.read(|_, _| ())
     }
 
     /// Passes the whole chain to `write` as one full checkpoint, in small pieces.
-    pub fn fold(self, header: &Header, mut write: impl FnMut(Vec<u8>)) -> Result<()> {
+    pub fn merge_into_full(self, header: &CheckpointHeader, mut write: impl FnMut(Vec<u8>)) -> Result<()> {
         let mut file = FileWriter::new(header);
         let mut blocks = BlockWriter::default();
-        self.rows.meta.iter().for_each(|(key, value)| blocks.push(Record::Meta { key, value }));
+        self.rows.meta.iter().for_each(|(key, value)| blocks.push(CheckpointRecord::Meta { key, value }));
         for (name, value) in &self.rows.registers {
-            blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
+            blocks.push(CheckpointRecord::Register { name, value: Some(&encode_serde(value)) });
         }
         self.read(|name, document| {
-            blocks.push(Record::Document(name));
-            document.pages().iter().for_each(|page| blocks.push(Record::Page(page.bytes())));
+            blocks.push(CheckpointRecord::Document(name));
+            document.pages().iter().for_each(|page| blocks.push(CheckpointRecord::Page(page.bytes())));
             file.append(&blocks.take());
             let piece = file.take();
             if !piece.is_empty() {
@@ -156,7 +156,7 @@ impl<R: BufRead> Chain<R> {
         Ok(())
     }
 
-    fn read(mut self, mut visit: impl FnMut(&str, &Document)) -> Result<Header> {
+    fn read(mut self, mut visit: impl FnMut(&str, &Document)) -> Result<CheckpointHeader> {
         let mut loader = self.loader()?;
         let mut changed = 0;
         let mut values = 0u128;
@@ -175,24 +175,24 @@ impl<R: BufRead> Chain<R> {
             visit(&name, &document);
             changed += 1;
         }
-        if values != self.header.digest || !loader.expects(values, records, entries) {
+        if values != self.header.digest || !loader.matches_digests(values, records, entries) {
             return Err(self.damaged(&MISMATCH));
         }
-        Ok(Header { parent: None, changed, ..self.header })
+        Ok(CheckpointHeader { parent: None, changed, ..self.header })
     }
 
-    fn follow<F: BufRead>(&mut self, file: F) -> Result<Cursor<F>> {
-        let mut cursor = Cursor::open(file)?;
+    fn follow<F: BufRead>(&mut self, file: F) -> Result<CheckpointCursor<F>> {
+        let mut cursor = CheckpointCursor::open(file)?;
         check_parent(&cursor.header, Some(&self.header.id))?;
         cursor.read_rows(&mut self.rows)?;
         self.header = cursor.header.clone();
         Ok(cursor)
     }
 
-    fn loader(&mut self) -> Result<Loader> {
-        let mut loader = Loader::default();
+    fn loader(&mut self) -> Result<StoreLoader> {
+        let mut loader = StoreLoader::default();
         for (key, value) in std::mem::take(&mut self.rows.meta) {
-            loader.row(Tree::Meta, &key, &value).map_err(|error| self.damaged(&error))?;
+            loader.load_row(StoreTree::Meta, &key, &value).map_err(|error| self.damaged(&error))?;
         }
         let has_registers = self.rows.registers.len() as u64 == self.header.registers.unwrap_or_default();
         if has_registers { Ok(loader) } else { Err(self.damaged(&MISMATCH)) }
@@ -202,7 +202,7 @@ impl<R: BufRead> Chain<R> {
     fn next_document(&mut self, state: &State) -> Result<Option<(String, Document)>> {
         loop {
             for mut cursor in self.cursors.extract_if(.., |cursor| cursor.name.is_none()) {
-                if !cursor.ends_file() {
+                if !cursor.is_at_end_of_file() {
                     return Err(damaged(&cursor.header, &"bytes follow its end"));
                 }
             }
@@ -211,11 +211,11 @@ impl<R: BufRead> Chain<R> {
             let mut last = Vec::new();
             for cursor in self.cursors.iter_mut().filter(|cursor| cursor.name.as_ref() == Some(&name)) {
                 let (_, mut pages) = cursor.next_document()?.unwrap_or_default();
-                resolve(&mut pages, &last).map_err(|damage| damaged(&cursor.header, &damage))?;
+                fill_unchanged_pages(&mut pages, &last).map_err(|damage| damaged(&cursor.header, &damage))?;
                 last = pages;
             }
             if let Some(mut pages) = self.changes.remove(&name) {
-                resolve(&mut pages, &last).map_err(|damage| self.damaged(&damage))?;
+                fill_unchanged_pages(&mut pages, &last).map_err(|damage| self.damaged(&damage))?;
                 last = pages;
             }
             let document = document_of(last, state).map_err(|damage| self.damaged(&damage))?;
@@ -230,10 +230,10 @@ impl<R: BufRead> Chain<R> {
     }
 }
 
-fn document_of(saved: Vec<Saved>, state: &State) -> std::result::Result<Document, Damage> {
+fn document_of(saved: Vec<SavedPage>, state: &State) -> std::result::Result<Document, DamageReason> {
     let mut pages = Vec::with_capacity(saved.len());
     for (saved, id) in saved.into_iter().zip(0..) {
-        let Saved::Page(mut page) = saved else { return Err("a page is missing".into()) };
+        let SavedPage::Page(mut page) = saved else { return Err("a page is missing".into()) };
         let is_known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
         if !page.cells().flat_map(|cell| cell.entries()).all(|entry| is_known(entry.dot)) {
             return Err("a dot is beyond the clock".into());
@@ -244,7 +244,7 @@ fn document_of(saved: Vec<Saved>, state: &State) -> std::result::Result<Document
     Ok(Document::from_pages(pages).ok_or("the pages of a document overlap")?)
 }
 
-fn check_parent(header: &Header, previous: Option<&String>) -> Result<()> {
+fn check_parent(header: &CheckpointHeader, previous: Option<&String>) -> Result<()> {
     Err(CheckpointError::BrokenChain(match &header.parent {
         parent if parent.as_ref() == previous => return Ok(()),
         Some(parent) => format!("checkpoint {} needs checkpoint {parent}", header.id),

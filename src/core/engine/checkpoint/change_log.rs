@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::clock::Clock;
-use crate::engine::state::{Named, State};
+use crate::engine::state::{NamedDocument, State};
 use crate::engine::{Deferred, Limits};
 
 /// The maximum number of dropped documents to remember. Their names take about 8 MiB. After more deletions, the next
@@ -22,12 +22,12 @@ const LOOKED_UP_MAX: usize = 1_024;
 pub(in crate::engine) struct ChangeLog {
     position: u64,
     /// The position at the last checkpoint. Nothing is listed before the first checkpoint.
-    cut: Option<u64>,
+    checkpoint_position: Option<u64>,
     /// Has each document at most once between two checkpoints.
-    changed: Names,
+    changed: ChangedNameQueue,
     changed_max: usize,
     /// The documents that have left the state.
-    gone: Names,
+    gone: ChangedNameQueue,
     /// A clock, and the number of its ops.
     counted: (Clock, u64),
 }
@@ -35,7 +35,7 @@ pub(in crate::engine) struct ChangeLog {
 /// A bounded queue of the names of changed documents, each with its position in the change feed. When it is full, the
 /// oldest name is dropped.
 #[derive(Debug, Default)]
-struct Names {
+struct ChangedNameQueue {
     names: VecDeque<(u64, Arc<str>)>,
     /// The position of the last name that was dropped.
     dropped: u64,
@@ -48,7 +48,7 @@ impl ChangeLog {
 
     /// Reads the feed up to its end. Call this before the state forgets its changes.
     pub fn read_changes(&mut self, state: &mut State) {
-        let Some(cut) = self.cut else { return };
+        let Some(cut) = self.checkpoint_position else { return };
         for change in state.read_changes(&mut self.position) {
             if change.pages_since.is_some_and(|since| since <= cut) {
                 self.changed.push(self.position, &change.name, self.changed_max);
@@ -60,11 +60,11 @@ impl ChangeLog {
     }
 
     /// Returns the position of a new checkpoint. The other methods see the changes up to this call.
-    pub fn cut(&mut self, state: &mut State) -> u64 {
+    pub fn mark_checkpoint(&mut self, state: &mut State) -> u64 {
         self.read_changes(state);
         // Before the first checkpoint, the position has not moved.
         state.read_changes(&mut self.position);
-        *self.cut.insert(self.position)
+        *self.checkpoint_position.insert(self.position)
     }
 
     /// The names of the documents that changed after a cut, maybe with duplicates. `None` if some were dropped.
@@ -74,7 +74,7 @@ impl ChangeLog {
 
     /// The documents that changed after a cut, in order of names. A document that has left the state is empty. `None`
     /// if some of them are forgotten.
-    pub fn documents_since(&self, cut: u64, state: &State) -> Option<Deferred<Vec<Named>>> {
+    pub fn documents_since(&self, cut: u64, state: &State) -> Option<Deferred<Vec<NamedDocument>>> {
         match self.since(cut).filter(|names| names.len() <= LOOKED_UP_MAX) {
             Some(names) => Some(state.snapshot_of(names)),
             None => Some(state.snapshot_after(cut, self.gone.after(cut)?)),
@@ -96,7 +96,7 @@ impl ChangeLog {
     }
 }
 
-impl Names {
+impl ChangedNameQueue {
     fn push(&mut self, position: u64, name: &Arc<str>, most: usize) {
         if self.names.len() == most
             && let Some((dropped, _)) = self.names.pop_front()
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_list_that_overflowed_gives_no_partial_answer() {
-        let mut names = Names::default();
+        let mut names = ChangedNameQueue::default();
         let name = Arc::from("a/1");
         names.push(1, &name, 3);
         (0..3).for_each(|_| names.push(2, &name, 3));

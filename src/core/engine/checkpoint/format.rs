@@ -11,9 +11,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::CheckpointError;
 use crate::clock::ClusterId;
-use crate::document::codec::{DecodeError, Reader, Writer, decode_serde, encode_serde};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, decode_serde, encode_serde};
 
-/// [`Header::read`] needs at most this many bytes from the start of a file.
+/// [`CheckpointHeader::read`] needs at most this many bytes from the start of a file.
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
@@ -28,7 +28,7 @@ const RATIO_MAX: u64 = 255;
 /// The header of a checkpoint file, which says who took the checkpoint and when, what it contains, and which checkpoint
 /// it builds on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
+pub struct CheckpointHeader {
     /// Identifies the checkpoint.
     pub id: String,
     /// The id of the previous checkpoint in the chain. `None` in a full checkpoint.
@@ -59,7 +59,7 @@ pub struct Header {
     pub last_seen_ms: BTreeMap<String, u64>,
 }
 
-impl Header {
+impl CheckpointHeader {
     /// Reads the header from the first bytes of a file.
     pub fn read(start: &[u8]) -> Result<Self, CheckpointError> {
         FileReader::open(start).map(|(header, _)| header)
@@ -81,7 +81,7 @@ impl Header {
 
 /// One item in the blocks of a checkpoint file.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Record<'a> {
+pub(super) enum CheckpointRecord<'a> {
     /// A row of the store's tree `meta`: a replica, the latest stamp, or the digests.
     Meta {
         key: &'a [u8],
@@ -102,8 +102,8 @@ pub(super) enum Record<'a> {
     },
 }
 
-impl<'a> Record<'a> {
-    fn write(self, writer: &mut Writer) {
+impl<'a> CheckpointRecord<'a> {
+    fn write(self, writer: &mut ByteWriter) {
         let numbers;
         let (tag, key, value) = match self {
             Self::Meta { key, value } => (1, key, Some(value)),
@@ -120,7 +120,7 @@ impl<'a> Record<'a> {
         writer.optional_slice(value);
     }
 
-    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+    fn read(reader: &mut ByteReader<'a>) -> Result<Self, DecodeError> {
         let text = |key| std::str::from_utf8(key).map_err(|_| DecodeError::Utf8);
         match (reader.u8()?, reader.slice()?, reader.optional_slice()?) {
             (1, key, Some(value)) => Ok(Self::Meta { key, value }),
@@ -138,17 +138,17 @@ impl<'a> Record<'a> {
 /// Compressed blocks of records, ready to be appended to a checkpoint file. They have no checksums yet, so they do not
 /// depend on the blocks before them, and several threads can compress at once.
 #[derive(Debug, Default)]
-pub struct Blocks(Vec<(u64, Vec<u8>)>);
+pub struct CompressedBlocks(Vec<(u64, Vec<u8>)>);
 
 /// Collects records, and compresses them into blocks.
 #[derive(Default)]
 pub(super) struct BlockWriter {
-    records: Writer,
-    blocks: Blocks,
+    records: ByteWriter,
+    blocks: CompressedBlocks,
 }
 
 impl BlockWriter {
-    pub fn push(&mut self, record: Record<'_>) {
+    pub fn push(&mut self, record: CheckpointRecord<'_>) {
         record.write(&mut self.records);
         if self.records.bytes.len() >= BLOCK_BYTES {
             self.end_block();
@@ -156,11 +156,11 @@ impl BlockWriter {
     }
 
     /// Removes and returns the blocks that are complete.
-    pub fn take(&mut self) -> Blocks {
+    pub fn take(&mut self) -> CompressedBlocks {
         std::mem::take(&mut self.blocks)
     }
 
-    pub fn finish(mut self) -> Blocks {
+    pub fn finish(mut self) -> CompressedBlocks {
         // An empty block would end the file.
         if !self.records.bytes.is_empty() {
             self.end_block();
@@ -178,13 +178,13 @@ impl BlockWriter {
 /// Joins a header and blocks into the bytes of a file.
 #[derive(Debug)]
 pub struct FileWriter {
-    output: Writer,
+    output: ByteWriter,
     checksum: u64,
 }
 
 impl FileWriter {
-    pub(super) fn new(header: &Header) -> Self {
-        let mut output = Writer::new();
+    pub(super) fn new(header: &CheckpointHeader) -> Self {
+        let mut output = ByteWriter::new();
         output.raw(&MAGIC);
         output.u8(VERSION);
         let checksum = write_checked(&mut output, &header.encode(), 0);
@@ -192,7 +192,7 @@ impl FileWriter {
     }
 
     /// Adds compressed blocks to the file.
-    pub fn append(&mut self, blocks: &Blocks) {
+    pub fn append(&mut self, blocks: &CompressedBlocks) {
         for (raw_len, compressed) in &blocks.0 {
             self.output.varint(*raw_len);
             self.checksum = write_checked(&mut self.output, compressed, self.checksum ^ raw_len);
@@ -207,12 +207,12 @@ impl FileWriter {
     /// Ends the file. Returns the bytes that were not taken yet.
     pub fn finish(mut self) -> Vec<u8> {
         // A block without records marks the end.
-        self.append(&Blocks(vec![(0, compress(&[]))]));
+        self.append(&CompressedBlocks(vec![(0, compress(&[]))]));
         self.output.bytes
     }
 }
 
-fn write_checked(output: &mut Writer, bytes: &[u8], seed: u64) -> u64 {
+fn write_checked(output: &mut ByteWriter, bytes: &[u8], seed: u64) -> u64 {
     let checksum = xxh3_64_with_seed(bytes, seed);
     output.slice(bytes);
     output.u64(checksum);
@@ -220,7 +220,7 @@ fn write_checked(output: &mut Writer, bytes: &[u8], seed: u64) -> u64 {
 }
 
 /// The reason why a file is damaged.
-pub(super) type Damage = Box<dyn std::error::Error>;
+pub(super) type DamageReason = Box<dyn std::error::Error>;
 
 /// Reads the records of one checkpoint. It has one block in memory.
 #[derive(Debug)]
@@ -232,7 +232,7 @@ pub(super) struct FileReader<R> {
 }
 
 impl<R: BufRead> FileReader<R> {
-    pub fn open(input: R) -> Result<(Header, Self), CheckpointError> {
+    pub fn open(input: R) -> Result<(CheckpointHeader, Self), CheckpointError> {
         let mut file = Self { input, checksum: 0, block: Vec::new(), position: 0 };
         let header = match (file.array::<4>(), file.array::<1>()) {
             (Ok(MAGIC), Ok([VERSION_MIN..=VERSION])) => {
@@ -246,7 +246,7 @@ impl<R: BufRead> FileReader<R> {
     }
 
     /// Returns `None` once, at the end of the checkpoint.
-    pub fn next_record(&mut self) -> Result<Option<Record<'_>>, Damage> {
+    pub fn next_record(&mut self) -> Result<Option<CheckpointRecord<'_>>, DamageReason> {
         if self.position == self.block.len() {
             let len = self.varint()?;
             self.checksum ^= len;
@@ -260,13 +260,13 @@ impl<R: BufRead> FileReader<R> {
                 return Err("a block cannot be decompressed".into());
             }
         }
-        let mut records = Reader::new(&self.block[self.position..]);
-        let record = Record::read(&mut records)?;
+        let mut records = ByteReader::new(&self.block[self.position..]);
+        let record = CheckpointRecord::read(&mut records)?;
         self.position = self.block.len() - records.rest().len();
         Ok(Some(record))
     }
 
-    fn checked(&mut self) -> Result<Vec<u8>, Damage> {
+    fn checked(&mut self) -> Result<Vec<u8>, DamageReason> {
         let len = self.varint()?;
         let mut bytes = Vec::with_capacity(len.min(2 * BLOCK_BYTES as u64) as usize);
         self.input.by_ref().take(len).read_to_end(&mut bytes)?;
@@ -275,7 +275,7 @@ impl<R: BufRead> FileReader<R> {
         if stored == self.checksum { Ok(bytes) } else { Err("a block has a wrong checksum".into()) }
     }
 
-    fn varint(&mut self) -> Result<u64, Damage> {
+    fn varint(&mut self) -> Result<u64, DamageReason> {
         let mut bytes = [0; 10];
         for byte in &mut bytes {
             *byte = u8::from_le_bytes(self.array()?);
@@ -283,10 +283,10 @@ impl<R: BufRead> FileReader<R> {
                 break;
             }
         }
-        Ok(Reader::new(&bytes).varint()?)
+        Ok(ByteReader::new(&bytes).varint()?)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DamageReason> {
         let mut bytes = [0; N];
         self.input.read_exact(&mut bytes).map_err(|_| "the file ends in the middle of a block")?;
         Ok(bytes)

@@ -8,32 +8,32 @@
 //! | | |
 //! |---|---|
 //! | `change_log` | tracks the documents that changed since a checkpoint |
-//! | `snapshot` | takes a [`Snapshot`] of a replica, and encodes it |
-//! | `format` | the [`Header`], the blocks and the records of a file |
-//! | `news` | tells whether any change is worth a new file |
+//! | `snapshot` | takes a [`CheckpointSnapshot`] of a replica, and encodes it |
+//! | `format` | the [`CheckpointHeader`], the blocks and the records of a file |
+//! | `baseline` | tells whether any change is worth a new file |
 //! | `pages` | leaves out the unchanged pages of large documents |
 //! | `cursor` | reads one file |
-//! | `chain` | verifies a [`Chain`], or loads it into memory as a [`Checkpoint`] |
+//! | `chain` | verifies a [`CheckpointChain`], or loads it into memory as a [`Checkpoint`] |
 //!
 //! Nothing here knows where the files are, or when a checkpoint is due.
 
+mod baseline;
 mod chain;
 mod change_log;
 mod cursor;
 mod format;
-mod news;
 mod pages;
 mod snapshot;
 
 #[cfg(test)]
 mod tests;
 
-pub use chain::{Chain, Checkpoint};
+pub use baseline::ShippingBaseline;
+pub use chain::{Checkpoint, CheckpointChain};
 pub(super) use change_log::ChangeLog;
 pub use cursor::check_file;
-pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
-pub use news::Baseline;
-pub use snapshot::{Mark, Part, Snapshot};
+pub use format::{CheckpointHeader, CompressedBlocks, FileWriter, HEADER_BYTES_MAX};
+pub use snapshot::{CheckpointMark, CheckpointSnapshot, SnapshotPart};
 
 /// The reason why a checkpoint cannot be taken or read. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

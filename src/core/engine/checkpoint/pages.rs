@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::format::{BlockWriter, Record};
+use super::format::{BlockWriter, CheckpointRecord};
 use crate::document::Document;
 
 /// A document with fewer pages, about 32 KiB, is always saved whole.
@@ -36,20 +36,20 @@ impl SavedPages {
     }
 
     pub fn write(&self, name: &str, document: &Document, blocks: &mut BlockWriter) {
-        blocks.push(Record::Document(name));
+        blocks.push(CheckpointRecord::Document(name));
         let saved = self.0.get(name);
         let position = |bytes: &[u8]| saved?.get(&xxh3_128(bytes)).copied();
         let mut pages = document.pages().iter().map(|page| (page.bytes(), position(page.bytes()))).peekable();
         while let Some((bytes, position)) = pages.next() {
             let Some(first) = position else {
-                blocks.push(Record::Page(bytes));
+                blocks.push(CheckpointRecord::Page(bytes));
                 continue;
             };
             let mut count = 1;
             while pages.next_if(|(_, position)| *position == Some(first + count)).is_some() {
                 count += 1;
             }
-            blocks.push(Record::Unchanged { first, count });
+            blocks.push(CheckpointRecord::Unchanged { first, count });
         }
     }
 }

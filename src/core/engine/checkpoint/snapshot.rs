@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
+use super::format::{BLOCK_BYTES, BlockWriter, CheckpointRecord, CompressedBlocks, FileWriter};
 use super::pages::SavedPages;
-use super::{ChangeLog, CheckpointError, Header};
+use super::{ChangeLog, CheckpointError, CheckpointHeader};
 use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
 use crate::engine::context::DataContext;
 use crate::engine::paxos::Registers;
-use crate::engine::state::{Named, ReplicaMark};
-use crate::engine::{Deferred, Loaded, Mutant};
+use crate::engine::state::{NamedDocument, ReplicaMark};
+use crate::engine::{Deferred, LoadedStore, Mutant};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
@@ -24,7 +24,7 @@ const PART_BYTES: usize = 8 * BLOCK_BYTES;
 /// Remembers what a checkpoint has saved, so that the next, incremental checkpoint can save only what has changed
 /// since. A mark is valid only in the process that took the checkpoint.
 #[derive(Clone, Debug, Default)]
-pub struct Mark {
+pub struct CheckpointMark {
     /// The id of the checkpoint.
     pub id: String,
     position: Option<(ReplicaId, u64)>,
@@ -35,32 +35,32 @@ pub struct Mark {
 
 /// The contents of a checkpoint, captured from a replica or a store, but not yet encoded as a file.
 #[derive(Clone, Debug)]
-pub struct Snapshot {
+pub struct CheckpointSnapshot {
     /// You can set `id`, `quorum`, `missing` and `last_seen_ms` before you call a method.
-    pub header: Header,
+    pub header: CheckpointHeader,
     meta: Vec<(Vec<u8>, Vec<u8>)>,
-    documents: Vec<Named>,
+    documents: Vec<NamedDocument>,
     registers: Arc<Registers>,
     replicas: ReplicaMark,
     /// Empty in a full checkpoint.
-    parent: Mark,
+    parent: CheckpointMark,
     /// The position in the feed of a replica.
     position: Option<(ReplicaId, u64)>,
 }
 
-/// A range of the documents of a checkpoint's [`Snapshot`], which one thread can compress independently of the others.
+/// A range of the documents of a checkpoint's [`CheckpointSnapshot`], which one thread can compress independently of the others.
 #[derive(Debug)]
-pub struct Part(Vec<Named>, Arc<SavedPages>);
+pub struct SnapshotPart(Vec<NamedDocument>, Arc<SavedPages>);
 
-impl Snapshot {
+impl CheckpointSnapshot {
     /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
     /// show what a majority has decided.
-    pub fn of_store(loaded: Loaded, node: &str, at_ms: u64) -> Result<Self, CheckpointError> {
+    pub fn of_store(loaded: LoadedStore, node: &str, at_ms: u64) -> Result<Self, CheckpointError> {
         let state = loaded.state;
         let cluster = loaded.cluster.ok_or(CheckpointError::NoCluster)?;
         let documents = state.snapshot().finish();
         let consensus = Consensus::load(loaded.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
-        let header = Header {
+        let header = CheckpointHeader {
             id: format!("cp-{at_ms}-{:08x}", xxh3_64(&encode_serde(&state.digest())) as u32),
             parent: None,
             cluster,
@@ -77,27 +77,27 @@ impl Snapshot {
             last_seen_ms: BTreeMap::new(),
         };
         let (registers, replicas, parent, position) = Default::default();
-        Ok(Snapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
+        Ok(CheckpointSnapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
     }
 
     /// See [`Replica::checkpoint`](crate::engine::Replica::checkpoint).
     pub(in crate::engine) fn take(
-        since: Option<&Mark>,
+        since: Option<&CheckpointMark>,
         registers: Option<Arc<Registers>>,
         token_max: u64,
         log: &mut ChangeLog,
         cx: &mut DataContext<'_>,
     ) -> Result<Deferred<Self>, CheckpointError> {
         let cluster = cx.membership.cluster().ok_or(CheckpointError::NoCluster)?;
-        let position = Some((cx.own.id, log.cut(cx.state)));
-        let changed_since = |mark: &Mark| {
+        let position = Some((cx.own.id, log.mark_checkpoint(cx.state)));
+        let changed_since = |mark: &CheckpointMark| {
             let (_, cut) = mark.position.filter(|(replica, _)| *replica == cx.own.id)?;
             log.documents_since(cut, cx.state)
         };
         let (parent, changed) = since.and_then(|mark| Some((mark, changed_since(mark)?))).unzip();
         let documents = changed.unwrap_or_else(|| cx.state.snapshot());
         let parent_id = parent.map(|mark| mark.id.clone());
-        let header = Header {
+        let header = CheckpointHeader {
             id: format!("cp-{}-{:08x}", cx.now.wall_ms, xxh3_64(&encode_serde(&(position, &parent_id))) as u32),
             parent: parent_id,
             cluster,
@@ -123,18 +123,18 @@ impl Snapshot {
             if forgets_deletions {
                 documents.retain(|(_, document)| !document.is_empty());
             }
-            let header = Header { changed: documents.len() as u64, ..header };
-            Snapshot { header, meta, documents, registers, replicas, parent, position }
+            let header = CheckpointHeader { changed: documents.len() as u64, ..header };
+            CheckpointSnapshot { header, meta, documents, registers, replicas, parent, position }
         }))
     }
 
     /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.
-    pub fn mark(&self) -> Mark {
+    pub fn mark(&self) -> CheckpointMark {
         let changed = if self.header.parent.is_some() { &self.documents[..] } else { &[] };
         let registers = self.registers.clone();
         let replicas = self.replicas.clone();
         let pages = Arc::new(self.parent.pages.after(changed));
-        Mark { id: self.header.id.clone(), position: self.position, registers, replicas, pages }
+        CheckpointMark { id: self.header.id.clone(), position: self.position, registers, replicas, pages }
     }
 
     /// The size of the pages before compression.
@@ -144,7 +144,7 @@ impl Snapshot {
 
     /// Returns the start of the file, and the documents in parts. Any thread can compress a part. Append the results to
     /// the file in the order of the parts. Do not hold the replica's lock meanwhile.
-    pub fn into_parts(self) -> (FileWriter, impl Iterator<Item = Part> + Send) {
+    pub fn into_parts(self) -> (FileWriter, impl Iterator<Item = SnapshotPart> + Send) {
         let mut file = FileWriter::new(&self.header);
         file.append(&self.meta_and_registers());
         let mut documents = self.documents.into_iter();
@@ -156,7 +156,7 @@ impl Snapshot {
                 bytes >= PART_BYTES
             });
             let len = last.map_or(documents.len(), |last| last + 1);
-            (len > 0).then(|| Part(documents.by_ref().take(len).collect(), saved.clone()))
+            (len > 0).then(|| SnapshotPart(documents.by_ref().take(len).collect(), saved.clone()))
         };
         (file, std::iter::from_fn(next_part))
     }
@@ -183,26 +183,26 @@ impl Snapshot {
         bytes
     }
 
-    fn meta_and_registers(&self) -> Blocks {
+    fn meta_and_registers(&self) -> CompressedBlocks {
         let mut blocks = BlockWriter::default();
         for (key, value) in &self.meta {
-            blocks.push(Record::Meta { key, value });
+            blocks.push(CheckpointRecord::Meta { key, value });
         }
         for (name, value) in self.registers.iter().filter(|(name, now)| self.parent.registers.get(*name) != Some(now)) {
-            blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
+            blocks.push(CheckpointRecord::Register { name, value: Some(&encode_serde(value)) });
         }
         // A header without registers removes all of them.
         let earlier = self.header.registers.iter().flat_map(|_| self.parent.registers.keys());
         for name in earlier.filter(|name| !self.registers.contains_key(*name)) {
-            blocks.push(Record::Register { name, value: None });
+            blocks.push(CheckpointRecord::Register { name, value: None });
         }
         blocks.finish()
     }
 }
 
-impl Part {
+impl SnapshotPart {
     /// Also releases the pages. That is cheapest now, while they are in the cache of this CPU.
-    pub fn compress(self) -> Blocks {
+    pub fn compress(self) -> CompressedBlocks {
         let mut blocks = BlockWriter::default();
         self.0.iter().for_each(|(name, document)| self.1.write(name, document, &mut blocks));
         blocks.finish()

@@ -4,14 +4,17 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::{Baseline, Chain, Checkpoint, CheckpointError, Header, Mark, Snapshot, check_file};
+use super::{
+    Checkpoint, CheckpointChain, CheckpointError, CheckpointHeader, CheckpointMark, CheckpointSnapshot,
+    ShippingBaseline, check_file,
+};
 use crate::crdt::Value;
 use crate::document::{Edit, Write};
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::message::LISTED_MAX;
 use crate::engine::paxos::{FieldsChange, QuorumReply, Registers};
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Contents, Event};
+use crate::engine::{CheckpointContents, Event};
 
 fn settled(nodes: usize) -> TestCluster {
     let mut net = TestCluster::new(nodes);
@@ -19,23 +22,27 @@ fn settled(nodes: usize) -> TestCluster {
     net
 }
 
-fn take(net: &mut TestCluster, since: Option<&Mark>, registers: Option<Arc<Registers>>) -> Snapshot {
+fn take(
+    net: &mut TestCluster,
+    since: Option<&CheckpointMark>,
+    registers: Option<Arc<Registers>>,
+) -> CheckpointSnapshot {
     net.nodes[0].replica.checkpoint(since, registers, net.now).unwrap().finish()
 }
 
-fn documents(chain: &[&Snapshot], prefix: &str) -> Json {
+fn documents(chain: &[&CheckpointSnapshot], prefix: &str) -> Json {
     let files: Vec<Vec<u8>> = chain.iter().map(|snapshot| snapshot.to_bytes()).collect();
-    let header = Chain::of(&files).unwrap().verify().unwrap();
+    let header = CheckpointChain::of(&files).unwrap().verify().unwrap();
     let mut folded = Vec::new();
-    Chain::of(&files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
-    Contents::of(Checkpoint::load(&[folded]).unwrap()).documents(prefix).collect()
+    CheckpointChain::of(&files).unwrap().merge_into_full(&header, |piece| folded.extend(piece)).unwrap();
+    CheckpointContents::of(Checkpoint::load(&[folded]).unwrap()).documents(prefix).collect()
 }
 
 fn decide_host(net: &mut TestCluster, node: usize, name: &str, host: &str) {
     net.next_request += 1;
     let set = vec![("host".to_owned(), Some(Value::encode_json(&json!(host))))];
     let change = FieldsChange { set, ..FieldsChange::read(RequestId(net.next_request)) };
-    net.nodes[node].replica.ask_fields(name, change, net.now);
+    net.nodes[node].replica.propose_fields_change(name, change, net.now);
     net.carry_out(node);
 }
 
@@ -81,15 +88,15 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
 fn a_removed_field_is_news_once_whenever_its_tombstone_is_collected() {
     for is_seen_early in [false, true] {
         let mut net = settled(1);
-        let mut baseline = Baseline::default();
+        let mut baseline = ShippingBaseline::default();
         net.put(0, "notes/a", json!({ "kept": 1, "removed": 1 }));
         net.run(12_000);
-        net.nodes[0].replica.has_news(&mut baseline);
+        net.nodes[0].replica.has_changed_since(&mut baseline);
         net.write(0, "notes/a", Write::Edits(vec![Edit::Unset { field: "removed".into() }]));
-        assert!(!is_seen_early || net.nodes[0].replica.has_news(&mut baseline));
+        assert!(!is_seen_early || net.nodes[0].replica.has_changed_since(&mut baseline));
         net.run(12_000);
         assert_eq!(net.replica(0).state().counts().tombstones, 0);
-        assert_eq!(net.nodes[0].replica.has_news(&mut baseline), !is_seen_early);
+        assert_eq!(net.nodes[0].replica.has_changed_since(&mut baseline), !is_seen_early);
     }
 }
 
@@ -97,12 +104,12 @@ fn a_removed_field_is_news_once_whenever_its_tombstone_is_collected() {
 fn every_changed_byte_and_every_cut_is_detected() {
     let snapshot = take(&mut settled(1), None, None);
     let file = snapshot.to_bytes();
-    assert_eq!(Header::read(&file[..200]), Ok(snapshot.header));
+    assert_eq!(CheckpointHeader::read(&file[..200]), Ok(snapshot.header));
     for at in 0..file.len() {
         let mut changed = file.clone();
         changed[at] ^= 1 << (at % 8);
         assert!(check_file(&changed[..], u64::MAX).is_err(), "byte {at}");
-        assert!(Chain::of(&[&changed]).and_then(Chain::verify).is_err(), "byte {at}");
+        assert!(CheckpointChain::of(&[&changed]).and_then(CheckpointChain::verify).is_err(), "byte {at}");
         assert!(Checkpoint::load(&[changed]).is_err(), "byte {at}");
         assert!(Checkpoint::load(&[&file[..at]]).is_err(), "cut at {at}");
     }
@@ -119,7 +126,8 @@ fn a_survey_needs_a_majority_and_finds_decisions_that_this_voter_missed() {
     net.heal_but(&[(0, 2)]);
     net.run(1_000);
     let registers = survey(&mut net, 0).unwrap();
-    let accepted = |node| net.replica(node).ballots().acceptor().get("guard/vms/99").unwrap().accepted.clone().unwrap();
+    let accepted =
+        |node| net.replica(node).consensus().acceptor().get("guard/vms/99").unwrap().accepted.clone().unwrap();
     assert_ne!(accepted(0), accepted(1));
     assert_eq!(registers["guard/vms/99"], accepted(1));
     assert_eq!(registers.keys().filter(|name| name.starts_with("guard/vms/")).count(), 2 * LISTED_MAX);
@@ -165,8 +173,8 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
 
 #[test]
 fn a_checkpoint_of_another_format_is_refused_by_its_number() {
-    assert_eq!(Header::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
-    assert_eq!(Header::read(b"fkcp\x06"), Err(CheckpointError::NewerFormat(6)));
+    assert_eq!(CheckpointHeader::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
+    assert_eq!(CheckpointHeader::read(b"fkcp\x06"), Err(CheckpointError::NewerFormat(6)));
 }
 
 #[test]
@@ -183,14 +191,14 @@ fn a_small_change_of_a_large_document_costs_few_pages_and_merged_changes_keep_ea
         versions.push(json!({ "notes/large": fields }));
     }
     assert_eq!(documents(&Vec::from_iter(&chain), "notes/"), versions[3]);
-    let files: Vec<_> = chain.iter().map(Snapshot::to_bytes).collect();
+    let files: Vec<_> = chain.iter().map(CheckpointSnapshot::to_bytes).collect();
     assert!(2 * files[3].len() < files[1].len(), "{} of {} bytes", files[3].len(), files[1].len());
     let merged = files[2..].concat();
     for (snapshot, version) in chain[2..].iter().zip(&versions[1..]) {
         assert_eq!(check_file(&merged[..], snapshot.header.at_ms).as_ref(), Ok(&snapshot.header));
-        let mut read = Chain::of(&files[..2]).unwrap();
+        let mut read = CheckpointChain::of(&files[..2]).unwrap();
         read.push_changes(&merged, &snapshot.header.id).unwrap();
-        assert_eq!(&Json::from_iter(Contents::of(read.load().unwrap()).documents("notes/")), version);
+        assert_eq!(&Json::from_iter(CheckpointContents::of(read.load().unwrap()).documents("notes/")), version);
     }
 }
 
@@ -204,7 +212,7 @@ fn a_verification_notices_a_change_that_no_file_has() {
     wrong.id.clone_from(&full.header.id);
     net.put(0, "notes/b", json!({ "n": 3 }));
     let files = [full.to_bytes(), take(&mut net, Some(&wrong), None).to_bytes()];
-    assert!(matches!(Chain::of(&files).unwrap().verify(), Err(CheckpointError::Damaged { .. })));
+    assert!(matches!(CheckpointChain::of(&files).unwrap().verify(), Err(CheckpointError::Damaged { .. })));
 }
 
 #[test]

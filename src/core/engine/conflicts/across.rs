@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::detection::emit_difference;
-use super::{Conflicts, Context, Documents, Finding};
-use crate::conflict::detect::across::{self, BrokenRules, RuleCheck};
+use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader};
+use crate::conflict::detect::cross_document::{self, BrokenRules, CrossDocumentCheck};
 use crate::document::address::collection_of;
-use crate::engine::work::{Budget, cost_of, count_visits};
+use crate::engine::work::{WorkBudget, cost_of, count_visits};
 use crate::engine::{Now, Output};
 
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
@@ -20,36 +20,36 @@ use crate::engine::{Now, Output};
 const ACROSS_MS: u64 = 1_000;
 /// Limits the checks to this number of documents per millisecond, on average. If a check reads more, the next one
 /// starts later. At about 5 µs per document, the checks use at most a twentieth of a core.
-const READ_A_MS: u64 = 10;
+const READS_PER_MS: u64 = 10;
 /// To copy a document takes as long as to visit this many documents.
 const COPY_COST: usize = 8;
 
 /// A check of the rules over whole collections, while the replica is still copying the documents that these rules read.
 /// It copies a few in each step, and then hands the check to its caller for evaluation.
 #[derive(Debug, Default)]
-pub(super) struct Copying {
-    check: RuleCheck,
+pub(super) struct PendingRuleCheck {
+    check: CrossDocumentCheck,
     /// The collections that are not copied completely, with the last name that was copied.
     unread: BTreeMap<Box<str>, Option<Arc<str>>>,
 }
 
-impl Copying {
-    fn copy(&mut self, name: &str, documents: Documents<'_>) {
+impl PendingRuleCheck {
+    fn copy(&mut self, name: &str, documents: DocumentReader<'_>) {
         if self.check.has_room(collection_of(name)) {
-            self.check.copy(name, documents.view(name).map(|view| view.fields));
+            self.check.update_copy(name, documents.view(name).map(|view| view.fields));
         }
     }
 
-    fn step(&mut self, documents: Documents<'_>) {
-        let mut budget = Budget::of_step(&documents.config.limits);
-        while budget.is_left()
+    fn step(&mut self, documents: DocumentReader<'_>) {
+        let mut budget = WorkBudget::of_step(&documents.config.limits);
+        while budget.has_remaining()
             && let Some((collection, after)) = self.unread.pop_first()
         {
             for (name, document) in documents.state.visible(&format!("{collection}/"), after.as_deref()) {
                 count_visits(1);
                 self.copy(name, documents);
                 budget.spend(COPY_COST * cost_of(document));
-                if !budget.is_left() {
+                if !budget.has_remaining() {
                     let has_room = self.check.has_room(&collection);
                     self.unread.extend(has_room.then(|| (collection, Some(name.clone()))));
                     break;
@@ -61,8 +61,8 @@ impl Copying {
 
 impl Conflicts {
     /// Marks all collections whose rules read the collection `changed`. These rules must be checked again.
-    pub(super) fn note_due(&mut self, changed: &str, cx: &Context<'_>) {
-        if across::has_rules(&cx.schemas.detector(changed)) {
+    pub(super) fn mark_rules_dirty(&mut self, changed: &str, cx: &DetectionContext<'_>) {
+        if cross_document::has_cross_document_rules(&cx.schemas.detector(changed)) {
             self.due.insert(changed.into());
         }
         let lookers = cx.schemas.collections_that_sum(changed);
@@ -70,58 +70,63 @@ impl Conflicts {
     }
 
     /// Brings the next check forward. Call this after a change of a schema or a policy.
-    pub(super) fn hasten_check(&mut self, now: Now) {
+    pub(super) fn expedite_rule_check(&mut self, now: Now) {
         self.has_new_schema = true;
-        self.look_at_ms = self.look_at_ms.min(now.mono_ms() + ACROSS_MS);
+        self.next_rule_check_ms = self.next_rule_check_ms.min(now.mono_ms() + ACROSS_MS);
     }
 
     /// Keeps the copies up to date.
-    pub(super) fn copy_again(&mut self, changed: &[Arc<str>], cx: &Context<'_>) {
-        let Some(mut copying) = self.copying.take() else { return };
+    pub(super) fn refresh_copies(&mut self, changed: &[Arc<str>], cx: &DetectionContext<'_>) {
+        let Some(mut copying) = self.pending_rule_check.take() else { return };
         changed.iter().for_each(|name| copying.copy(name, self.reader(cx)));
-        self.copying = Some(copying);
+        self.pending_rule_check = Some(copying);
     }
 
     /// The time of the next step, in µs.
-    pub(in crate::engine) fn across_due_us(&self) -> u64 {
-        match self.copying {
+    pub(in crate::engine) fn rule_check_due_us(&self) -> u64 {
+        match self.pending_rule_check {
             Some(_) => 0,
             None if self.due.is_empty() || self.checks_ended < self.checks_begun => u64::MAX,
-            None => self.look_at_ms * 1_000,
+            None => self.next_rule_check_ms * 1_000,
         }
     }
 
-    pub(in crate::engine) fn detect_across_if_due(&mut self, cx: &mut Context<'_>) {
-        if cx.now.mono_us < self.across_due_us() {
+    pub(in crate::engine) fn detect_across_if_due(&mut self, cx: &mut DetectionContext<'_>) {
+        if cx.now.mono_us < self.rule_check_due_us() {
             return;
         }
-        let mut copying = self.copying.take().unwrap_or_else(|| self.begin_check(cx));
+        let mut copying = self.pending_rule_check.take().unwrap_or_else(|| self.begin_check(cx));
         copying.step(self.reader(cx));
         match copying.unread.is_empty() {
             true => cx.out.push(Output::Check(Box::new(copying.check))),
-            false => self.copying = Some(copying),
+            false => self.pending_rule_check = Some(copying),
         }
     }
 
-    fn begin_check(&mut self, cx: &Context<'_>) -> Copying {
+    fn begin_check(&mut self, cx: &DetectionContext<'_>) -> PendingRuleCheck {
         let due = std::mem::take(&mut self.due).into_iter();
-        let check =
-            RuleCheck::new(due.map(|collection| (collection.clone(), cx.schemas.detector(&collection))).collect());
+        let check = CrossDocumentCheck::new(
+            due.map(|collection| (collection.clone(), cx.schemas.detector(&collection))).collect(),
+        );
         self.checks_begun = self.checks_begun + 1;
         self.has_new_schema = false;
-        Copying { unread: check.collections().map(|collection| (collection.into(), None)).collect(), check }
+        PendingRuleCheck { unread: check.collections().map(|collection| (collection.into(), None)).collect(), check }
     }
 
-    pub(in crate::engine) fn on_checked(&mut self, broken: BrokenRules, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn on_checked(&mut self, broken: BrokenRules, cx: &mut DetectionContext<'_>) {
         for (collection, found) in broken.by_collection {
             // The schema may have lost its rules during the check.
-            let found = if across::has_rules(&cx.schemas.detector(&collection)) { found } else { Vec::new() };
+            let found = if cross_document::has_cross_document_rules(&cx.schemas.detector(&collection)) {
+                found
+            } else {
+                Vec::new()
+            };
             let difference = self.put_across(collection.clone(), found);
             emit_difference(&difference, cx.out);
-            self.findings.push_back(Finding::Across(collection, difference));
+            self.findings.push_back(DetectionFinding::Across(collection, difference));
         }
         self.checks_ended = self.checks_begun;
-        let pause_ms = if self.has_new_schema { 0 } else { broken.reads as u64 / READ_A_MS };
-        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(pause_ms);
+        let pause_ms = if self.has_new_schema { 0 } else { broken.reads as u64 / READS_PER_MS };
+        self.next_rule_check_ms = cx.now.mono_ms() + ACROSS_MS.max(pause_ms);
     }
 }

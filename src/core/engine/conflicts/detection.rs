@@ -9,24 +9,24 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::list::{Detection, Difference};
-use super::pace::Pace;
-use super::scans::Affected;
-use super::{Conflicts, Context, Documents, Finding, escalation};
-use crate::conflict::advice::suggest;
-use crate::conflict::detect::across::has_rules;
-use crate::conflict::detect::{of_deletion, within};
+use super::list::{ConflictListDiff, Detection};
+use super::scans::ScanTarget;
+use super::throttle::DetectionThrottle;
+use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader, escalation};
+use crate::conflict::advice::attach_advice;
+use crate::conflict::detect::cross_document::has_cross_document_rules;
+use crate::conflict::detect::{conflicts_within, deletion_conflict};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::Escalate;
-use crate::conflict::variables::{STEPS_MAX, Spent};
+use crate::conflict::variables::{STEPS_MAX, StepBudget};
 use crate::conflict::{Conflict, Policies, knowledge};
 use crate::document::Document;
 use crate::document::address::collection_of;
-use crate::document::collections::Property;
+use crate::document::collections::CollectionProperty;
 use crate::document::leftovers::LostEdits;
 use crate::engine::outbox::Outbox;
 use crate::engine::schemas::Schemas;
-use crate::engine::state::Deleted;
+use crate::engine::state::LeftoversSince;
 use crate::engine::{Event, Mutant, Now};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
@@ -44,11 +44,11 @@ const SHARES_AT_START: usize = 64;
 
 impl Conflicts {
     /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
-    pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], cx: &mut Context<'_>) {
+    pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], cx: &mut DetectionContext<'_>) {
         let mut due = BTreeSet::new();
-        if !self.noted.stale.is_empty() || cx.state.has_unsifted() {
-            due = std::mem::take(&mut self.noted.stale).into_iter().collect();
-            due.extend(cx.state.sift_leftovers(Deleted::At(cx.now.mono_ms())));
+        if !self.dirty.stale.is_empty() || cx.state.has_unchecked_leftovers() {
+            due = std::mem::take(&mut self.dirty.stale).into_iter().collect();
+            due.extend(cx.state.check_leftovers(LeftoversSince::At(cx.now.mono_ms())));
         }
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
@@ -58,7 +58,7 @@ impl Conflicts {
                 // It also changes what readers see, like a new policy.
                 cx.schemas.count_rule_change();
                 cx.state.set_stale(&name);
-                self.note_due(collection_of(&name), cx);
+                self.mark_rules_dirty(collection_of(&name), cx);
                 self.waiting.insert(name);
             } else {
                 due.insert(name);
@@ -66,19 +66,19 @@ impl Conflicts {
         }
         for name in changed {
             let collection = collection_of(name);
-            if collection == knowledge::DISPUTES || self.reader(cx).has_strays(name) {
+            if collection == knowledge::DISPUTES || self.reader(cx).has_cells_under_other_names(name) {
                 due.insert(name.clone());
             }
-            if !cx.schemas.is_under_rules(collection) {
+            if !cx.schemas.is_read_by_rules(collection) {
                 continue;
             }
-            if cx.schemas.detector(collection).has_rules_within() {
+            if cx.schemas.detector(collection).has_single_document_rules() {
                 due.insert(name.clone());
             }
-            self.note_due(collection, cx);
+            self.mark_rules_dirty(collection, cx);
         }
         // This runs after each write, and most writes have no siblings.
-        if !self.unrecorded.is_empty() || !self.noted.siblings.is_empty() {
+        if !self.unrecorded.is_empty() || !self.dirty.siblings.is_empty() {
             self.record_replaced(changed, cx);
             self.defer_siblings(&due, cx.state);
         }
@@ -86,20 +86,20 @@ impl Conflicts {
             self.detect_in_due(due, cx);
         }
         self.list_counts(cx);
-        self.copy_again(changed, cx);
+        self.refresh_copies(changed, cx);
         self.record_siblings(cx);
-        self.finish_entries(cx);
+        self.finish_ledger_entries(cx);
     }
 
     /// Checks one portion of these documents. The others wait.
-    fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, cx: &mut Context<'_>) {
-        self.pace.end_timing(cx.now);
+    fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, cx: &mut DetectionContext<'_>) {
+        self.throttle.end_timing(cx.now);
         let mut due = due.into_iter();
-        let mut portion = Portion::new(cx.config.limits.checked_at_once);
+        let mut portion = DetectionBudget::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
             && let Some(name) = due.next()
         {
-            match self.pace.resume_us(collection_of(&name)) <= cx.now.mono_us {
+            match self.throttle.resume_us(collection_of(&name)) <= cx.now.mono_us {
                 true => portion.add(self.detect_in_document(&name, cx)),
                 false => drop(self.waiting.insert(name)),
             }
@@ -108,26 +108,26 @@ impl Conflicts {
     }
 
     /// Queues the documents that are affected by a change of a schema or policy. They are checked later, in portions.
-    pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>, cx: &mut DetectionContext<'_>) {
         cx.schemas.count_rule_change();
-        self.violations.follow(cx.schemas);
-        self.scans.start(Affected::Checked, collection);
-        self.scans.start(Affected::Contested, collection);
+        self.violations.forget_outdated(cx.schemas);
+        self.scans.start(ScanTarget::Checked, collection);
+        self.scans.start(ScanTarget::Contested, collection);
         // The schema says which leftovers are heartbeats. A policy does not matter for them.
         if collection.is_some() {
-            self.scans.start(Affected::WithLeftovers, collection);
+            self.scans.start(ScanTarget::WithLeftovers, collection);
         }
         let whole = collections_with_rules(cx.schemas).chain(cx.schemas.reshaped().iter().map(|name| &**name));
         for name in whole.filter(|name| collection.is_none_or(|own| own == *name)) {
-            self.scans.start(Affected::All, Some(name));
+            self.scans.start(ScanTarget::All, Some(name));
         }
         self.scan(cx);
         self.forget_reshaped_if_done(cx);
-        self.note_rules(collection, cx);
-        self.hasten_check(cx.now);
+        self.mark_changed_rules_dirty(collection, cx);
+        self.expedite_rule_check(cx.now);
     }
 
-    fn forget_reshaped_if_done(&self, cx: &mut Context<'_>) {
+    fn forget_reshaped_if_done(&self, cx: &mut DetectionContext<'_>) {
         if !self.is_behind() {
             cx.schemas.forget_reshaped();
         }
@@ -135,27 +135,28 @@ impl Conflicts {
 
     /// Checks all documents after a start. If costly expressions use up the time, the remaining documents follow later,
     /// in portions.
-    pub(in crate::engine) fn detect_in_all(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn detect_in_all(&mut self, cx: &mut DetectionContext<'_>) {
         cx.schemas.forget_reshaped();
         let renamed = cx.schemas.with_renames().iter().flat_map(|collection| cx.state.collection(collection));
-        let with_strays = renamed.map(|(name, _)| name).filter(|name| self.reader(cx).has_strays(name));
+        let with_strays =
+            renamed.map(|(name, _)| name).filter(|name| self.reader(cx).has_cells_under_other_names(name));
         let contested: Vec<Arc<str>> = cx.state.contested_from(Bound::Unbounded).chain(with_strays).cloned().collect();
         self.waiting.extend(contested);
-        self.waiting.extend(cx.state.sift_leftovers(Deleted::BeforeStart));
+        self.waiting.extend(cx.state.check_leftovers(LeftoversSince::BeforeStart));
         // The previous process may have ended before it had recorded all siblings.
         self.read_changes(cx.state);
         self.defer_siblings(&BTreeSet::new(), cx.state);
         for _ in 0..SHARES_AT_START {
-            self.detect_as_recorded(cx);
+            self.detect_without_auditing(cx);
         }
-        collections_with_rules(cx.schemas).for_each(|name| self.scans.start(Affected::All, Some(name)));
-        self.note_rules(None, cx);
-        self.detect_as_recorded(cx);
+        collections_with_rules(cx.schemas).for_each(|name| self.scans.start(ScanTarget::All, Some(name)));
+        self.mark_changed_rules_dirty(None, cx);
+        self.detect_without_auditing(cx);
     }
 
     /// Checks the waiting documents until each collection has used one more share.
-    fn detect_as_recorded(&mut self, cx: &mut Context<'_>) {
-        self.pace = Pace::default();
+    fn detect_without_auditing(&mut self, cx: &mut DetectionContext<'_>) {
+        self.throttle = DetectionThrottle::default();
         while self.waiting_due_us(cx.now) <= cx.now.mono_us {
             self.detect_in_waiting(cx);
             // An earlier process has recorded these conflicts.
@@ -170,7 +171,7 @@ impl Conflicts {
             true => self.next_waiting(now).err().unwrap_or(0),
             false => 0,
         };
-        checks_us.min(self.pace.timing_due_us())
+        checks_us.min(self.throttle.timing_due_us())
     }
 
     /// The first waiting document whose collection does not pause. Otherwise the time at which a pause ends, in µs.
@@ -178,7 +179,7 @@ impl Conflicts {
         let mut from = String::new();
         let mut due_us = u64::MAX;
         while let Some(name) = self.waiting.range::<str, _>((Bound::Included(&*from), Bound::Unbounded)).next() {
-            let resume_us = self.pace.resume_us(collection_of(name));
+            let resume_us = self.throttle.resume_us(collection_of(name));
             if resume_us <= now.mono_us {
                 return Ok(name.clone());
             }
@@ -190,12 +191,12 @@ impl Conflicts {
     }
 
     /// Checks some of the waiting documents.
-    pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut Context<'_>) {
+    pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut DetectionContext<'_>) {
         self.scan(cx);
-        self.pace.end_timing(cx.now);
-        self.pace.forget_rested(cx.now);
+        self.throttle.end_timing(cx.now);
+        self.throttle.forget_idle(cx.now);
         let mut read_anew = Vec::new();
-        let mut portion = Portion::new(cx.config.limits.checked_at_once);
+        let mut portion = DetectionBudget::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
             && let Ok(name) = self.next_waiting(cx.now)
         {
@@ -208,7 +209,7 @@ impl Conflicts {
             }
         }
         self.list_counts(cx);
-        self.finish_entries(cx);
+        self.finish_ledger_entries(cx);
         self.forget_reshaped_if_done(cx);
         // The new policy or schema changed the values that clients read.
         if !read_anew.is_empty() {
@@ -222,65 +223,66 @@ impl Conflicts {
         settlements.iter().map(|settled| (settled.field.clone(), settled.verdict.value().cloned())).collect()
     }
 
-    fn note_rules(&mut self, collection: Option<&str>, cx: &Context<'_>) {
+    fn mark_changed_rules_dirty(&mut self, collection: Option<&str>, cx: &DetectionContext<'_>) {
         let collections: Vec<Box<str>> = match collection {
             Some(collection) => vec![collection.into()],
             None => cx.schemas.detectors().map(|(name, _)| name.into()).collect(),
         };
-        collections.iter().for_each(|collection| self.note_due(collection, cx));
+        collections.iter().for_each(|collection| self.mark_rules_dirty(collection, cx));
         // If a rule was removed, its conflicts must end.
-        let is_under_rules = |name: &str| has_rules(&cx.schemas.detector(name));
-        let gone: Vec<Box<str>> = self.across().filter(|name| !is_under_rules(name)).cloned().collect();
+        let is_under_rules = |name: &str| has_cross_document_rules(&cx.schemas.detector(name));
+        let gone: Vec<Box<str>> =
+            self.collections_with_broken_rules().filter(|name| !is_under_rules(name)).cloned().collect();
         self.due.extend(gone);
     }
 
     /// Checks a document. Returns the cost, in steps.
-    fn detect_in_document(&mut self, name: &Arc<str>, cx: &mut Context<'_>) -> u64 {
+    fn detect_in_document(&mut self, name: &Arc<str>, cx: &mut DetectionContext<'_>) -> u64 {
         if cx.config.planted(Mutant::DetectedOnce) && !self.of(name).is_empty() {
             return 0;
         }
         self.waiting.remove(name);
-        let mut detection = self.reader(cx).detect_anew(name);
+        let mut detection = self.reader(cx).detect_uncached(name);
         let steps = detection.steps;
-        self.pace.spend(collection_of(name), detection.expression_steps, cx.now);
-        let moves = self.violations.note(name, &mut detection.conflicts, cx.schemas);
+        self.throttle.spend(collection_of(name), detection.expression_steps, cx.now);
+        let moves = self.violations.record(name, &mut detection.conflicts, cx.schemas);
         self.waiting.extend(moves.promoted);
         for (displaced, rule) in moves.displaced {
             let difference = self.unlist(&displaced, &rule);
             emit_difference(&difference, cx.out);
-            self.findings.push_back(Finding::Unlisted(difference.ended));
+            self.findings.push_back(DetectionFinding::Unlisted(difference.ended));
         }
         cx.state.set_checked(name, !detection.is_empty());
         if !cx.config.planted(Mutant::IndexMissesResolution) {
-            cx.state.touch_named(name);
+            cx.state.mark_values_changed(name);
         }
         let difference = self.put_within(name, detection);
         let begun = difference.found.iter().filter(|(_, earlier)| earlier.is_none()).count();
         let changes = begun + difference.ended.len();
         self.report_within(difference, cx);
-        if self.reader(cx).has_unnoted_siblings(name) {
-            self.record_unnoted_siblings(name, cx);
+        if self.reader(cx).has_untracked_siblings(name) {
+            self.record_untracked_siblings(name, cx);
         }
         steps + RECORD_STEPS * (changes + self.record_deferred(name, cx)) as u64
     }
 
-    fn report_within(&mut self, difference: Difference, cx: &mut Context<'_>) {
+    fn report_within(&mut self, difference: ConflictListDiff, cx: &mut DetectionContext<'_>) {
         if !difference.found.is_empty() || !difference.ended.is_empty() {
             emit_difference(&difference, cx.out);
-            self.findings.push_back(Finding::Within(difference));
+            self.findings.push_back(DetectionFinding::Within(difference));
         }
     }
 
     /// Updates the conflicts that stand for the unlisted documents of a rule.
-    fn list_counts(&mut self, cx: &mut Context<'_>) {
-        while let Some((collection, counts)) = self.violations.next_counts() {
-            let difference = self.put_counts(collection, counts);
+    fn list_counts(&mut self, cx: &mut DetectionContext<'_>) {
+        while let Some((collection, counts)) = self.violations.next_overflow_summaries() {
+            let difference = self.put_overflow_summaries(collection, counts);
             self.report_within(difference, cx);
         }
     }
 
     /// A planted bug: treats the ops on these documents as applied, although they still wait for other ops.
-    pub(in crate::engine) fn detect_beyond(&mut self, names: &[String], cx: &Context<'_>) {
+    pub(in crate::engine) fn plant_detection_beyond_clock(&mut self, names: &[String], cx: &DetectionContext<'_>) {
         for name in names {
             let Some(conflict) = self.reader(cx).detect_conflicts(name).into_iter().next() else { continue };
             let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
@@ -289,11 +291,11 @@ impl Conflicts {
     }
 }
 
-impl<'a> Documents<'a> {
+impl<'a> DocumentReader<'a> {
     /// True if the document has cells under another name of a renamed field. The state counts the siblings within each
     /// cell, so it does not see those between the two names.
-    pub(super) fn has_strays(&self, name: &str) -> bool {
-        let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
+    pub(super) fn has_cells_under_other_names(&self, name: &str) -> bool {
+        let has = |document: &Document| self.schemas.of(collection_of(name)).0.stray_cells(document).next().is_some();
         !self.schemas.with_renames().is_empty()
             && self.schemas.with_renames().contains(collection_of(name))
             && self.state.document(name).is_some_and(has)
@@ -301,18 +303,19 @@ impl<'a> Documents<'a> {
 
     /// The conflicts within a document as it is now, also those that the list only counts.
     pub fn detect_conflicts(&self, name: &str) -> Vec<Arc<Conflict>> {
-        self.detect_anew(name).conflicts
+        self.detect_uncached(name).conflicts
     }
 
-    fn detect_anew(&self, name: &str) -> Detection {
+    fn detect_uncached(&self, name: &str) -> Detection {
         let document = self.state.document(name);
         let Some(mut view) = document.and_then(|document| self.merged(name, document)) else {
             return document.map(|document| self.detect_in_hidden(name, document)).unwrap_or_default();
         };
-        let spent = Spent::default();
+        let spent = StepBudget::default();
         let has_siblings = !view.siblings.is_empty();
-        let settlements = self.settle_view(name, &mut view, &spent);
-        let mut found = within(name, &view, &settlements, &self.schemas.detector(collection_of(name)), &spent);
+        let settlements = self.resolve_view(name, &mut view, &spent);
+        let mut found =
+            conflicts_within(name, &view, &settlements, &self.schemas.detector(collection_of(name)), &spent);
         for conflict in &mut found {
             // Anybody can write an escalation note. So a note counts only if the policy demands the same action.
             let due = conflict.escalate.map(|escalate| escalate.to);
@@ -320,22 +323,22 @@ impl<'a> Documents<'a> {
                 conflict.escalate(to);
             }
         }
-        suggest(self.schemas.advisor().map(Arc::as_ref), &mut found);
+        attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut found);
         let deletion = document.and_then(|document| self.detect_deletion(name, document));
         let is_slow = has_siblings || deletion.is_some();
         found.extend(deletion);
         let bytes = document.filter(|_| is_slow).map_or(0, Document::bytes) as u64;
         Detection {
             settlements,
-            steps: EXPRESSION_WEIGHT * spent.work() + STEPS_PER_BYTE * bytes,
-            expression_steps: spent.work(),
+            steps: EXPRESSION_WEIGHT * spent.total_steps() + STEPS_PER_BYTE * bytes,
+            expression_steps: spent.total_steps(),
             conflicts: found.into_iter().map(Arc::new).collect(),
         }
     }
 
     fn detect_deletion(&self, name: &str, document: &Document) -> Option<Conflict> {
         let collection = collection_of(name);
-        of_deletion(
+        deletion_conflict(
             name,
             LostEdits::of(collection, document, self.schemas.of(collection).0, self.state.replica_table()),
         )
@@ -347,11 +350,11 @@ impl<'a> Documents<'a> {
     }
 
     /// What other policies would change in some documents after `after`.
-    pub fn preview(&self, policies: &Policies, after: Option<&str>) -> PreviewSlice {
-        let mut slice = PreviewSlice::default();
-        let mut portion = Portion::new(self.config.limits.checked_at_once);
+    pub fn preview_policies(&self, policies: &Policies, after: Option<&str>) -> PolicyPreviewSlice {
+        let mut slice = PolicyPreviewSlice::default();
+        let mut portion = DetectionBudget::new(self.config.limits.checked_at_once);
         let names = self.conflicts.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
-        for name in names.filter(|name| !Property::System.holds_for(collection_of(name))) {
+        for name in names.filter(|name| !CollectionProperty::System.holds_for(collection_of(name))) {
             if portion.is_full() {
                 return slice;
             }
@@ -362,25 +365,25 @@ impl<'a> Documents<'a> {
                 portion.add(0);
                 continue;
             };
-            let spent = Spent::default();
-            let settlements = detector.settle(name, &mut view, self.in_force(policies, &spent));
-            let mut then = within(name, &view, &settlements, &detector, &spent);
-            suggest(self.schemas.advisor().map(Arc::as_ref), &mut then);
+            let spent = StepBudget::default();
+            let settlements = detector.resolve_registers(name, &mut view, self.in_force(policies, &spent));
+            let mut then = conflicts_within(name, &view, &settlements, &detector, &spent);
+            attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut then);
             let now = self.conflicts.of(name).iter();
             let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
             let changed = pairs.filter(|(now, then)| now != then);
             slice.changed.extend(changed.map(|(now, then)| (now.clone(), then.clone())));
-            slice.steps += spent.work();
-            portion.add(EXPRESSION_WEIGHT * spent.work());
+            slice.steps += spent.total_steps();
+            portion.add(EXPRESSION_WEIGHT * spent.total_steps());
         }
-        PreviewSlice { last: None, ..slice }
+        PolicyPreviewSlice { last: None, ..slice }
     }
 }
 
 /// One batch of results from a dry run of new conflict policies: the conflicts that they would resolve differently,
 /// within a range of documents.
 #[derive(Debug, Default)]
-pub struct PreviewSlice {
+pub struct PolicyPreviewSlice {
     /// Each pair holds a conflict before and after the change.
     pub changed: Vec<(Conflict, Conflict)>,
     /// The number of conflicts of fields in these documents.
@@ -391,7 +394,7 @@ pub struct PreviewSlice {
     pub last: Option<Arc<str>>,
 }
 
-pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
+pub(super) fn emit_difference(difference: &ConflictListDiff, out: &mut Outbox) {
     for (conflict, earlier) in &difference.found {
         let has_escalated = earlier.as_ref().is_none_or(|earlier| earlier.escalated != conflict.escalated);
         match earlier {
@@ -400,7 +403,7 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
                 out.emit(Event::ConflictDetected(conflict.clone()));
             }
             Some(earlier) if earlier.has_changed(conflict) || has_escalated => {
-                out.emit(Event::ConflictTurned(conflict.clone()));
+                out.emit(Event::ConflictChanged(conflict.clone()));
             }
             Some(_) => {}
         }
@@ -415,12 +418,12 @@ pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
 
 /// The remaining budget for checking documents for conflicts in one step of the replica: a number of documents, and a
 /// cost in evaluation steps. It keeps a large backlog from blocking other inputs.
-struct Portion {
+struct DetectionBudget {
     documents: usize,
     steps: u64,
 }
 
-impl Portion {
+impl DetectionBudget {
     fn new(documents: usize) -> Self {
         Self { documents, steps: STEPS_MAX }
     }
@@ -439,6 +442,6 @@ impl Portion {
 fn collections_with_rules(schemas: &Schemas) -> impl Iterator<Item = &str> {
     let detectors = schemas.detectors();
     detectors
-        .filter(|(name, detector)| detector.has_rules_within() || *name == knowledge::DISPUTES)
+        .filter(|(name, detector)| detector.has_single_document_rules() || *name == knowledge::DISPUTES)
         .map(|(name, _)| name)
 }

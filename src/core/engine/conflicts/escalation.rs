@@ -8,21 +8,21 @@
 
 use serde_json::{Value as Json, json};
 
-use super::{Conflicts, Documents};
+use super::{Conflicts, DocumentReader};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::To;
 use crate::conflict::{Conflict, knowledge};
 use crate::document::{Address, Sibling, Write};
 use crate::engine::Now;
-use crate::engine::arrivals::Arrivals;
+use crate::engine::arrivals::ArrivalTimes;
 use crate::engine::members::MembershipView;
 use crate::engine::work::count_visits;
 
 /// The collection of notes about conflicts.
 pub const COLLECTION: &str = "conflicts";
 /// The interval between two checks for overdue conflicts, in ms.
-const LOOK_MS: u64 = 1_000;
+const CHECK_INTERVAL_MS: u64 = 1_000;
 /// The maximum number of conflicts to escalate in one check. The next check escalates the rest.
 const AT_ONCE: usize = 64;
 /// The maximum number of conflicts that one check looks at. The next check goes on from there.
@@ -32,8 +32,8 @@ pub const ESCALATED: &str = "escalated";
 
 impl Conflicts {
     /// Records the time of the check for overdue conflicts.
-    pub(in crate::engine) fn note_escalations(&mut self, now: Now) {
-        if now.mono_ms() >= self.escalated_ms + LOOK_MS {
+    pub(in crate::engine) fn advance_escalation_scan(&mut self, now: Now) {
+        if now.mono_ms() >= self.escalated_ms + CHECK_INTERVAL_MS {
             self.escalated_ms = now.mono_ms();
             let last = self.escalating().nth(VISITED_AT_ONCE - 1).map(|conflict| conflict.id.as_str().into());
             self.escalated_until = last;
@@ -41,30 +41,30 @@ impl Conflicts {
     }
 }
 
-impl<'a> Documents<'a> {
-    /// The overdue conflicts that this node must escalate now. See [`MembershipView::leads`].
+impl<'a> DocumentReader<'a> {
+    /// The overdue conflicts that this node must escalate now. See [`MembershipView::is_leader`].
     pub(in crate::engine) fn escalations_due(
         &self,
         membership: MembershipView<'_>,
-        arrivals: &Arrivals,
+        arrivals: &ArrivalTimes,
         now: Now,
     ) -> Vec<Conflict> {
-        if now.mono_ms() < self.conflicts.escalated_ms + LOOK_MS {
+        if now.mono_ms() < self.conflicts.escalated_ms + CHECK_INTERVAL_MS {
             return Vec::new();
         }
         // A resolution may be on its way to this node.
-        let Some(now) = membership.synced(now) else { return Vec::new() };
+        let Some(now) = membership.synced_until(now) else { return Vec::new() };
         let late = |conflict: &&Conflict| {
             count_visits(1);
             let waited_ms = self.waited_ms(conflict, arrivals, now);
             conflict.escalate.zip(waited_ms).is_some_and(|(escalate, waited_ms)| waited_ms >= escalate.after_ms)
         };
         let mut due = self.conflicts.escalating().take(VISITED_AT_ONCE).filter(late).take(AT_ONCE).peekable();
-        if due.peek().is_none() || !membership.leads() { Vec::new() } else { due.cloned().collect() }
+        if due.peek().is_none() || !membership.is_leader() { Vec::new() } else { due.cloned().collect() }
     }
 
     /// The time since this node received the newest value of a conflict, in ms.
-    fn waited_ms(&self, conflict: &Conflict, arrivals: &Arrivals, now: Now) -> Option<u64> {
+    fn waited_ms(&self, conflict: &Conflict, arrivals: &ArrivalTimes, now: Now) -> Option<u64> {
         if knowledge::is_knowledge_conflict(&conflict.document) {
             return arrivals.age_ms(self.state.document(&conflict.document)?, knowledge::PAIR, now);
         }
@@ -78,7 +78,7 @@ impl<'a> Documents<'a> {
 }
 
 /// The write with which the node `by` escalates a conflict.
-pub(in crate::engine) fn note(conflict: &Conflict, by: NodeId, now: Now) -> Option<(Address, Write)> {
+pub(in crate::engine) fn escalation_write(conflict: &Conflict, by: NodeId, now: Now) -> Option<(Address, Write)> {
     let fields = json!({
         "status": ESCALATED, "to": conflict.escalate?.to.name(), "document": conflict.document,
         "field": conflict.field, "policy": conflict.policy, "at_ms": now.wall_ms, "by": by.to_string(),
@@ -87,7 +87,7 @@ pub(in crate::engine) fn note(conflict: &Conflict, by: NodeId, now: Now) -> Opti
     Some((Address::new(COLLECTION, &conflict.id).ok()?, Write::Put(fields)))
 }
 
-impl Escalations for Documents<'_> {
+impl Escalations for DocumentReader<'_> {
     fn escalation(&self, conflict: &str) -> Option<To> {
         let name = format!("{COLLECTION}/{conflict}");
         let view = self.merged(&name, self.state.document(&name)?)?;

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::Documents;
-use super::across::Copying;
-use super::noted::Noted;
-use super::pace::Pace;
-use super::scans::Scans;
-use super::siblings::Unrecorded;
+use super::DocumentReader;
+use super::across::PendingRuleCheck;
+use super::dirty_set::DetectionDirtySet;
+use super::scans::DetectionScans;
+use super::siblings::UnrecordedSiblings;
+use super::throttle::DetectionThrottle;
 use super::violations::Violations;
-use crate::conflict::detector::Settlement;
+use crate::conflict::detector::RegisterResolution;
 use crate::conflict::{Conflict, Status, knowledge};
 use crate::crdt::FieldKind;
 use crate::engine::outbox::Outbox;
-use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
 use crate::engine::{Config, Now};
-use crate::history::ledger::{Ledger, Rows};
+use crate::history::ledger::{Ledger, LedgerRowChanges};
 
 type ById = BTreeMap<Box<str>, Arc<Conflict>>;
 
@@ -33,23 +33,23 @@ pub struct Conflicts {
     within: BTreeMap<Arc<str>, Detection>,
     pub(super) violations: Violations,
     /// The conflicts that stand for the unlisted documents of a rule, by collection.
-    counts: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
-    pub(super) pace: Pace,
+    overflow_summaries: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
+    pub(super) throttle: DetectionThrottle,
     /// Conflicts across documents, by collection.
     across: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
     /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
     pub(super) waiting: BTreeSet<Arc<str>>,
     /// The running scans for documents that a new schema or policy affects. They add these documents to `waiting`.
-    pub(super) scans: Scans,
+    pub(super) scans: DetectionScans,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
-    pub(super) look_at_ms: u64,
+    pub(super) next_rule_check_ms: u64,
     /// True if a schema or a policy has changed since the last check of rules across documents began. The next check
     /// then waits no longer than usual, however costly the old rules were.
     pub(super) has_new_schema: bool,
-    pub(super) copying: Option<Copying>,
+    pub(super) pending_rule_check: Option<PendingRuleCheck>,
     /// How many checks of rules across documents have begun and ended. At most one is running.
     pub(super) checks_begun: u64,
     pub(super) checks_ended: u64,
@@ -59,16 +59,16 @@ pub struct Conflicts {
     pub(super) escalated_until: Option<Box<str>>,
     /// The time of the last search for overdue conflicts, in ms.
     pub(super) escalated_ms: u64,
-    pub(super) noted: Noted,
+    pub(super) dirty: DetectionDirtySet,
     pub(super) ledger: Ledger,
     /// The siblings that enter the ledger when their document is checked. Between two steps, all these documents wait.
-    pub(super) unrecorded: BTreeMap<Arc<str>, Unrecorded>,
-    pub(super) findings: VecDeque<Finding>,
+    pub(super) unrecorded: BTreeMap<Arc<str>, UnrecordedSiblings>,
+    pub(super) findings: VecDeque<DetectionFinding>,
 }
 
 /// What the replica lends to conflict detection for one call. Detection marks documents as checked, and emits events,
 /// but it changes no data.
-pub(in crate::engine) struct Context<'a> {
+pub(in crate::engine) struct DetectionContext<'a> {
     pub now: Now,
     pub config: &'a Config,
     pub schemas: &'a mut Schemas,
@@ -79,13 +79,13 @@ pub(in crate::engine) struct Context<'a> {
 /// A result of conflict detection, which the replica passes on to the audit and to the reports about network
 /// partitions.
 #[derive(Debug)]
-pub(in crate::engine) enum Finding {
+pub(in crate::engine) enum DetectionFinding {
     /// The conflicts within one document have changed.
-    Within(Difference),
+    Within(ConflictListDiff),
     /// These documents still break their rules, but are only counted now.
     Unlisted(Vec<Arc<Conflict>>),
     /// The rules over this collection were checked.
-    Across(Box<str>, Difference),
+    Across(Box<str>, ConflictListDiff),
     /// Concurrent values of this type were merged.
     Merged(FieldKind),
 }
@@ -93,7 +93,7 @@ pub(in crate::engine) enum Finding {
 /// How far conflict detection has caught up with the changes of the documents. A caller that needs an up-to-date list
 /// of conflicts takes one value, and waits until a later one [covers](Progress::covers) it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct DetectionProgress {
     /// See [`Conflicts::is_behind`].
     pub is_behind: bool,
     /// Rules across documents wait for their next check, or for its result.
@@ -102,7 +102,7 @@ pub struct Progress {
     checks_ended: u64,
 }
 
-impl Progress {
+impl DetectionProgress {
     /// True if the list reflects all changes that were made before `earlier`, also for the rules across documents.
     pub fn covers(&self, earlier: &Self) -> bool {
         !self.is_behind && (!self.is_due || self.checks_ended > earlier.checks_begun)
@@ -113,7 +113,7 @@ impl Progress {
 /// which conflicts it has.
 #[derive(Debug, Default)]
 pub(super) struct Detection {
-    pub settlements: Vec<Settlement>,
+    pub settlements: Vec<RegisterResolution>,
     /// The cost of checking the document.
     pub steps: u64,
     /// The steps of the expressions in rules and policies.
@@ -130,7 +130,7 @@ impl Detection {
 /// How one check has changed the list of conflicts: the conflicts that it found, whether new or known, and those that
 /// have ended.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Difference {
+pub(in crate::engine) struct ConflictListDiff {
     /// The current conflicts. Each is paired with its previous version, if there is one.
     pub found: Vec<(Arc<Conflict>, Option<Arc<Conflict>>)>,
     pub ended: Vec<Arc<Conflict>>,
@@ -141,40 +141,40 @@ impl Conflicts {
         Self { ledger, ..Self::default() }
     }
 
-    pub(super) fn reader<'a>(&'a self, cx: &'a Context<'_>) -> Documents<'a> {
-        Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: self }
+    pub(super) fn reader<'a>(&'a self, cx: &'a DetectionContext<'_>) -> DocumentReader<'a> {
+        DocumentReader { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: self }
     }
 
     /// Takes the oldest finding.
-    pub(in crate::engine) fn next_finding(&mut self) -> Option<Finding> {
+    pub(in crate::engine) fn next_finding(&mut self) -> Option<DetectionFinding> {
         self.findings.pop_front()
     }
 
     /// Adds the changed rows of the ledger.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
-        let Rows { put, remove } = self.ledger.take_rows();
-        put.into_iter().for_each(|(key, row)| rows.put(Tree::History, key, row));
-        remove.into_iter().for_each(|key| rows.remove(Tree::History, key));
+        let LedgerRowChanges { put, remove } = self.ledger.take_rows();
+        put.into_iter().for_each(|(key, row)| rows.put(StoreTree::History, key, row));
+        remove.into_iter().for_each(|key| rows.remove(StoreTree::History, key));
     }
 
     /// All conflicts, sorted by document. Conflicts across documents come last.
     pub fn iter(&self) -> impl Iterator<Item = &Conflict> {
         let across = self.across.values().flatten().map(|conflict| &**conflict);
-        self.within().chain(self.counts()).chain(across)
+        self.in_single_documents().chain(self.overflow_summaries()).chain(across)
     }
 
     /// The conflicts that stand for the unlisted documents of a rule.
-    pub(in crate::engine) fn counts(&self) -> impl Iterator<Item = &Conflict> {
-        self.counts.values().flatten().map(|conflict| &**conflict)
+    pub(in crate::engine) fn overflow_summaries(&self) -> impl Iterator<Item = &Conflict> {
+        self.overflow_summaries.values().flatten().map(|conflict| &**conflict)
     }
 
     /// All conflicts that concern a single document.
-    pub fn within(&self) -> impl Iterator<Item = &Conflict> {
+    pub fn in_single_documents(&self) -> impl Iterator<Item = &Conflict> {
         self.within.values().flat_map(|detection| &detection.conflicts).map(|conflict| &**conflict)
     }
 
     /// The conflicts that name other documents: those of knowledge, and broken rules across documents.
-    pub(in crate::engine) fn with_others(&self) -> impl Iterator<Item = &Conflict> {
+    pub(in crate::engine) fn involving_other_documents(&self) -> impl Iterator<Item = &Conflict> {
         let prefix = format!("{}/", knowledge::DISPUTES);
         let from_prefix = self.within.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
         let of_knowledge = from_prefix.take_while(move |(name, _)| name.starts_with(&prefix));
@@ -183,11 +183,11 @@ impl Conflicts {
     }
 
     /// The conflicts with ids above `after`, sorted by id.
-    pub fn above<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
+    pub fn iter_after<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
         above(&self.by_id, after)
     }
 
-    /// Like [`Conflicts::above`], for one status. If that status waits for a decision, no other conflict is visited.
+    /// Like [`Conflicts::iter_after`], for one status. If that status waits for a decision, no other conflict is visited.
     pub fn with_status<'a>(&'a self, status: Status, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
         let index = if status.waits() { self.undecided.get(&status) } else { Some(&self.by_id) };
         index.map(|index| above(index, after)).into_iter().flatten().filter(move |conflict| conflict.status == status)
@@ -219,11 +219,11 @@ impl Conflicts {
     }
 
     /// How far the checks have come.
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> DetectionProgress {
         let checks_begun = self.checks_begun;
         let checks_ended = self.checks_ended;
         let is_due = !self.due.is_empty() || checks_ended < checks_begun;
-        Progress { is_behind: self.is_behind(), is_due, checks_begun, checks_ended }
+        DetectionProgress { is_behind: self.is_behind(), is_due, checks_begun, checks_ended }
     }
 
     /// Like [`Conflicts::is_behind`], for the collection whose names start with `prefix`.
@@ -238,7 +238,7 @@ impl Conflicts {
     }
 
     /// Like [`Conflicts::is_waiting`], but also true if a scan has not come to the document yet.
-    pub(in crate::engine) fn may_wait(&self, document: &str) -> bool {
+    pub(in crate::engine) fn may_need_check(&self, document: &str) -> bool {
         self.is_waiting(document) || self.scans.may_list(document)
     }
 
@@ -248,7 +248,7 @@ impl Conflicts {
     }
 
     /// The outcome for each contested register of a document.
-    pub(super) fn settlements(&self, document: &str) -> Option<&[Settlement]> {
+    pub(super) fn settlements(&self, document: &str) -> Option<&[RegisterResolution]> {
         self.within.get(document).map(|detection| detection.settlements.as_slice())
     }
 
@@ -257,7 +257,7 @@ impl Conflicts {
         self.within.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name)
     }
 
-    pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> Difference {
+    pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> ConflictListDiff {
         let conflicts = detection.conflicts.clone();
         let before = match detection.is_empty() {
             true => self.within.remove(document),
@@ -266,7 +266,7 @@ impl Conflicts {
         self.reindex(before.unwrap_or_default().conflicts, conflicts)
     }
 
-    pub(super) fn put_across(&mut self, collection: Box<str>, found: Vec<Arc<Conflict>>) -> Difference {
+    pub(super) fn put_across(&mut self, collection: Box<str>, found: Vec<Arc<Conflict>>) -> ConflictListDiff {
         let before = match found.is_empty() {
             true => self.across.remove(&collection),
             false => self.across.insert(collection, found.clone()),
@@ -274,17 +274,21 @@ impl Conflicts {
         self.reindex(before.unwrap_or_default(), found)
     }
 
-    pub(super) fn put_counts(&mut self, collection: Box<str>, found: Vec<Arc<Conflict>>) -> Difference {
+    pub(super) fn put_overflow_summaries(
+        &mut self,
+        collection: Box<str>,
+        found: Vec<Arc<Conflict>>,
+    ) -> ConflictListDiff {
         let before = match found.is_empty() {
-            true => self.counts.remove(&collection),
-            false => self.counts.insert(collection, found.clone()),
+            true => self.overflow_summaries.remove(&collection),
+            false => self.overflow_summaries.insert(collection, found.clone()),
         };
         self.reindex(before.unwrap_or_default(), found)
     }
 
     /// Removes the conflict of a document with a rule.
-    pub(super) fn unlist(&mut self, document: &str, rule: &str) -> Difference {
-        let Some(detection) = self.within.get_mut(document) else { return Difference::default() };
+    pub(super) fn unlist(&mut self, document: &str, rule: &str) -> ConflictListDiff {
+        let Some(detection) = self.within.get_mut(document) else { return ConflictListDiff::default() };
         let before = detection.conflicts.extract_if(.., |conflict| conflict.rule.as_deref() == Some(rule)).collect();
         if detection.is_empty() {
             self.within.remove(document);
@@ -293,11 +297,11 @@ impl Conflicts {
     }
 
     /// Collections that have conflicts across documents.
-    pub(super) fn across(&self) -> impl Iterator<Item = &Box<str>> {
+    pub(super) fn collections_with_broken_rules(&self) -> impl Iterator<Item = &Box<str>> {
         self.across.keys()
     }
 
-    fn reindex(&mut self, before: Vec<Arc<Conflict>>, found: Vec<Arc<Conflict>>) -> Difference {
+    fn reindex(&mut self, before: Vec<Arc<Conflict>>, found: Vec<Arc<Conflict>>) -> ConflictListDiff {
         let enter = |conflict: Arc<Conflict>| {
             let id = conflict.id.as_str();
             let earlier = self.by_id.insert(id.into(), conflict.clone());
@@ -320,7 +324,7 @@ impl Conflicts {
         for index in self.undecided.values_mut().chain([&mut self.by_id, &mut self.escalating]) {
             ended.iter().for_each(|conflict| drop(index.remove(conflict.id.as_str())));
         }
-        Difference { found, ended }
+        ConflictListDiff { found, ended }
     }
 }
 

@@ -4,23 +4,22 @@
 //! | file | purpose |
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
-//! | `noted` | collects the changed documents that the next check must look at |
+//! | `dirty_set` | collects the changed documents that the next check must look at |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `scans` | lists the documents that a new schema or policy affects |
 //! | `violations` | counts the documents that break a rule, and lists only the first ones |
-//! | `pace` | limits the time that the expressions of rules and policies get |
+//! | `throttle` | limits the time that the expressions of rules and policies get |
 //! | `across` | checks rules over whole collections, from time to time |
-//! | `reading` | [`Documents`]: reads documents and resolves their conflicts |
+//! | `reading` | [`DocumentReader`]: reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
 //! | [`vote`] | settles a conflict by a vote among the voters |
 //! | `siblings` | records overruled values in the ledger |
 
 mod across;
 mod detection;
+mod dirty_set;
 pub mod escalation;
 mod list;
-mod noted;
-mod pace;
 mod reading;
 #[cfg(test)]
 mod rule_tests;
@@ -28,12 +27,13 @@ mod scans;
 mod siblings;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod violations;
 pub(crate) mod vote;
 
-pub use detection::PreviewSlice;
-pub use list::{Conflicts, Progress};
-pub(super) use list::{Context, Difference, Finding};
-pub use reading::Documents;
+pub use detection::PolicyPreviewSlice;
+pub(super) use list::{ConflictListDiff, DetectionContext, DetectionFinding};
+pub use list::{Conflicts, DetectionProgress};
+pub use reading::DocumentReader;
 pub use violations::LISTED_PER_RULE_MAX;
 pub use vote::OUTCOME;

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 
 use super::Conflicts;
-use crate::conflict::detector::{InForce, Settlement, put_settled};
-use crate::conflict::variables::Spent;
+use crate::conflict::detector::{RegisterResolution, ResolutionContext, apply_resolutions};
+use crate::conflict::variables::StepBudget;
 use crate::conflict::{Policies, knowledge};
 use crate::document::address::collection_of;
-use crate::document::collections::Property;
+use crate::document::collections::CollectionProperty;
 use crate::document::{Document, DocumentView, Sibling};
 use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
@@ -20,33 +20,33 @@ use crate::engine::{Config, Mutant};
 /// A read-only handle that returns documents as clients see them, with their fields merged and their conflicts
 /// resolved.
 #[derive(Clone, Copy, Debug)]
-pub struct Documents<'a> {
+pub struct DocumentReader<'a> {
     pub(in crate::engine) config: &'a Config,
     pub(in crate::engine) state: &'a State,
     pub(in crate::engine) schemas: &'a Schemas,
     pub(in crate::engine) conflicts: &'a Conflicts,
 }
 
-impl<'a> Documents<'a> {
+impl<'a> DocumentReader<'a> {
     /// The current fields of a document. `None` if the document is hidden.
     pub fn view(&self, name: &str) -> Option<DocumentView> {
-        self.show(name, self.state.document(name)?)
+        self.view_of(name, self.state.document(name)?)
     }
 
     /// A document as clients read it. `None` if it is hidden.
-    pub fn show(&self, name: &str, document: &Document) -> Option<DocumentView> {
+    pub fn view_of(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let merged = self.merged(name, document)?;
-        Some(self.settled(name, document, merged))
+        Some(self.resolved(name, document, merged))
     }
 
     /// Resolves the conflicts of a merged document.
-    pub fn settled(&self, name: &str, document: &Document, mut view: DocumentView) -> DocumentView {
+    pub fn resolved(&self, name: &str, document: &Document, mut view: DocumentView) -> DocumentView {
         if view.siblings.is_empty() {
             return view;
         }
         match self.settlements_of(name, document) {
-            Some(settlements) => put_settled(&mut view, settlements),
-            None => drop(self.settle_view(name, &mut view, &Spent::default())),
+            Some(settlements) => apply_resolutions(&mut view, settlements),
+            None => drop(self.resolve_view(name, &mut view, &StepBudget::default())),
         }
         view
     }
@@ -54,12 +54,12 @@ impl<'a> Documents<'a> {
     /// A document with merged fields, before its conflicts are resolved.
     pub fn merged(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let view = DocumentView::of(document, self.schemas.of(collection_of(name)).0, self.state.replica_table())?;
-        Some(knowledge::expand(name, view))
+        Some(knowledge::expand_into_siblings(name, view))
     }
 
     /// The cached results for a document. `None` if the document or its rules have changed since it was checked, or if
     /// `document` differs from the stored document.
-    fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
+    fn settlements_of(&self, name: &str, document: &Document) -> Option<&[RegisterResolution]> {
         let is_checked = self.state.is_checked(name, document) && !self.conflicts.scans.may_list(name);
         let is_checked = is_checked || self.config.planted(Mutant::SettledOnce);
         if self.config.planted(Mutant::ResolvedByArrival) || !is_checked {
@@ -68,15 +68,20 @@ impl<'a> Documents<'a> {
         self.conflicts.settlements(name)
     }
 
-    /// Like [`Self::show`], but does not use the cached results.
-    pub fn show_anew(&self, name: &str, document: &Document) -> Option<DocumentView> {
+    /// Like [`Self::view_of`], but does not use the cached results.
+    pub fn view_uncached(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let mut view = self.merged(name, document)?;
-        self.settle_view(name, &mut view, &Spent::default());
+        self.resolve_view(name, &mut view, &StepBudget::default());
         Some(view)
     }
 
     /// Resolves the contested registers of a view. Does not use the cached results.
-    pub(super) fn settle_view(&self, name: &str, view: &mut DocumentView, spent: &Spent) -> Vec<Settlement> {
+    pub(super) fn resolve_view(
+        &self,
+        name: &str,
+        view: &mut DocumentView,
+        spent: &StepBudget,
+    ) -> Vec<RegisterResolution> {
         if view.siblings.is_empty() {
             return Vec::new();
         }
@@ -89,16 +94,20 @@ impl<'a> Documents<'a> {
         }
         // Policies do not apply to system collections, such as the policies themselves.
         let none = Policies::default();
-        let policies = if Property::System.holds_for(collection) { &none } else { self.schemas.policies() };
-        self.schemas.detector(collection).settle(name, view, self.in_force(policies, spent))
+        let policies = if CollectionProperty::System.holds_for(collection) { &none } else { self.schemas.policies() };
+        self.schemas.detector(collection).resolve_registers(name, view, self.in_force(policies, spent))
     }
 
-    pub(in crate::engine) fn in_force<'b>(&'b self, policies: &'b Policies, spent: &'b Spent) -> InForce<'b> {
-        InForce {
+    pub(in crate::engine) fn in_force<'b>(
+        &'b self,
+        policies: &'b Policies,
+        spent: &'b StepBudget,
+    ) -> ResolutionContext<'b> {
+        ResolutionContext {
             policies,
             custom_resolvers: &self.config.custom_resolvers,
             advisor: self.schemas.advisor().map(Arc::as_ref),
-            spent: Some(spent),
+            budget: Some(spent),
             escalations: Some(self),
         }
     }

@@ -24,10 +24,10 @@ fn declare(world: &mut TestCluster, rules: Json) {
 fn assert_lists(world: &TestCluster, node: usize, rule: &str, breaking: &BTreeSet<String>) {
     let conflicts = world.replica(node).conflicts();
     let is_of_rule = |conflict: &&Conflict| conflict.rule.as_deref() == Some(rule);
-    let listed = Vec::from_iter(conflicts.within().filter(is_of_rule).map(|conflict| &conflict.document));
+    let listed = Vec::from_iter(conflicts.in_single_documents().filter(is_of_rule).map(|conflict| &conflict.document));
     assert_eq!(listed, Vec::from_iter(breaking.iter().take(PLACES)));
     let number = |conflict: &Conflict| conflict.cause.as_ref().unwrap().split(' ').next().unwrap().parse().unwrap();
-    let counted: Vec<usize> = conflicts.counts().filter(is_of_rule).map(number).collect();
+    let counted: Vec<usize> = conflicts.overflow_summaries().filter(is_of_rule).map(number).collect();
     assert_eq!(counted, Vec::from_iter(breaking.len().checked_sub(PLACES).filter(|further| *further > 0)));
     assert_eq!(conflicts.undecided_len(), conflicts.iter().count());
 }
@@ -87,7 +87,7 @@ fn slow_rules_hold_up_neither_writes_nor_a_start_nor_the_checks_of_other_collect
     // Each document takes about 50 ms, and the collection gets an eighth of the time.
     assert!((1..=2).contains(&checked(&world)), "{}", checked(&world));
     // A late tick would look like a slow check.
-    (0..100).for_each(|_| world.pass(10));
+    (0..100).for_each(|_| world.advance_time(10));
     assert!((3..=5).contains(&checked(&world)), "{}", checked(&world));
     world.sync(0);
     world.restart(0, None);
@@ -108,7 +108,7 @@ fn slow_rules_get_an_eighth_of_the_time_also_on_a_slow_host() {
     let mut timed = 0;
     while world.now.mono_us < end_us {
         let has_checked = std::mem::replace(&mut timed, checked(&world)) < timed;
-        world.pass(if has_checked { 500 } else { 10 });
+        world.advance_time(if has_checked { 500 } else { 10 });
     }
     assert!((4..=6).contains(&(checked(&world) - first)), "{first} + {}", checked(&world) - first);
 }

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{Conflicts, Context};
-use crate::engine::work::{Budget, count_visits};
+use super::{Conflicts, DetectionContext};
+use crate::engine::work::{WorkBudget, count_visits};
 
 /// To queue a document takes as long as to visit this many documents.
 const NAME_COST: usize = 4;
 
 /// Says which documents a scan queues for a new check of their conflicts, after a schema or policy has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Affected {
+pub(super) enum ScanTarget {
     /// The documents whose last check has found siblings or conflicts.
     Checked,
     /// The documents with siblings, which may not have counted as a conflict so far.
@@ -25,11 +25,11 @@ pub(super) enum Affected {
 /// The running scans for documents whose conflicts must be checked again. The key of a scan is the kind of documents
 /// that it looks for, with the prefix of their names. The value is its cursor: the last name that it has listed.
 #[derive(Debug, Default)]
-pub(super) struct Scans(BTreeMap<(Affected, String), Arc<str>>);
+pub(super) struct DetectionScans(BTreeMap<(ScanTarget, String), Arc<str>>);
 
-impl Scans {
+impl DetectionScans {
     /// Scans one collection, or all of them. An equal scan that is running starts again.
-    pub fn start(&mut self, affected: Affected, collection: Option<&str>) {
+    pub fn start(&mut self, affected: ScanTarget, collection: Option<&str>) {
         let prefix = collection.map(|collection| format!("{collection}/")).unwrap_or_default();
         let after = prefix.as_str().into();
         self.0.insert((affected, prefix), after);
@@ -52,30 +52,30 @@ impl Scans {
 
 impl Conflicts {
     /// Continues the scans for one step. The documents that they list wait for their check.
-    pub(super) fn scan(&mut self, cx: &mut Context<'_>) {
-        let mut budget = Budget::of_step(&cx.config.limits);
-        while budget.is_left()
+    pub(super) fn scan(&mut self, cx: &mut DetectionContext<'_>) {
+        let mut budget = WorkBudget::of_step(&cx.config.limits);
+        while budget.has_remaining()
             && let Some(((affected, prefix), after)) = self.scans.0.pop_first()
         {
             let from = Bound::Excluded(&*after);
             let names: Box<dyn Iterator<Item = &Arc<str>>> = match affected {
-                Affected::Checked => Box::new(self.documents_from(from)),
-                Affected::Contested => Box::new(cx.state.contested_from(from)),
-                Affected::WithLeftovers => Box::new(cx.state.leftovers_from(from).map(|(name, _)| name)),
-                Affected::All => Box::new(cx.state.names_from(from).map(|(name, _)| name)),
+                ScanTarget::Checked => Box::new(self.documents_from(from)),
+                ScanTarget::Contested => Box::new(cx.state.contested_from(from)),
+                ScanTarget::WithLeftovers => Box::new(cx.state.leftovers_from(from).map(|(name, _)| name)),
+                ScanTarget::All => Box::new(cx.state.documents_from(from).map(|(name, _)| name)),
             };
             let mut listed = Vec::new();
             for name in names.take_while(|name| name.starts_with(&prefix)) {
                 count_visits(1);
                 listed.push(name.clone());
                 budget.spend(NAME_COST);
-                if !budget.is_left() {
+                if !budget.has_remaining() {
                     break;
                 }
             }
-            let last = listed.last().filter(|_| !budget.is_left());
+            let last = listed.last().filter(|_| !budget.has_remaining());
             self.scans.0.extend(last.map(|last| ((affected, prefix), last.clone())));
-            if matches!(affected, Affected::Checked | Affected::Contested) {
+            if matches!(affected, ScanTarget::Checked | ScanTarget::Contested) {
                 listed.iter().for_each(|name| cx.state.set_stale(name));
             }
             self.waiting.extend(listed);

@@ -11,18 +11,18 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::{Conflicts, Context, Documents, Finding};
+use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader};
 use crate::clock::Dot;
 use crate::conflict::knowledge::DISPUTES;
 use crate::crdt::collaborative::generations;
-use crate::crdt::{FieldKind, Live, Value, map};
+use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
-use crate::document::view::print_dot;
+use crate::document::view::format_dot;
 use crate::document::{CellKey, Document, EntryRef, Sibling, leftovers, path, reading};
 use crate::engine::state::{NewSibling, State};
 use crate::engine::{Mutant, Now};
-use crate::history::ledger::Entry;
+use crate::history::ledger::LedgerEntry;
 
 /// The rule in the ledger for an edit that lost against a removal.
 const REMOVED: &str = "removed";
@@ -30,7 +30,7 @@ const REMOVED: &str = "removed";
 /// The concurrent values of one document that are not in the ledger of overruled values yet. They wait until the
 /// document is checked for conflicts, because only that check tells which value has won.
 #[derive(Debug)]
-pub(super) struct Unrecorded {
+pub(super) struct UnrecordedSiblings {
     /// The last version of the document that had all these siblings. It shares its pages with the state.
     document: Document,
     siblings: Vec<NewSibling>,
@@ -39,7 +39,7 @@ pub(super) struct Unrecorded {
 impl Conflicts {
     /// Puts the new siblings of the documents that are `due` or waiting aside until their check.
     pub(super) fn defer_siblings(&mut self, due: &BTreeSet<Arc<str>>, state: &State) {
-        for sibling in std::mem::take(&mut self.noted.siblings) {
+        for sibling in std::mem::take(&mut self.dirty.siblings) {
             let name = &sibling.document;
             // Readers of these collections use all concurrent values. So no value is overruled. Listing them would
             // flood the ledger.
@@ -49,16 +49,16 @@ impl Conflicts {
             let will_be_checked = (due.contains(name) || self.waiting.contains(name)) && state.is_visible(name);
             match state.document(name).filter(|document| will_be_checked && sibling.competes_in(document)) {
                 Some(document) => {
-                    let new = || Unrecorded { document: document.clone(), siblings: Vec::with_capacity(2) };
+                    let new = || UnrecordedSiblings { document: document.clone(), siblings: Vec::with_capacity(2) };
                     self.unrecorded.entry(name.clone()).or_insert_with(new).siblings.push(sibling);
                 }
-                None => self.noted.siblings.push(sibling),
+                None => self.dirty.siblings.push(sibling),
             }
         }
     }
 
     /// Records the deferred siblings of each changed document that has lost one of them.
-    pub(super) fn record_replaced(&mut self, changed: &[Arc<str>], cx: &Context<'_>) {
+    pub(super) fn record_replaced(&mut self, changed: &[Arc<str>], cx: &DetectionContext<'_>) {
         for name in changed {
             let Some(unrecorded) = self.unrecorded.get_mut(name) else { continue };
             let has_all = |document: &&Document| unrecorded.siblings.iter().all(|it| it.competes_in(document));
@@ -70,61 +70,61 @@ impl Conflicts {
     }
 
     /// Records the deferred siblings of a document. Returns their number.
-    pub(super) fn record_deferred(&mut self, name: &str, cx: &Context<'_>) -> usize {
-        let Some(Unrecorded { document, siblings }) = self.unrecorded.remove(name) else { return 0 };
+    pub(super) fn record_deferred(&mut self, name: &str, cx: &DetectionContext<'_>) -> usize {
+        let Some(UnrecordedSiblings { document, siblings }) = self.unrecorded.remove(name) else { return 0 };
         siblings.iter().for_each(|sibling| self.enter_sibling(sibling, Some(&document), cx));
         siblings.len()
     }
 
     /// Records the new concurrent values that were not deferred.
-    pub(super) fn record_siblings(&mut self, cx: &Context<'_>) {
-        if !self.noted.edited_fields.is_empty() {
-            std::mem::take(&mut self.noted.edited_fields)
+    pub(super) fn record_siblings(&mut self, cx: &DetectionContext<'_>) {
+        if !self.dirty.edited_fields.is_empty() {
+            std::mem::take(&mut self.dirty.edited_fields)
                 .iter()
                 .for_each(|(name, field)| self.enter_edits(name, field, cx));
         }
-        if self.noted.siblings.is_empty() && self.noted.mixed.is_empty() {
+        if self.dirty.siblings.is_empty() && self.dirty.mixed.is_empty() {
             return;
         }
-        for name in std::mem::take(&mut self.noted.mixed) {
+        for name in std::mem::take(&mut self.dirty.mixed) {
             if let Some(registers) = cx.state.mixed_registers(&name) {
                 self.enter_mixed(&name, &registers, cx);
             }
         }
-        for sibling in std::mem::take(&mut self.noted.siblings) {
+        for sibling in std::mem::take(&mut self.dirty.siblings) {
             self.enter_sibling(&sibling, cx.state.document(&sibling.document), cx);
         }
     }
 
     /// Call this at the end of a step that may have added entries to the ledger.
-    pub(super) fn finish_entries(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn finish_ledger_entries(&mut self, cx: &mut DetectionContext<'_>) {
         if self.ledger.has_unsaved() {
-            self.ledger.count_overruled();
-            cx.out.commit.touch();
+            self.ledger.update_overruled_count();
+            cx.out.commit.request();
         }
     }
 
-    fn enter_sibling(&mut self, sibling: &NewSibling, document: Option<&Document>, cx: &Context<'_>) {
+    fn enter_sibling(&mut self, sibling: &NewSibling, document: Option<&Document>, cx: &DetectionContext<'_>) {
         if cx.config.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
             return;
         }
         if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
-            self.findings.push_back(Finding::Merged(kind));
+            self.findings.push_back(DetectionFinding::Merged(kind));
         }
         if let Some(entry) = self.reader(cx).entry_of(sibling, document, cx.now) {
-            self.ledger.enter(entry);
+            self.ledger.insert(entry);
         }
     }
 
-    /// See [`Documents::has_unnoted_siblings`].
-    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, cx: &Context<'_>) {
+    /// See [`DocumentReader::has_untracked_siblings`].
+    pub(super) fn record_untracked_siblings(&mut self, name: &Arc<str>, cx: &DetectionContext<'_>) {
         let schema = cx.schemas.of(collection_of(name)).0.clone();
         let Some(document) = cx.state.document(name).cloned() else { return };
-        let gathered = schema.gather(&document);
-        let cells = schema.strays(&document).filter_map(|(key, _)| gathered.cell(&key));
+        let gathered = schema.merge_stray_cells(&document);
+        let cells = schema.stray_cells(&document).filter_map(|(key, _)| gathered.cell(&key));
         for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
             if let Some(entry) = self.reader(cx).entry_of(&sibling, Some(&document), cx.now) {
-                self.ledger.enter(entry);
+                self.ledger.insert(entry);
             }
         }
         let listed = self.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
@@ -133,17 +133,18 @@ impl Conflicts {
     }
 
     /// Records the edits of a `text` or `json` field that lost against its removal.
-    fn enter_edits(&mut self, name: &str, field: &str, cx: &Context<'_>) {
+    fn enter_edits(&mut self, name: &str, field: &str, cx: &DetectionContext<'_>) {
         let schema = cx.schemas.of(collection_of(name)).0;
         let replica_table = cx.state.replica_table();
-        let Some(document) = cx.state.document(name).map(|document| schema.gather(document)) else { return };
+        let Some(document) = cx.state.document(name).map(|document| schema.merge_stray_cells(document)) else { return };
         let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
         let field = &*path::join(schema.current_name(field), None);
-        let is_new = |tie: &Live<'_>| !self.reader(cx).is_recorded(name, &print_dot(tie.dot, replica_table), field);
-        let entry = |(tie, value): (Live<'_>, Json)| Entry {
+        let is_new =
+            |tie: &LiveEntry<'_>| !self.reader(cx).is_recorded(name, &format_dot(tie.dot, replica_table), field);
+        let entry = |(tie, value): (LiveEntry<'_>, Json)| LedgerEntry {
             document: name.to_owned(),
             field: field.to_owned(),
-            dot: print_dot(tie.dot, replica_table),
+            dot: format_dot(tie.dot, replica_table),
             at_ms: tie.at.ms(),
             value: value.to_string(),
             seen_ms: cx.now.wall_ms,
@@ -151,14 +152,14 @@ impl Conflicts {
             rule: REMOVED.to_owned(),
             policy: None,
         };
-        let entries: Vec<Entry> = generations::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
-        entries.into_iter().for_each(|entry| self.ledger.enter(entry));
+        let entries: Vec<LedgerEntry> = generations::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        entries.into_iter().for_each(|entry| self.ledger.insert(entry));
     }
 
     /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
     /// of the newest entry of that type.
-    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &Context<'_>) {
-        let Some(view) = cx.state.document(name).and_then(|document| self.reader(cx).show(name, document)) else {
+    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &DetectionContext<'_>) {
+        let Some(view) = cx.state.document(name).and_then(|document| self.reader(cx).view_of(name, document)) else {
             return;
         };
         for register in registers {
@@ -172,7 +173,7 @@ impl Conflicts {
                 if self.reader(cx).is_recorded(name, &sibling.dot, register) {
                     continue;
                 }
-                let entry = Entry {
+                let entry = LedgerEntry {
                     document: name.to_owned(),
                     field: register.clone(),
                     dot: sibling.dot.clone(),
@@ -183,20 +184,20 @@ impl Conflicts {
                     rule: conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested").to_owned(),
                     policy: conflict.as_ref().and_then(|conflict| conflict.policy.clone()),
                 };
-                self.ledger.enter(entry);
+                self.ledger.insert(entry);
             }
         }
     }
 }
 
-impl<'a> Documents<'a> {
+impl<'a> DocumentReader<'a> {
     /// The state notes different values within one cell. Only a check finds these siblings: values under two names of a
     /// renamed field, a set or a counter that continues from one of several values, equal values that add up, and
     /// versions of a JSON value that a removal had hidden.
-    pub(super) fn has_unnoted_siblings(&self, name: &str) -> bool {
+    pub(super) fn has_untracked_siblings(&self, name: &str) -> bool {
         let listed = self.conflicts.of(name);
         let are_equal = |all: &[Sibling]| all.len() > 1 && all.iter().all(|it| it.value == all[0].value);
-        self.has_strays(name)
+        self.has_cells_under_other_names(name)
             || listed
                 .iter()
                 .any(|conflict| are_equal(&conflict.siblings) || conflict.resolver == Some(FieldKind::Json.name()))
@@ -206,11 +207,11 @@ impl<'a> Documents<'a> {
     /// True if the ledger has this write, under any name of its register.
     fn is_recorded(&self, document: &str, dot: &str, register: &str) -> bool {
         let names = self.schemas.of(collection_of(document)).0.register_names(register);
-        names.iter().any(|name| self.conflicts.ledger.knows(dot, name))
+        names.iter().any(|name| self.conflicts.ledger.contains(dot, name))
     }
 
     /// `document` is the version that decides which value has won.
-    fn entry_of(&self, sibling: &NewSibling, document: Option<&Document>, now: Now) -> Option<Entry> {
+    fn entry_of(&self, sibling: &NewSibling, document: Option<&Document>, now: Now) -> Option<LedgerEntry> {
         let replica_table = self.state.replica_table();
         let key = CellKey::decode(&sibling.key)?;
         let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
@@ -221,7 +222,7 @@ impl<'a> Documents<'a> {
             }
             kind => (kind, path::join(name, None).into_owned()),
         };
-        let dot = print_dot(sibling.dot, replica_table);
+        let dot = format_dot(sibling.dot, replica_table);
         if self.is_recorded(&sibling.document, &dot, &field) {
             return None;
         }
@@ -239,10 +240,10 @@ impl<'a> Documents<'a> {
             }
             None => {
                 let winner = document.and_then(|document| self.winner(sibling, document, kind));
-                (winner.map(|dot| print_dot(dot, replica_table)), kind.name().to_owned(), None)
+                (winner.map(|dot| format_dot(dot, replica_table)), kind.name().to_owned(), None)
             }
         };
-        Some(Entry {
+        Some(LedgerEntry {
             document: sibling.document.to_string(),
             field,
             dot,
@@ -257,7 +258,7 @@ impl<'a> Documents<'a> {
 
     /// The JSON value that the write `dot` stored. `None` if the merged value has all its changes.
     fn overruled_json(&self, name: &str, document: &Document, field: &str, dot: &str) -> Option<Json> {
-        let view = self.show(name, document)?;
+        let view = self.view_of(name, document)?;
         let version = view.siblings.get(field)?.iter().find(|sibling| sibling.dot == dot)?;
         (!view.has_merged(field, version)).then(|| version.value.clone())
     }
@@ -272,7 +273,8 @@ impl<'a> Documents<'a> {
             |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);
         let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));
         let creations = &leftovers::creations(document);
-        let entries = cells.flat_map(|cell| cell.valued().filter(move |entry| !creations.is_lost(cell.key, entry)));
+        let entries =
+            cells.flat_map(|cell| cell.live_entries().filter(move |entry| !creations.is_lost(cell.key, entry)));
         let shown = match kind {
             // Readers see a merge of the versions, and the ledger has only those that the merge lacks.
             FieldKind::Json => None,

@@ -7,7 +7,7 @@ use serde_json::{Value as Json, json};
 use crate::conflict::Conflict;
 use crate::document::{Edit, Write};
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Awaited, Input, Limits};
+use crate::engine::{AwaitedDurability, Input, Limits};
 use crate::history::ledger::LedgerOutcome;
 
 /// Activates a policy on both nodes.
@@ -27,7 +27,7 @@ fn heal_contested(world: &mut TestCluster, n: usize) {
     let vm = |n: usize| format!("vms/{n}");
     world.partition(&[0], &[1]);
     (0..n).for_each(|n| world.put(0, &vm(n), json!({ "power_state": "stopped" })));
-    world.pass(10);
+    world.advance_time(10);
     (0..n).for_each(|n| world.put(1, &vm(n), json!({ "power_state": "running" })));
     world.heal();
 }
@@ -109,10 +109,10 @@ fn a_new_policy_is_checked_in_portions_but_applies_to_reads_at_once() {
     let address = crate::document::Address::parse("policies/p").unwrap();
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
-    replica.write(&[(address, Write::Put(definition))], Awaited::Here, now).unwrap();
+    replica.write(&[(address, Write::Put(definition))], AwaitedDurability::Here, now).unwrap();
     assert!(replica.conflicts().is_behind(), "a thousand documents are not checked in one step");
     let by_policy = |replica: &crate::engine::Replica| {
-        replica.conflicts().within().filter(|conflict| conflict.policy.is_some()).count()
+        replica.conflicts().in_single_documents().filter(|conflict| conflict.policy.is_some()).count()
     };
     assert!(by_policy(replica) <= replica.config().limits.checked_at_once);
     for n in [0, 7, MANY - 1] {
@@ -182,16 +182,16 @@ fn a_conflict_is_found_by_its_id_as_long_as_it_is_listed() {
     let mut world = TestCluster::new(2);
     contested(&mut world, 3);
     let conflicts = world.replica(0).conflicts();
-    let ids: Vec<String> = conflicts.above(None).map(|conflict| conflict.id.clone()).collect();
+    let ids: Vec<String> = conflicts.iter_after(None).map(|conflict| conflict.id.clone()).collect();
     assert!(ids.len() == 3 && ids.is_sorted());
-    assert_eq!(conflicts.above(Some(&ids[0])).count(), 2);
+    assert_eq!(conflicts.iter_after(Some(&ids[0])).count(), 2);
     let [first]: &[Arc<Conflict>] = conflicts.of("vms/0") else { panic!("one conflict") };
     assert_eq!(conflicts.get(&first.id), Some(&**first));
     let id = first.id.clone();
     world.set(0, "vms/0", "power_state", "running");
     world.settle();
     assert_eq!(world.replica(0).conflicts().get(&id), None);
-    assert_eq!(world.replica(0).conflicts().above(None).count(), 2);
+    assert_eq!(world.replica(0).conflicts().iter_after(None).count(), 2);
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn values_of_a_type_that_the_schema_does_not_declare_are_listed_beside_the_decla
     world.partition(&[1], &[2]);
     world.put(0, "schemas/k", lww);
     world.set(0, "k/1", "f", 10);
-    world.pass(10);
+    world.advance_time(10);
     world.set(1, "k/1", "f", 11);
     world.set(2, "k/1", "f", 12);
     world.heal();
@@ -283,7 +283,7 @@ fn the_ledger_marks_the_hidden_value_of_a_json_field_as_overruled() {
         world.settle();
         world.partition(&[0], &[1]);
         for (node, role) in values.into_iter().enumerate() {
-            world.pass(10);
+            world.advance_time(10);
             world.set(node, "c/1", "j", json!({ "role": role }));
         }
         world.heal();
@@ -302,7 +302,7 @@ fn a_value_that_moves_during_a_check_is_not_seen_twice() {
     world.run(3_000);
     (1..=4).for_each(|n| world.put(0, &format!("hosts/{n}"), json!({ "ip": n })));
     world.input(0, Input::Tick);
-    assert!(world.replica(0).conflicts().copying.is_some());
+    assert!(world.replica(0).conflicts().pending_rule_check.is_some());
     world.put(0, "hosts/1", json!({ "ip": 5 }));
     world.put(0, "hosts/4", json!({ "ip": 1 }));
     world.run(3_000);

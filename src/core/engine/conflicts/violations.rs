@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::conflict::detect::across::LISTED_MAX;
-use crate::conflict::detect::of_unlisted;
+use crate::conflict::detect::cross_document::LISTED_MAX;
+use crate::conflict::detect::unlisted_violations_conflict;
 use crate::conflict::{Conflict, ConflictDetector};
 use crate::document::address::collection_of;
 use crate::engine::schemas::Schemas;
@@ -22,24 +22,24 @@ pub const LISTED_PER_RULE_MAX: usize = 1_024;
 /// to a single document.
 #[derive(Debug, Default)]
 pub(super) struct Violations {
-    tables: BTreeMap<Box<str>, Table>,
-    /// The collections whose numbers have changed since [`Violations::next_counts`].
+    tables: BTreeMap<Box<str>, CollectionViolations>,
+    /// The collections whose numbers have changed since [`Violations::next_overflow_summaries`].
     changed: BTreeSet<Box<str>>,
 }
 
 /// The broken rules of one collection, by document and by rule.
 #[derive(Debug)]
-struct Table {
+struct CollectionViolations {
     detector: Arc<ConflictDetector>,
     /// The bit `n` is set if the document breaks the rule `n`.
     broken: BTreeMap<Arc<str>, u128>,
-    by_rule: Vec<Breakers>,
+    by_rule: Vec<RuleViolators>,
 }
 
 /// The documents that break one rule of a schema: the names of the first ones, which are listed as conflicts, and the
 /// number of the others.
 #[derive(Clone, Debug, Default)]
-struct Breakers {
+struct RuleViolators {
     listed: BTreeSet<Arc<str>>,
     unlisted: usize,
 }
@@ -47,7 +47,7 @@ struct Breakers {
 /// The other documents that leave or enter the list of conflicts when one document starts or stops breaking a rule.
 /// This happens because each rule has a limited number of places in the list.
 #[derive(Debug, Default)]
-pub(super) struct Moves {
+pub(super) struct ListingChanges {
     /// These documents still break the named rule, but have lost their place.
     pub displaced: Vec<(Arc<str>, String)>,
     /// These documents have got a place, and need a check to fill it.
@@ -57,14 +57,14 @@ pub(super) struct Moves {
 impl Violations {
     /// Notes which rules a document breaks, and removes the conflicts that have no place in the list. `conflicts` must
     /// be in the order of the rules.
-    pub fn note(&mut self, name: &Arc<str>, conflicts: &mut Vec<Arc<Conflict>>, schemas: &Schemas) -> Moves {
+    pub fn record(&mut self, name: &Arc<str>, conflicts: &mut Vec<Arc<Conflict>>, schemas: &Schemas) -> ListingChanges {
         let collection = collection_of(name);
         if !self.tables.contains_key(collection) && conflicts.iter().any(|conflict| conflict.rule.is_some()) {
             let detector = schemas.detector(collection);
-            let by_rule = vec![Breakers::default(); detector.rules().len()];
-            self.tables.insert(collection.into(), Table { detector, broken: BTreeMap::new(), by_rule });
+            let by_rule = vec![RuleViolators::default(); detector.rules().len()];
+            self.tables.insert(collection.into(), CollectionViolations { detector, broken: BTreeMap::new(), by_rule });
         }
-        let Some(table) = self.tables.get_mut(collection) else { return Moves::default() };
+        let Some(table) = self.tables.get_mut(collection) else { return ListingChanges::default() };
         let mut rules = table.detector.rules().iter().enumerate();
         let mut number_of = |rule: &str| rules.find(|(_, ready)| ready.rule.name == rule).map(|(number, _)| number);
         let numbers = Vec::from_iter(conflicts.iter().map(|conflict| number_of(conflict.rule.as_deref()?)));
@@ -76,8 +76,8 @@ impl Violations {
     }
 
     /// Forgets the collections whose rules have changed. All their documents must be checked again.
-    pub fn follow(&mut self, schemas: &Schemas) {
-        let is_outdated = |collection: &str, table: &Table| {
+    pub fn forget_outdated(&mut self, schemas: &Schemas) {
+        let is_outdated = |collection: &str, table: &CollectionViolations| {
             let old = table.detector.rules();
             let new = schemas.detector(collection);
             !old.iter().map(|ready| &ready.rule).eq(new.rules().iter().map(|ready| &ready.rule))
@@ -87,25 +87,25 @@ impl Violations {
     }
 
     /// A collection whose numbers have changed, with one conflict for each rule that has unlisted documents.
-    pub fn next_counts(&mut self) -> Option<(Box<str>, Vec<Arc<Conflict>>)> {
+    pub fn next_overflow_summaries(&mut self) -> Option<(Box<str>, Vec<Arc<Conflict>>)> {
         let collection = self.changed.pop_first()?;
         let rules = self.tables.get(&collection).into_iter().flat_map(|it| it.detector.rules().iter().zip(&it.by_rule));
         let counts = rules.filter(|(_, breakers)| breakers.unlisted > 0).filter_map(|(ready, breakers)| {
-            Some(Arc::new(of_unlisted(&ready.rule, breakers.listed.first()?, breakers.unlisted)))
+            Some(Arc::new(unlisted_violations_conflict(&ready.rule, breakers.listed.first()?, breakers.unlisted)))
         });
         let counts = counts.collect();
         Some((collection, counts))
     }
 }
 
-impl Table {
+impl CollectionViolations {
     /// Returns `None` if the document has broken the same rules before.
-    fn set(&mut self, name: &Arc<str>, bits: u128) -> Option<Moves> {
+    fn set(&mut self, name: &Arc<str>, bits: u128) -> Option<ListingChanges> {
         let before = if bits == 0 { self.broken.remove(name) } else { self.broken.insert(name.clone(), bits) };
         let changed = Some(before.unwrap_or(0) ^ bits).filter(|changed| *changed != 0)?;
         let places = (LISTED_MAX / self.by_rule.len()).min(LISTED_PER_RULE_MAX);
-        let mut moves = Moves::default();
-        for (number, Breakers { listed, unlisted }) in self.by_rule.iter_mut().enumerate() {
+        let mut moves = ListingChanges::default();
+        for (number, RuleViolators { listed, unlisted }) in self.by_rule.iter_mut().enumerate() {
             let has_bit = |bits: u128| (bits >> number) & 1 == 1;
             if !has_bit(changed) {
                 continue;

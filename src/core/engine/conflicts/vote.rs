@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use serde_json::{Value as Json, json};
 
 use super::escalation::COLLECTION;
-use super::{Conflicts, Documents};
+use super::{Conflicts, DocumentReader};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::detect::Status;
-use crate::conflict::variables::Spent;
+use crate::conflict::variables::StepBudget;
 use crate::crdt::Value;
 use crate::document::address::collection_of;
 use crate::document::plan::{Edit, Write};
@@ -35,13 +35,13 @@ pub const VOTES_MAX: usize = 128;
 /// The maximum number of requests that wait for their conflict. The leader repeats the others.
 const EARLY_MAX: usize = 2 * VOTES_MAX;
 /// The timeout of a vote, in µs. A vote that has not ended its conflict by then is repeated.
-const PATIENCE_US: u64 = 2_000_000;
+const TIMEOUT_US: u64 = 2_000_000;
 
 /// The votes on conflicts at this node: the votes that it runs as the leader, and the requests of other leaders to
 /// nominate a value for a conflict that has not arrived here yet.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Votes {
-    running: BTreeMap<String, Vote>,
+pub(in crate::engine) struct ConflictVotes {
+    running: BTreeMap<String, ConflictVote>,
     /// Outcomes to write over the siblings.
     decided: BTreeMap<String, Vec<u8>>,
     /// The conflict of the latest vote. The next vote follows it, so votes that keep failing cannot starve the others.
@@ -52,14 +52,14 @@ pub(in crate::engine) struct Votes {
 
 /// A running vote on one conflict, with the value that each voter has nominated so far.
 #[derive(Debug)]
-struct Vote {
+struct ConflictVote {
     begun_us: u64,
     nominations: BTreeMap<Voter, Option<Vec<u8>>>,
     /// The request that proposes the most frequent nomination.
-    asked: Option<QuorumRequestId>,
+    proposal: Option<QuorumRequestId>,
 }
 
-impl Votes {
+impl ConflictVotes {
     /// The time of the next step of a vote, in µs.
     pub fn due_us(&self, conflicts: &Conflicts, membership: MembershipView<'_>) -> u64 {
         let has_arrived = |id: &String| conflicts.get(id).is_some();
@@ -67,7 +67,7 @@ impl Votes {
         {
             return 0;
         }
-        self.running.values().map(|vote| vote.begun_us + PATIENCE_US).min().unwrap_or(u64::MAX)
+        self.running.values().map(|vote| vote.begun_us + TIMEOUT_US).min().unwrap_or(u64::MAX)
     }
 
     /// Runs on every tick. Returns the requests for a nomination whose conflicts have arrived, with their leaders.
@@ -75,8 +75,8 @@ impl Votes {
         let is_open = |conflict: &str| conflicts.get(conflict).is_some();
         // Keep a vote with a pending request, so that its answer is recognized.
         self.running
-            .retain(|id, vote| now.mono_us < vote.begun_us + PATIENCE_US && (vote.asked.is_some() || is_open(id)));
-        self.early.retain(|_, (_, asked_us)| now.mono_us < *asked_us + PATIENCE_US);
+            .retain(|id, vote| now.mono_us < vote.begun_us + TIMEOUT_US && (vote.proposal.is_some() || is_open(id)));
+        self.early.retain(|_, (_, asked_us)| now.mono_us < *asked_us + TIMEOUT_US);
         self.early.extract_if(.., |id, _| is_open(id)).map(|(id, (leader, _))| (id, leader)).collect()
     }
 
@@ -87,15 +87,17 @@ impl Votes {
         }
         let after = |id| conflicts.with_status(Status::NoQuorum, id);
         let next = after(self.latest.as_deref()).chain(after(None)).find(|it| !self.running.contains_key(&it.id));
-        next.filter(|_| membership.has_quorum() && membership.leads())
+        next.filter(|_| membership.has_quorum() && membership.is_leader())
     }
 
     /// Starts a vote, if one is due. Returns its conflict. Ask every voter for a nomination.
     pub fn begin_next(&mut self, conflicts: &Conflicts, membership: MembershipView<'_>, now: Now) -> Option<String> {
         let conflict = self.next(conflicts, membership)?.id.clone();
         self.latest = Some(conflict.clone());
-        self.running
-            .insert(conflict.clone(), Vote { begun_us: now.mono_us, nominations: BTreeMap::new(), asked: None });
+        self.running.insert(
+            conflict.clone(),
+            ConflictVote { begun_us: now.mono_us, nominations: BTreeMap::new(), proposal: None },
+        );
         Some(conflict)
     }
 
@@ -115,13 +117,13 @@ impl Votes {
         voters: &Voters,
         id: QuorumRequestId,
     ) -> Option<FieldsChange> {
-        let vote = self.running.get_mut(conflict).filter(|vote| vote.asked.is_none() && voters.has(&voter))?;
+        let vote = self.running.get_mut(conflict).filter(|vote| vote.proposal.is_none() && voters.contains(&voter))?;
         vote.nominations.insert(voter, value);
         if !voters.is_quorum(|voter| vote.nominations.get(voter).is_some_and(Option::is_some)) {
             return None;
         }
         let value = most_nominated(vote.nominations.values().flatten())?;
-        vote.asked = Some(id);
+        vote.proposal = Some(id);
         Some(FieldsChange {
             tests: vec![(OUTCOME.to_owned(), None)],
             set: vec![(OUTCOME.to_owned(), Some(value))],
@@ -131,11 +133,11 @@ impl Votes {
 
     /// Handles the result of a request. Returns true if the request belongs to a vote.
     pub fn on_answer(&mut self, id: QuorumRequestId, outcome: &QuorumResult) -> bool {
-        let Some((conflict, _)) = self.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
+        let Some((conflict, _)) = self.running.iter().find(|(_, vote)| vote.proposal == Some(id)) else { return false };
         let conflict = conflict.clone();
         if let Ok(QuorumReply::Fields(verdict)) = outcome
             && matches!(verdict.outcome, FieldsOutcome::Done | FieldsOutcome::Differs(_))
-            && let Some(value) = verdict.guard.fields.get(OUTCOME)
+            && let Some(value) = verdict.register.fields.get(OUTCOME)
         {
             self.decided.insert(conflict, value.to_vec());
         }
@@ -163,14 +165,14 @@ impl Votes {
 }
 
 /// This node's nomination, from its own policies. `None` if it does not see the conflict or has no policy for it.
-pub(in crate::engine) fn nominee(conflict: &str, documents: Documents<'_>) -> Option<Vec<u8>> {
+pub(in crate::engine) fn nominee(conflict: &str, documents: DocumentReader<'_>) -> Option<Vec<u8>> {
     let conflict = documents.conflicts.get(conflict)?;
     let name = conflict.document.as_str();
     let field = conflict.field.as_deref()?;
     let view = documents.merged(name, documents.state.document(name)?)?;
-    let spent = Spent::default();
+    let spent = StepBudget::default();
     let in_force = documents.in_force(documents.schemas.policies(), &spent);
-    let nominee = documents.schemas.detector(collection_of(name)).nominate(name, field, &view, in_force)?;
+    let nominee = documents.schemas.detector(collection_of(name)).vote_proposal(name, field, &view, in_force)?;
     Some(Value::encode_json(&nominee)).filter(|value| value.len() <= NOMINATION_MAX)
 }
 

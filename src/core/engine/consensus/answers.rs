@@ -5,18 +5,18 @@
 use std::sync::Arc;
 
 use super::state::Action;
-use super::sweep::Sweep;
-use super::{Consensus, Context};
+use super::sweep::RegisterSweep;
+use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
 use crate::engine::paxos::acceptor::RegisterRecord;
-use crate::engine::paxos::request::{GUARD, VOTERS};
-use crate::engine::paxos::{Answer, BallotMessage, Due, Guard, Question};
+use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, VOTERS};
+use crate::engine::paxos::{Answer, ConsensusMessage, DeferredAnswer, DocumentRegister, Question};
 
 /// The delay before the first voter checks that an accepted value was published, in µs. The second voter waits twice as
 /// long, and so on.
-const LOOK_US: u64 = 2_000_000;
+const PUBLISH_CHECK_US: u64 = 2_000_000;
 /// The maximum number of documents that wait for this check. Further documents are not checked. If they lack decided
 /// fields, the next quorum read publishes these fields.
 const PUBLISH_CHECKS_MAX: usize = 4_096;
@@ -32,7 +32,7 @@ impl Consensus {
         register: String,
         version: u64,
         question: &Question,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) {
         let Some(voters) = &self.voters else { return };
         // If a proposer knows a newer version of the voters, it sends that version before its question.
@@ -50,30 +50,31 @@ impl Consensus {
             return;
         }
         // An older node does not know that the gate bars it, so it could propose itself as a voter.
-        if register == VOTERS && peer != self.id.node && cx.members.is_barred(&peer) {
+        if register == VOTERS && peer != self.id.node && cx.members.is_barred_by_gate(&peer) {
             return;
         }
         if version < voters.version {
             let voters = voters.clone();
-            self.say(peer, BallotMessage::Voters(voters), cx);
+            self.send(peer, ConsensusMessage::Voters(voters), cx);
         }
         self.sweep.round = self.sweep.round.max(question.ballot().round);
         let before = self.acceptor.get(&register).cloned();
         // A change of the voters or an eviction may be the only way to make room.
-        let is_limited = register.strip_prefix(GUARD).is_some_and(|name| !name.starts_with("members/"));
+        let is_limited =
+            register.strip_prefix(DOCUMENT_REGISTER_PREFIX).is_some_and(|name| !name.starts_with("members/"));
         if before.is_none() && is_limited && self.acceptor.len() >= most {
-            return self.say(peer, BallotMessage::Full { register }, cx);
+            return self.send(peer, ConsensusMessage::Full { register }, cx);
         }
         let answer = self.acceptor.answer(version, &register, question);
         let is_kept = matches!(answer, Answer::Promised { .. } | Answer::Accepted);
         if is_kept && self.acceptor.get(&register) != before.as_ref() {
-            self.keep_register(&register, before.as_ref());
+            self.store_register(&register, before.as_ref());
             self.sweep.used += usize::from(before.as_ref().is_none_or(|before| before.promised.round <= floor));
             if let Question::Accept { value, .. } = question {
-                self.watch_accepted(&register, value, cx.now);
+                self.track_accepted(&register, value, cx.now);
             }
         }
-        let message = BallotMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
+        let message = ConsensusMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
         if is_kept {
             let wait_us =
                 renewed_lease_ms(before.as_ref(), question).map(|ms| ms.saturating_mul(1_000) / RENEWAL_WAIT_PART);
@@ -81,17 +82,17 @@ impl Consensus {
             self.actions.push(at_us.map_or(Action::Persist, |at_us| Action::PersistBy { at_us }));
         }
         match is_kept && !cx.planted(Mutant::PromiseNotSynced) {
-            true => self.answer_later(peer, message),
-            false => self.say(peer, message, cx),
+            true => self.answer_when_durable(peer, message),
+            false => self.send(peer, message, cx),
         }
     }
 
     /// Sends the answers whose rows are on the disk now.
-    pub(in crate::engine) fn handle_persisted(&mut self, answers: Vec<Due>, cx: &Context<'_>) {
+    pub(in crate::engine) fn handle_persisted(&mut self, answers: Vec<DeferredAnswer>, cx: &ConsensusContext<'_>) {
         for (to, message) in answers {
             // After a resignation, the answers of the old store do not count.
             if message.store().is_none_or(|store| store == self.store()) {
-                self.say(to, message, cx);
+                self.send(to, message, cx);
             }
         }
     }
@@ -99,15 +100,15 @@ impl Consensus {
     /// Watches a value that this voter accepted. Its decided fields must appear in the document, and its holder must
     /// renew the lock. It is possible that the value is never decided. So a takeover names the watched holder, and
     /// succeeds only if that holder has the lock.
-    fn watch_accepted(&mut self, register: &str, value: &[u8], now: Now) {
-        let Some(name) = register.strip_prefix(GUARD) else { return };
+    fn track_accepted(&mut self, register: &str, value: &[u8], now: Now) {
+        let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return };
         self.held.remove(name);
-        let Ok(guard) = Guard::decode(Some(value)) else { return };
-        self.watch.saw(name, &guard.lock, now.mono_us);
-        self.note_guard(name, &guard, now);
+        let Ok(guard) = DocumentRegister::decode(Some(value)) else { return };
+        self.lease_timers.on_accepted(name, &guard.lock, now.mono_us);
+        self.track_register(name, &guard, now);
     }
 
-    fn note_guard(&mut self, name: &str, guard: &Guard, now: Now) {
+    fn track_register(&mut self, name: &str, guard: &DocumentRegister, now: Now) {
         if guard.lock.held.is_some() {
             self.held.insert(name.into());
         }
@@ -116,43 +117,43 @@ impl Consensus {
 
     /// Checks later that the decided fields of this register are in their document.
     pub(super) fn schedule_fields_check(&mut self, register: &str, now: Now) {
-        let Some(name) = register.strip_prefix(GUARD) else { return };
-        if let Some(guard) = self.acceptor.guard(name) {
+        let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return };
+        if let Some(guard) = self.acceptor.document_register(name) {
             self.schedule_publish_check(name, &guard, now);
         }
     }
 
-    fn schedule_publish_check(&mut self, name: &str, guard: &Guard, now: Now) {
+    fn schedule_publish_check(&mut self, name: &str, guard: &DocumentRegister, now: Now) {
         if !guard.fields.is_empty() && self.publish_checks.len() < PUBLISH_CHECKS_MAX {
-            let due_us = self.next_look_us(now);
+            let due_us = self.next_publish_check_us(now);
             self.publish_checks.entry(name.to_owned()).or_insert(due_us);
         }
     }
 
     /// Records all locks that were accepted before this start. Their age is unknown. Call this after a start.
-    pub(in crate::engine) fn watch_all_accepted(&mut self, now: Now) {
-        self.sweep = Sweep::started(now.mono_us);
-        for (name, guard) in self.acceptor.guards().collect::<Vec<(Arc<str>, Guard)>>() {
-            self.watch.found(&name, &guard.lock, now.mono_us);
-            self.note_guard(&name, &guard, now);
+    pub(in crate::engine) fn track_all_accepted(&mut self, now: Now) {
+        self.sweep = RegisterSweep::started(now.mono_us);
+        for (name, guard) in self.acceptor.document_registers().collect::<Vec<(Arc<str>, DocumentRegister)>>() {
+            self.lease_timers.on_read(&name, &guard.lock, now.mono_us);
+            self.track_register(&name, &guard, now);
         }
     }
 
     /// The time of this voter's next check, in µs. The voters check one after the other, so the first one usually does
     /// all the work.
-    pub(super) fn next_look_us(&self, now: Now) -> u64 {
-        now.mono_us + LOOK_US * (1 + self.place(&self.id.node).unwrap_or_default() as u64)
+    pub(super) fn next_publish_check_us(&self, now: Now) -> u64 {
+        now.mono_us + PUBLISH_CHECK_US * (1 + self.position(&self.id.node).unwrap_or_default() as u64)
     }
 }
 
 /// The length of the lease, if the question only renews it.
 fn renewed_lease_ms(before: Option<&RegisterRecord>, question: &Question) -> Option<u64> {
     let Question::Accept { value, .. } = question else { return None };
-    let mut renewed = before?.guard()?;
+    let mut renewed = before?.document_register()?;
     let held = renewed.lock.held.as_mut()?;
     held.renewal = held.renewal.checked_add(1)?;
     let lease_ms = held.lease_ms;
-    let proposed = Guard::decode(Some(value)).ok()?;
+    let proposed = DocumentRegister::decode(Some(value)).ok()?;
     renewed.lock.handover.writes.clone_from(&proposed.lock.handover.writes);
     (renewed == proposed).then_some(lease_ms)
 }

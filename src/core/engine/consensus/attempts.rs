@@ -8,15 +8,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::freed::has_document;
 use super::state::Action;
-use super::{Consensus, Context};
+use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
 use crate::engine::paxos::lock::{LockChange, LockVerdict};
-use crate::engine::paxos::request::{GUARD, PreparedRequest};
+use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, PreparedRequest};
 use crate::engine::paxos::{
-    Answer, Ballot, BallotMessage, FieldsOutcome, Guard, Lock, Promise, Proposal, Question, QuorumError, QuorumReply,
-    QuorumRequest, QuorumRequestId, QuorumResult, Step, Voter, Voters,
+    Answer, Ballot, ConsensusMessage, DocumentRegister, FieldsOutcome, Lock, Promise, Proposal, ProposerStep, Question,
+    QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
 };
 
 /// The maximum number of registers with a running request.
@@ -29,9 +29,9 @@ const PROMISES_MAX: usize = 1_024;
 /// the sync time of a slow disk.
 const ATTEMPT_US: u64 = 1_000_000;
 /// The timeout of a request, including all its attempts, in µs.
-const ASK_US: u64 = 5_000_000;
+const REQUEST_TIMEOUT_US: u64 = 5_000_000;
 /// The maximum number of open questions to send to a voter that reconnects. Later attempts send the rest.
-const ASKED_AGAIN_MAX: usize = 64;
+const RESENT_MAX: usize = 64;
 /// The base delay before a proposer retries a failed attempt, in µs. The delay doubles with each failure, up to 32
 /// times this value.
 const BACKOFF_US: u64 = 10_000;
@@ -45,7 +45,7 @@ const PAUSE_US: u64 = 500_000;
 
 /// One of this node's requests to the voters, which waits for its register or is running.
 #[derive(Debug)]
-pub(super) struct Queued {
+pub(super) struct QueuedRequest {
     pub id: QuorumRequestId,
     pub request: QuorumRequest,
     pub begun_us: u64,
@@ -61,8 +61,8 @@ pub(super) struct Queued {
 /// The request that this node is now proposing for one register, with its current attempt and the requests that queue
 /// behind it.
 #[derive(Debug)]
-pub(super) struct Running {
-    pub at: Queued,
+pub(super) struct RunningRequest {
+    pub current: QueuedRequest,
     /// `None` between two attempts.
     pub proposal: Option<Proposal<PreparedRequest>>,
     /// The end of this attempt, or the start of the next one.
@@ -72,59 +72,66 @@ pub(super) struct Running {
     /// True once an attempt to release a lock has found its token valid.
     releasing: bool,
     pub attempts: u32,
-    pub queue: VecDeque<Queued>,
+    pub queue: VecDeque<QueuedRequest>,
 }
 
-impl Running {
+impl RunningRequest {
     /// Records a question of `proposal` before it is sent to the voters.
-    pub fn note_asked(&mut self, question: &Question) {
+    pub fn record_question(&mut self, question: &Question) {
         if let Question::Accept { value, .. } = question {
             self.accepting = true;
-            self.at.request.note_proposed(value);
+            self.current.request.record_proposed(value);
             let verdict = self.proposal.as_ref().and_then(Proposal::verdict);
-            self.releasing |= matches!(self.at.request.lock_change(), Some(LockChange::Release { .. }))
-                && matches!(verdict, Some(QuorumReply::Lock(LockVerdict::Is(_))));
+            self.releasing |= matches!(self.current.request.lock_change(), Some(LockChange::Release { .. }))
+                && matches!(verdict, Some(QuorumReply::Lock(LockVerdict::Current(_))));
         }
     }
 }
 
 impl Consensus {
     /// Asks a quorum to change a lock, or the decided fields of the document with that name.
-    pub(in crate::engine) fn ask_about(
+    pub(in crate::engine) fn propose(
         &mut self,
         name: &str,
         mut request: QuorumRequest,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) -> QuorumRequestId {
         match &mut request {
-            QuorumRequest::Lock(change) | QuorumRequest::Handover(change, _) => self.note_expired(name, change, cx),
+            QuorumRequest::Lock(change) | QuorumRequest::Handover(change, _) => {
+                self.allow_takeover_if_expired(name, change, cx)
+            }
             QuorumRequest::Fields(change) => {
                 change.fenced = !cx.planted(Mutant::TokenNotChecked);
-                change.take.iter_mut().for_each(|take| self.note_expired(name, take, cx));
+                change.take.iter_mut().for_each(|take| self.allow_takeover_if_expired(name, take, cx));
             }
-            QuorumRequest::Voters(_) | QuorumRequest::Again => {}
+            QuorumRequest::Voters(_) | QuorumRequest::Reaccept => {}
         }
-        self.ask(&format!("{GUARD}{name}"), request, cx)
+        self.propose_to_register(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"), request, cx)
     }
 
     /// Allows an `Acquire` to take over the lock if this node saw no renewal for a full lease.
-    fn note_expired(&self, name: &str, change: &mut LockChange, cx: &Context<'_>) {
+    fn allow_takeover_if_expired(&self, name: &str, change: &mut LockChange, cx: &ConsensusContext<'_>) {
         if let LockChange::Acquire { expired, .. } = change {
             let at_once = cx.planted(Mutant::LeaseNotAwaited);
-            *expired = self.watch.expired(name, if at_once { u64::MAX } else { cx.now.mono_us });
+            *expired = self.lease_timers.expired(name, if at_once { u64::MAX } else { cx.now.mono_us });
         }
     }
 
     /// Asks to change a register. [`Action::Answered`] brings the result.
-    pub(super) fn ask(&mut self, register: &str, request: QuorumRequest, cx: &Context<'_>) -> QuorumRequestId {
-        let id = self.next_ask();
-        self.asked = id.0;
+    pub(super) fn propose_to_register(
+        &mut self,
+        register: &str,
+        request: QuorumRequest,
+        cx: &ConsensusContext<'_>,
+    ) -> QuorumRequestId {
+        let id = self.next_request_id();
+        self.last_request_id = id.0;
         let needs_document = matches!(request, QuorumRequest::Fields(_)) && has_document(register, cx);
         let begun_us = cx.now.mono_us;
-        let queued = Queued { id, request, begun_us, needs_document, met_full_voter: false, gave_way: (0, 0) };
+        let queued = QueuedRequest { id, request, begun_us, needs_document, met_full_voter: false, gave_way: (0, 0) };
         let register: Arc<str> = register.into();
         if let Some(running) = self.running.get_mut(&register) {
-            if matches!(queued.request, QuorumRequest::Again) {
+            if matches!(queued.request, QuorumRequest::Reaccept) {
                 // All other requests wait until the new voters have accepted the register.
                 running.queue.push_front(queued);
             } else if running.queue.len() < QUEUED_MAX {
@@ -142,26 +149,40 @@ impl Consensus {
 
     /// The id of the next request. The result of a request can arrive before `ask` returns, so some callers need the id
     /// in advance.
-    pub(in crate::engine) fn next_ask(&self) -> QuorumRequestId {
-        QuorumRequestId(self.asked + 1)
+    pub(in crate::engine) fn next_request_id(&self) -> QuorumRequestId {
+        QuorumRequestId(self.last_request_id + 1)
     }
 
-    fn run(&mut self, register: &Arc<str>, at: Queued, queue: VecDeque<Queued>, cx: &Context<'_>) {
+    fn run(
+        &mut self,
+        register: &Arc<str>,
+        at: QueuedRequest,
+        queue: VecDeque<QueuedRequest>,
+        cx: &ConsensusContext<'_>,
+    ) {
         let due_us = cx.now.mono_us;
-        let running = Running { at, proposal: None, due_us, accepting: false, releasing: false, attempts: 0, queue };
+        let running = RunningRequest {
+            current: at,
+            proposal: None,
+            due_us,
+            accepting: false,
+            releasing: false,
+            attempts: 0,
+            queue,
+        };
         self.running.insert(register.clone(), running);
         self.attempt(register, cx);
     }
 
-    fn attempt(&mut self, register: &Arc<str>, cx: &Context<'_>) {
+    fn attempt(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
         if let Err(error) = self.electorate().check_quorum(cx.peers) {
-            return self.end_without(register, error, cx);
+            return self.end_undecided(register, error, cx);
         }
         let Some(voters) = &self.voters else { return };
         let counted = self.counted(voters, cx);
         let floor = voters.floor();
-        let needs_document = self.running.get(register).is_some_and(|running| running.at.needs_document);
-        let published = self.published(register, needs_document, cx);
+        let needs_document = self.running.get(register).is_some_and(|running| running.current.needs_document);
+        let published = self.published_fields(register, needs_document, cx);
         // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
         self.round = self.round.max(floor);
         // Do not use the promise if another proposer has a later ballot. The attempt would fail, and this node could
@@ -174,14 +195,15 @@ impl Consensus {
         // While this node waits to retry, a busy proposer advances by several rounds. So each attempt skips more rounds
         // than the previous attempt. Without this, frequent reads at one node would block the requests of all other
         // nodes.
-        let round = match running.at.request.lock_change() {
+        let round = match running.current.request.lock_change() {
             Some(LockChange::Renew { .. }) if running.attempts > 2 => {
                 (self.round + URGENT_ROUNDS / 2).next_multiple_of(URGENT_ROUNDS)
             }
             _ => self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)),
         };
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
-        let request = PreparedRequest { request: running.at.request.clone(), proposer: self.id.node, floor, published };
+        let request =
+            PreparedRequest { request: running.current.request.clone(), proposer: self.id.node, floor, published };
         let begun = match promise {
             Some(promise) => Proposal::resume(&counted, promise, request),
             None => Err(request),
@@ -191,39 +213,41 @@ impl Consensus {
             Proposal::new(counted, Ballot { round, by: self.id }, request)
         });
         running.proposal = Some(proposal);
-        running.note_asked(&question);
-        self.put(register, &question, cx);
+        running.record_question(&question);
+        self.send_question(register, &question, cx);
     }
 
     /// The voters that must agree. The planted bug `MinorityDecides` counts only this node.
-    fn counted(&self, voters: &Voters, cx: &Context<'_>) -> Voters {
-        match cx.planted(Mutant::MinorityDecides) && voters.has(&self.own()) {
-            true => Voters { set: vec![self.own()], next: None, ..voters.clone() },
+    fn counted(&self, voters: &Voters, cx: &ConsensusContext<'_>) -> Voters {
+        match cx.planted(Mutant::MinorityDecides) && voters.contains(&self.own_voter()) {
+            true => Voters { set: vec![self.own_voter()], next: None, ..voters.clone() },
             false => voters.clone(),
         }
     }
 
     /// Sends a question to every voter.
-    fn put(&mut self, register: &Arc<str>, question: &Question, cx: &Context<'_>) {
+    fn send_question(&mut self, register: &Arc<str>, question: &Question, cx: &ConsensusContext<'_>) {
         let Some(voters) = &self.voters else { return };
         let version = voters.version;
         for node in voters.nodes() {
             let register = register.to_string();
             let question = question.clone();
-            self.say(node, BallotMessage::Question { register, version, question }, cx);
+            self.send(node, ConsensusMessage::Question { register, version, question }, cx);
         }
     }
 
     /// Sends the open questions to a voter that reconnects.
-    pub(in crate::engine) fn handle_peer_up(&mut self, peer: NodeId, cx: &Context<'_>) {
-        let Some(voters) = self.voters.as_ref().filter(|voters| voters.at(&peer).next().is_some()) else { return };
+    pub(in crate::engine) fn handle_peer_up(&mut self, peer: NodeId, cx: &ConsensusContext<'_>) {
+        let Some(voters) = self.voters.as_ref().filter(|voters| voters.with_node(&peer).next().is_some()) else {
+            return;
+        };
         let version = voters.version;
         let open = self.running.iter().filter_map(|(register, running)| {
             let proposal = running.proposal.as_ref().filter(|proposal| proposal.voters().version == version)?;
-            Some(BallotMessage::Question { register: register.to_string(), version, question: proposal.question()? })
+            Some(ConsensusMessage::Question { register: register.to_string(), version, question: proposal.question()? })
         });
-        let open: Vec<BallotMessage> = open.take(ASKED_AGAIN_MAX).collect();
-        open.into_iter().for_each(|question| self.say(peer, question, cx));
+        let open: Vec<ConsensusMessage> = open.take(RESENT_MAX).collect();
+        open.into_iter().for_each(|question| self.send(peer, question, cx));
     }
 
     pub(super) fn on_answer(
@@ -232,7 +256,7 @@ impl Consensus {
         register: &Arc<str>,
         ballot: Ballot,
         answer: Answer,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) {
         if let Answer::Refused { promised } = &answer {
             self.round = self.round.max(promised.round);
@@ -241,45 +265,45 @@ impl Consensus {
         // A voter that has accepted the renewal has promised the next round, which is not urgent.
         if let Answer::Refused { promised: Ballot { round, by } } = answer
             && round.is_multiple_of(URGENT_ROUNDS)
-            && round > running.at.gave_way.0
+            && round > running.current.gave_way.0
             && by != self.id
         {
-            running.at.gave_way = (round, cx.now.mono_us + PAUSE_US);
+            running.current.gave_way = (round, cx.now.mono_us + PAUSE_US);
         }
         let Some(proposal) = running.proposal.as_mut().filter(|proposal| proposal.ballot() == ballot) else { return };
         let mut step = proposal.on_answer(voter, answer.clone());
-        if cx.planted(Mutant::VoteCountedTwice) && step == Step::Wait {
+        if cx.planted(Mutant::VoteCountedTwice) && step == ProposerStep::Wait {
             // Planted bug: count the answer again for another voter.
             let others = proposal.voters().all();
             let other = others.into_iter().find(|other| other.node != voter.node);
-            step = other.map_or(Step::Wait, |other| proposal.on_answer(other, answer));
+            step = other.map_or(ProposerStep::Wait, |other| proposal.on_answer(other, answer));
         }
         let is_current = self.voters.as_ref().is_some_and(|voters| voters.version == proposal.voters().version);
         match step {
-            Step::Wait => self.give_up_hopeless(register, cx),
+            ProposerStep::Wait => self.give_up_hopeless(register, cx),
             // The version of the voters has changed since this ballot was promised. In the meantime, the voters may
             // have freed the register and forgotten newer values.
-            Step::Ask(_) if !is_current => self.try_later(register, cx),
-            Step::Ask(question) => {
-                running.note_asked(&question);
-                self.put(register, &question, cx);
+            ProposerStep::Ask(_) if !is_current => self.try_later(register, cx),
+            ProposerStep::Ask(question) => {
+                running.record_question(&question);
+                self.send_question(register, &question, cx);
             }
-            Step::Decided { verdict: QuorumReply::Behind, .. }
-                if running.at.needs_document && !has_document(register, cx) =>
+            ProposerStep::Decided { verdict: QuorumReply::Behind, .. }
+                if running.current.needs_document && !has_document(register, cx) =>
             {
-                self.end_without(register, QuorumError::Behind, cx);
+                self.end_undecided(register, QuorumError::Behind, cx);
             }
             // This node must catch up first.
-            Step::Decided { verdict: QuorumReply::Behind, .. } => self.try_later(register, cx),
-            Step::Decided { verdict, promise } => {
+            ProposerStep::Decided { verdict: QuorumReply::Behind, .. } => self.try_later(register, cx),
+            ProposerStep::Decided { verdict, promise } => {
                 self.statistics.decided += 1;
-                self.took.record(cx.now.mono_us.saturating_sub(running.at.begun_us));
-                self.transfer.note_decided(register, promise.version);
+                self.latency.record(cx.now.mono_us.saturating_sub(running.current.begun_us));
+                self.transfer.record_decided(register, promise.version);
                 self.keep_promise(register, promise);
                 self.end(register, Ok(verdict), cx);
             }
             // After `Outdated`, this node has the new voters or will receive them soon.
-            Step::Lost { .. } | Step::Outdated { .. } => self.try_later(register, cx),
+            ProposerStep::Lost { .. } | ProposerStep::Outdated { .. } => self.try_later(register, cx),
         }
     }
 
@@ -287,14 +311,14 @@ impl Consensus {
     /// and this one may free registers soon.
     pub(super) fn on_full(&mut self, register: &str) {
         if let Some(running) = self.running.get_mut(register) {
-            running.at.met_full_voter = true;
+            running.current.met_full_voter = true;
         }
     }
 
     /// The lock after this node's last request about it, if the node still remembers that.
-    pub fn last_seen(&self, name: &str) -> Option<Lock> {
-        let promise = self.promises.get(format!("{GUARD}{name}").as_str())?;
-        Some(Guard::decode(promise.value.as_deref()).ok()?.lock)
+    pub fn last_seen_lock(&self, name: &str) -> Option<Lock> {
+        let promise = self.promises.get(format!("{DOCUMENT_REGISTER_PREFIX}{name}").as_str())?;
+        Some(DocumentRegister::decode(promise.value.as_deref()).ok()?.lock)
     }
 
     fn keep_promise(&mut self, register: &Arc<str>, promise: Promise) {
@@ -307,35 +331,36 @@ impl Consensus {
     }
 
     /// Ends an attempt early if too few voters can still agree, because the others refused or are unreachable.
-    fn give_up_hopeless(&mut self, register: &Arc<str>, cx: &Context<'_>) {
+    fn give_up_hopeless(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
         let proposal = self.running.get(register).and_then(|running| running.proposal.as_ref());
         if proposal.is_some_and(|proposal| proposal.is_hopeless(|voter| self.electorate().reaches(cx.peers, voter))) {
             self.try_later(register, cx);
         }
     }
 
-    fn try_later(&mut self, register: &Arc<str>, cx: &Context<'_>) {
+    fn try_later(&mut self, register: &Arc<str>, cx: &ConsensusContext<'_>) {
         let draw = xxh3_64(&[self.id.to_bytes().as_slice(), &self.round.to_le_bytes()].concat());
         let Some(running) = self.running.get_mut(register) else { return };
         self.statistics.lost += 1;
         running.proposal = None;
-        let has_lost_for_long = running.attempts > 5 && cx.now.mono_us >= running.at.begun_us + ASK_US / 2;
-        let most_us = match running.at.request {
+        let has_lost_for_long =
+            running.attempts > 5 && cx.now.mono_us >= running.current.begun_us + REQUEST_TIMEOUT_US / 2;
+        let most_us = match running.current.request {
             // Several voters may transfer the same register. On slow links, their short delays let no attempt finish.
-            QuorumRequest::Again if has_lost_for_long => 2 * ATTEMPT_US,
-            QuorumRequest::Again => 2 * BACKOFF_US,
+            QuorumRequest::Reaccept if has_lost_for_long => 2 * ATTEMPT_US,
+            QuorumRequest::Reaccept => 2 * BACKOFF_US,
             _ => BACKOFF_US << running.attempts.min(5),
         };
-        running.due_us = cx.now.mono_us.max(running.at.gave_way.1) + most_us / 2 + draw % (most_us / 2);
+        running.due_us = cx.now.mono_us.max(running.current.gave_way.1) + most_us / 2 + draw % (most_us / 2);
     }
 
     /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.
-    fn end_without(&mut self, register: &Arc<str>, error: QuorumError, cx: &Context<'_>) {
+    fn end_undecided(&mut self, register: &Arc<str>, error: QuorumError, cx: &ConsensusContext<'_>) {
         let accepting = self.running.get(register).is_some_and(|running| running.accepting);
         self.end(register, Err(if accepting { QuorumError::Unknown } else { error }), cx);
     }
 
-    fn end(&mut self, register: &Arc<str>, outcome: QuorumResult, cx: &Context<'_>) {
+    fn end(&mut self, register: &Arc<str>, outcome: QuorumResult, cx: &ConsensusContext<'_>) {
         let Some(mut running) = self.running.remove(register) else { return };
         let next = running.queue.pop_front();
         let outcome = match outcome {
@@ -344,22 +369,28 @@ impl Consensus {
             Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Unknown => Err(QuorumError::Unknown),
             // Another proposer has finished an earlier attempt of this release, and the lock has its next holder.
             Ok(QuorumReply::Lock(LockVerdict::NotHolder(lock))) if running.releasing => {
-                Ok(QuorumReply::Lock(LockVerdict::Is(lock)))
+                Ok(QuorumReply::Lock(LockVerdict::Current(lock)))
             }
             outcome => outcome,
         };
         match &outcome {
-            Ok(QuorumReply::Lock(verdict)) => self.note_lock(register, verdict.lock(), cx),
-            Ok(QuorumReply::Fields(verdict)) => self.note_lock(register, &verdict.guard.lock, cx),
+            Ok(QuorumReply::Lock(verdict)) => self.on_lock_decided(register, verdict.lock(), cx),
+            Ok(QuorumReply::Fields(verdict)) => self.on_lock_decided(register, &verdict.register.lock, cx),
             _ => {}
         }
-        self.answer_request(register, running.at.id, outcome, cx);
+        self.answer_request(register, running.current.id, outcome, cx);
         if let Some(next) = next {
             self.run(register, next, running.queue, cx);
         }
     }
 
-    fn answer_request(&mut self, register: &Arc<str>, id: QuorumRequestId, outcome: QuorumResult, cx: &Context<'_>) {
+    fn answer_request(
+        &mut self,
+        register: &Arc<str>,
+        id: QuorumRequestId,
+        outcome: QuorumResult,
+        cx: &ConsensusContext<'_>,
+    ) {
         match &outcome {
             Ok(_) => {}
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
@@ -368,31 +399,31 @@ impl Consensus {
             Err(QuorumError::Unknown | QuorumError::Broken) => self.statistics.unknown += 1,
             Err(_) => self.statistics.refused += 1,
         }
-        if !self.on_own(id, &outcome, cx) {
+        if !self.on_transfer_result(id, &outcome, cx) {
             self.actions.push(Action::Answered { register: register.clone(), id, outcome });
         }
     }
 
-    fn note_lock(&mut self, register: &Arc<str>, lock: &Lock, cx: &Context<'_>) {
-        let Some(name) = register.strip_prefix(GUARD) else { return };
-        self.watch.found(name, lock, cx.now.mono_us);
+    fn on_lock_decided(&mut self, register: &Arc<str>, lock: &Lock, cx: &ConsensusContext<'_>) {
+        let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return };
+        self.lease_timers.on_read(name, lock, cx.now.mono_us);
         if let Some(held) = lock.held.as_ref().filter(|held| held.unclaimed) {
             // Only the new holder should ask now. Requests from the other waiters would compete with its request.
-            self.say_to_neighbours(&BallotMessage::Passed { request: held.request }, cx);
+            self.send_to_neighbours(&ConsensusMessage::Passed { request: held.request }, cx);
             self.actions.push(Action::Emit(Event::LockPassed(held.request)));
         }
     }
 
     /// Continues every request that is due.
-    pub(in crate::engine) fn handle_timeout(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn handle_timeout(&mut self, cx: &ConsensusContext<'_>) {
         for register in self.running_where(|running| running.due_us <= cx.now.mono_us) {
             let Some(running) = self.running.get_mut(&register) else { continue };
-            if cx.now.mono_us >= running.at.begun_us + ASK_US {
-                let full = running.at.met_full_voter.then_some(QuorumError::Full);
+            if cx.now.mono_us >= running.current.begun_us + REQUEST_TIMEOUT_US {
+                let full = running.current.met_full_voter.then_some(QuorumError::Full);
                 let behind = self.is_behind(cx).then_some(QuorumError::Behind);
                 let error =
                     self.electorate().check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(QuorumError::Unknown);
-                self.end_without(&register, error, cx);
+                self.end_undecided(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);
             } else {
@@ -403,7 +434,7 @@ impl Consensus {
     }
 
     /// Ends requests that can no longer reach a quorum, so that their callers need not wait.
-    pub(in crate::engine) fn handle_peer_down(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn handle_peer_down(&mut self, cx: &ConsensusContext<'_>) {
         if self.running.is_empty() {
             return;
         }
@@ -413,7 +444,7 @@ impl Consensus {
         }
     }
 
-    fn running_where(&self, is_meant: impl Fn(&Running) -> bool) -> Vec<Arc<str>> {
+    fn running_where(&self, is_meant: impl Fn(&RunningRequest) -> bool) -> Vec<Arc<str>> {
         self.running.iter().filter(|(_, running)| is_meant(running)).map(|(name, _)| name.clone()).collect()
     }
 }

@@ -30,5 +30,5 @@ mod transfer;
 #[cfg(test)]
 mod tests;
 
-pub(in crate::engine) use state::{Action, Context};
-pub use state::{BallotStatistics, Consensus};
+pub(in crate::engine) use state::{Action, ConsensusContext};
+pub use state::{Consensus, ConsensusStatistics};

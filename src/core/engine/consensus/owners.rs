@@ -20,24 +20,24 @@
 
 use crate::clock::Dot;
 use crate::crdt::creation;
-use crate::crdt::quorum::Decided;
+use crate::crdt::quorum::DecidedEntry;
 use crate::document::decided::{
-    self, OWNERS, OWNERS_KIND, are_foreign, decode_owners, plan_again, plan_decided, published,
+    self, OWNERS, OWNERS_KIND, decode_owners, latest_decision, owners_are_foreign, plan_decided, plan_republish,
 };
 use crate::document::plan::PlannedOp;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Address, Document, collections, exists, leftovers};
 use crate::engine::paxos::lock::RequestId;
-use crate::engine::paxos::{FieldValue, Fields, FieldsChange};
+use crate::engine::paxos::{DecidedFields, EncodedFieldValue, FieldsChange};
 use crate::engine::state::State;
 
 /// True if these fields were decided for a deleted document, and another one has its name now.
-pub fn are_of_predecessor(name: &str, fields: &Fields, state: &State) -> bool {
+pub fn are_of_predecessor(name: &str, fields: &DecidedFields, state: &State) -> bool {
     let Some((owners, document)) = fields.get(OWNERS).zip(state.document(name).filter(|it| exists(it))) else {
         return false;
     };
     let is_kept_from_0_4 = || !owners.starts_with(&[OWNERS_KIND]) && shown(document, state) == Some(owners);
-    are_foreign(owners, &leftovers::creations(document)) && are_seen(owners, state) && !is_kept_from_0_4()
+    owners_are_foreign(owners, &leftovers::creations(document)) && are_seen(owners, state) && !is_kept_from_0_4()
 }
 
 /// True if this node has received all these creations.
@@ -50,20 +50,22 @@ fn are_seen(owners: &[u8], state: &State) -> bool {
 
 /// The owners of the decisions that readers see in the document.
 fn shown<'d>(document: &'d Document, state: &State) -> Option<&'d [u8]> {
-    published(document, state.replica_table(), OWNERS)?.value.filter(|_| !decided::are_lost(document))
+    latest_decision(document, state.replica_table(), OWNERS)?
+        .value
+        .filter(|_| !decided::decisions_are_leftovers(document))
 }
 
 /// The op that writes the owners into the document, if it is due. `has_news`: other decided fields are written now.
-pub(super) fn plan(document: &Document, fields: &Fields, has_news: bool, state: &State) -> Option<PlannedOp> {
+pub(super) fn plan(document: &Document, fields: &DecidedFields, has_news: bool, state: &State) -> Option<PlannedOp> {
     let (_, owners) = fields.iter().find(|(field, _)| *field == OWNERS)?;
-    let owners = Decided { version: owners.version, value: owners.value.as_deref() };
+    let owners = DecidedEntry { version: owners.version, value: owners.value.as_deref() };
     // They name a concurrent creation that is still on its way. Until it arrives, they would hide the other fields.
-    let are_early = |owners| are_foreign(owners, &leftovers::creations(document)) && !are_seen(owners, state);
+    let are_early = |owners| owners_are_foreign(owners, &leftovers::creations(document)) && !are_seen(owners, state);
     if owners.value.is_some_and(are_early) {
         return None;
     }
     let must_repeat = has_news && owners.value.is_some();
-    let again = || must_repeat.then(|| plan_again(document, state.replica_table(), OWNERS)).flatten();
+    let again = || must_repeat.then(|| plan_republish(document, state.replica_table(), OWNERS)).flatten();
     plan_decided(document, state.replica_table(), OWNERS, &owners).or_else(again)
 }
 
@@ -72,7 +74,12 @@ pub(super) fn plan(document: &Document, fields: &Fields, has_news: bool, state: 
 ///
 /// Returns `None` if this node lacks the document, because fields without an owner would pass to every later one.
 /// Built-in collections have no owners.
-pub fn tie(mut change: FieldsChange, address: &Address, known: Option<&Fields>, state: &State) -> Option<FieldsChange> {
+pub fn bind_to_document(
+    mut change: FieldsChange,
+    address: &Address,
+    known: Option<&DecidedFields>,
+    state: &State,
+) -> Option<FieldsChange> {
     if collections::find(address.collection()).is_some() || change.set.is_empty() && change.tests.is_empty() {
         return Some(change);
     }
@@ -84,7 +91,13 @@ pub fn tie(mut change: FieldsChange, address: &Address, known: Option<&Fields>, 
 }
 
 /// The change that clears the fields of a predecessor. `token` is that of the document's lock.
-pub fn clearing(request: RequestId, token: Option<u64>, name: &str, old: &Fields, state: &State) -> FieldsChange {
+pub fn clearing_change(
+    request: RequestId,
+    token: Option<u64>,
+    name: &str,
+    old: &DecidedFields,
+    state: &State,
+) -> FieldsChange {
     let cleared = |field| if field == OWNERS { with_own(None, name, state) } else { None };
     FieldsChange {
         token,
@@ -94,13 +107,13 @@ pub fn clearing(request: RequestId, token: Option<u64>, name: &str, old: &Fields
     }
 }
 
-fn with_own(owners: Option<&[u8]>, name: &str, state: &State) -> FieldValue {
+fn with_own(owners: Option<&[u8]>, name: &str, state: &State) -> EncodedFieldValue {
     let mut all = vec![OWNERS_KIND];
     all.extend(owners.and_then(|owners| owners.get(1..)).unwrap_or_default());
     let existence = state.document(name).and_then(|document| document.cell(EXISTENCE_KEY));
-    for entry in existence.iter().flat_map(|cell| cell.valued()) {
+    for entry in existence.iter().flat_map(|cell| cell.live_entries()) {
         let key = state.replica_table().id(entry.dot.slot()).key();
-        for id in creation::split(EXISTENCE_KEY, entry.value.unwrap_or_default()).0 {
+        for id in creation::split_creation_ids(EXISTENCE_KEY, entry.value.unwrap_or_default()).0 {
             if !decode_owners(&all).any(|(known, ..)| known == *id) {
                 all.extend([&id[..], &key.to_le_bytes(), &entry.dot.seq().to_le_bytes()].concat());
             }
@@ -116,8 +129,8 @@ mod tests {
     use super::*;
     use crate::crdt::Value;
     use crate::document::CellKey;
-    use crate::engine::consensus::publish::unpublished;
-    use crate::engine::paxos::{FieldsOutcome, Guard};
+    use crate::engine::consensus::publish::plan_unpublished;
+    use crate::engine::paxos::{DocumentRegister, FieldsOutcome};
     use crate::engine::test_cluster::TestCluster;
 
     const NAME: &str = "machines/7";
@@ -131,11 +144,11 @@ mod tests {
         world.put(1, NAME, json!({}));
         let set = vec![("host".to_owned(), Some(Value::Str("ash".into()).encode()))];
         let change = FieldsChange { set, ..FieldsChange::read(RequestId(1)) };
-        let change = tie(change, &Address::parse(NAME).unwrap(), None, world.replica(0).state()).unwrap();
-        let mut guard = Guard::default();
+        let change = bind_to_document(change, &Address::parse(NAME).unwrap(), None, world.replica(0).state()).unwrap();
+        let mut guard = DocumentRegister::default();
         assert_eq!(change.apply(&mut guard), FieldsOutcome::Done);
         let written = |world: &TestCluster| {
-            let ops = unpublished(NAME, &guard.fields, world.replica(1).state());
+            let ops = plan_unpublished(NAME, &guard.fields, world.replica(1).state());
             Vec::from_iter(ops.iter().map(|op| CellKey::decode(&op.key).unwrap().field.to_owned()))
         };
         assert_eq!(written(&world), ["host"]);

@@ -6,24 +6,24 @@
 //! value and writes it.
 
 use super::owners::{self, are_of_predecessor};
-use super::{Consensus, Context};
-use crate::crdt::quorum::Decided;
+use super::{Consensus, ConsensusContext};
+use crate::crdt::quorum::DecidedEntry;
 use crate::document::decided::{OWNERS, plan_decided};
 use crate::document::plan::PlannedOp;
 use crate::document::view::exists;
 use crate::engine::io::Now;
 use crate::engine::paxos::lock::RequestId;
-use crate::engine::paxos::request::GUARD;
-use crate::engine::paxos::{Fields, FieldsChange, QuorumRequest};
+use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
+use crate::engine::paxos::{DecidedFields, FieldsChange, QuorumRequest};
 use crate::engine::state::State;
 
 /// The ops that write the missing decided fields. If the document does not exist, there are none: only the register
 /// holds the decided values.
-pub fn unpublished(name: &str, fields: &Fields, state: &State) -> Vec<PlannedOp> {
+pub fn plan_unpublished(name: &str, fields: &DecidedFields, state: &State) -> Vec<PlannedOp> {
     let document = state.document(name).filter(|it| exists(it) && !are_of_predecessor(name, fields, state));
     let Some(document) = document else { return Vec::new() };
     let planned = fields.iter().filter(|(field, _)| *field != OWNERS).filter_map(|(field, decided)| {
-        let decided = Decided { version: decided.version, value: decided.value.as_deref() };
+        let decided = DecidedEntry { version: decided.version, value: decided.value.as_deref() };
         plan_decided(document, state.replica_table(), field, &decided)
     });
     let mut ops = Vec::from_iter(planned);
@@ -33,8 +33,8 @@ pub fn unpublished(name: &str, fields: &Fields, state: &State) -> Vec<PlannedOp>
 
 impl Consensus {
     /// The documents with a running request. This node may write to them when the result comes.
-    pub fn documents_asked(&self, state: &State) -> Vec<String> {
-        let names = self.running.keys().filter_map(|register| register.strip_prefix(GUARD));
+    pub fn documents_with_requests(&self, state: &State) -> Vec<String> {
+        let names = self.running.keys().filter_map(|register| register.strip_prefix(DOCUMENT_REGISTER_PREFIX));
         names.filter(|name| state.is_visible(name)).map(str::to_owned).collect()
     }
 
@@ -45,11 +45,15 @@ impl Consensus {
     }
 
     /// If a value that this voter accepted is missing in the document, asks a quorum for the decided value.
-    pub(in crate::engine) fn check_published(&mut self, name: &str, cx: &Context<'_>) {
-        if self.acceptor.guard(name).is_some_and(|guard| !unpublished(name, &guard.fields, cx.state).is_empty()) {
+    pub(in crate::engine) fn check_published(&mut self, name: &str, cx: &ConsensusContext<'_>) {
+        if self
+            .acceptor
+            .document_register(name)
+            .is_some_and(|guard| !plan_unpublished(name, &guard.fields, cx.state).is_empty())
+        {
             // This voter does not know if the accepted value was decided, so it asks a quorum.
-            self.publish_checks.insert(name.to_owned(), self.next_look_us(cx.now));
-            self.ask_about(name, QuorumRequest::Fields(FieldsChange::read(RequestId(0))), cx);
+            self.publish_checks.insert(name.to_owned(), self.next_publish_check_us(cx.now));
+            self.propose(name, QuorumRequest::Fields(FieldsChange::read(RequestId(0))), cx);
         } else {
             self.publish_checks.remove(name);
         }

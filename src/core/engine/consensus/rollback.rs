@@ -11,7 +11,7 @@
 //! number. The peers keep whichever has risen last.
 
 use super::state::Action;
-use super::{Consensus, Context};
+use super::{Consensus, ConsensusContext};
 use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
@@ -23,7 +23,7 @@ const VOTES: u64 = 1 << 63;
 
 impl Consensus {
     /// The state of the disk at this start, in the terms of the evidence.
-    fn durable_then(&self, evidence: &DurabilityEvidence) -> u64 {
+    fn durable_at_start(&self, evidence: &DurabilityEvidence) -> u64 {
         match evidence.seq & VOTES {
             0 => self.past.get(&evidence.incarnation).copied().unwrap_or_default(),
             _ => VOTES | self.storage.votes.at_start,
@@ -32,23 +32,23 @@ impl Consensus {
 
     /// True if this node's disk lacks ops that the evidence reports as durable. A store created at this start cannot
     /// have lost anything.
-    fn was_set_back(&self, evidence: &DurabilityEvidence) -> bool {
+    fn was_rolled_back(&self, evidence: &DurabilityEvidence) -> bool {
         let incarnation = self.id.incarnation;
         let is_of_this_store = evidence.store == self.store() && evidence.store != StoreId(incarnation.0);
-        is_of_this_store && evidence.incarnation != incarnation && self.durable_then(evidence) < evidence.seq
+        is_of_this_store && evidence.incarnation != incarnation && self.durable_at_start(evidence) < evidence.seq
     }
 
     /// Resigns as a voter if this node's disk lacks ops that this node once reported as durable. Call this when a peer
     /// sends such a report back, and when the voters become known. Only evidence from voters counts, because the
     /// consensus must trust them anyway.
-    pub(in crate::engine) fn check_rollback(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn check_rollback(&mut self, cx: &ConsensusContext<'_>) {
         let Some(voters) = &self.voters else { return };
-        let by_voters = cx.peers.iter().filter(|(peer, _)| voters.at(peer).next().is_some());
+        let by_voters = cx.peers.iter().filter(|(peer, _)| voters.with_node(peer).next().is_some());
         let mut evidence = by_voters.filter_map(|(peer, record)| Some((*peer, record.evidence_of_us?)));
-        let proof = evidence.find(|(_, evidence)| self.was_set_back(evidence));
+        let proof = evidence.find(|(_, evidence)| self.was_rolled_back(evidence));
         if let Some((peer, evidence)) = proof.filter(|_| !cx.planted(Mutant::SetBackUnheeded)) {
             let replica = ReplicaId { node: self.id.node, incarnation: evidence.incarnation };
-            let [ours, told] = [self.durable_then(&evidence), evidence.seq].map(|seq| seq & !VOTES);
+            let [ours, told] = [self.durable_at_start(&evidence), evidence.seq].map(|seq| seq & !VOTES);
             let incident = Incident::SetBack { replica: (&replica).into(), ours, told, peer: peer.into() };
             self.start_new_store();
             self.actions.push(Action::Resigned(incident));
@@ -56,7 +56,7 @@ impl Consensus {
     }
 
     /// Records a peer's report of its durable ops.
-    pub(in crate::engine) fn note_evidence(
+    pub(in crate::engine) fn record_evidence(
         &mut self,
         peer: NodeId,
         record: &mut Peer,
@@ -70,7 +70,7 @@ impl Consensus {
     }
 
     /// Records the number of a peer's commits with votes. Call this after the report of the same heartbeat.
-    pub(in crate::engine) fn note_votes(&mut self, peer: NodeId, record: &mut Peer, votes: u64) {
+    pub(in crate::engine) fn record_vote_count(&mut self, peer: NodeId, record: &mut Peer, votes: u64) {
         if votes > record.reported_own.1 {
             record.reported_own.1 = votes;
             self.update_evidence(peer, record, Some(VOTES | votes));
@@ -84,9 +84,9 @@ impl Consensus {
         }
         // Reports of voters are also kept on the disk.
         if let Some(evidence) = record.evidence
-            && self.voters().is_some_and(|voters| voters.has(&Voter { node: peer, store: evidence.store }))
+            && self.voters().is_some_and(|voters| voters.contains(&Voter { node: peer, store: evidence.store }))
         {
-            self.keep_evidence(peer, evidence);
+            self.store_evidence(peer, evidence);
         }
     }
 }
@@ -132,16 +132,16 @@ mod tests {
     fn a_disk_that_lacks_reported_ops_counts_as_rolled_back() {
         let mut disk = BTreeMap::new();
         let mut first = start(&disk, 1, &[]);
-        assert!(!first.was_set_back(&evidence(1, 9, 5)), "a new store cannot have lost ops");
-        first.found();
+        assert!(!first.was_rolled_back(&evidence(1, 9, 5)), "a new store cannot have lost ops");
+        first.become_first_voter();
         write(&mut first, &mut disk);
         let later = start(&disk, 3, &[(1, 10), (2, 4)]);
         assert_eq!(later.store(), StoreId([1; 16]));
-        assert!(later.was_set_back(&evidence(1, 2, 5)), "an op of the last start is missing");
-        assert!(later.was_set_back(&evidence(1, 8, 1)), "a whole start is missing");
-        assert!(!later.was_set_back(&evidence(1, 2, 4)), "the disk has all reported ops");
-        assert!(!later.was_set_back(&evidence(1, 3, 99)), "ops of the current start do not count");
-        assert!(!later.was_set_back(&evidence(2, 2, 5)), "the report is about another store");
+        assert!(later.was_rolled_back(&evidence(1, 2, 5)), "an op of the last start is missing");
+        assert!(later.was_rolled_back(&evidence(1, 8, 1)), "a whole start is missing");
+        assert!(!later.was_rolled_back(&evidence(1, 2, 4)), "the disk has all reported ops");
+        assert!(!later.was_rolled_back(&evidence(1, 3, 99)), "ops of the current start do not count");
+        assert!(!later.was_rolled_back(&evidence(2, 2, 5)), "the report is about another store");
     }
 
     #[test]
@@ -152,11 +152,11 @@ mod tests {
             |version: u64, of: &[u8]| Voters { version, set: of.iter().map(|n| voter(*n)).collect(), next: None };
         let known = [voters(1, &[1, 2, 3]), voters(2, &[1, 3]), voters(3, &[1, 2, 3])];
         for (round, voters) in known.into_iter().enumerate() {
-            consensus.keep_voters(voters);
+            consensus.store_voters(voters);
             write(&mut consensus, &mut disk);
             assert_eq!(start(&disk, 9, &[]).store(), StoreId([1; 16]), "round {round}");
             for n in [2, 3] {
-                consensus.keep_evidence(NodeId([n; 32]), evidence(n, n, round as u64));
+                consensus.store_evidence(NodeId([n; 32]), evidence(n, n, round as u64));
             }
             write(&mut consensus, &mut disk);
             let again = start(&disk, 9, &[]);

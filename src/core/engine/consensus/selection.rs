@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Consensus, Context};
+use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
@@ -23,37 +23,37 @@ const VOTERS_MIN: usize = 3;
 impl Consensus {
     /// Records when each voter went down. If a voter was already down when this node started, the time of the first
     /// check is used.
-    pub(in crate::engine) fn note_gone(&mut self, is_up_to_date: bool, cx: &Context<'_>) {
+    pub(in crate::engine) fn record_down_voters(&mut self, is_up_to_date: bool, cx: &ConsensusContext<'_>) {
         let Some(voters) = &self.voters else { return };
         // A node that was frozen may not have noticed yet that a voter is back.
         if is_up_to_date {
-            self.gone_checked_ms = cx.now.mono_ms();
+            self.down_checked_ms = cx.now.mono_ms();
         }
         let is_down = |node: &NodeId| {
             *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
         };
         let down: BTreeSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
-        self.gone.retain(|node, _| down.contains(node));
+        self.down_voters.retain(|node, _| down.contains(node));
         for node in down {
-            self.gone.entry(node).or_insert(cx.now.mono_ms());
+            self.down_voters.entry(node).or_insert(cx.now.mono_ms());
         }
     }
 
     /// True if this voter has more than half of the maximum number of registers.
-    pub(super) fn is_crowded(&self, cx: &Context<'_>) -> bool {
+    pub(super) fn has_many_registers(&self, cx: &ConsensusContext<'_>) -> bool {
         self.acceptor.len() > cx.config.limits.registers_max / 2
     }
 }
 
 /// Chooses the set of voters that should replace the current set, `voters`, from the members and their liveness as this
 /// node sees them.
-pub(super) struct Selection<'a> {
+pub(super) struct VoterSelection<'a> {
     pub consensus: &'a Consensus,
     pub voters: &'a Voters,
-    pub cx: &'a Context<'a>,
+    pub cx: &'a ConsensusContext<'a>,
 }
 
-impl Selection<'_> {
+impl VoterSelection<'_> {
     /// The next set of voters, if a change is due. A majority of the new set must be able to answer. Otherwise the
     /// change would never end.
     pub(super) fn wanted_voters(&self) -> Option<Vec<Voter>> {
@@ -61,7 +61,7 @@ impl Selection<'_> {
         let candidates = self.candidates();
         let replaced = self.voters.set.iter().filter_map(|voter| self.replaced_voter(voter, &candidates));
         replaced
-            .chain(self.voters_without_gone(&candidates))
+            .chain(self.voters_without_down(&candidates))
             .chain(self.better_voters(&candidates))
             .chain(self.grown_voters(&candidates))
             .find(can_answer)
@@ -72,7 +72,10 @@ impl Selection<'_> {
         let member = self.cx.members.get(&voter.node)?;
         let mut set = without(self.voters, voter);
         let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
-        if member.left || self.attributes(voter).abstains || has_new_store && self.cx.members.is_barred(&voter.node) {
+        if member.left
+            || self.attributes(voter).abstains
+            || has_new_store && self.cx.members.is_barred_by_gate(&voter.node)
+        {
             // Add the replacement in the same change. A smaller set may not survive the next failure.
             set.extend(self.best(candidates, &set));
         } else {
@@ -84,12 +87,12 @@ impl Selection<'_> {
 
     /// The set of voters in which a member replaces one voter that is down. A member with the same host name replaces
     /// the voter at once. Any other member waits for `replace_voters_after_ms`, because the voter may come back.
-    fn voters_without_gone(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+    fn voters_without_down(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
         let name = |node: &NodeId| self.cx.members.get(node).map(|member| member.name.as_str());
         let is_over = |node: &NodeId| {
-            let since_ms = self.consensus.gone.get(node);
+            let since_ms = self.consensus.down_voters.get(node);
             since_ms.is_some_and(|since_ms| {
-                self.consensus.gone_checked_ms >= since_ms.saturating_add(self.cx.config.replace_voters_after_ms)
+                self.consensus.down_checked_ms >= since_ms.saturating_add(self.cx.config.replace_voters_after_ms)
             })
         };
         let replace = |gone: &Voter| {
@@ -98,13 +101,19 @@ impl Selection<'_> {
             set.push(namesake.copied().or_else(|| self.best(candidates, &set).filter(|_| is_over(&gone.node)))?);
             Some(set)
         };
-        let replaced =
-            self.voters.set.iter().filter(|voter| self.consensus.gone.contains_key(&voter.node)).find_map(replace);
+        let replaced = self
+            .voters
+            .set
+            .iter()
+            .filter(|voter| self.consensus.down_voters.contains_key(&voter.node))
+            .find_map(replace);
         // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
         let is_lost = |gone: &&Voter| {
             let blocks = self.cx.overview.away.contains(&gone.node)
                 && self.consensus.acceptor.len() > self.cx.config.limits.registers;
-            self.voters.set.len() > VOTERS_MIN && is_over(&gone.node) && (blocks || self.consensus.is_crowded(self.cx))
+            self.voters.set.len() > VOTERS_MIN
+                && is_over(&gone.node)
+                && (blocks || self.consensus.has_many_registers(self.cx))
         };
         replaced.or_else(|| self.voters.set.iter().find(is_lost).map(|gone| without(self.voters, gone)))
     }
@@ -121,7 +130,7 @@ impl Selection<'_> {
     fn candidates(&self) -> Vec<Voter> {
         let as_voter = |node: NodeId| {
             let store = self.cx.members.get(&node)?.acceptor?;
-            let is_voter = self.voters.at(&node).next().is_some();
+            let is_voter = self.voters.with_node(&node).next().is_some();
             Some(Voter { node, store }).filter(|voter| !is_voter && self.is_ready(&node) && self.can_answer(voter))
         };
         let stands = |voter: &Voter| {
@@ -131,7 +140,7 @@ impl Selection<'_> {
         self.cx
             .members
             .present()
-            .filter(|node| !self.cx.members.is_barred(node))
+            .filter(|node| !self.cx.members.is_barred_by_gate(node))
             .filter_map(as_voter)
             .filter(stands)
             .collect()

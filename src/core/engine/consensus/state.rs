@@ -1,16 +1,16 @@
 //! The consensus at one node: its state, and its interface to the replica.
 //!
-//! The replica calls a `handle_…` method, or [`ask`](Consensus::ask), with a [`Context`]. It then takes the [`Action`]s
-//! and carries them out in order (`Replica::drive`). Nothing here does I/O or waits.
+//! The replica calls a `handle_…` method, or [`ask`](Consensus::propose_to_register), with a [`ConsensusContext`]. It then takes the [`Action`]s
+//! and carries them out in order (`Replica::with_consensus`). Nothing here does I/O or waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::attempts::Running;
-use super::storage::Storage;
-use super::survey::Survey;
-use super::sweep::Sweep;
-use super::transfer::Transfer;
+use super::attempts::RunningRequest;
+use super::storage::ConsensusStorage;
+use super::survey::RegisterSurvey;
+use super::sweep::RegisterSweep;
+use super::transfer::RegisterTransfer;
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
 use crate::engine::Config;
 use crate::engine::hooks::Mutant;
@@ -20,17 +20,17 @@ use crate::engine::members::Electorate;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
 use crate::engine::message::{MemberAttributes, Overview};
-use crate::engine::paxos::lock::Watch;
+use crate::engine::paxos::lock::LeaseTimers;
 use crate::engine::paxos::{
-    Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, Promise, QuorumRequestId, QuorumResult, StoreId, Voter,
-    Voters,
+    Acceptor, ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock, Promise, QuorumRequestId, QuorumResult,
+    StoreId, Voter, Voters,
 };
 use crate::engine::state::State;
-use crate::engine::timing::Timing;
+use crate::engine::timing::DurationHistogram;
 
 /// What the replica lends to the consensus for one call, all of it read-only: the time, the configuration, the
 /// documents, and the other nodes as the replica sees them now.
-pub(in crate::engine) struct Context<'a> {
+pub(in crate::engine) struct ConsensusContext<'a> {
     pub now: Now,
     pub config: &'a Config,
     pub peers: &'a Peers,
@@ -41,7 +41,7 @@ pub(in crate::engine) struct Context<'a> {
     pub attributes: MemberAttributes,
 }
 
-impl Context<'_> {
+impl ConsensusContext<'_> {
     pub(super) fn planted(&self, mutant: Mutant) -> bool {
         self.config.hooks.planted(mutant)
     }
@@ -53,12 +53,12 @@ pub(in crate::engine) enum Action {
     /// Send this on an established link.
     Send {
         to: NodeId,
-        message: BallotMessage,
+        message: ConsensusMessage,
     },
     /// Handle a message about a vote. The answer depends on documents and policies.
     Vote {
         peer: NodeId,
-        message: BallotMessage,
+        message: ConsensusMessage,
     },
     Emit(Event),
     /// Write the changed rows to the disk soon. Answers may wait for them.
@@ -79,7 +79,7 @@ pub(in crate::engine) enum Action {
 
 /// Counts how this node's requests to the voters, and their attempts, have ended since the process started.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct BallotStatistics {
+pub struct ConsensusStatistics {
     /// The requests that a majority answered.
     pub decided: u64,
     /// The requests that reached no majority.
@@ -97,25 +97,25 @@ pub struct BallotStatistics {
 #[derive(Debug)]
 pub struct Consensus {
     pub(super) id: ReplicaId,
-    pub(super) storage: Storage,
+    pub(super) storage: ConsensusStorage,
     pub(super) acceptor: Acceptor,
     pub(super) voters: Option<Voters>,
     /// The highest round that this node used or saw in a promise.
     pub(super) round: u64,
-    pub(super) asked: u64,
-    pub(super) running: BTreeMap<Arc<str>, Running>,
+    pub(super) last_request_id: u64,
+    pub(super) running: BTreeMap<Arc<str>, RunningRequest>,
     pub(super) promises: BTreeMap<Arc<str>, Promise>,
-    pub(super) watch: Watch,
-    pub(super) transfer: Transfer,
+    pub(super) lease_timers: LeaseTimers,
+    pub(super) transfer: RegisterTransfer,
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
-    pub(super) gone: BTreeMap<NodeId, u64>,
+    pub(super) down_voters: BTreeMap<NodeId, u64>,
     /// The last time at which this node checked `gone` and was up to date, in ms.
-    pub(super) gone_checked_ms: u64,
-    pub(super) sweep: Sweep,
-    pub(super) freed: Freed,
+    pub(super) down_checked_ms: u64,
+    pub(super) sweep: RegisterSweep,
+    pub(super) freed: FreedClock,
     /// Rises with each change of `freed`. It is 0 until the clock has a row on the disk.
     pub(super) freed_revision: u64,
-    pub(super) surveys: BTreeMap<QuorumRequestId, Survey>,
+    pub(super) surveys: BTreeMap<QuorumRequestId, RegisterSurvey>,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
     /// old registers.
     pub(super) version_on_disk: u64,
@@ -129,13 +129,13 @@ pub struct Consensus {
     pub(super) evidence: BTreeMap<NodeId, DurabilityEvidence>,
     /// The number of ops of each earlier incarnation of this node, as found on the disk at startup.
     pub(super) past: BTreeMap<Incarnation, u64>,
-    pub(super) statistics: BallotStatistics,
-    pub(super) took: Timing,
+    pub(super) statistics: ConsensusStatistics,
+    pub(super) latency: DurationHistogram,
     /// The names of the held locks, according to the values that this voter accepted. Without this set, listing the
     /// locks would read every register.
     pub(super) held: BTreeSet<Arc<str>>,
     /// Answers to send once the disk has their rows.
-    pub(super) waiting: Vec<Due>,
+    pub(super) waiting: Vec<DeferredAnswer>,
     pub(super) actions: Vec<Action>,
 }
 
@@ -149,7 +149,7 @@ impl Consensus {
     /// reports this version can become a voter, and other nodes rely on the documents of a voter. So a non-voter
     /// reports the version only after it has the ops of the freed clock. `durable` covers the ops on its disk.
     pub(in crate::engine) fn version_to_report(&mut self, durable: &Clock) -> u64 {
-        let may_report = |voters: &Voters| voters.has(&self.own()) || durable.covers_all(&self.freed.clock);
+        let may_report = |voters: &Voters| voters.contains(&self.own_voter()) || durable.covers_all(&self.freed.clock);
         if self.version_reported < self.version_on_disk && self.voters.as_ref().is_some_and(may_report) {
             self.version_reported = self.version_on_disk;
         }
@@ -167,23 +167,23 @@ impl Consensus {
     }
 
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
-    pub fn gone(&self) -> &BTreeMap<NodeId, u64> {
-        &self.gone
+    pub fn down_voters(&self) -> &BTreeMap<NodeId, u64> {
+        &self.down_voters
     }
 
     /// Times the leases that this node has seen.
-    pub fn watch(&self) -> &Watch {
-        &self.watch
+    pub fn lease_timers(&self) -> &LeaseTimers {
+        &self.lease_timers
     }
 
     /// Statistics since the process started.
-    pub fn statistics(&self) -> BallotStatistics {
+    pub fn statistics(&self) -> ConsensusStatistics {
         self.statistics
     }
 
     /// The duration of each decision since the start, from the request to its result.
-    pub fn took(&self) -> &Timing {
-        &self.took
+    pub fn latency(&self) -> &DurationHistogram {
+        &self.latency
     }
 
     /// The sorted names of the held locks, according to the values that this voter accepted.
@@ -192,8 +192,8 @@ impl Consensus {
     }
 
     /// True if this voter has accepted a value for the lock or document `name`, and has not freed it.
-    pub fn remembers(&self, name: &str) -> bool {
-        self.acceptor.guard(name).is_some()
+    pub fn has_accepted(&self, name: &str) -> bool {
+        self.acceptor.document_register(name).is_some()
     }
 
     /// True if the lock is held, according to the last value that this voter accepted.
@@ -203,12 +203,12 @@ impl Consensus {
 
     /// True if the voters include `node` with the local store id.
     pub fn is_voter(&self, node: &NodeId) -> bool {
-        self.place(node).is_some()
+        self.position(node).is_some()
     }
 
     /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
-    pub fn place(&self, node: &NodeId) -> Option<usize> {
-        self.electorate().place(node)
+    pub fn position(&self, node: &NodeId) -> Option<usize> {
+        self.electorate().position(node)
     }
 
     /// The voters, and this node's attributes among them.
@@ -219,12 +219,12 @@ impl Consensus {
             voters: self.voters.as_ref(),
             evidence: &self.evidence,
             durable_votes: self.storage.votes.durable,
-            watch: &self.watch,
+            lease_timers: &self.lease_timers,
         }
     }
 
     /// This node's id and store id as a [`Voter`]. The node need not be in the set of voters.
-    pub(super) fn own(&self) -> Voter {
+    pub(super) fn own_voter(&self) -> Voter {
         Voter { node: self.id.node, store: self.store() }
     }
 
@@ -240,46 +240,51 @@ impl Consensus {
     }
 
     /// Handles a message. `peer` is the sender that the connection authenticated.
-    pub(in crate::engine) fn handle_message(&mut self, peer: NodeId, message: BallotMessage, cx: &Context<'_>) {
+    pub(in crate::engine) fn handle_message(
+        &mut self,
+        peer: NodeId,
+        message: ConsensusMessage,
+        cx: &ConsensusContext<'_>,
+    ) {
         match message {
-            BallotMessage::Voters(voters) if peer == self.id.node => {
+            ConsensusMessage::Voters(voters) if peer == self.id.node => {
                 self.version_on_disk = self.version_on_disk.max(voters.version);
             }
-            BallotMessage::Voters(voters) => self.on_voters(voters, cx),
-            BallotMessage::Question { register, version, question } => {
+            ConsensusMessage::Voters(voters) => self.on_voters(voters, cx),
+            ConsensusMessage::Question { register, version, question } => {
                 self.on_question(peer, register, version, &question, cx);
             }
-            BallotMessage::Answer { register, ballot, store, answer } => {
+            ConsensusMessage::Answer { register, ballot, store, answer } => {
                 self.on_answer(Voter { node: peer, store }, &register.into(), ballot, answer, cx);
             }
-            BallotMessage::Full { register } => self.on_full(&register),
-            BallotMessage::List { version, after } => self.on_list(peer, version, after),
-            BallotMessage::Listed { version, store, after, registers } => {
+            ConsensusMessage::Full { register } => self.on_full(&register),
+            ConsensusMessage::List { version, after } => self.on_list(peer, version, after),
+            ConsensusMessage::Listed { version, store, after, registers } => {
                 self.on_listed(Voter { node: peer, store }, version, after, registers, cx);
             }
-            BallotMessage::Survey { survey, version, after } => {
+            ConsensusMessage::Survey { survey, version, after } => {
                 self.on_survey(peer, survey, version, after.as_deref(), None, cx);
             }
-            BallotMessage::SurveyUnlessSame { survey, version, after, digest } => {
+            ConsensusMessage::SurveyUnlessSame { survey, version, after, digest } => {
                 self.on_survey(peer, survey, version, after.as_deref(), Some(digest), cx);
             }
-            BallotMessage::Surveyed { survey, store, registers, next } => {
+            ConsensusMessage::Surveyed { survey, store, registers, next } => {
                 self.on_surveyed(Voter { node: peer, store }, QuorumRequestId(survey), registers, next, cx);
             }
-            BallotMessage::Passed { request } => self.actions.push(Action::Emit(Event::LockPassed(request))),
-            BallotMessage::Idle { version, registers } => self.on_idle(peer, version, registers, cx),
-            BallotMessage::Agreed { version, store, first, registers } => {
+            ConsensusMessage::Passed { request } => self.actions.push(Action::Emit(Event::LockPassed(request))),
+            ConsensusMessage::Idle { version, registers } => self.on_idle(peer, version, registers, cx),
+            ConsensusMessage::Agreed { version, store, first, registers } => {
                 self.on_agreed(Voter { node: peer, store }, version, &first, registers, cx);
             }
-            BallotMessage::Free { version, registers } => self.on_free(peer, version, &registers, cx),
-            BallotMessage::Nominate { .. } | BallotMessage::Nominated { .. } => {
+            ConsensusMessage::Free { version, registers } => self.on_free(peer, version, &registers, cx),
+            ConsensusMessage::Nominate { .. } | ConsensusMessage::Nominated { .. } => {
                 self.actions.push(Action::Vote { peer, message });
             }
         }
     }
 
     /// Sends a message, if there is an established link. A message to this node itself is handled at once.
-    pub(in crate::engine) fn say(&mut self, to: NodeId, message: BallotMessage, cx: &Context<'_>) {
+    pub(in crate::engine) fn send(&mut self, to: NodeId, message: ConsensusMessage, cx: &ConsensusContext<'_>) {
         if to == self.id.node {
             self.handle_message(to, message, cx);
         } else if cx.peers.get(&to).is_some_and(|peer| peer.established().is_some()) {
@@ -288,7 +293,7 @@ impl Consensus {
     }
 
     /// Sends a message on every established link.
-    pub(super) fn say_to_neighbours(&mut self, message: &BallotMessage, cx: &Context<'_>) {
+    pub(super) fn send_to_neighbours(&mut self, message: &ConsensusMessage, cx: &ConsensusContext<'_>) {
         let linked = cx.peers.iter().filter(|(_, peer)| peer.established().is_some());
         self.actions.extend(linked.map(|(node, _)| Action::Send { to: *node, message: message.clone() }));
     }

@@ -11,17 +11,19 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::Action;
-use super::sweep::Sweep;
-use super::transfer::Transfer;
-use super::{BallotStatistics, Consensus, freed};
+use super::sweep::RegisterSweep;
+use super::transfer::RegisterTransfer;
+use super::{Consensus, ConsensusStatistics, freed};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
 use crate::engine::paxos::acceptor::RegisterRecord;
-use crate::engine::paxos::lock::Watch;
-use crate::engine::paxos::request::GUARD;
-use crate::engine::paxos::{Acceptor, BallotMessage, Due, DurabilityEvidence, Freed, StoreId, Voter, Voters};
-use crate::engine::rows::persist::{Tree, WriteBatch};
-use crate::engine::timing::Timing;
+use crate::engine::paxos::lock::LeaseTimers;
+use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
+use crate::engine::paxos::{
+    Acceptor, ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock, StoreId, Voter, Voters,
+};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
+use crate::engine::timing::DurationHistogram;
 
 /// The maximum number of old registers to remove in one step. With this limit, a step takes a few milliseconds.
 const REMOVED_AT_ONCE: usize = 2_048;
@@ -37,7 +39,7 @@ const REGISTER: u8 = b'/';
 /// The changed rows of the consensus that wait for the next commit, with the id of their store and a checksum over all
 /// its rows.
 #[derive(Debug)]
-pub(super) struct Storage {
+pub(super) struct ConsensusStorage {
     pub id: StoreId,
     /// The id of the disk. A copy of the rows on another disk is another store.
     disk: u64,
@@ -59,7 +61,7 @@ pub(super) struct VoteCount {
     is_due: bool,
 }
 
-impl Storage {
+impl ConsensusStorage {
     fn put<T: Serialize>(&mut self, key: Vec<u8>, before: Option<&T>, now: &T) {
         let row = encode_serde(now);
         let before = before.map_or(0, |before| hash(&key, &encode_serde(before)));
@@ -67,7 +69,7 @@ impl Storage {
         self.dirty.insert(key, Some(row));
     }
 
-    fn put_freed(&mut self, before: &Freed, now: &Freed) {
+    fn put_freed(&mut self, before: &FreedClock, now: &FreedClock) {
         for page in freed::changed_pages(now, before) {
             let key = [FREED, &page.to_be_bytes()].concat();
             freed::page_row(before, page).iter().for_each(|row| self.remove(key.clone(), row));
@@ -86,8 +88,8 @@ impl Storage {
         }
         for (key, row) in std::mem::take(&mut self.dirty) {
             match row {
-                Some(row) => rows.put(Tree::Ballots, key, row),
-                None => rows.remove(Tree::Ballots, key),
+                Some(row) => rows.put(StoreTree::Ballots, key, row),
+                None => rows.remove(StoreTree::Ballots, key),
             }
         }
     }
@@ -107,7 +109,7 @@ impl Consensus {
         let own = durable.into_iter().filter(|(replica, _)| replica.node == id.node);
         let mut consensus = Self {
             id,
-            storage: Storage {
+            storage: ConsensusStorage {
                 id: StoreId(id.incarnation.0),
                 disk,
                 sum: 0,
@@ -117,15 +119,15 @@ impl Consensus {
             acceptor: Acceptor::default(),
             voters: None,
             round: 0,
-            asked: 0,
+            last_request_id: 0,
             running: BTreeMap::new(),
             promises: BTreeMap::new(),
-            watch: Watch::default(),
-            transfer: Transfer::default(),
-            gone: BTreeMap::new(),
-            gone_checked_ms: 0,
-            sweep: Sweep::default(),
-            freed: Freed::default(),
+            lease_timers: LeaseTimers::default(),
+            transfer: RegisterTransfer::default(),
+            down_voters: BTreeMap::new(),
+            down_checked_ms: 0,
+            sweep: RegisterSweep::default(),
+            freed: FreedClock::default(),
             freed_revision: 0,
             surveys: BTreeMap::new(),
             version_on_disk: 0,
@@ -133,8 +135,8 @@ impl Consensus {
             publish_checks: BTreeMap::new(),
             evidence: BTreeMap::new(),
             past: own.map(|(replica, seq)| (replica.incarnation, seq)).collect(),
-            statistics: BallotStatistics::default(),
-            took: Timing::default(),
+            statistics: ConsensusStatistics::default(),
+            latency: DurationHistogram::default(),
             held: BTreeSet::new(),
             waiting: Vec::new(),
             actions: Vec::new(),
@@ -168,7 +170,7 @@ impl Consensus {
                 }
                 _ if key == VOTERS => {
                     let voters: Voters = decode_serde(row)?;
-                    self.acceptor.learn(voters.version);
+                    self.acceptor.learn_version(voters.version);
                     self.voters = Some(voters);
                 }
                 _ => {
@@ -196,16 +198,16 @@ impl Consensus {
         self.held.clear();
         self.waiting.clear();
         self.promises.clear();
-        self.storage.put_freed(&Freed::default(), &self.freed);
+        self.storage.put_freed(&FreedClock::default(), &self.freed);
         let evidence = std::mem::take(&mut self.evidence);
         if let Some(voters) = self.voters.take() {
-            self.keep_voters(voters);
+            self.store_voters(voters);
         }
-        evidence.into_iter().for_each(|(node, evidence)| self.keep_evidence(node, evidence));
+        evidence.into_iter().for_each(|(node, evidence)| self.store_evidence(node, evidence));
     }
 
     /// Stores a register that this voter changed. `before` is its old value.
-    pub(super) fn keep_register(&mut self, register: &str, before: Option<&RegisterRecord>) {
+    pub(super) fn store_register(&mut self, register: &str, before: Option<&RegisterRecord>) {
         let Some(held) = self.acceptor.get(register) else { return };
         self.storage.put(register_key(register), before, held);
         self.storage.votes.is_due = true;
@@ -216,24 +218,24 @@ impl Consensus {
         if let Some(held) = self.acceptor.remove(register) {
             self.storage.remove(register_key(register), &held);
         }
-        if let Some(name) = register.strip_prefix(GUARD) {
+        if let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) {
             self.held.remove(name);
-            self.watch.forget(name);
+            self.lease_timers.forget(name);
         }
     }
 
     /// Stores the freed clock. It goes to the disk with the next write.
-    pub(super) fn keep_freed(&mut self, freed: Freed) {
+    pub(super) fn store_freed(&mut self, freed: FreedClock) {
         self.storage.put_freed(&self.freed, &freed);
         self.freed = freed;
         self.freed_revision = self.freed_revision + 1;
     }
 
     /// Stores these voters as the current ones.
-    pub(super) fn keep_voters(&mut self, voters: Voters) {
-        self.acceptor.learn(voters.version);
+    pub(super) fn store_voters(&mut self, voters: Voters) {
+        self.acceptor.learn_version(voters.version);
         self.evidence.retain(|node, evidence| {
-            let stays = *node == self.id.node || voters.has(&Voter { node: *node, store: evidence.store });
+            let stays = *node == self.id.node || voters.contains(&Voter { node: *node, store: evidence.store });
             if !stays {
                 self.storage.remove(evidence_key(node), evidence);
             }
@@ -241,33 +243,33 @@ impl Consensus {
         });
         self.storage.put(VOTERS.to_vec(), self.voters.as_ref(), &voters);
         self.voters = Some(voters);
-        self.note_version_later();
+        self.record_version_when_durable();
     }
 
     /// Updates `version_on_disk` once all pending rows are on the disk.
-    fn note_version_later(&mut self) {
+    fn record_version_when_durable(&mut self) {
         if let Some(voters) = self.voters.clone().filter(|_| !self.has_old_registers()) {
             // This node sends the message to itself.
-            self.answer_later(self.id.node, BallotMessage::Voters(voters));
+            self.answer_when_durable(self.id.node, ConsensusMessage::Voters(voters));
         }
     }
 
     /// True if this node was a voter and still has registers. The current voters can free registers without asking a
     /// former voter. So this node must remove its old registers before it becomes a voter again.
     pub(super) fn has_old_registers(&self) -> bool {
-        !self.acceptor.is_empty() && self.voters.as_ref().is_none_or(|voters| !voters.has(&self.own()))
+        !self.acceptor.is_empty() && self.voters.as_ref().is_none_or(|voters| !voters.contains(&self.own_voter()))
     }
 
     /// Removes some of the old registers. Removing all of them at once could take seconds.
     pub(super) fn remove_old_registers(&mut self) {
         let registers: Vec<Arc<str>> = self.acceptor.registers_after(None).take(REMOVED_AT_ONCE).cloned().collect();
         registers.iter().for_each(|register| self.remove_register(register));
-        self.note_version_later();
+        self.record_version_when_durable();
         self.actions.push(Action::Persist);
     }
 
     /// Stores the last report of a voter. It goes to the disk with the next write.
-    pub(super) fn keep_evidence(&mut self, node: NodeId, evidence: DurabilityEvidence) {
+    pub(super) fn store_evidence(&mut self, node: NodeId, evidence: DurabilityEvidence) {
         let before = self.evidence.insert(node, evidence);
         if before != Some(evidence) {
             self.storage.put(evidence_key(&node), before.as_ref(), &evidence);
@@ -275,7 +277,7 @@ impl Consensus {
     }
 
     /// Sends an answer once all pending rows are on the disk.
-    pub(super) fn answer_later(&mut self, to: NodeId, message: BallotMessage) {
+    pub(super) fn answer_when_durable(&mut self, to: NodeId, message: ConsensusMessage) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push((to, message));
         }
@@ -283,12 +285,12 @@ impl Consensus {
 
     /// Adds the changed rows to a batch. Returns the answers that wait for these rows. Pass the answers to
     /// [`Consensus::handle_persisted`] when the batch is on the disk.
-    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<Due> {
+    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<DeferredAnswer> {
         if std::mem::take(&mut self.storage.votes.is_due) {
             let store = self.store();
             let incarnation = self.id.incarnation;
             let seq = self.written_votes() + 1;
-            self.keep_evidence(self.id.node, DurabilityEvidence { store, incarnation, seq });
+            self.store_evidence(self.id.node, DurabilityEvidence { store, incarnation, seq });
         }
         self.storage.take_rows(rows);
         std::mem::take(&mut self.waiting)

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::state::Action;
-use super::{Consensus, Context};
+use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::io::Event;
 use crate::engine::paxos::message::LISTED_MAX;
 use crate::engine::paxos::{
-    Accepted, Acceptor, BallotMessage, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Registers, Voter,
-    Voters,
+    AcceptedValue, Acceptor, ConsensusMessage, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Registers,
+    Voter, Voters,
 };
 
 /// The maximum number of surveys that run at once.
@@ -31,7 +31,7 @@ const PAGE_BYTES: usize = 128 << 10;
 
 /// A running read of all registers from a majority of the voters, with the newest values received so far.
 #[derive(Debug)]
-pub(super) struct Survey {
+pub(super) struct RegisterSurvey {
     voters: Voters,
     /// The voters that have sent all their registers.
     complete: BTreeSet<Voter>,
@@ -39,21 +39,21 @@ pub(super) struct Survey {
     due_us: u64,
 }
 
-impl Survey {
-    fn lacks(&self, name: &str, accepted: &Accepted) -> bool {
+impl RegisterSurvey {
+    fn lacks(&self, name: &str, accepted: &AcceptedValue) -> bool {
         self.registers.get(name).is_none_or(|known| known.ballot < accepted.ballot)
     }
 }
 
 /// One page of a voter's registers with their accepted values. A voter answers a survey, which reads all registers,
 /// with one page at a time.
-struct Page<'a> {
-    registers: Vec<(&'a str, &'a Accepted)>,
+struct RegisterPage<'a> {
+    registers: Vec<(&'a str, &'a AcceptedValue)>,
     /// The next page begins after this name. `None` if no registers are left.
     next: Option<&'a str>,
 }
 
-impl<'a> Page<'a> {
+impl<'a> RegisterPage<'a> {
     fn of(acceptor: &'a Acceptor, after: Option<&str>) -> Self {
         let after = after.map(Arc::<str>::from);
         let mut registers = Vec::new();
@@ -72,7 +72,7 @@ impl<'a> Page<'a> {
 
     fn digest(&self) -> u128 {
         let mut hasher = Xxh3::new();
-        for (name, Accepted { ballot, value }) in &self.registers {
+        for (name, AcceptedValue { ballot, value }) in &self.registers {
             for number in [name.len() as u64, value.len() as u64, ballot.round] {
                 hasher.update(&number.to_le_bytes());
             }
@@ -91,32 +91,32 @@ impl Consensus {
         self.acceptor.version().max(self.round).max(self.sweep.round)
     }
 
-    pub(in crate::engine) fn begin_survey(&mut self, cx: &Context<'_>) -> QuorumRequestId {
-        let id = self.next_ask();
-        self.asked = id.0;
+    pub(in crate::engine) fn begin_survey(&mut self, cx: &ConsensusContext<'_>) -> QuorumRequestId {
+        let id = self.next_request_id();
+        self.last_request_id = id.0;
         match self.electorate().check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(QuorumError::NoVoters)) {
             Err(error) => self.end_survey(id, Err(error)),
             Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {
                 let nodes = Vec::from_iter(voters.nodes());
                 let due_us = cx.now.mono_us + SILENCE_US;
-                let survey = Survey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
+                let survey = RegisterSurvey { voters, complete: BTreeSet::new(), registers: Registers::new(), due_us };
                 self.surveys.insert(id, survey);
-                self.ask_for_page(id, &nodes, None, cx);
+                self.request_page(id, &nodes, None, cx);
             }
         }
         id
     }
 
     /// Asks these voters for their page of the registers that follow the name `after`.
-    fn ask_for_page(&mut self, id: QuorumRequestId, nodes: &[NodeId], after: Option<&str>, cx: &Context<'_>) {
-        let own = self.own();
+    fn request_page(&mut self, id: QuorumRequestId, nodes: &[NodeId], after: Option<&str>, cx: &ConsensusContext<'_>) {
+        let own = self.own_voter();
         let Some(survey) = self.surveys.get_mut(&id) else { return };
         let version = survey.voters.version;
         let mut digest = None;
-        if survey.voters.has(&own) && self.acceptor.version() == version {
+        if survey.voters.contains(&own) && self.acceptor.version() == version {
             // The survey must have this page before any answer may leave it out.
-            let page = Page::of(&self.acceptor, after);
+            let page = RegisterPage::of(&self.acceptor, after);
             for (name, accepted) in &page.registers {
                 self.round = self.round.max(accepted.ballot.round);
                 if survey.lacks(name, accepted) {
@@ -129,10 +129,10 @@ impl Consensus {
             let survey = id.0;
             let after = after.map(str::to_owned);
             let question = match digest {
-                Some(digest) => BallotMessage::SurveyUnlessSame { survey, version, after, digest },
-                None => BallotMessage::Survey { survey, version, after },
+                Some(digest) => ConsensusMessage::SurveyUnlessSame { survey, version, after, digest },
+                None => ConsensusMessage::Survey { survey, version, after },
             };
-            self.say(*node, question, cx);
+            self.send(*node, question, cx);
         }
     }
 
@@ -144,34 +144,34 @@ impl Consensus {
         version: u64,
         after: Option<&str>,
         known: Option<u128>,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) {
         if self.acceptor.version() != version || !self.is_voter(&self.id.node) {
             return;
         }
-        let page = Page::of(&self.acceptor, after);
+        let page = RegisterPage::of(&self.acceptor, after);
         let unknown = if known.is_some_and(|known| known == page.digest()) { &[][..] } else { &page.registers[..] };
         let registers = unknown.iter().map(|(name, accepted)| ((*name).to_owned(), (*accepted).clone())).collect();
         let next = page.next.map(str::to_owned);
-        let answer = BallotMessage::Surveyed { survey, store: self.store(), registers, next };
+        let answer = ConsensusMessage::Surveyed { survey, store: self.store(), registers, next };
         if peer == self.id.node && after.is_some() {
             // An immediate answer would bring the next question at once, and one step would read all registers.
             self.actions.push(Action::Persist);
-            return self.answer_later(peer, answer);
+            return self.answer_when_durable(peer, answer);
         }
-        self.say(peer, answer, cx);
+        self.send(peer, answer, cx);
     }
 
     pub(super) fn on_surveyed(
         &mut self,
         voter: Voter,
         id: QuorumRequestId,
-        registers: Vec<(String, Accepted)>,
+        registers: Vec<(String, AcceptedValue)>,
         next: Option<String>,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) {
         let most = cx.config.limits.registers_max * cx.config.limits.voters;
-        let is_wanted = |survey: &&mut Survey| survey.voters.has(&voter) && survey.registers.len() <= most;
+        let is_wanted = |survey: &&mut RegisterSurvey| survey.voters.contains(&voter) && survey.registers.len() <= most;
         let Some(survey) = self.surveys.get_mut(&id).filter(is_wanted) else { return };
         survey.due_us = cx.now.mono_us + SILENCE_US;
         for (name, accepted) in registers {
@@ -181,7 +181,7 @@ impl Consensus {
             }
         }
         if next.is_some() {
-            return self.ask_for_page(id, &[voter.node], next.as_deref(), cx);
+            return self.request_page(id, &[voter.node], next.as_deref(), cx);
         }
         survey.complete.insert(voter);
         if survey.voters.is_quorum(|voter| survey.complete.contains(voter)) {
@@ -191,7 +191,7 @@ impl Consensus {
     }
 
     /// Runs on every tick.
-    pub(in crate::engine) fn expire_surveys(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn expire_surveys(&mut self, cx: &ConsensusContext<'_>) {
         let expired = self.surveys.iter().filter(|(_, survey)| survey.due_us <= cx.now.mono_us);
         for id in expired.map(|(id, _)| *id).collect::<Vec<QuorumRequestId>>() {
             self.end_survey(id, Err(QuorumError::Unknown));

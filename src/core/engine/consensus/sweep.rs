@@ -33,21 +33,23 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::freed::has_document;
 use super::owners::are_of_predecessor;
 use super::state::Action;
-use super::{Consensus, Context};
+use super::{Consensus, ConsensusContext};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::crdt::{Value, quorum};
 use crate::document::decided::{decided_cells, plan_decided};
 use crate::document::view::{EXISTENCE_KEY, exists};
 use crate::document::{CellRef, Document};
 use crate::engine::hooks::Mutant;
-use crate::engine::paxos::fields::Decided;
+use crate::engine::paxos::fields::RegisterField;
 use crate::engine::paxos::lock::Holding;
-use crate::engine::paxos::message::{Idle, LISTED_MAX};
-use crate::engine::paxos::request::{GUARD, VotersChange};
-use crate::engine::paxos::{BallotMessage, Freed, Guard, Handover, Lock, QuorumRequest, Voter, Voters};
+use crate::engine::paxos::message::{IdleRegister, LISTED_MAX};
+use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, VotersChange};
+use crate::engine::paxos::{
+    ConsensusMessage, DocumentRegister, FreedClock, Handover, Lock, QuorumRequest, Voter, Voters,
+};
 
 /// The maximum number of registers to check in one step. With this limit, a step takes a few milliseconds.
-const LOOKED_AT: usize = 2_048;
+const SCANNED_AT_ONCE: usize = 2_048;
 /// The delay between the start of an epoch and the first voter's pass over its registers, in µs. The second voter waits
 /// twice as long, and so on.
 const PASS_US: u64 = 2_000_000;
@@ -70,12 +72,12 @@ const WARNINGS_FACTOR: usize = 16;
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
 /// is not freed.
 const CHECKED_BYTES: usize = 64 << 10;
-/// The maximum number of registers to repair for one `Idle` message.
+/// The maximum number of registers to repair for one `IdleRegister` message.
 const REPAIRED_AT_ONCE: usize = 16;
 
 /// This voter's progress in garbage-collecting unused registers during the current epoch.
 #[derive(Debug, Default)]
-pub struct Sweep {
+pub struct RegisterSweep {
     /// The time when this process learned of the current epoch, in µs.
     epoch_us: u64,
     /// The highest round of all ballots that this voter has received.
@@ -89,16 +91,16 @@ pub struct Sweep {
     due_us: u64,
     /// The time of the next pass, in µs.
     pass_us: u64,
-    pass: Option<Pass>,
+    pass: Option<SweepPass>,
     /// `None` until all members that are not away have reported this epoch.
-    earlier: Option<Earlier>,
+    before_epoch: Option<OpsBeforeEpoch>,
 }
 
 /// The ops that the members had when the current epoch of the voters began. They tell a deleted document from one that
 /// has not arrived yet: if a voter has all these ops and still lacks the document of a register, the document was
 /// deleted, and the register can be freed.
 #[derive(Debug)]
-struct Earlier {
+struct OpsBeforeEpoch {
     clock: Clock,
     /// The members that were away. `clock` may lack their ops.
     away: BTreeSet<NodeId>,
@@ -107,14 +109,14 @@ struct Earlier {
 /// A running scan of this voter's registers for unused ones. It holds the batch that the voters are now being asked
 /// about, and the registers that each voter has agreed to free.
 #[derive(Debug, Default)]
-struct Pass {
+struct SweepPass {
     /// The last register that was checked.
     after: Option<Arc<str>>,
-    asked: Vec<Idle>,
+    asked: Vec<IdleRegister>,
     agreed: BTreeMap<Voter, BTreeSet<String>>,
 }
 
-impl Sweep {
+impl RegisterSweep {
     /// The state after a start of this process. A voter with many registers then begins a new epoch at once.
     pub fn started(now_us: u64) -> Self {
         Self { epoch_us: now_us, kept: Some(0), ..Self::default() }
@@ -134,7 +136,7 @@ impl Sweep {
 
 impl Consensus {
     /// Runs on every tick. Takes the next step if this voter has many registers.
-    pub(in crate::engine) fn sweep_if_due(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn sweep_if_due(&mut self, cx: &ConsensusContext<'_>) {
         if self.has_old_registers() {
             self.sweep.pass = None;
             return self.remove_old_registers();
@@ -149,8 +151,8 @@ impl Consensus {
             return;
         }
         self.sweep.due_us = cx.now.mono_us + ANSWER_US;
-        let own = self.own();
-        let Some(voters) = self.voters.as_ref().filter(|voters| voters.next.is_none() && voters.has(&own)) else {
+        let own = self.own_voter();
+        let Some(voters) = self.voters.as_ref().filter(|voters| voters.next.is_none() && voters.contains(&own)) else {
             return;
         };
         if !voters.set.iter().all(|voter| self.electorate().reaches(cx.peers, voter)) {
@@ -159,8 +161,9 @@ impl Consensus {
         // Registers that were used in this epoch cannot be freed. If there are many of them, begin a new epoch. If
         // there are only a few, begin it after a long time, or the registers of the last burst would stay for ever.
         let age_us = cx.now.mono_us.saturating_sub(self.sweep.epoch_us);
-        let is_old = self.is_crowded(cx) && age_us >= PAUSE_US_MAX || self.sweep.used > 0 && age_us >= EPOCH_US_MAX;
-        let is_filling = self.is_crowded(cx) && self.sweep.used > len / 4;
+        let is_old =
+            self.has_many_registers(cx) && age_us >= PAUSE_US_MAX || self.sweep.used > 0 && age_us >= EPOCH_US_MAX;
+        let is_filling = self.has_many_registers(cx) && self.sweep.used > len / 4;
         if self.sweep.kept.is_some_and(|kept| is_old || is_filling || len > most + 2 * kept) {
             let change = VotersChange::Epoch { from: voters.clone(), round: self.round.max(self.sweep.round) };
             self.change_voters(change, cx);
@@ -171,13 +174,13 @@ impl Consensus {
     }
 
     /// Finds the next idle registers and asks all voters about them.
-    fn scan_idle_registers(&mut self, voters: &Voters, cx: &Context<'_>) {
+    fn scan_idle_registers(&mut self, voters: &Voters, cx: &ConsensusContext<'_>) {
         self.sweep.due_us = cx.now.mono_us + ANSWER_US;
-        let mut pass = Pass { after: self.sweep.pass.take().and_then(|pass| pass.after), ..Pass::default() };
+        let mut pass = SweepPass { after: self.sweep.pass.take().and_then(|pass| pass.after), ..SweepPass::default() };
         let mut last = None;
         let settled = self.settled_clock(cx);
         let mut stay = Vec::new();
-        for register in self.acceptor.registers_after(pass.after.as_ref()).take(LOOKED_AT) {
+        for register in self.acceptor.registers_after(pass.after.as_ref()).take(SCANNED_AT_ONCE) {
             last = Some(register.clone());
             match self.idle(register, false, &settled, cx) {
                 Some(idle) => pass.asked.push(idle),
@@ -190,7 +193,7 @@ impl Consensus {
         // The documents of these registers may lack their decided fields. Check that later.
         stay.iter().for_each(|register| self.schedule_fields_check(register, cx.now));
         if last.is_none() {
-            let pause_us_max = if self.is_crowded(cx) { CROWDED_PAUSE_US_MAX } else { PAUSE_US_MAX };
+            let pause_us_max = if self.has_many_registers(cx) { CROWDED_PAUSE_US_MAX } else { PAUSE_US_MAX };
             let sweep = &mut self.sweep;
             let len = self.acceptor.len();
             sweep.kept = Some(sweep.kept.map_or(len, |kept| kept.min(len)));
@@ -205,66 +208,72 @@ impl Consensus {
             self.sweep.due_us = cx.now.mono_us;
             return;
         }
-        self.say_to_voters(voters, &BallotMessage::Idle { version: voters.version, registers }, cx);
+        self.send_to_voters(voters, &ConsensusMessage::Idle { version: voters.version, registers }, cx);
     }
 
-    fn say_to_voters(&mut self, voters: &Voters, message: &BallotMessage, cx: &Context<'_>) {
-        voters.set.iter().for_each(|voter| self.say(voter.node, message.clone(), cx));
+    fn send_to_voters(&mut self, voters: &Voters, message: &ConsensusMessage, cx: &ConsensusContext<'_>) {
+        voters.set.iter().for_each(|voter| self.send(voter.node, message.clone(), cx));
     }
 
     /// The register, if it is idle at this voter. `is_decided` is true if the register has decided fields at another
     /// voter.
-    fn idle(&self, register: &str, is_decided: bool, settled: &Clock, cx: &Context<'_>) -> Option<Idle> {
-        let floor = self.voters.as_ref().filter(|_| register.starts_with(GUARD))?.floor();
+    fn idle(
+        &self,
+        register: &str,
+        is_decided: bool,
+        settled: &Clock,
+        cx: &ConsensusContext<'_>,
+    ) -> Option<IdleRegister> {
+        let floor = self.voters.as_ref().filter(|_| register.starts_with(DOCUMENT_REGISTER_PREFIX))?.floor();
         let early = cx.planted(Mutant::FreedEarly);
         let held = self.acceptor.get(register);
         if held.is_some_and(|held| held.promised.round > floor) && !early {
             return None;
         }
         let accepted = held.and_then(|held| held.accepted.as_ref());
-        let guard = Guard::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
-        let Guard { lock, fields, .. } = &guard;
+        let guard = DocumentRegister::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
+        let DocumentRegister { lock, fields, .. } = &guard;
         // This voter accepted the last renewal before this epoch began. So count the lease from the start of the epoch.
         // If a document has decided fields, its lock stays even after its lease has ended. The reason is that voters
         // find the tasks and VMs of lost workers by their expired locks.
         let is_decided = is_decided || !fields.is_empty();
         let is_watched = is_decided && has_document(register, cx);
-        let is_over = |held: &Holding| !is_watched && cx.now.mono_us >= self.sweep.epoch_us + held.patience_us();
+        let is_over = |held: &Holding| !is_watched && cx.now.mono_us >= self.sweep.epoch_us + held.takeover_wait_us();
         let is_free = lock.held.as_ref().is_none_or(is_over);
         let is_below = lock.token <= floor && fields.version <= floor;
         let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
         let is_idle =
             early || is_free && is_below && is_settled() && self.is_handed_over(lock, is_decided, settled, cx);
         let value = accepted.map(|accepted| xxh3_128(&accepted.value));
-        is_idle.then(|| Idle { register: register.to_owned(), is_decided, value })
+        is_idle.then(|| IdleRegister { register: register.to_owned(), is_decided, value })
     }
 
     /// True if `settled` can take the place of the lock's handover.
-    fn is_handed_over(&self, lock: &Lock, is_decided: bool, settled: &Clock, cx: &Context<'_>) -> bool {
+    fn is_handed_over(&self, lock: &Lock, is_decided: bool, settled: &Clock, cx: &ConsensusContext<'_>) -> bool {
         let replica_table = cx.state.replica_table();
-        let dots = lock.handover.writes.entries.iter().map(|entry| replica_table.dot_of(entry));
+        let dots = lock.handover.writes.entries.iter().map(|entry| replica_table.dot_of_session_entry(entry));
         let open: Vec<_> = dots.filter(|dot| !dot.is_some_and(|dot| settled.covers(dot))).collect();
         if open.is_empty() && lock.held.is_none() && !lock.handover.is_incomplete {
             return true;
         }
         let is_any_absent = !cx.overview.away.is_empty() || cx.members.expired().next().is_some();
         let has_room = self.acceptor.len() <= WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
-        if is_any_absent && has_room && !is_decided && !self.is_crowded(cx) {
+        if is_any_absent && has_room && !is_decided && !self.has_many_registers(cx) {
             return false;
         }
         // Any member may have writes of a dead holder. A write that none of them has reported is lost.
-        self.sweep.earlier.as_ref().is_some_and(|Earlier { clock, away }| {
+        self.sweep.before_epoch.as_ref().is_some_and(|OpsBeforeEpoch { clock, away }| {
             settled.covers_all(clock)
                 && open.iter().flatten().all(|dot| !away.contains(&replica_table.id(dot.slot()).node))
         })
     }
 
     /// The ops that all voters have on their disks, and all members that are not away.
-    fn settled_clock(&mut self, cx: &Context<'_>) -> Clock {
+    fn settled_clock(&mut self, cx: &ConsensusContext<'_>) -> Clock {
         let Some(voters) = &self.voters else { return Clock::new() };
         // Start again when a member has come back or has gone away.
-        let earlier = self.sweep.earlier.take().filter(|earlier| earlier.away == cx.overview.away);
-        self.sweep.earlier = earlier.or_else(|| self.earlier(voters.version, cx));
+        let earlier = self.sweep.before_epoch.take().filter(|earlier| earlier.away == cx.overview.away);
+        self.sweep.before_epoch = earlier.or_else(|| self.ops_before_epoch(voters.version, cx));
         let mut clock =
             if cx.planted(Mutant::AwayAwaited) { &cx.overview.stable } else { &cx.overview.cleanup }.clone();
         for voter in voters.set.iter().filter(|voter| voter.node != self.id.node) {
@@ -275,19 +284,19 @@ impl Consensus {
 
     /// The ops from before the epoch, or `None` until all members that are not away have reported `version`. Before a
     /// member reports a version of the voters, it writes this version and all its earlier ops to its disk.
-    fn earlier(&self, version: u64, cx: &Context<'_>) -> Option<Earlier> {
+    fn ops_before_epoch(&self, version: u64, cx: &ConsensusContext<'_>) -> Option<OpsBeforeEpoch> {
         let mut clock = cx.state.clock().clone();
         for node in cx.members.present().filter(|node| *node != self.id.node && !cx.overview.away.contains(node)) {
             clock.join(&cx.peers.get(&node).filter(|peer| peer.voters >= version)?.durable);
         }
-        Some(Earlier { clock, away: cx.overview.away.clone() })
+        Some(OpsBeforeEpoch { clock, away: cx.overview.away.clone() })
     }
 
     /// True if the ops in `settled` have written the decided fields into the document, or have deleted the document.
-    fn is_settled(&self, register: &str, guard: &Guard, settled: &Clock, cx: &Context<'_>) -> bool {
-        let Some(name) = register.strip_prefix(GUARD) else { return false };
+    fn is_settled(&self, register: &str, guard: &DocumentRegister, settled: &Clock, cx: &ConsensusContext<'_>) -> bool {
+        let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return false };
         let is_covered = |cell: CellRef<'_>| cell.entries().all(|entry| settled.covers(entry.dot));
-        let has_ops_of_writer = self.sweep.earlier.as_ref().is_some_and(|earlier| {
+        let has_ops_of_writer = self.sweep.before_epoch.as_ref().is_some_and(|earlier| {
             settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
         });
         match cx.state.document(name) {
@@ -299,8 +308,8 @@ impl Consensus {
                     && decided_cells(document).all(|(_, cell)| is_covered(cell))
             }
             Some(document) if exists(document) => {
-                let is_published = |(field, decided): (&str, &Decided)| {
-                    let decided = quorum::Decided { version: decided.version, value: decided.value.as_deref() };
+                let is_published = |(field, decided): (&str, &RegisterField)| {
+                    let decided = quorum::DecidedEntry { version: decided.version, value: decided.value.as_deref() };
                     plan_decided(document, cx.state.replica_table(), field, &decided).is_none()
                 };
                 decided_cells(document).all(|(_, cell)| is_covered(cell)) && guard.fields.iter().all(is_published)
@@ -317,7 +326,13 @@ impl Consensus {
     }
 
     /// Answers which of these registers are idle at this voter, too.
-    pub(super) fn on_idle(&mut self, peer: NodeId, version: u64, registers: Vec<Idle>, cx: &Context<'_>) {
+    pub(super) fn on_idle(
+        &mut self,
+        peer: NodeId,
+        version: u64,
+        registers: Vec<IdleRegister>,
+        cx: &ConsensusContext<'_>,
+    ) {
         let Some(first) = registers.first().map(|idle| idle.register.clone()) else { return };
         if !self.may_sweep(&peer, version) {
             return;
@@ -332,18 +347,21 @@ impl Consensus {
                 None => {}
             }
         }
-        let lock_of = |idle: &Idle| Some(self.acceptor.get(&idle.register)?.guard()?.lock);
+        let lock_of = |idle: &IdleRegister| Some(self.acceptor.get(&idle.register)?.document_register()?.lock);
         let has_writes = |lock: Lock| lock.held.is_some() || lock.handover != Handover::default();
         if agreed.iter().any(|idle| idle.is_decided || lock_of(idle).is_some_and(has_writes)) {
-            self.raise_freed(&Freed { since: self.freed.since, clock: settled }, cx);
+            self.raise_freed(&FreedClock { since: self.freed.since, clock: settled }, cx);
         }
         let agreed = agreed.into_iter().map(|idle| idle.register).collect();
         // The epoch and the freed clock must be on the disk before this answer is sent.
         self.actions.push(Action::Persist);
-        self.answer_later(peer, BallotMessage::Agreed { version, store: self.store(), first, registers: agreed });
+        self.answer_when_durable(
+            peer,
+            ConsensusMessage::Agreed { version, store: self.store(), first, registers: agreed },
+        );
         // This voter or the peer missed the last value. Ask all voters to accept that value again.
         for register in outdated.iter().take(REPAIRED_AT_ONCE) {
-            self.ask(register, QuorumRequest::Again, cx);
+            self.propose_to_register(register, QuorumRequest::Reaccept, cx);
         }
         if peer != self.id.node && self.sweep.pass.is_none() {
             // Another voter frees registers now. Wait until it is done.
@@ -355,38 +373,45 @@ impl Consensus {
     /// pending.
     fn may_sweep(&self, peer: &NodeId, version: u64) -> bool {
         let voters = self.voters.as_ref().filter(|voters| voters.version == version && voters.next.is_none());
-        voters.is_some_and(|voters| voters.has(&self.own()) && voters.at(peer).next().is_some())
+        voters.is_some_and(|voters| voters.contains(&self.own_voter()) && voters.with_node(peer).next().is_some())
     }
 
-    /// Handles a voter's answer to `Idle`. `first` is the first register of the question.
+    /// Handles a voter's answer to `IdleRegister`. `first` is the first register of the question.
     pub(super) fn on_agreed(
         &mut self,
         voter: Voter,
         version: u64,
         first: &str,
         registers: Vec<String>,
-        cx: &Context<'_>,
+        cx: &ConsensusContext<'_>,
     ) {
-        let Some(voters) = self.voters.clone().filter(|voters| voters.version == version && voters.has(&voter)) else {
+        let Some(voters) = self.voters.clone().filter(|voters| voters.version == version && voters.contains(&voter))
+        else {
             return;
         };
         // A late answer can belong to an earlier question.
-        let is_asked = |pass: &&mut Pass| pass.asked.first().is_some_and(|idle| idle.register == first);
+        let is_asked = |pass: &&mut SweepPass| pass.asked.first().is_some_and(|idle| idle.register == first);
         let Some(pass) = self.sweep.pass.as_mut().filter(is_asked) else { return };
         pass.agreed.insert(voter, registers.into_iter().collect());
         if !voters.set.iter().all(|voter| pass.agreed.contains_key(voter)) {
             return;
         }
-        let is_agreed = |idle: &Idle| pass.agreed.values().all(|agreed| agreed.contains(&idle.register));
-        let registers: Vec<Idle> = std::mem::take(&mut pass.asked).into_iter().filter(is_agreed).collect();
+        let is_agreed = |idle: &IdleRegister| pass.agreed.values().all(|agreed| agreed.contains(&idle.register));
+        let registers: Vec<IdleRegister> = std::mem::take(&mut pass.asked).into_iter().filter(is_agreed).collect();
         if !registers.is_empty() {
-            self.say_to_voters(&voters, &BallotMessage::Free { version, registers }, cx);
+            self.send_to_voters(&voters, &ConsensusMessage::Free { version, registers }, cx);
         }
         self.scan_idle_registers(&voters, cx);
     }
 
     /// Removes the registers on which all voters agreed, if they are still idle here.
-    pub(super) fn on_free(&mut self, peer: NodeId, version: u64, registers: &[Idle], cx: &Context<'_>) {
+    pub(super) fn on_free(
+        &mut self,
+        peer: NodeId,
+        version: u64,
+        registers: &[IdleRegister],
+        cx: &ConsensusContext<'_>,
+    ) {
         if !self.may_sweep(&peer, version) {
             return;
         }
@@ -402,7 +427,7 @@ impl Consensus {
 }
 
 /// True if the decided fields stay although their document is deleted.
-fn is_kept(name: &str, guard: &Guard, cx: &Context<'_>) -> bool {
+fn is_kept(name: &str, guard: &DocumentRegister, cx: &ConsensusContext<'_>) -> bool {
     match name.split_once('/') {
         // A node that lacks the deletion can still use its right.
         Some(("capacity", _)) => {
@@ -414,7 +439,7 @@ fn is_kept(name: &str, guard: &Guard, cx: &Context<'_>) -> bool {
 }
 
 /// The nodes with a right in the register of a worker's capacity.
-fn holders_of_rights(guard: &Guard) -> impl Iterator<Item = NodeId> {
+fn holders_of_rights(guard: &DocumentRegister) -> impl Iterator<Item = NodeId> {
     let values = guard.fields.iter().filter_map(|(_, decided)| Value::decode(decided.value.as_deref()?).ok());
     let rights = values.filter_map(|escrow| escrow.into_json().get("rights")?.as_object().cloned()).flatten();
     rights.filter_map(|(replica, _)| Some(replica.parse::<ReplicaId>().ok()?.node))

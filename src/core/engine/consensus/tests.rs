@@ -17,7 +17,7 @@ use crate::engine::paxos::samples::{acquire, queue, waiter};
 use crate::engine::paxos::{
     FieldsChange, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, StoreId, Voter,
 };
-use crate::engine::rows::persist::Tree;
+use crate::engine::rows::persist::StoreTree;
 use crate::engine::test_cluster::TestCluster;
 
 /// Acquires the lock for a lease of two seconds.
@@ -27,7 +27,7 @@ fn acquire_briefly(n: u128) -> LockChange {
 
 impl TestCluster {
     fn ask(&mut self, node: usize, name: &str, ask: QuorumRequest) -> QuorumRequestId {
-        let id = self.nodes[node].replica.ask_about(name, ask, self.now);
+        let id = self.nodes[node].replica.propose(name, ask, self.now);
         self.carry_out(node);
         id
     }
@@ -51,7 +51,7 @@ impl TestCluster {
                 return outcome;
             }
             self.drain_but(deaf);
-            self.pass(100);
+            self.advance_time(100);
         }
         panic!("the request got no result");
     }
@@ -98,22 +98,22 @@ impl TestCluster {
     fn live(&mut self, steps: usize) {
         for _ in 0..steps {
             self.drain_wires();
-            self.pass(100);
+            self.advance_time(100);
         }
     }
 
     fn voters(&self, node: usize) -> Vec<Voter> {
-        let voters = self.replica(node).ballots().voters().unwrap();
+        let voters = self.replica(node).consensus().voters().unwrap();
         assert_eq!(voters.next, None, "a change of voters is still pending");
         voters.set.clone()
     }
 
     fn store(&self, node: usize) -> StoreId {
-        self.replica(node).ballots().store()
+        self.replica(node).consensus().store()
     }
 
     fn is_voter(&self, node: usize) -> bool {
-        self.replica(node).ballots().is_voter(&self.id(node))
+        self.replica(node).consensus().is_voter(&self.id(node))
     }
 }
 
@@ -131,7 +131,7 @@ fn members_become_voters_until_there_are_enough_and_their_number_is_odd() {
         let since = world.now;
         while world.voters(0).len() < wanted {
             world.drain_wires();
-            world.pass(20);
+            world.advance_time(20);
             assert!(world.now.mono_us < since.mono_us + 5_000_000, "{members} members");
         }
         world.settle();
@@ -151,7 +151,7 @@ fn nodes_that_keep_reading_a_lock_do_not_starve_its_distant_holder() {
     let renewal = world.ask_lock(0, LockChange::Renew { token });
     for step in 1.. {
         if let Some(outcome) = world.answer(0, renewal) {
-            assert!(matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Is(_)))), "{outcome:?}");
+            assert!(matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Current(_)))), "{outcome:?}");
             break;
         }
         for (node, read) in &mut reads {
@@ -166,7 +166,7 @@ fn nodes_that_keep_reading_a_lock_do_not_starve_its_distant_holder() {
             10 => while world.deliver(1, 0) | world.deliver(2, 0) {},
             _ => {}
         }
-        world.pass(10);
+        world.advance_time(10);
     }
 }
 
@@ -197,8 +197,8 @@ fn a_lock_has_one_holder_across_all_nodes_and_its_token_grows() {
     assert_eq!(world.granted(0, acquire(1)), 1);
     let held = world.lock(1, acquire(2));
     assert!(matches!(&held, LockVerdict::Held(lock) if lock.held.as_ref().unwrap().holder == "h1"), "{held:?}");
-    assert!(matches!(world.lock(2, LockChange::Renew { token: 1 }), LockVerdict::Is(_)));
-    assert!(matches!(world.lock(1, LockChange::Release { token: 1 }), LockVerdict::Is(_)));
+    assert!(matches!(world.lock(2, LockChange::Renew { token: 1 }), LockVerdict::Current(_)));
+    assert!(matches!(world.lock(1, LockChange::Release { token: 1 }), LockVerdict::Current(_)));
     assert_eq!(world.granted(2, acquire(3)), 2);
     // Nine requests at once: one gets the lock, and the others are told that it is held.
     world.lock(2, LockChange::Release { token: 2 });
@@ -218,7 +218,7 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
     assert_eq!(world.granted(0, acquire_briefly(1)), 1);
     world.partition(&[0, 1], &[2, 3, 4]);
     let asked = world.ask_lock(0, LockChange::Renew { token: 1 });
-    world.pass(0);
+    world.advance_time(0);
     assert_eq!(world.answer(0, asked), Some(Err(QuorumError::NoQuorum { reached: 2, voters: 5 })));
     // The others wait until the lease ends, and take the lock.
     world.refused(3, acquire(2));
@@ -244,7 +244,7 @@ fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
     world.drain_but(&[2]);
     world.live(20);
     let answer = world.answer(0, release);
-    let Some(Ok(QuorumReply::Lock(LockVerdict::Is(lock)))) = &answer else { panic!("{answer:?}") };
+    let Some(Ok(QuorumReply::Lock(LockVerdict::Current(lock)))) = &answer else { panic!("{answer:?}") };
     assert!(lock.token == 2 && lock.held.as_ref().is_some_and(|held| !held.unclaimed), "{lock:?}");
     assert!(matches!(world.lock(0, LockChange::Release { token: 1 }), LockVerdict::NotHolder(_)), "a new request");
 }
@@ -274,7 +274,7 @@ fn a_node_that_reads_a_lock_all_the_time_does_not_block_the_others() {
     for _ in 0..500 {
         world.ask_lock(0, LockChange::Read);
         world.drain_wires();
-        world.pass(3);
+        world.advance_time(3);
         if let Some(answer) = world.answer(2, asked) {
             assert!(matches!(answer, Ok(QuorumReply::Lock(LockVerdict::Waits { before: 0, .. }))), "{answer:?}");
             return;
@@ -290,11 +290,11 @@ fn a_voter_answers_only_after_its_disk_write() {
     let asked = world.ask_lock(0, acquire(1));
     for _ in 0..3 {
         world.drain_wires();
-        world.pass(1);
+        world.advance_time(1);
     }
     assert_eq!(world.answer(0, asked), None);
     let accepted = |world: &TestCluster| {
-        world.nodes.iter().filter(|node| node.replica.ballots().acceptor().get("guard/l").is_some()).count()
+        world.nodes.iter().filter(|node| node.replica.consensus().acceptor().get("guard/l").is_some()).count()
     };
     assert_eq!(accepted(&world), 3, "the voters promised, but have not answered yet");
     for _ in 0..6 {
@@ -323,7 +323,7 @@ fn a_voter_with_a_new_store_is_admitted_again_and_learns_earlier_decisions() {
     world.granted(0, acquire(1));
     // Only the rows of the registers are lost.
     let mut disk = world.disk(1);
-    disk.retain(|(tree, key), _| *tree != Tree::Ballots || key[0] != b'/');
+    disk.retain(|(tree, key), _| *tree != StoreTree::Ballots || key[0] != b'/');
     world.restart(1, Some(disk));
     world.nodes[1].replica.announce_self(&[], "", world.now).unwrap();
     assert!(!world.is_voter(1));
@@ -368,14 +368,16 @@ fn renewals_share_a_commit_and_wait_at_most_200_ms() {
         let mut asked = Vec::new();
         for step in 0..20 {
             if let Some(name) = names.get(step) {
-                let token = world.replica(0).ballots().acceptor().guard(name).unwrap().lock.token;
+                let token = world.replica(0).consensus().acceptor().document_register(name).unwrap().lock.token;
                 asked.push(world.ask(0, name, QuorumRequest::Lock(LockChange::Renew { token })));
             }
             world.drain_wires();
-            world.pass(10);
+            world.advance_time(10);
         }
         world.drain_wires();
-        assert!(asked.iter().all(|id| matches!(world.answer(0, *id), Some(Ok(QuorumReply::Lock(LockVerdict::Is(_)))))));
+        assert!(
+            asked.iter().all(|id| matches!(world.answer(0, *id), Some(Ok(QuorumReply::Lock(LockVerdict::Current(_))))))
+        );
         world.replica(1).statistics().commits - commits
     };
     assert_eq!(commits_of(&names), commits_of(&names[..1]));
@@ -431,7 +433,7 @@ fn a_voter_does_not_resign_if_a_power_cut_loses_only_unsynced_ops() {
     let held = world.disk(1);
     world.slow_disks = true;
     world.put(1, "k/1", json!({ "n": 1 }));
-    world.pass(20);
+    world.advance_time(20);
     world.drain_wires();
     world.sync(0);
     world.sync(2);
@@ -450,7 +452,7 @@ fn a_voter_does_not_resign_if_a_power_cut_loses_only_unsynced_ops() {
 fn a_lock_counts_as_held_until_its_release_even_after_a_restart() {
     let mut world = settled(3);
     let held = |world: &TestCluster, node: usize| -> Vec<String> {
-        world.replica(node).ballots().locks_held().iter().map(|name| name.to_string()).collect()
+        world.replica(node).consensus().locks_held().iter().map(|name| name.to_string()).collect()
     };
     world.granted(0, acquire(1));
     world.ask(0, "other", QuorumRequest::Lock(acquire(2)));
@@ -463,9 +465,9 @@ fn a_lock_counts_as_held_until_its_release_even_after_a_restart() {
     world.settle();
     assert_eq!([0, 1, 2].map(|node| held(&world, node)), [["other"]; 3]);
     world.lock(1, LockChange::Read);
-    let ballots = world.replica(1).ballots();
+    let ballots = world.replica(1).consensus();
     assert!(ballots.statistics().decided >= 2);
-    assert_eq!(ballots.took().count(), ballots.statistics().decided, "each decision took some time");
+    assert_eq!(ballots.latency().count(), ballots.statistics().decided, "each decision took some time");
 }
 
 #[test]
@@ -485,7 +487,7 @@ fn tokens_keep_growing_after_an_operator_recovers_from_a_lost_majority() {
     // Nodes that come back accept the new voters.
     world.heal();
     world.settle();
-    assert!((0..5).all(|node| world.replica(node).ballots().voters().unwrap().version > u64::from(u32::MAX)));
+    assert!((0..5).all(|node| world.replica(node).consensus().voters().unwrap().version > u64::from(u32::MAX)));
     assert!(world.refused(4, acquire(3)) > u64::from(u32::MAX));
     assert_eq!(world.voters(2).len(), 5);
 }
@@ -498,7 +500,7 @@ fn the_current_leader_finishes_an_interrupted_change_of_voters() {
     // Each round delivers one more message than the previous round. Then the links break.
     for lost in 0..60 {
         world.drain_some(lost);
-        world.pass(50);
+        world.advance_time(50);
     }
     world.settle();
     assert_eq!(world.voters(third).len(), 3);
@@ -531,7 +533,7 @@ fn a_request_times_out_if_linked_voters_do_not_answer() {
     let since_us = world.now.mono_us;
     while world.answer(1, asked).is_none() {
         world.wires.clear();
-        world.pass(100);
+        world.advance_time(100);
         assert!(world.now.mono_us < since_us + 10_000_000);
     }
     assert!(world.answer(1, asked).unwrap().is_err());

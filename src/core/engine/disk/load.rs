@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::replay::{LoadedLog, Replay, SideRows};
-use super::salvage::Loss;
+use super::replay::{LoadedLog, LogReplay, SideRows};
+use super::salvage::StoreLoss;
 use crate::clock::{ClusterId, Dot, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::batch::check_name;
-use crate::document::codec::{DecodeError, Reader, decode_serde};
+use crate::document::codec::{ByteReader, DecodeError, decode_serde};
 use crate::document::page::Page;
 use crate::document::{Document, DocumentView, builtin};
 use crate::engine::hooks::Hooks;
@@ -16,8 +16,8 @@ use crate::engine::members::fence::{self, Fence, FenceState};
 use crate::engine::members::member::{self, Member};
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::rows::keys::{CLUSTER, HAS_DATA, POSITION, RESTORED, STOPPED, WROTE, read_batch_key};
-use crate::engine::rows::log::Header;
-use crate::engine::rows::persist::Tree;
+use crate::engine::rows::log::LogFileHeader;
+use crate::engine::rows::persist::StoreTree;
 use crate::engine::state::State;
 use crate::engine::write::inheritance::StoppedReplicas;
 use crate::history::ledger::{self, Ledger};
@@ -49,17 +49,17 @@ pub enum LoadError {
 }
 
 impl LoadError {
-    fn of_row(tree: Tree, key: &[u8], error: DecodeError) -> Self {
+    fn of_row(tree: StoreTree, key: &[u8], error: DecodeError) -> Self {
         let key = String::from_utf8_lossy(&key[..key.len().min(80)]).into_owned();
         Self::Row { tree: tree.name(), key, reason: error.to_string() }
     }
 }
 
 /// Rebuilds the state from the rows of a store when a node starts. Pass it the rows of the tree `meta` first, and then
-/// those of the other trees. Continue with [`Loader::replay`].
+/// those of the other trees. Continue with [`StoreLoader::into_replay`].
 #[derive(Debug, Default)]
-pub struct Loader {
-    loaded: Loaded,
+pub struct StoreLoader {
+    loaded: LoadedStore,
     /// These rows are decoded after the replay, because the log can change them.
     side_rows: SideRows,
     digest: Option<Vec<u8>>,
@@ -67,7 +67,7 @@ pub struct Loader {
 }
 
 /// Assembles documents from their stored pages, which are the rows of the tree `cells`. It needs no other rows, so it
-/// can run on another thread than the [`Loader`].
+/// can run on another thread than the [`StoreLoader`].
 #[derive(Debug, Default)]
 pub struct PageReader {
     /// The document being read. Rows are in order, so there is one document at a time.
@@ -78,13 +78,13 @@ pub struct PageReader {
     documents: Vec<(Arc<str>, Document)>,
 }
 
-/// The documents that a [`PageReader`] has assembled, in the order of their names, on their way to the [`Loader`].
+/// The documents that a [`PageReader`] has assembled, in the order of their names, on their way to the [`StoreLoader`].
 #[derive(Debug)]
-pub struct ReadDocuments(Vec<(Arc<str>, Document)>);
+pub struct LoadedDocuments(Vec<(Arc<str>, Document)>);
 
 /// Everything that a node has read from its store and its write-ahead log at a start. The new replica is built from it.
 #[derive(Debug, Default)]
-pub struct Loaded {
+pub struct LoadedStore {
     pub state: State,
     pub cluster: Option<ClusterId>,
     pub log: LoadedLog,
@@ -98,18 +98,18 @@ pub struct Loaded {
     /// The batches that a fenced replica wrote after its fence.
     pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
-    pub(in crate::engine) wrote: BTreeSet<Incarnation>,
+    pub(in crate::engine) own_incarnations: BTreeSet<Incarnation>,
     pub(in crate::engine) stopped: StoppedReplicas,
-    /// See [`Loaded::has_data`].
+    /// See [`LoadedStore::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
     /// caught up.
     pub salvaged: Vec<(ReplicaId, Vec<u8>)>,
     /// Details about a store that was damaged.
-    pub loss: Option<Loss>,
+    pub loss: Option<StoreLoss>,
 }
 
-impl Loaded {
+impl LoadedStore {
     /// True if the store has had the whole state of its cluster at some time.
     pub fn has_data(&self) -> bool {
         // The row is missing in a new store.
@@ -126,16 +126,16 @@ impl Loaded {
 
     /// Returns a reason if this node must start with an empty store. This is necessary if a quorum discarded writes
     /// that the node made in this store.
-    pub fn discarded(&self, node: &NodeId) -> Option<String> {
+    pub fn discard_reason(&self, node: &NodeId) -> Option<String> {
         let schema = builtin(fence::COLLECTION).cloned().unwrap_or_default();
         let prefix = format!("{}/", fence::COLLECTION);
-        let names = self.state.names_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
+        let names = self.state.documents_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
         let fences = names.take_while(|name| name.starts_with(&prefix)).filter_map(|name| {
             fence::of_view(name, &DocumentView::of(self.state.document(name)?, &schema, self.state.replica_table())?)
         });
         let mut discarded = fences.filter(|(replica, fence)| {
             let seq = self.state.replica_table().slot(replica).map_or(0, |slot| self.state.clock().get(slot));
-            let is_own = replica.node == *node && self.wrote.contains(&replica.incarnation);
+            let is_own = replica.node == *node && self.own_incarnations.contains(&replica.incarnation);
             is_own && fence.state == FenceState::Discarded && fence.bars(seq)
         });
         discarded.next().map(|(_, Fence { replica, seq, by, .. })| {
@@ -144,25 +144,25 @@ impl Loaded {
     }
 
     /// Decodes a row that is not part of the state.
-    pub(super) fn side_row(&mut self, tree: Tree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
+    pub(super) fn load_side_row(&mut self, tree: StoreTree, key: Vec<u8>, value: Vec<u8>) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
-            Tree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
-            Tree::Quarantine if key == STOPPED => self.stopped = decode_serde(&value).map_err(invalid)?,
-            Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
-            Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
+            StoreTree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
+            StoreTree::Quarantine if key == STOPPED => self.stopped = decode_serde(&value).map_err(invalid)?,
+            StoreTree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
+            StoreTree::History if ledger::is_key(&key) => self.ledger.load_row(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.
-            Tree::Audit => _ = self.audit.insert(key, value),
+            StoreTree::Audit => _ = self.audit.insert(key, value),
             // If these rows are damaged, the node starts with a new acceptor.
-            Tree::Ballots => _ = self.ballots.insert(key, value),
-            Tree::Meta | Tree::Cells | Tree::Runs | Tree::History | Tree::Checkpoints => {}
+            StoreTree::Ballots => _ = self.ballots.insert(key, value),
+            StoreTree::Meta | StoreTree::Cells | StoreTree::Runs | StoreTree::History | StoreTree::Checkpoints => {}
         }
         Ok(())
     }
 
     fn quarantine_row(&mut self, key: &[u8], value: Vec<u8>) -> Result<(), DecodeError> {
         if let Some(id) = key.strip_prefix(WROTE).and_then(|id| id.try_into().ok()) {
-            self.wrote.insert(Incarnation(id));
+            self.own_incarnations.insert(Incarnation(id));
             return Ok(());
         }
         let place = read_batch_key(key)?;
@@ -175,15 +175,15 @@ impl Loaded {
     }
 }
 
-impl Loader {
-    pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
+impl StoreLoader {
+    pub fn load_row(&mut self, tree: StoreTree, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, key, error);
         match tree {
-            Tree::Meta => self.meta(key, value).map_err(invalid)?,
-            Tree::Cells => {
-                self.pages.row(key, value)?;
+            StoreTree::Meta => self.meta(key, value).map_err(invalid)?,
+            StoreTree::Cells => {
+                self.pages.read_row(key, value)?;
                 let documents = self.pages.take();
-                self.adopt(documents)?;
+                self.add_documents(documents)?;
             }
             _ => _ = self.side_rows.insert((tree, key.to_vec()), value.to_vec()),
         }
@@ -191,15 +191,15 @@ impl Loader {
     }
 
     /// Takes documents in the place of the rows of `cells`. All of them must come from one reader, in its order.
-    pub fn adopt(&mut self, documents: ReadDocuments) -> Result<(), LoadError> {
+    pub fn add_documents(&mut self, documents: LoadedDocuments) -> Result<(), LoadError> {
         let state = &mut self.loaded.state;
         for (name, document) in documents.0 {
             let known = |dot: Dot| state.clock().covers(dot) && dot.slot().index() < state.replica_table().len();
             if !document.cells().flat_map(|cell| cell.entries()).all(|entry| known(entry.dot)) {
                 let error = DecodeError::Bounds("a dot beyond the clock");
-                return Err(LoadError::of_row(Tree::Cells, name.as_bytes(), error));
+                return Err(LoadError::of_row(StoreTree::Cells, name.as_bytes(), error));
             }
-            state.adopt(name, document);
+            state.load_document(name, document);
         }
         Ok(())
     }
@@ -210,14 +210,14 @@ impl Loader {
     }
 
     /// True if documents with these digests and this number of entries match the rows of `meta`.
-    pub(in crate::engine) fn expects(&self, values: u128, tombstone_digest: u128, entries: u64) -> bool {
+    pub(in crate::engine) fn matches_digests(&self, values: u128, tombstone_digest: u128, entries: u64) -> bool {
         self.digest == Some(self.loaded.state.digest_row_of(values, tombstone_digest, entries))
     }
 
     /// Checks that no row is missing, and continues with the log.
-    pub fn replay(mut self, hooks: Hooks) -> Result<Replay, LoadError> {
+    pub fn into_replay(mut self, hooks: Hooks) -> Result<LogReplay, LoadError> {
         let last = std::mem::take(&mut self.pages).finish()?;
-        self.adopt(last)?;
+        self.add_documents(last)?;
         let state = &mut self.loaded.state;
         state.finish_load();
         match &self.digest {
@@ -227,17 +227,17 @@ impl Loader {
             None if !state.replica_table().is_empty() || state.counts().entries > 0 => {
                 Err(LoadError::Inconsistent("the digest row is missing".into()))
             }
-            _ => Ok(Replay::new(self.loaded, self.side_rows, hooks)),
+            _ => Ok(LogReplay::new(self.loaded, self.side_rows, hooks)),
         }
     }
 
     fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
-        let mut reader = Reader::new(value);
+        let mut reader = ByteReader::new(value);
         match key {
             CLUSTER => self.loaded.cluster = Some(ClusterId(reader.array()?)),
             b"digest" => self.digest = Some(reader.raw(value.len())?.to_vec()),
             RESTORED => self.loaded.log.restored_from = Some(String::from_utf8_lossy(reader.raw(value.len())?).into()),
-            POSITION => self.loaded.log.next = Some(Header::decode(reader.raw(value.len())?)?),
+            POSITION => self.loaded.log.next = Some(LogFileHeader::decode(reader.raw(value.len())?)?),
             key => self.loaded.state.load_row(key, &mut reader)?,
         }
         reader.finish()
@@ -250,21 +250,21 @@ impl PageReader {
         Self { unsorted: Some(Vec::new()), ..Self::default() }
     }
 
-    pub fn row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
-        self.page(key, value).map_err(|error| LoadError::of_row(Tree::Cells, key, error))
+    pub fn read_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
+        self.page(key, value).map_err(|error| LoadError::of_row(StoreTree::Cells, key, error))
     }
 
     /// The number of documents that [`PageReader::take`] would return.
-    pub fn complete(&self) -> usize {
+    pub fn ready_count(&self) -> usize {
         self.documents.len()
     }
 
-    pub fn take(&mut self) -> ReadDocuments {
-        ReadDocuments(std::mem::take(&mut self.documents))
+    pub fn take(&mut self) -> LoadedDocuments {
+        LoadedDocuments(std::mem::take(&mut self.documents))
     }
 
     /// Returns the remaining documents.
-    pub fn finish(mut self) -> Result<ReadDocuments, LoadError> {
+    pub fn finish(mut self) -> Result<LoadedDocuments, LoadError> {
         self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
         Ok(self.take())
     }

@@ -10,13 +10,13 @@
 //! | [`load`] | loading the rows of the store |
 //! | [`replay`] | applying the log at a start |
 //! | [`salvage`] | recovering data from a damaged store |
-//! | [`removal`] | when tombstones can be deleted |
+//! | [`tombstones`] | when tombstones can be deleted |
 
 pub mod load;
 pub(crate) mod persistence;
-pub(crate) mod removal;
 pub mod replay;
 pub mod salvage;
+pub(crate) mod tombstones;
 
 #[cfg(test)]
 mod tests;

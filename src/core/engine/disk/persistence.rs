@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use super::replay::LoadedLog;
 use crate::clock::{Clock, ClusterId, NodeId};
-use crate::engine::keys::Identity;
+use crate::engine::keys::ReplicaIdentity;
 use crate::engine::limits::PERSIST_RETRY_MS;
 use crate::engine::outbox::Outbox;
-use crate::engine::paxos::{Due, StoreId};
-use crate::engine::rows::journal::Change;
+use crate::engine::paxos::{DeferredAnswer, StoreId};
+use crate::engine::rows::journal::JournalChange;
 use crate::engine::rows::keys::{CLUSTER, POSITION};
-use crate::engine::rows::log::{Append, Header};
-use crate::engine::rows::persist::{DiskWrite, Flush, StoreWrite, Tree, WriteBatch};
+use crate::engine::rows::log::{LogAppend, LogFileHeader};
+use crate::engine::rows::persist::{DiskWrite, Flush, StoreTree, StoreWrite, WriteBatch};
 use crate::engine::state::State;
-use crate::engine::{Config, Event, Limits, Mutant, Now, Output, Ticket};
+use crate::engine::{Config, DiskWriteId, Event, Limits, Mutant, Now, Output};
 
 /// The maximum number of flushed log files to keep. With one flush per minute, they cover almost three days.
 const KEPT_FILES_MAX: usize = 4_096;
@@ -35,11 +35,11 @@ pub struct Persistence {
     durable: Clock,
     /// No commit starts while a restore prepares the state.
     is_paused: bool,
-    next_ticket: u64,
+    next_write_id: u64,
     /// The writes that the disk has not confirmed yet.
-    running: Vec<Running>,
+    in_flight: Vec<InFlightWrite>,
     /// The header of the current log file. `None` until the first commit of a new store.
-    header: Option<Header>,
+    header: Option<LogFileHeader>,
     /// The number of the next commit.
     next: u64,
     /// The store contains all commits below this number.
@@ -66,21 +66,21 @@ struct LogFile {
 
 /// A write that was handed to the disk, and that the disk has not confirmed yet.
 #[derive(Debug)]
-struct Running {
-    ticket: Ticket,
+struct InFlightWrite {
+    write_id: DiskWriteId,
     write: DiskWrite,
     /// The number of the last commit in the write.
     number: u64,
-    commit: Option<Commit>,
+    commit: Option<PendingCommit>,
     has_failed: bool,
     /// The time of the next attempt, in ms. `None` while the disk works on the write.
     retry_ms: Option<u64>,
 }
 
-pub(in crate::engine) struct Context<'a> {
+pub(in crate::engine) struct PersistenceContext<'a> {
     pub now: Now,
     pub config: &'a Config,
-    pub own: &'a Identity,
+    pub own: &'a ReplicaIdentity,
     /// The id of the cluster, also before it is on the disk.
     pub cluster: Option<ClusterId>,
     pub state: &'a mut State,
@@ -98,13 +98,13 @@ pub(in crate::engine) struct FlushInfo<'a> {
 /// What other parts of the replica have put off until a commit is durable, such as the answers of this node as a voter.
 /// They hand it in with the commit, and get it back when the disk has confirmed the commit.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Waiting {
+pub(in crate::engine) struct AfterCommit {
     /// True if the commit stores the id of the cluster.
     pub cluster: bool,
     /// The index of the newest audit record in the commit.
     pub audit: Option<u64>,
     /// This node's answers as a voter.
-    pub answers: Vec<Due>,
+    pub answers: Vec<DeferredAnswer>,
     /// The number of commits so far in which this node, as a voter, has changed a register.
     pub votes: u64,
 }
@@ -112,9 +112,9 @@ pub(in crate::engine) struct Waiting {
 /// A commit that is on its way to the disk, with what happens once it is durable: `clock` becomes the durable clock,
 /// the waiting work is released, and the flush, if any, starts.
 #[derive(Debug)]
-struct Commit {
+struct PendingCommit {
     clock: Clock,
-    waiting: Waiting,
+    after_commit: AfterCommit,
     /// The store must not get ahead of the log, so this flush waits for the record.
     flush: Option<Flush>,
 }
@@ -128,8 +128,8 @@ impl Persistence {
         Self {
             durable: state.clock().clone(),
             is_paused: log.is_restoring,
-            next_ticket: 1,
-            running: Vec::new(),
+            next_write_id: 1,
+            in_flight: Vec::new(),
             header: log.next,
             next,
             flushed: next - log.replayed,
@@ -146,7 +146,7 @@ impl Persistence {
         self.files.back().filter(is_current).map_or(0, |file| file.bytes)
     }
 
-    fn note_append(&mut self, append: &Append, own_seq: u64) {
+    fn record_append(&mut self, append: &LogAppend, own_seq: u64) {
         match self.files.back_mut().filter(|_| !append.starts_file()) {
             Some(file) => (file.bytes, file.own_seq) = (file.bytes + append.bytes(), own_seq),
             None => self.files.push_back(LogFile { first: append.number, bytes: append.bytes(), own_seq }),
@@ -155,24 +155,25 @@ impl Persistence {
 
     /// True if there are changes and the disk is ready for them. `has_answers` is true if answers of this voter wait
     /// for the commit.
-    pub(in crate::engine) fn is_commit_due(&self, has_answers: bool, cx: &mut Context<'_>) -> bool {
+    pub(in crate::engine) fn is_commit_due(&self, has_answers: bool, cx: &mut PersistenceContext<'_>) -> bool {
         let is_touched = cx.out.commit.is_due(cx.now);
-        if self.is_paused || self.running.iter().any(|running| running.commit.is_some()) {
+        if self.is_paused || self.in_flight.iter().any(|running| running.commit.is_some()) {
             return false;
         }
         // If the store falls behind, commits wait for it. This limits the size of the log. Votes get more room, so
         // that leases do not expire meanwhile.
         let file_bytes_max = cx.config.limits.flush_bytes * if has_answers { 4 } else { 2 };
-        (is_touched || self.is_flush_due(cx)) && (self.running.is_empty() || self.current_file_bytes() < file_bytes_max)
+        (is_touched || self.is_flush_due(cx))
+            && (self.in_flight.is_empty() || self.current_file_bytes() < file_bytes_max)
     }
 
     /// False if the commit must skip the log, and the store is still busy with a flush.
-    pub(in crate::engine) fn can_commit(&self, cx: &Context<'_>) -> bool {
-        self.log_file(cx).is_some() || self.running.is_empty()
+    pub(in crate::engine) fn can_commit(&self, cx: &PersistenceContext<'_>) -> bool {
+        self.log_file(cx).is_some() || self.in_flight.is_empty()
     }
 
-    fn is_flush_due(&self, cx: &Context<'_>) -> bool {
-        self.running.is_empty()
+    fn is_flush_due(&self, cx: &PersistenceContext<'_>) -> bool {
+        self.in_flight.is_empty()
             && (self.current_file_bytes() >= cx.config.limits.flush_bytes
                 || cx.state.needs_flush()
                 || self.flush_due_ms.is_some_and(|due_ms| due_ms <= cx.now.mono_ms()))
@@ -196,7 +197,7 @@ impl Persistence {
     }
 
     /// The file for the next commit. `None` if the commit must skip the log.
-    fn log_file(&self, cx: &Context<'_>) -> Option<Header> {
+    fn log_file(&self, cx: &PersistenceContext<'_>) -> Option<LogFileHeader> {
         // Log files name their cluster, so the store must learn a new id first.
         self.header.filter(|header| header.cluster == cx.cluster && cx.state.journal().is_recording())
     }
@@ -205,9 +206,9 @@ impl Persistence {
     pub(in crate::engine) fn start_commit(
         &mut self,
         mut rows: WriteBatch,
-        waiting: Waiting,
+        waiting: AfterCommit,
         info: &FlushInfo<'_>,
-        cx: &mut Context<'_>,
+        cx: &mut PersistenceContext<'_>,
     ) {
         let number = self.next;
         let own_seq = cx.state.clock().get(cx.own.slot);
@@ -215,17 +216,17 @@ impl Persistence {
         let with_flush = self.is_flush_due(cx);
         let mut record = cx.state.restart_journal(cx.config.limits.record_bytes).unwrap_or_default();
         for StoreWrite { tree, key, value } in rows.writes.iter().filter(|_| file.is_some()) {
-            Change::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
+            JournalChange::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
         }
-        Change::End { at_ms: cx.now.wall_ms, checksum: cx.state.checksum() }.write(&mut record);
+        JournalChange::End { at_ms: cx.now.wall_ms, checksum: cx.state.checksum() }.write(&mut record);
         self.next = number + 1;
         cx.out.commit.on_commit(cx.now);
         self.rows.append(&mut rows.writes);
         self.flush_due_ms.get_or_insert(cx.now.mono_ms() + cx.config.limits.flush_ms);
         let (write, flush) = match file {
             Some(file) => {
-                let append = Append { file, number, record: record.bytes };
-                self.note_append(&append, own_seq);
+                let append = LogAppend { file, number, record: record.bytes };
+                self.record_append(&append, own_seq);
                 (DiskWrite::Append(Arc::new(append)), with_flush.then(|| self.take_flush(info, cx)))
             }
             None => {
@@ -238,21 +239,21 @@ impl Persistence {
             self.durable = clock.clone();
             cx.out.emit(Event::Durable { seq: own_seq });
         }
-        let commit = Commit { clock, waiting, flush };
+        let commit = PendingCommit { clock, after_commit: waiting, flush };
         self.start_write(write, number, Some(commit), cx);
     }
 
     /// Takes everything that the store lacks. The next record starts a new file.
-    fn take_flush(&mut self, info: &FlushInfo<'_>, cx: &mut Context<'_>) -> Flush {
+    fn take_flush(&mut self, info: &FlushInfo<'_>, cx: &mut PersistenceContext<'_>) -> Flush {
         let stable = (info.stable)(&self.durable, cx.state);
         let mut flush = Flush { keep_from: self.forget_log_files(&stable, cx), ..Flush::default() };
         let store = self.header.map_or(cx.own.id.incarnation.0, |header| header.store);
-        let header = Header { store, acceptor: info.acceptor.0, first: self.next, cluster: cx.cluster };
+        let header = LogFileHeader { store, acceptor: info.acceptor.0, first: self.next, cluster: cx.cluster };
         self.header = Some(header);
         self.flush_due_ms = None;
         flush.rows.writes = std::mem::take(&mut self.rows);
-        flush.rows.put(Tree::Meta, POSITION, header.encode());
-        cx.cluster.iter().for_each(|cluster| flush.rows.put(Tree::Meta, CLUSTER, cluster.0));
+        flush.rows.put(StoreTree::Meta, POSITION, header.encode());
+        cx.cluster.iter().for_each(|cluster| flush.rows.put(StoreTree::Meta, CLUSTER, cluster.0));
         cx.state.take_rows(&mut flush);
         if cx.config.planted(Mutant::PagesNotWritten) && header.first.is_multiple_of(2) {
             flush.pages.clear();
@@ -263,7 +264,7 @@ impl Persistence {
     /// Returns the name of the oldest log file to keep after a flush. The node keeps a file until every member has
     /// received the node's own batches in that file. So the node can still send these batches if its store gets
     /// damaged.
-    fn forget_log_files(&mut self, stable: &Clock, cx: &Context<'_>) -> u64 {
+    fn forget_log_files(&mut self, stable: &Clock, cx: &PersistenceContext<'_>) -> u64 {
         if std::mem::take(&mut self.needs_space) {
             self.files.clear();
         }
@@ -279,17 +280,34 @@ impl Persistence {
         self.next
     }
 
-    fn start_write(&mut self, write: DiskWrite, number: u64, commit: Option<Commit>, cx: &mut Context<'_>) {
-        let ticket = Ticket(self.next_ticket);
-        self.next_ticket += 1;
+    fn start_write(
+        &mut self,
+        write: DiskWrite,
+        number: u64,
+        commit: Option<PendingCommit>,
+        cx: &mut PersistenceContext<'_>,
+    ) {
+        let ticket = DiskWriteId(self.next_write_id);
+        self.next_write_id += 1;
         cx.out.push(Output::Persist { ticket, write: write.clone() });
-        self.running.push(Running { ticket, write, number, commit, has_failed: false, retry_ms: None });
+        self.in_flight.push(InFlightWrite {
+            write_id: ticket,
+            write,
+            number,
+            commit,
+            has_failed: false,
+            retry_ms: None,
+        });
     }
 
-    pub(in crate::engine) fn on_persisted(&mut self, ticket: Ticket, cx: &mut Context<'_>) -> Option<Waiting> {
-        let at = self.running.iter().position(|running| running.ticket == ticket)?;
-        let done = self.running.remove(at);
-        if done.has_failed && !self.storage_failed() {
+    pub(in crate::engine) fn on_persisted(
+        &mut self,
+        ticket: DiskWriteId,
+        cx: &mut PersistenceContext<'_>,
+    ) -> Option<AfterCommit> {
+        let at = self.in_flight.iter().position(|running| running.write_id == ticket)?;
+        let done = self.in_flight.remove(at);
+        if done.has_failed && !self.has_storage_failed() {
             cx.out.emit(Event::StorageRecovered);
         }
         if let DiskWrite::Flush(_) = done.write {
@@ -299,14 +317,18 @@ impl Persistence {
         done.commit.map(|commit| self.on_committed(commit, done.number, cx))
     }
 
-    pub(in crate::engine) fn on_redo_synced(&mut self, ticket: Ticket, cx: &mut Context<'_>) -> Option<Waiting> {
-        let running = self.running.iter_mut().find(|running| running.ticket == ticket)?;
+    pub(in crate::engine) fn on_redo_synced(
+        &mut self,
+        ticket: DiskWriteId,
+        cx: &mut PersistenceContext<'_>,
+    ) -> Option<AfterCommit> {
+        let running = self.in_flight.iter_mut().find(|running| running.write_id == ticket)?;
         let commit = running.commit.take()?;
         let number = running.number;
         Some(self.on_committed(commit, number, cx))
     }
 
-    fn on_committed(&mut self, commit: Commit, number: u64, cx: &mut Context<'_>) -> Waiting {
+    fn on_committed(&mut self, commit: PendingCommit, number: u64, cx: &mut PersistenceContext<'_>) -> AfterCommit {
         cx.out.statistics.commits += 1;
         let before = std::mem::replace(&mut self.durable, commit.clock).get(cx.own.slot);
         let seq = self.durable.get(cx.own.slot);
@@ -319,23 +341,28 @@ impl Persistence {
             }
             self.start_write(DiskWrite::Flush(Arc::new(flush)), number, None, cx);
         }
-        commit.waiting
+        commit.after_commit
     }
 
-    pub(in crate::engine) fn on_persist_failed(&mut self, ticket: Ticket, reason: String, cx: &mut Context<'_>) {
-        let Some(failed) = self.running.iter_mut().find(|running| running.ticket == ticket) else { return };
+    pub(in crate::engine) fn on_persist_failed(
+        &mut self,
+        ticket: DiskWriteId,
+        reason: String,
+        cx: &mut PersistenceContext<'_>,
+    ) {
+        let Some(failed) = self.in_flight.iter_mut().find(|running| running.write_id == ticket) else { return };
         failed.has_failed = true;
         failed.retry_ms = Some(cx.now.mono_ms() + PERSIST_RETRY_MS);
         cx.out.emit(Event::StorageFailed { reason });
     }
 
     /// Repeats failed writes, with the same contents.
-    pub(in crate::engine) fn retry_failed(&mut self, cx: &mut Context<'_>) {
-        let retry = |failed: &mut Running| {
+    pub(in crate::engine) fn retry_failed(&mut self, cx: &mut PersistenceContext<'_>) {
+        let retry = |failed: &mut InFlightWrite| {
             failed.retry_ms.take_if(|at_ms| *at_ms <= cx.now.mono_ms())?;
-            Some(Output::Persist { ticket: failed.ticket, write: failed.write.clone() })
+            Some(Output::Persist { ticket: failed.write_id, write: failed.write.clone() })
         };
-        let retries: Vec<Output> = self.running.iter_mut().filter_map(retry).collect();
+        let retries: Vec<Output> = self.in_flight.iter_mut().filter_map(retry).collect();
         retries.into_iter().for_each(|retry| cx.out.push(retry));
     }
 
@@ -352,7 +379,7 @@ impl Persistence {
     /// The size of the changes that wait for the disk to finish its work. At twice [`Limits::flush_bytes`], commits
     /// stop, so slow the writers down before that. `usize::MAX` if the next commit must skip the log.
     pub fn backlog_bytes(&self, state: &State) -> usize {
-        let is_flushing = self.running.iter().any(|running| matches!(running.write, DiskWrite::Flush(_)));
+        let is_flushing = self.in_flight.iter().any(|running| matches!(running.write, DiskWrite::Flush(_)));
         match state.journal().is_recording() {
             true => state.journal().bytes() + if is_flushing { self.current_file_bytes() } else { 0 },
             false => usize::MAX,
@@ -365,7 +392,7 @@ impl Persistence {
     }
 
     /// True from a failed write until its repetition succeeds.
-    pub fn storage_failed(&self) -> bool {
-        self.running.iter().any(|running| running.has_failed)
+    pub fn has_storage_failed(&self) -> bool {
+        self.in_flight.iter().any(|running| running.has_failed)
     }
 }

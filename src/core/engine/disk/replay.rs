@@ -6,25 +6,25 @@
 
 use std::collections::BTreeMap;
 
-use super::load::{LoadError, Loaded};
+use super::load::{LoadError, LoadedStore};
 use crate::document::codec::DecodeError;
 use crate::engine::Mutant;
 use crate::engine::hooks::Hooks;
-use crate::engine::rows::journal::Change;
+use crate::engine::rows::journal::JournalChange;
 use crate::engine::rows::keys::RESTORED;
-use crate::engine::rows::log::{Contents, Header, RecordCipher};
-use crate::engine::rows::persist::{StoreWrite, Tree};
+use crate::engine::rows::log::{LogFileContents, LogFileHeader, RecordCipher};
+use crate::engine::rows::persist::{StoreTree, StoreWrite};
 
 /// The stored rows that belong to other parts than the documents and their clock, such as the audit, the ledger and the
 /// voter's promises. They stay undecoded until the log has been replayed, because the log can change them.
-pub(super) type SideRows = BTreeMap<(Tree, Vec<u8>), Vec<u8>>;
+pub(super) type SideRows = BTreeMap<(StoreTree, Vec<u8>), Vec<u8>>;
 
 /// What a start has learned about the write-ahead log while replaying it: which files exist, where the log continues,
 /// and which replayed changes the store still lacks.
 #[derive(Debug, Default)]
 pub struct LoadedLog {
     /// The header of the next file. `None` if the store has never had a flush.
-    pub(super) next: Option<Header>,
+    pub(super) next: Option<LogFileHeader>,
     /// The name and the size of each file, oldest first.
     pub(super) files: Vec<(u64, usize)>,
     /// The replayed changes of rows. The next flush writes them to the store.
@@ -42,37 +42,42 @@ pub struct LoadedLog {
 impl LoadedLog {
     /// The log of an empty store that will get the state of this checkpoint.
     pub(in crate::engine) fn restoring(checkpoint: &str) -> Self {
-        let row = StoreWrite { tree: Tree::Meta, key: RESTORED.to_vec(), value: Some(checkpoint.into()) };
+        let row = StoreWrite { tree: StoreTree::Meta, key: RESTORED.to_vec(), value: Some(checkpoint.into()) };
         Self { rows: vec![row], is_restoring: true, ..Self::default() }
     }
 }
 
 /// Applies the write-ahead log to a loaded store. Pass it the files of the log, oldest first, and call
-/// [`Replay::finish`] at the end.
+/// [`LogReplay::finish`] at the end.
 #[derive(Debug)]
-pub struct Replay {
-    loaded: Loaded,
+pub struct LogReplay {
+    loaded: LoadedStore,
     rows: SideRows,
     /// The header that the store saved.
-    position: Option<Header>,
+    position: Option<LogFileHeader>,
     checksum: Option<u64>,
     hooks: Hooks,
 }
 
-impl Replay {
-    pub(super) fn new(loaded: Loaded, rows: SideRows, hooks: Hooks) -> Self {
+impl LogReplay {
+    pub(super) fn new(loaded: LoadedStore, rows: SideRows, hooks: Hooks) -> Self {
         Self { position: loaded.log.next, loaded, rows, checksum: None, hooks }
     }
 
     /// Checks a file, and applies its records unless the store has them. `first` is the number in the file's name.
-    pub fn file(&mut self, first: u64, bytes: &[u8]) -> Result<(), LoadError> {
-        self.file_with(first, bytes, None)
+    pub fn apply_file(&mut self, first: u64, bytes: &[u8]) -> Result<(), LoadError> {
+        self.apply_file_with(first, bytes, None)
     }
 
-    /// Like [`Replay::file`], for a log that may be encrypted.
-    pub fn file_with(&mut self, first: u64, bytes: &[u8], cipher: Option<&dyn RecordCipher>) -> Result<(), LoadError> {
+    /// Like [`LogReplay::apply_file`], for a log that may be encrypted.
+    pub fn apply_file_with(
+        &mut self,
+        first: u64,
+        bytes: &[u8],
+        cipher: Option<&dyn RecordCipher>,
+    ) -> Result<(), LoadError> {
         let damaged = |reason: &str| LoadError::Log { file: first, reason: reason.to_owned() };
-        let contents = Contents::read_with(first, bytes, cipher);
+        let contents = LogFileContents::read_with(first, bytes, cipher);
         if self.position.is_none() && self.hooks.planted(Mutant::LogOutlivesStore) {
             self.position = contents.header;
             self.loaded.log.next = contents.header;
@@ -96,7 +101,7 @@ impl Replay {
             )),
         }
         if is_flushed && self.hooks.planted(Mutant::RecordReplayedTwice) {
-            contents.records.iter().for_each(|record| drop(self.record(record)));
+            contents.records.iter().for_each(|record| drop(self.apply_record(record)));
         }
         if is_flushed {
             return Ok(());
@@ -107,27 +112,27 @@ impl Replay {
         let Some(header) = contents.header else { return Ok(()) };
         // A voter can resign at any time, so later files can name another acceptor.
         let acceptor = if first == position.first { position.acceptor } else { header.acceptor };
-        if header != (Header { acceptor, ..next }) {
+        if header != (LogFileHeader { acceptor, ..next }) {
             return Err(damaged("it belongs to another cluster, store or voter"));
         }
         for (record, number) in contents.records.iter().zip(first..) {
-            self.record(record).map_err(|error| damaged(&format!("record {number} does not fit: {error}")))?;
-            self.loaded.log.next = Some(Header { first: number + 1, ..header });
+            self.apply_record(record).map_err(|error| damaged(&format!("record {number} does not fit: {error}")))?;
+            self.loaded.log.next = Some(LogFileHeader { first: number + 1, ..header });
             self.loaded.log.replayed += 1;
         }
         if self.hooks.planted(Mutant::TornRecordReplayed) {
-            let _ = self.record(&contents.torn);
+            let _ = self.apply_record(&contents.torn);
         }
         Ok(())
     }
 
     /// The store has all records of the files whose names are below this number.
-    pub fn needed_from(&self) -> u64 {
+    pub fn first_needed_file(&self) -> u64 {
         self.position.map_or(0, |position| position.first)
     }
 
     /// `durable` is the number of a record that is known to have been synced, or 0.
-    pub fn finish(mut self, durable: u64) -> Result<Loaded, LoadError> {
+    pub fn finish(mut self, durable: u64) -> Result<LoadedStore, LoadError> {
         let last = self.loaded.log.next.map_or(0, |next| next.first.saturating_sub(1));
         if last < durable {
             let reason = format!("the log ends at record {last}, but record {durable} was durable");
@@ -138,22 +143,22 @@ impl Replay {
             return Err(LoadError::Inconsistent(reason));
         }
         self.loaded.state.finish_replay();
-        self.rows.into_iter().try_for_each(|((tree, key), value)| self.loaded.side_row(tree, key, value))?;
+        self.rows.into_iter().try_for_each(|((tree, key), value)| self.loaded.load_side_row(tree, key, value))?;
         Ok(self.loaded)
     }
 
-    fn record(&mut self, record: &[u8]) -> Result<(), DecodeError> {
+    fn apply_record(&mut self, record: &[u8]) -> Result<(), DecodeError> {
         let state = &mut self.loaded.state;
-        for change in Change::read_all(record) {
+        for change in JournalChange::read_all(record) {
             let change = change?;
             state.replay(&change)?;
             match change {
-                Change::Row { tree, key, value } => {
+                JournalChange::Row { tree, key, value } => {
                     let write = StoreWrite { tree, key: key.to_vec(), value: value.map(<[u8]>::to_vec) };
                     write.apply_to(&mut self.rows);
                     self.loaded.log.rows.push(write);
                 }
-                Change::End { checksum, .. } => self.checksum = Some(checksum),
+                JournalChange::End { checksum, .. } => self.checksum = Some(checksum),
                 _ => {}
             }
         }

@@ -4,26 +4,26 @@
 
 use super::replay::SideRows;
 use crate::clock::{ClusterId, NodeId, ReplicaId};
-use crate::engine::rows::journal::Change;
+use crate::engine::rows::journal::JournalChange;
 use crate::engine::rows::keys::{CLUSTER, POSITION};
-use crate::engine::rows::log::{Contents, Header, RecordCipher, corrected};
-use crate::engine::rows::persist::{StoreWrite, Tree, WriteBatch};
+use crate::engine::rows::log::{LogFileContents, LogFileHeader, RecordCipher, corrected};
+use crate::engine::rows::persist::{StoreTree, StoreWrite, WriteBatch};
 
 /// Describes a damaged store that the node has replaced with a new one, so that the audit can record what was lost.
 /// Empty if nothing is known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Loss {
+pub struct StoreLoss {
     /// The damage that was found.
     pub reason: String,
     /// The directory to which the damaged store was moved. It is next to the new store.
     pub set_aside: String,
     /// The numbers of rows that could still be read. Not every tree is listed.
-    pub trees: Vec<ReadBack>,
+    pub trees: Vec<SalvagedRowCounts>,
 }
 
 /// Counts the rows that could still be read from one tree of a damaged store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReadBack {
+pub struct SalvagedRowCounts {
     /// The name of the tree in the store.
     pub tree: &'static str,
     /// The number of readable rows.
@@ -45,47 +45,51 @@ pub struct Salvage {
     /// The node's own batches, oldest first.
     pub batches: Vec<(ReplicaId, Vec<u8>)>,
     /// Counts the records and the broken sectors of the log.
-    pub log: ReadBack,
+    pub log: SalvagedRowCounts,
 }
 
 impl Salvage {
-    pub const TREES: [Tree; 2] = [Tree::Meta, Tree::Audit];
+    pub const TREES: [StoreTree; 2] = [StoreTree::Meta, StoreTree::Audit];
 
     pub fn new(node: NodeId) -> Self {
-        let log = ReadBack { tree: "log", rows: 0, bad: 0, whole: true };
+        let log = SalvagedRowCounts { tree: "log", rows: 0, bad: 0, whole: true };
         Self { node, position: 0, rows: SideRows::new(), batches: Vec::new(), log }
     }
 
-    pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) {
+    pub fn add_row(&mut self, tree: StoreTree, key: &[u8], value: &[u8]) {
         match (tree, key) {
-            (Tree::Meta, POSITION) => self.position = Header::decode(value).map_or(0, |header| header.first),
-            (Tree::Meta, CLUSTER) | (Tree::Audit, _) => _ = self.rows.insert((tree, key.to_vec()), value.to_vec()),
+            (StoreTree::Meta, POSITION) => {
+                self.position = LogFileHeader::decode(value).map_or(0, |header| header.first)
+            }
+            (StoreTree::Meta, CLUSTER) | (StoreTree::Audit, _) => {
+                _ = self.rows.insert((tree, key.to_vec()), value.to_vec())
+            }
             _ => {}
         }
     }
 
-    pub fn file(&mut self, first: u64, bytes: &[u8]) {
-        self.file_with(first, bytes, None);
+    pub fn add_file(&mut self, first: u64, bytes: &[u8]) {
+        self.add_file_with(first, bytes, None);
     }
 
-    /// Like [`Salvage::file`], for a log that may be encrypted.
-    pub fn file_with(&mut self, first: u64, bytes: &[u8], cipher: Option<&dyn RecordCipher>) {
+    /// Like [`Salvage::add_file`], for a log that may be encrypted.
+    pub fn add_file_with(&mut self, first: u64, bytes: &[u8], cipher: Option<&dyn RecordCipher>) {
         let bytes = corrected(bytes);
-        let contents = Contents::read_with(first, &bytes, cipher);
+        let contents = LogFileContents::read_with(first, &bytes, cipher);
         if let Some(cluster) = contents.header.and_then(|header| header.cluster)
-            && *self.rows.entry((Tree::Meta, CLUSTER.to_vec())).or_insert(cluster.0.to_vec()) != cluster.0
+            && *self.rows.entry((StoreTree::Meta, CLUSTER.to_vec())).or_insert(cluster.0.to_vec()) != cluster.0
         {
             return;
         }
         self.log.rows += contents.records.len() as u64;
         self.log.bad += contents.stray_sectors as u64;
         self.log.whole &= contents.damage.is_none();
-        for change in contents.records.iter().flat_map(|record| Change::read_all(record)).flatten() {
+        for change in contents.records.iter().flat_map(|record| JournalChange::read_all(record)).flatten() {
             match change {
-                Change::Batch { replica, batch, .. } if replica.node == self.node => {
+                JournalChange::Batch { replica, batch, .. } if replica.node == self.node => {
                     self.batches.push((replica, batch.encode()));
                 }
-                Change::Row { tree: tree @ Tree::Audit, key, value } if first >= self.position => {
+                JournalChange::Row { tree: tree @ StoreTree::Audit, key, value } if first >= self.position => {
                     StoreWrite { tree, key: key.to_vec(), value: value.map(<[u8]>::to_vec) }.apply_to(&mut self.rows);
                 }
                 _ => {}
@@ -95,7 +99,7 @@ impl Salvage {
 
     /// True if the store or its log has named this cluster.
     pub fn belongs_to(&self, cluster: ClusterId) -> bool {
-        self.rows.get(&(Tree::Meta, CLUSTER.to_vec())).is_some_and(|found| *found == cluster.0)
+        self.rows.get(&(StoreTree::Meta, CLUSTER.to_vec())).is_some_and(|found| *found == cluster.0)
     }
 
     /// The rows for the new store: the cluster id, and the readable part of the audit.

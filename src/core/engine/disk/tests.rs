@@ -5,11 +5,11 @@ use serde_json::json;
 use super::salvage::Salvage;
 use crate::clock::ClusterId;
 use crate::document::{Address, Write};
-use crate::engine::paxos::BallotMessage;
+use crate::engine::paxos::ConsensusMessage;
 use crate::engine::rows::persist::DiskWrite;
 use crate::engine::state::State;
 use crate::engine::test_cluster::{TestCluster, load, load_with};
-use crate::engine::{Awaited, Limits, Loaded};
+use crate::engine::{AwaitedDurability, Limits, LoadedStore};
 
 fn cluster(nodes: usize) -> TestCluster {
     TestCluster::with_limits(nodes, Limits::default())
@@ -67,7 +67,7 @@ fn a_stuck_store_limits_the_log_and_the_journal() {
     world.slow_disks = true;
     for _ in 0..500 {
         world.incr(0, "vms/1", 1);
-        world.pass(2);
+        world.advance_time(2);
         let is_append = |(_, write): &(_, DiskWrite)| matches!(write, DiskWrite::Append(_));
         while let Some(at) = world.nodes[0].pending.iter().position(is_append) {
             let (ticket, write) = world.nodes[0].pending.remove(at).unwrap();
@@ -128,13 +128,13 @@ fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
     world.settle();
     world.nodes[1].log.values_mut().for_each(|file| file[600] ^= 1);
     let mut salvage = Salvage::new(world.id(1));
-    world.nodes[1].log.iter().for_each(|(first, file)| salvage.file(*first, file));
+    world.nodes[1].log.iter().for_each(|(first, file)| salvage.add_file(*first, file));
     world.damaged =
-        Some(Loaded { cluster: world.replica(0).cluster(), salvaged: salvage.batches, ..Loaded::default() });
+        Some(LoadedStore { cluster: world.replica(0).cluster(), salvaged: salvage.batches, ..LoadedStore::default() });
     world.restart(1, Some(Default::default()));
     world.heal();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!((world.get(0, "vms/1"), world.get(1, "vms/3")), (json!({"a": 1, "n": 20}), json!({"a": 3})));
 }
 
@@ -143,20 +143,20 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     let mut world = cluster(2);
     world.put(0, "vms/1", json!({"a": 1}));
     world.settle();
-    let voters = world.replica(1).ballots().voters().cloned().unwrap();
+    let voters = world.replica(1).consensus().voters().cloned().unwrap();
     assert_eq!(Vec::from_iter(voters.nodes()), [world.id(0)]);
     world.partition(&[0], &[1]);
-    world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
+    world.damaged = Some(LoadedStore { cluster: world.replica(1).cluster(), ..LoadedStore::default() });
     world.restart(0, Some(Default::default()));
     // The voters arrive before the catch-up ends.
     let peer = world.id(1);
     let now = world.now;
     world.nodes[0]
         .replica
-        .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters), cx));
+        .with_consensus(now, |consensus, cx| consensus.handle_message(peer, ConsensusMessage::Voters(voters), cx));
     world.put(0, "vms/2", json!({"a": 2}));
     world.restart(0, None);
-    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).membership().has_data());
+    assert!(world.replica(0).consensus().voters().is_some() && !world.replica(0).membership().has_data());
     assert!(!world.replica(0).membership().has_caught_up(), "it knows no other member, but it is not the only one");
     // A new node learns the voters from node 0, and each of the two gets the ops of the other.
     world.partition(&[2], &[1]);
@@ -164,10 +164,10 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     world.put(new, "vms/3", json!({"a": 3}));
     world.settle();
     assert_eq!((world.get(new, "vms/2"), world.get(0, "vms/3")), (json!({"a": 2}), json!({"a": 3})));
-    assert!(world.replica(new).ballots().voters().is_some());
+    assert!(world.replica(new).consensus().voters().is_some());
     assert_eq!([0, new].map(|node| world.replica(node).membership().has_data()), [false; 2]);
     // After a second rebuild, the voter gets the ops of its first rebuild back.
-    world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
+    world.damaged = Some(LoadedStore { cluster: world.replica(1).cluster(), ..LoadedStore::default() });
     world.restart(0, Some(Default::default()));
     world.settle();
     assert_eq!(world.get(0, "vms/2"), json!({"a": 2}));
@@ -187,16 +187,16 @@ fn a_node_keeps_its_data_if_it_stores_newer_voters_and_restarts_alone() {
     world.partition(&[1], &[0, 2, 3]);
     ["ash", "elm"].into_iter().for_each(|name| _ = world.join_as(name));
     world.run(30_000);
-    let voters = world.replica(0).ballots().voters().cloned().unwrap();
+    let voters = world.replica(0).consensus().voters().cloned().unwrap();
     assert_eq!(voters.nodes().len(), 3);
     let peer = world.id(0);
     let now = world.now;
-    world.nodes[1]
-        .replica
-        .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters.clone()), cx));
+    world.nodes[1].replica.with_consensus(now, |consensus, cx| {
+        consensus.handle_message(peer, ConsensusMessage::Voters(voters.clone()), cx)
+    });
     world.put(1, "vms/1", json!({"a": 1}));
     world.restart(1, None);
-    assert_eq!(world.replica(1).ballots().voters(), Some(&voters));
+    assert_eq!(world.replica(1).consensus().voters(), Some(&voters));
     assert!(world.replica(1).membership().has_data());
 }
 
@@ -205,7 +205,7 @@ fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
     let mut world = TestCluster::without_cluster(1);
     assert!(!world.replica(0).membership().has_data());
     let now = world.now;
-    world.nodes[0].replica.found(ClusterId([7; 16]), now);
+    world.nodes[0].replica.found_cluster(ClusterId([7; 16]), now);
     world.carry_out(0);
     let loaded = load_with(&world.disk(0), &world.nodes[0].log).unwrap();
     assert!(loaded.state.clock().is_empty() && loaded.has_data());
@@ -234,11 +234,11 @@ fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_doe
     for n in 1..10 {
         let write = (Address::new("vms", &n.to_string()).unwrap(), Write::Put(Default::default()));
         let now = world.now;
-        world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
+        world.nodes[0].replica.write(&[write], AwaitedDurability::No, now).unwrap();
         world.carry_out(0);
     }
     assert_eq!(world.replica(0).statistics().commits, commits);
-    world.pass(1);
+    world.advance_time(1);
     assert_eq!(world.replica(0).statistics().commits, commits + 1);
     world.restart(0, None);
     assert_eq!(world.get(0, "vms/9"), json!({}));
@@ -248,7 +248,7 @@ fn a_burst_of_writes_that_nobody_awaits_shares_one_commit_but_a_single_write_doe
     let write = (Address::parse("vms/0").unwrap(), Write::Delete);
     let now = world.now;
     let commits = world.replica(0).statistics().commits;
-    world.nodes[0].replica.write(&[write], Awaited::No, now).unwrap();
+    world.nodes[0].replica.write(&[write], AwaitedDurability::No, now).unwrap();
     world.carry_out(0);
     assert_eq!(world.replica(0).statistics().commits, commits + 1);
 }
@@ -260,11 +260,11 @@ fn a_peer_reports_an_awaited_batch_that_arrived_during_a_commit() {
     world.put(1, "vms/1", json!({"a": 1}));
     let write = (Address::parse("vms/2").unwrap(), Write::Put(Default::default()));
     let now = world.now;
-    let seq = world.nodes[0].replica.write(&[write], Awaited::Members, now).unwrap().seq.unwrap();
+    let seq = world.nodes[0].replica.write(&[write], AwaitedDurability::Members, now).unwrap().seq.unwrap();
     world.carry_out(0);
     for node in 0..2 {
         world.sync(node);
         world.drain_wires();
     }
-    assert_eq!(world.replica(0).membership().replicated(seq), 2);
+    assert_eq!(world.replica(0).membership().copies_of_own_ops(seq), 2);
 }

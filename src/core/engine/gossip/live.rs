@@ -8,21 +8,21 @@
 use std::collections::BTreeMap;
 
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId, Slot};
-use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlots, chain};
+use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlots, chain_hash};
 use crate::document::codec::DecodeError;
 use crate::engine::context::{DataContext, LinkContext};
-use crate::engine::io::Signed;
+use crate::engine::io::UnverifiedSignature;
 use crate::engine::members::fence::{Fence, FenceState};
 use crate::engine::outgoing::send_live;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::sync::Synchronizer;
-use crate::engine::sync::asked::check_twin;
+use crate::engine::sync::request_clock::detect_cloned_node;
 use crate::engine::{Incident, Limits, Mutant, Output};
 
 /// The buffer for causal delivery: received batches that cannot be applied yet, because this node lacks ops that they
 /// depend on. They are ordered by replica and first seq, and their ops contain the slots of this node.
 #[derive(Debug, Default)]
-pub struct Parked {
+pub struct ParkedBatches {
     batches: BTreeMap<(Slot, u64), ParkedBatch>,
     bytes: usize,
 }
@@ -36,7 +36,7 @@ struct ParkedBatch {
     from: NodeId,
 }
 
-impl Parked {
+impl ParkedBatches {
     pub fn len(&self) -> usize {
         self.batches.len()
     }
@@ -78,7 +78,7 @@ impl Parked {
 }
 
 /// Why a batch was not applied.
-enum NotYet {
+enum NotApplied {
     Duplicate,
     /// This node lacks an earlier batch of the replica, or a dot that the batch supersedes.
     Missing,
@@ -88,7 +88,7 @@ enum NotYet {
     Quarantined(bool),
 }
 
-impl Parked {
+impl ParkedBatches {
     /// Handles a batch from a peer. `prompt`: its writer waits for this node's disk.
     pub(in crate::engine) fn on_batch(
         &mut self,
@@ -99,12 +99,12 @@ impl Parked {
         sync: &mut Synchronizer,
         cx: &mut DataContext<'_>,
     ) -> Result<(), DecodeError> {
-        let LinkContext { peers, out, .. } = cx.links();
+        let LinkContext { peers, out, .. } = cx.link_context();
         let Some(link) = peers.link_mut(&from) else { return Ok(()) };
         link.unreported_bytes += batch.ops.len();
         if prompt {
             link.awaited = Some(Dot::new(batch.replica, batch.last()));
-            out.commit.hurry();
+            out.commit.expedite();
         }
         if batch.last() <= applied_until(batch, cx) {
             cx.out.statistics.batches_duplicate += 1;
@@ -114,12 +114,12 @@ impl Parked {
         let ops = batch.read_ops(table)?;
         let applied = try_apply(from, batch, &ops, cx);
         let is_new = match applied {
-            Ok(()) | Err(NotYet::Quarantined(true)) => true,
-            Err(NotYet::Missing) => self.park(from, batch, &ops, sync, &mut cx.links()),
-            Err(NotYet::Duplicate | NotYet::Refused | NotYet::Quarantined(false)) => false,
+            Ok(()) | Err(NotApplied::Quarantined(true)) => true,
+            Err(NotApplied::Missing) => self.park(from, batch, &ops, sync, &mut cx.link_context()),
+            Err(NotApplied::Duplicate | NotApplied::Refused | NotApplied::Quarantined(false)) => false,
         };
         if is_new {
-            relay(from, batch, &ops, &mut cx.links());
+            relay(from, batch, &ops, &mut cx.link_context());
         }
         if applied.is_ok() {
             self.unpark(cx);
@@ -147,7 +147,7 @@ impl Parked {
         let is_from_author = cx.state.replica_table().id(batch.replica).node == from;
         let follows_gap = batch.first > cx.state.clock().get(batch.replica) + 1;
         if is_from_author && follows_gap && !cx.config.planted(Mutant::NeverAskedAgain) {
-            sync.want_pull(from, cx);
+            sync.queue_pull(from, cx);
         }
         done == Some(true)
     }
@@ -167,13 +167,13 @@ impl Parked {
         // Drop the batch if one of its ops supersedes an op of an unknown replica, because nobody has that op.
         let Ok(ops) = OpReader::new(&batch, names).collect::<Result<Vec<_>, _>>() else { return };
         if batch.last() > cx.state.clock().get(slot) {
-            self.park(cx.own.id.node, &batch, &ops, sync, &mut cx.links());
+            self.park(cx.own.id.node, &batch, &ops, sync, &mut cx.link_context());
         }
     }
 
     /// Applies the quarantined batches of released replicas, and pulls the batches that did not fit into the
     /// quarantine.
-    pub(in crate::engine) fn take_in_released(&mut self, sync: &mut Synchronizer, cx: &mut DataContext<'_>) {
+    pub(in crate::engine) fn apply_released(&mut self, sync: &mut Synchronizer, cx: &mut DataContext<'_>) {
         for slot in cx.fences.take_released() {
             let replica = *cx.state.replica_table().id(slot);
             // The rows stay on the disk until the clock covers them.
@@ -181,7 +181,7 @@ impl Parked {
             self.unpark(cx);
             cx.fences.forget_covered(cx.state.clock(), cx.out);
             if replica.node != cx.own.id.node {
-                sync.want_pull(replica.node, &mut cx.links());
+                sync.queue_pull(replica.node, &mut cx.link_context());
             }
         }
     }
@@ -202,7 +202,7 @@ impl Parked {
         while progress {
             progress = false;
             let mut keys: Vec<(Slot, u64)> = self.batches.keys().copied().collect();
-            if cx.config.hooks.rare() {
+            if cx.config.hooks.takes_rare_path() {
                 keys.reverse();
             }
             for key in keys {
@@ -221,7 +221,7 @@ impl Parked {
                 let Ok(ops) = batch.read_ops(OwnSlots) else { continue };
                 match try_apply(parked.from, &batch, &ops, cx) {
                     Ok(()) => progress = true,
-                    Err(NotYet::Missing) if first == cx.state.clock().get(slot) + 1 => {
+                    Err(NotApplied::Missing) if first == cx.state.clock().get(slot) + 1 => {
                         self.insert(key, parked, &cx.config.limits, false);
                     }
                     Err(_) => {}
@@ -232,16 +232,16 @@ impl Parked {
 }
 
 /// Rule R1: applies the batch as a whole, or not at all.
-fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
+fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotApplied> {
     let applied = applied_until(batch, cx);
     if batch.last() <= applied {
         cx.out.statistics.batches_duplicate += 1;
-        return Err(NotYet::Duplicate);
+        return Err(NotApplied::Duplicate);
     }
     check_author(batch, ops, cx)?;
     let dots = (batch.first..).map(|seq| Dot::new(batch.replica, seq));
     if batch.first != applied + 1 || !ops.iter().zip(dots.clone()).all(|(op, dot)| may_supersede(dot, op, cx)) {
-        return Err(NotYet::Missing);
+        return Err(NotApplied::Missing);
     }
     check_signature(from, batch, ops, cx)?;
     ops.iter().zip(dots).for_each(|(op, dot)| apply(dot, op, cx));
@@ -253,7 +253,7 @@ fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataCo
 /// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
 fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut LinkContext<'_>) {
     let origin = cx.state.replica_table().id(batch.replica).node;
-    let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
+    let to = cx.membership.tree().map(|tree| tree.next_hops(Some(&from), &origin)).unwrap_or_default();
     if !to.is_empty() {
         let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
         cx.out.statistics.batches_relayed += send_live(batch, false, &to, &cx.state, cx.peers, cx.config, cx.out);
@@ -270,16 +270,16 @@ fn applied_until(batch: &Batch<'_>, cx: &DataContext<'_>) -> u64 {
 }
 
 /// Refuses the batches of a frozen replica, and those that claim to be this replica's. Enforces the fences.
-fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
+fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotApplied> {
     let is_trusted = !cx.fences.is_frozen(batch.replica) && batch.replica != cx.own.slot;
-    match cx.fences.bars(batch.replica, batch.last()).filter(|_| !cx.config.planted(Mutant::FenceIgnored)) {
+    match cx.fences.barring_state(batch.replica, batch.last()).filter(|_| !cx.config.planted(Mutant::FenceIgnored)) {
         None if is_trusted => Ok(()),
         Some(FenceState::Fenced) if is_trusted => {
-            Err(NotYet::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out)))
+            Err(NotApplied::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out)))
         }
         _ => {
             cx.out.statistics.refused += 1;
-            Err(NotYet::Refused)
+            Err(NotApplied::Refused)
         }
     }
 }
@@ -301,29 +301,34 @@ fn apply(dot: Dot, op: &OpRef<'_>, cx: &mut DataContext<'_>) {
 
 /// Notes the arrival, asks for a commit, and checks the stamps.
 fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) {
-    cx.arrivals.note(batch.replica, batch.last(), true, cx.now);
+    cx.arrivals.record(batch.replica, batch.last(), true, cx.now);
     match cx.peers.established(&from) {
         Some(link) if !link.waits_for_report(cx.config.limits.report_bytes) => {
-            cx.out.commit.touch_lazily(cx.membership.members().present_len());
+            cx.out.commit.request_lazily(cx.membership.members().present_len());
         }
-        _ => cx.out.commit.touch(),
+        _ => cx.out.commit.request(),
     }
     cx.out.statistics.batches_applied += 1;
     cx.out.statistics.ops_applied += ops.len() as u64;
     if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
-        let cx = &mut cx.links();
+        let cx = &mut cx.link_context();
         observe_stamp(batch.replica, latest, cx);
-        check_twin(batch.replica, latest.ms(), cx);
+        detect_cloned_node(batch.replica, latest.ms(), cx);
     }
 }
 
 /// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
 /// signature is checked later. If another node forwarded the batch, the signature is checked now.
-fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotYet> {
+fn check_signature(
+    from: NodeId,
+    batch: &Batch<'_>,
+    ops: &[OpRef<'_>],
+    cx: &mut DataContext<'_>,
+) -> Result<(), NotApplied> {
     let signed = batch.encode_ops(ops, FullIds { replica_table: cx.state.replica_table() });
     let replica = *cx.state.replica_table().id(batch.replica);
     let (head_seq, previous) = cx.state.head(batch.replica);
-    let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
+    let hash = chain_hash(&previous, &replica, batch.first, batch.count, &signed);
     // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
     // check the signature. In that case, the chain restarts with the new batch.
     // Batches from this node's own log have no signature.
@@ -331,7 +336,7 @@ fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut 
     // A peer vouches only for its current replica. It relays the batches of its node's other replicas unchecked.
     let is_from_author = cx.peers.get(&from).is_some_and(|peer| peer.replica == Some(replica));
     if checkable && is_from_author {
-        let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
+        let claim = UnverifiedSignature { replica, seq: batch.last(), hash, signature: batch.signature };
         cx.out.push(Output::Verify(claim));
     } else if checkable
         && !cx.config.planted(Mutant::SignatureUnchecked)
@@ -339,12 +344,12 @@ fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut 
     {
         cx.out.statistics.refused += 1;
         cx.out.raise(Incident::Forged { replica: (&replica).into(), seq: batch.last() }, cx.now);
-        return Err(NotYet::Refused);
+        return Err(NotApplied::Refused);
     }
     // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
     let is_unsent = |dot: &Dot| dot.slot() == cx.own.slot && dot.seq() > cx.state.head(cx.own.slot).0;
     if ops.iter().flat_map(|op| &op.supersedes).any(is_unsent) {
-        cx.links().flush_group();
+        cx.link_context().flush_open_batch();
     }
     cx.state.extend_chain(batch, &signed, hash);
     Ok(())
@@ -369,7 +374,7 @@ fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut LinkContext<'_>) {
         && latest.ms() <= cx.now.wall_ms + cx.config.max_clock_skew_ms / 2
     {
         let node = cx.state.replica_table().id(replica).node.to_string();
-        cx.out.lift_incidents(
+        cx.out.clear_incidents(
             |incident| matches!(incident, Incident::Skewed { replica, .. } if replica.0.starts_with(&node)),
         );
     }

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use super::live::Parked;
+use super::live::ParkedBatches;
 use crate::clock::ReplicaId;
 use crate::engine::context::DataContext;
 use crate::engine::members::fence::FenceState;
@@ -14,14 +14,14 @@ use crate::engine::sync::Synchronizer;
 
 /// The recovered batches that the node has not applied yet. The size of the damaged logs limits them.
 #[derive(Debug)]
-pub struct Salvaged {
+pub struct SalvagedBatches {
     /// The batches of each replica, oldest first. Only the first batch of a queue can be applied.
     queues: Vec<(ReplicaId, VecDeque<Vec<u8>>)>,
     /// True if the node should try again. Each catch-up and each heartbeat sets this.
     is_due: bool,
 }
 
-impl Salvaged {
+impl SalvagedBatches {
     pub fn new(batches: Vec<(ReplicaId, Vec<u8>)>) -> Self {
         let mut queues: Vec<(ReplicaId, VecDeque<_>)> = Vec::new();
         for (replica, row) in batches {
@@ -42,7 +42,7 @@ impl Salvaged {
         self.is_due = true;
     }
 
-    /// True if [`Salvaged::offer`] has work to do.
+    /// True if [`SalvagedBatches::apply_ready`] has work to do.
     pub fn is_due(&self) -> bool {
         self.is_due && !self.queues.is_empty()
     }
@@ -56,13 +56,18 @@ impl Salvaged {
     }
 
     /// Waits until the node has the data of its cluster, because that data contains the fences.
-    pub(in crate::engine) fn offer(&mut self, parked: &mut Parked, sync: &mut Synchronizer, cx: &mut DataContext<'_>) {
+    pub(in crate::engine) fn apply_ready(
+        &mut self,
+        parked: &mut ParkedBatches,
+        sync: &mut Synchronizer,
+        cx: &mut DataContext<'_>,
+    ) {
         if !cx.membership.has_current_data() {
             return;
         }
         self.is_due = false;
         for (replica, rows) in &mut self.queues {
-            while rows.front().is_some_and(|row| offer_batch(*replica, row, parked, sync, cx)) {
+            while rows.front().is_some_and(|row| try_apply_batch(*replica, row, parked, sync, cx)) {
                 rows.pop_front();
             }
         }
@@ -71,15 +76,15 @@ impl Salvaged {
 }
 
 /// Returns true if the node no longer needs the batch.
-fn offer_batch(
+fn try_apply_batch(
     replica: ReplicaId,
     row: &[u8],
-    parked: &mut Parked,
+    parked: &mut ParkedBatches,
     sync: &mut Synchronizer,
     cx: &mut DataContext<'_>,
 ) -> bool {
     let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), cx.state.intern(replica)) else { return true };
-    if cx.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {
+    if cx.fences.barring_state(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {
         return true;
     }
     if batch.first == cx.state.clock().get(slot) + 1 {

@@ -3,7 +3,7 @@
 //! These attributes are not in the member's replicated document, because they describe the running process, and are
 //! known only after it has started.
 
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::engine::Event;
@@ -33,11 +33,11 @@ impl Membership {
         self.unreachable_for = None;
     }
 
-    pub fn on_attributes(&self, peer: NodeId, attributes: MemberAttributes, cx: &mut Context<'_>) {
+    pub fn on_attributes(&self, peer: NodeId, attributes: MemberAttributes, cx: &mut MembershipContext<'_>) {
         let before = cx.peers.get_mut(&peer).map(|peer| std::mem::replace(&mut peer.attributes, attributes));
         // A reachable node needs no relays.
         if before != Some(attributes) && self.attributes.reachability != Reachability::Reachable {
-            cx.out.emit(Event::Neighbours);
+            cx.out.emit(Event::NeighboursChanged);
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! All ephemeral members together count as one disk, because a whole group of such hosts often ends at once.
 
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::Peer;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
@@ -15,21 +15,21 @@ use crate::engine::{Event, Mutant};
 
 impl<'a> MembershipView<'a> {
     /// Counts the nodes that have stored all ops in `clock` on disk. This node counts too.
-    pub fn replicated_clock(&self, clock: &Clock) -> usize {
+    pub fn copies_of_clock(&self, clock: &Clock) -> usize {
         self.copies(|durable| durable.covers_all(clock))
     }
 
     /// Counts the nodes that have stored this replica's ops up to `seq` on disk. This node counts too.
-    pub fn replicated(&self, seq: u64) -> usize {
+    pub fn copies_of_own_ops(&self, seq: u64) -> usize {
         let has = |durable: &Clock| durable.get(self.own.slot) >= seq;
         if self.config.planted(Mutant::HearsayAcknowledged) {
-            return usize::from(has(self.durable)) + self.peers.neighbours().count();
+            return usize::from(has(self.durable)) + self.peers.established_ids().count();
         }
         self.copies(has)
     }
 
     /// A clock that covers only this replica's ops up to `seq`.
-    pub fn own_ops(&self, seq: u64) -> Clock {
+    pub fn own_ops_clock(&self, seq: u64) -> Clock {
         Clock::from_iter([(self.own.slot, seq)])
     }
 
@@ -73,18 +73,18 @@ fn disks(nodes: impl Iterator<Item = bool>) -> usize {
 impl Membership {
     /// Asks the voters how many nodes have the ops in `clock`. [`Event::Reported`] follows each answer. Does nothing in
     /// a full mesh.
-    pub fn ask_for_copies(&self, clock: &Clock, cx: &mut Context<'_>) {
+    pub fn request_copy_count(&self, clock: &Clock, cx: &mut MembershipContext<'_>) {
         let voters = cx.electorate.voters.filter(|_| self.tree.is_some()).map(Voters::nodes).unwrap_or_default();
-        let linked: Vec<NodeId> = cx.peers.neighbours().filter(|node| voters.contains(node)).collect();
+        let linked: Vec<NodeId> = cx.peers.established_ids().filter(|node| voters.contains(node)).collect();
         linked.into_iter().for_each(|voter| cx.send(voter, &Message::CountCopies(clock.clone())));
     }
 
-    pub fn on_count_copies(&self, peer: NodeId, clock: Clock, cx: &mut Context<'_>) {
+    pub fn on_count_copies(&self, peer: NodeId, clock: Clock, cx: &mut MembershipContext<'_>) {
         let copies = self.view(cx).reported_copies(|durable| durable.covers_all(&clock));
         cx.send(peer, &Message::Copies { copies, clock });
     }
 
-    pub fn on_copies(&mut self, peer: NodeId, copies: usize, clock: &Clock, cx: &mut Context<'_>) {
+    pub fn on_copies(&mut self, peer: NodeId, copies: usize, clock: &Clock, cx: &mut MembershipContext<'_>) {
         self.counted_copies.entry(copies.min(self.members.len())).or_default().join(clock);
         cx.out.emit(Event::Reported { peer });
     }

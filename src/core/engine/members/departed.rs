@@ -23,16 +23,17 @@ const REDUCED_AT_ONCE: usize = 64;
 /// The members that have left, and whose documents have not been shrunk yet. Each has the time of its document's last
 /// change in ms, from which the wait before the shrinking counts.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Departures {
+pub(super) struct ShrinkQueue {
     by_node: BTreeMap<NodeId, u64>,
     by_time: BTreeSet<(u64, NodeId)>,
 }
 
-impl Departures {
+impl ShrinkQueue {
     /// Call this after the member's document has changed. `document` is `None` unless the member has left.
-    pub fn note(&mut self, node: NodeId, document: Option<&Document>) {
+    pub fn update(&mut self, node: NodeId, document: Option<&Document>) {
         let changed_ms = document.and_then(|document| {
-            let written_ms = |field| document.cells_of(field).flat_map(|cell| cell.valued()).map(|it| it.at.ms()).max();
+            let written_ms =
+                |field| document.cells_of(field).flat_map(|cell| cell.live_entries()).map(|it| it.at.ms()).max();
             let described_ms = DROPPED.into_iter().filter_map(written_ms).max()?;
             Some(written_ms("status")?.max(described_ms))
         });
@@ -47,18 +48,18 @@ impl Departures {
 impl<'a> MembershipView<'a> {
     /// The members whose documents this node must reduce now. Only an up-to-date node does this, because it must know
     /// whether they have returned.
-    pub(in crate::engine) fn departures_due(&self, now: Now) -> Option<Vec<NodeId>> {
+    pub(in crate::engine) fn shrinking_due(&self, now: Now) -> Option<Vec<NodeId>> {
         let is_old = |(ms, _): &&(u64, NodeId)| ms + self.config.limits.departed_ms <= now.wall_ms;
-        let old = self.membership.members.departures.by_time.iter().take_while(is_old);
+        let old = self.membership.members.shrink_queue.by_time.iter().take_while(is_old);
         let gone = old.map(|(_, node)| *node).filter(|node| self.peers.get(node).is_none());
         let due = Vec::from_iter(gone.take(REDUCED_AT_ONCE));
-        let may_write = || self.is_member() && self.leads() && self.has_quorum() && self.is_up_to_date(now);
+        let may_write = || self.is_member() && self.is_leader() && self.has_quorum() && self.is_up_to_date(now);
         (!due.is_empty() && may_write()).then_some(due)
     }
 }
 
 /// The writes that reduce the documents of these members.
-pub(in crate::engine) fn reduction(nodes: &[NodeId]) -> Vec<(Address, Write)> {
+pub(in crate::engine) fn plan_shrinking(nodes: &[NodeId]) -> Vec<(Address, Write)> {
     let edits = || Write::Edits(DROPPED.map(|field| Edit::Unset { field: field.into() }).into());
     nodes.iter().filter_map(|node| Some((member::address(*node).ok()?, edits()))).collect()
 }

@@ -14,20 +14,20 @@ const PHI_DOWN: f64 = 8.0;
 /// The phi accrual failure detector for one peer. It keeps the recent intervals between the peer's heartbeats, and
 /// estimates from them whether the peer is alive, suspect or down.
 #[derive(Clone, Debug)]
-pub struct Detector {
+pub struct FailureDetector {
     intervals_ms: VecDeque<u64>,
     last_ms: u64,
     expected_ms: u64,
 }
 
-impl Detector {
+impl FailureDetector {
     /// `expected_ms`: the interval to assume before the first heartbeats.
     pub fn new(expected_ms: u64, now_ms: u64) -> Self {
         Self { intervals_ms: VecDeque::new(), last_ms: now_ms, expected_ms }
     }
 
     /// Records a sign of life, at a monotonic time.
-    pub fn heartbeat(&mut self, now_ms: u64) {
+    pub fn on_heartbeat(&mut self, now_ms: u64) {
         let interval = now_ms.saturating_sub(self.last_ms);
         // Count several messages in one burst as one heartbeat.
         if interval >= self.expected_ms / 4 {
@@ -40,7 +40,7 @@ impl Detector {
     }
 
     /// The arrival time of the last heartbeat, in ms.
-    pub fn last_heard_ms(&self) -> u64 {
+    pub fn last_heartbeat_ms(&self) -> u64 {
         self.last_ms
     }
 
@@ -74,9 +74,9 @@ impl Detector {
 mod tests {
     use super::*;
 
-    fn regular() -> Detector {
-        let mut detector = Detector::new(400, 0);
-        (1..=20).for_each(|n| detector.heartbeat(n * 400));
+    fn regular() -> FailureDetector {
+        let mut detector = FailureDetector::new(400, 0);
+        (1..=20).for_each(|n| detector.on_heartbeat(n * 400));
         detector
     }
 
@@ -92,11 +92,11 @@ mod tests {
 
     #[test]
     fn an_irregular_peer_is_given_more_time() {
-        let mut irregular = Detector::new(400, 0);
+        let mut irregular = FailureDetector::new(400, 0);
         let mut now = 0;
         for n in 0..20 {
             now += if n % 2 == 0 { 200 } else { 1_400 };
-            irregular.heartbeat(now);
+            irregular.on_heartbeat(now);
         }
         assert!(irregular.phi(now + 1_200) < regular().phi(8_000 + 1_200));
     }

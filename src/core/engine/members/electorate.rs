@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::peer::{Peer, Peers};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
-use crate::engine::paxos::lock::Watch;
+use crate::engine::paxos::lock::LeaseTimers;
 use crate::engine::paxos::{DurabilityEvidence, QuorumError, StoreId, Voter, Voters};
 
 /// A read-only view of this node's consensus state. It tells which members are voters, whether this node is one of
@@ -23,17 +23,17 @@ pub(in crate::engine) struct Electorate<'a> {
     /// The number of commits with votes on this node's disk.
     pub durable_votes: u64,
     /// Times the leases that this node has seen.
-    pub watch: &'a Watch,
+    pub lease_timers: &'a LeaseTimers,
 }
 
 impl Electorate<'_> {
     /// True if this node is a voter.
-    pub fn votes_here(&self) -> bool {
-        self.voters.is_some_and(|voters| voters.has(&self.own()))
+    pub fn is_local_voter(&self) -> bool {
+        self.voters.is_some_and(|voters| voters.contains(&self.own()))
     }
 
     /// The position of `node` among the voters. `None` if the voters do not include `node` with the local store id.
-    pub fn place(&self, node: &NodeId) -> Option<usize> {
+    pub fn position(&self, node: &NodeId) -> Option<usize> {
         let own = Voter { node: *node, store: *self.store };
         self.voters?.all().iter().position(|voter| *voter == own)
     }
@@ -59,7 +59,7 @@ impl Electorate<'_> {
             return Ok(());
         }
         let (reached, of) = self.voters_reached(peers);
-        let has_lost_vote = voters.at(self.node).next().is_some() && !voters.has(&self.own());
+        let has_lost_vote = voters.with_node(self.node).next().is_some() && !voters.contains(&self.own());
         Err(if reached == 0 && has_lost_vote {
             QuorumError::LostVote
         } else {

@@ -1,6 +1,6 @@
 //! Evicts a lost member, so that nobody waits for it any more. A quorum must agree, so that the two sides of a
 //! partition cannot evict each other. After the quorum has agreed, an ordinary write records the eviction, see
-//! [`departure`].
+//! [`departure_edit`].
 
 use serde_json::json;
 
@@ -42,7 +42,7 @@ pub enum NotLost {
 /// The reason why a quorum did not agree to evict a member. The member is not evicted. If the result is unknown, the
 /// quorum may still have agreed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotAgreed {
+pub enum EvictionNotAgreed {
     /// The voters gave no decision.
     Quorum(QuorumError),
     /// Somebody holds the lock of the member's document.
@@ -55,7 +55,7 @@ pub enum NotAgreed {
 }
 
 /// The edit that marks a member as gone. It is used both for leaving and for eviction.
-pub fn departure() -> Edit {
+pub fn departure_edit() -> Edit {
     Edit::Set { field: "status".into(), value: json!("left") }
 }
 
@@ -82,25 +82,25 @@ impl<'a> MembershipView<'a> {
     }
 
     /// Checks that the quorum decided the eviction. Write the departure only after this succeeds.
-    pub fn agreed_to_evict(&self, outcome: &QuorumResult) -> Result<(), NotAgreed> {
+    pub fn check_eviction_agreed(&self, outcome: &QuorumResult) -> Result<(), EvictionNotAgreed> {
         if self.config.planted(Mutant::EvictedAlone) {
             return Ok(());
         }
         match outcome {
             Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => Ok(()),
             Ok(QuorumReply::Fields(verdict)) => {
-                let lock = &verdict.guard.lock;
+                let lock = &verdict.register.lock;
                 let holder = lock.held.as_ref().map(|held| held.holder.clone()).unwrap_or_default();
-                Err(NotAgreed::Held { holder, token: lock.token })
+                Err(EvictionNotAgreed::Held { holder, token: lock.token })
             }
-            Ok(_) => Err(NotAgreed::Quorum(QuorumError::Unknown)),
-            Err(error) => Err(NotAgreed::Quorum(*error)),
+            Ok(_) => Err(EvictionNotAgreed::Quorum(QuorumError::Unknown)),
+            Err(error) => Err(EvictionNotAgreed::Quorum(*error)),
         }
     }
 
     /// True if the cluster counts this node as gone. If the node is still running, it announces itself again, see
     /// [`Replica::announce_self`](crate::engine::Replica::announce_self).
-    pub fn is_written_off(&self) -> bool {
+    pub fn is_marked_as_left(&self) -> bool {
         self.membership.members.get(&self.own.id.node).is_some_and(|member| member.left)
     }
 }

@@ -16,8 +16,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::member::{self, ABSENT_MS, Departure};
-use super::membership::Context;
+use super::member::{self, ABSENT_MS, DepartureKind};
+use super::membership::MembershipContext;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::document::{Address, Edit, Write};
@@ -28,7 +28,7 @@ use crate::engine::{Mutant, Now};
 /// A voter records its count at this interval, or four times until the expiry if that is more often.
 const RECORD_MS_MAX: u64 = 3_600_000;
 /// Each voter waits this much longer than the one before it. So usually only one writes.
-pub(super) const TURN_MS: u64 = 1_000;
+pub(super) const STAGGER_MS: u64 = 1_000;
 /// A longer pause between two counts means that this process was frozen.
 const STEP_MS_MAX: u64 = 2_000;
 /// The pause after a member could not expire, because each attempt reads all workers with VMs.
@@ -39,7 +39,7 @@ pub(super) const WRITTEN_AT_ONCE: usize = 64;
 /// A voter's timers for the members that no voter can reach. A member expires when its timer reaches the member's own
 /// timeout.
 #[derive(Debug, Default)]
-pub(super) struct Absences {
+pub(super) struct AbsenceTimers {
     /// For how long each lost member has been absent, in ms. Empty unless this node is a voter with a quorum.
     counted: BTreeMap<NodeId, u64>,
     counted_at_ms: u64,
@@ -50,7 +50,7 @@ pub(super) struct Absences {
 
 /// An update that a voter writes into the document of a member that is or was unreachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Absence {
+pub enum AbsenceUpdate {
     /// The member has been unreachable for this long, in ms.
     Lasts(u64),
     /// The member is reachable again, so its recorded absence is removed.
@@ -61,18 +61,18 @@ pub enum Absence {
 
 impl Membership {
     /// Call this with each round of heartbeats.
-    pub fn count_absences(&mut self, cx: &Context<'_>) {
+    pub fn count_absences(&mut self, cx: &MembershipContext<'_>) {
         let view = self.view(cx);
         let now_ms = cx.now.mono_ms();
         let mut counted = BTreeMap::new();
-        if !(self.unreachable.is_empty() && self.countdowns.is_empty()) && view.judges_absences() {
+        if !(self.unreachable.is_empty() && self.forget_timers.is_empty()) && view.judges_absences() {
             let step_ms = now_ms.saturating_sub(self.absences.counted_at_ms).min(STEP_MS_MAX);
             let step_ms = if view.is_up_to_date(cx.now) { step_ms } else { 0 };
             for node in self.unreachable.iter().filter(|node| view.voters_reach(node) == Some(false)) {
                 let recorded_ms = self.members.get(node).map_or(0, |member| member.absent_ms);
                 counted.insert(*node, self.absences.counted.get(node).map_or(0, |ms| ms + step_ms).max(recorded_ms));
             }
-            self.countdowns.counted_ms += step_ms;
+            self.forget_timers.counted_ms += step_ms;
         }
         self.absences.counted = counted;
         self.absences.counted_at_ms = now_ms;
@@ -86,14 +86,14 @@ impl Membership {
 
 impl MembershipView<'_> {
     /// The absences that this node must record now.
-    pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, Absence)> {
-        let Absences { counted, recorded, not_before_ms, .. } = &self.membership.absences;
+    pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, AbsenceUpdate)> {
+        let AbsenceTimers { counted, recorded, not_before_ms, .. } = &self.membership.absences;
         let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
         if is_idle || !self.may_record_absences(now) {
             return Vec::new();
         }
         let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-        let turn_ms = TURN_MS * voters.range(..self.own.id.node).count() as u64;
+        let turn_ms = STAGGER_MS * voters.range(..self.own.id.node).count() as u64;
         let is_back = |node: &NodeId| self.voters_reach(node) == Some(true);
         let due = |(node, ms): (&NodeId, &u64)| {
             let member = self.members().get(node).filter(|member| !member.left && !is_back(node))?;
@@ -101,11 +101,13 @@ impl MembershipView<'_> {
             let waited_ms = ms.saturating_sub(turn_ms);
             let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
             match waited_ms >= after_ms && !voters.contains(node) {
-                true => Some((*node, Absence::Expired)),
-                false => (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, Absence::Lasts(*ms))),
+                true => Some((*node, AbsenceUpdate::Expired)),
+                false => {
+                    (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, AbsenceUpdate::Lasts(*ms)))
+                }
             }
         };
-        let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, Absence::Ended));
+        let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, AbsenceUpdate::Ended));
         back.chain(counted.iter().filter_map(due)).collect()
     }
 
@@ -115,27 +117,27 @@ impl MembershipView<'_> {
 
     fn judges_absences(&self) -> bool {
         let has_quorum = || self.has_quorum() || self.config.planted(Mutant::ExpiredByMinority);
-        self.electorate.votes_here() && self.is_member() && has_quorum()
+        self.electorate.is_local_voter() && self.is_member() && has_quorum()
     }
 }
 
 /// The writes for some of these absences. Also returns true if a member stays because a VM may still run on it.
 pub(in crate::engine) fn plan(
-    due: &[(NodeId, Absence)],
+    due: &[(NodeId, AbsenceUpdate)],
     membership: MembershipView<'_>,
     schemas: &Schemas,
     vms: &VmIndex,
 ) -> (Vec<(Address, Write)>, bool) {
-    let any_expires = due.iter().any(|(_, absence)| *absence == Absence::Expired);
+    let any_expires = due.iter().any(|(_, absence)| *absence == AbsenceUpdate::Expired);
     let hosts = if any_expires { vms.hosts(membership.state, schemas) } else { BTreeSet::new() };
     let (stays, written): (Vec<_>, Vec<_>) = due.iter().partition(|(node, absence)| {
-        *absence == Absence::Expired && membership.members().get(node).is_some_and(|it| hosts.contains(&it.name))
+        *absence == AbsenceUpdate::Expired && membership.members().get(node).is_some_and(|it| hosts.contains(&it.name))
     });
-    let write = |(node, absence): (NodeId, Absence)| {
+    let write = |(node, absence): (NodeId, AbsenceUpdate)| {
         let edits = match absence {
-            Absence::Lasts(ms) => vec![Edit::Set { field: ABSENT_MS.into(), value: ms.into() }],
-            Absence::Ended => vec![Edit::Unset { field: ABSENT_MS.into() }],
-            Absence::Expired => Departure::Expired.edits(),
+            AbsenceUpdate::Lasts(ms) => vec![Edit::Set { field: ABSENT_MS.into(), value: ms.into() }],
+            AbsenceUpdate::Ended => vec![Edit::Unset { field: ABSENT_MS.into() }],
+            AbsenceUpdate::Expired => DepartureKind::Expired.edits(),
         };
         Some((member::address(node).ok()?, Write::Edits(edits)))
     };
@@ -215,7 +217,7 @@ mod tests {
         world.edit(0, "notes/a", Edit::Set { field: "n".into(), value: json!(1) });
         world.run(60_000);
         let writer = world.replica(0);
-        let stable = world.replica(0).membership().stable();
+        let stable = world.replica(0).membership().stable_clock();
         assert_eq!(stable.get(writer.state().replica_table().slot(&writer.id()).unwrap()), writer.own_seq());
         let mut shortened = SessionToken::of_write(writer.id().key(), writer.own_seq());
         writer.sessions().shorten_token(&mut shortened, &stable);

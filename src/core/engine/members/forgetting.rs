@@ -16,7 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::expiry::{TURN_MS, WRITTEN_AT_ONCE};
+use super::expiry::{STAGGER_MS, WRITTEN_AT_ONCE};
 use super::member::{self, GONE_MS, Member};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId};
@@ -38,29 +38,29 @@ const BATCH_PART: u64 = 12;
 /// The ephemeral members that the cluster has removed for good (*forgotten*), and whose links it refuses. Each is
 /// listed in a *mark*: a numbered, replicated tombstone for the nodes that were forgotten together.
 #[derive(Clone, Debug, Default)]
-pub struct Marks {
+pub struct ForgottenNodes {
     by_node: BTreeMap<u64, u64>,
     writes: BTreeMap<u64, (HybridTime, Dot)>,
 }
 
-impl Marks {
+impl ForgottenNodes {
     /// The number of each node's mark, by the [key](NodeId::key) of the node.
     pub fn by_node(&self) -> &BTreeMap<u64, u64> {
         &self.by_node
     }
 
     /// The number of the node's mark. `None` unless it is forgotten.
-    pub fn of(&self, node: &NodeId) -> Option<u64> {
+    pub fn mark_of(&self, node: &NodeId) -> Option<u64> {
         self.by_node.get(&node.key()).copied()
     }
 
     /// The highest number of a mark, or 0.
-    pub fn last(&self) -> u64 {
+    pub fn last_mark(&self) -> u64 {
         self.writes.last_key_value().map_or(0, |(number, _)| *number)
     }
 
     /// The op that has written a mark with this number, and its time.
-    pub fn write_of(&self, number: u64) -> Option<(HybridTime, Dot)> {
+    pub fn write_of_mark(&self, number: u64) -> Option<(HybridTime, Dot)> {
         self.writes.get(&number).copied()
     }
 
@@ -68,7 +68,7 @@ impl Marks {
     pub(super) fn read(&mut self, document: &Document) {
         for cell in document.cells_of(FIELD) {
             let element = CellKey::decode(cell.key).and_then(|key| Value::decode(key.sub).ok());
-            let (Some(Value::Str(mark)), Some(entry)) = (element, cell.valued().next()) else { continue };
+            let (Some(Value::Str(mark)), Some(entry)) = (element, cell.live_entries().next()) else { continue };
             let mut words = mark.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok());
             let Some(number) = words.next() else { continue };
             self.writes.insert(number, (entry.at, entry.dot));
@@ -83,7 +83,7 @@ impl Marks {
 /// A timer for each ephemeral member that has left or expired. When it is due, a voter records for how long the member
 /// has been gone, or forgets the member for good. The timers run only while this node is a voter with a quorum.
 #[derive(Debug, Default)]
-pub(super) struct Countdowns {
+pub(super) struct ForgetTimers {
     /// For how long this process has been a voter with a quorum, in ms. The deadlines are times of this clock.
     pub counted_ms: u64,
     /// The deadline, and for how long the member will have been gone by then.
@@ -91,13 +91,13 @@ pub(super) struct Countdowns {
     by_time: BTreeSet<(u64, NodeId)>,
 }
 
-impl Countdowns {
+impl ForgetTimers {
     pub fn is_empty(&self) -> bool {
         self.by_node.is_empty()
     }
 
     /// Call this after the member's document has changed.
-    pub fn note(&mut self, node: NodeId, member: Option<&Member>) {
+    pub fn update(&mut self, node: NodeId, member: Option<&Member>) {
         if let Some((due_ms, _)) = self.by_node.remove(&node) {
             self.by_time.remove(&(due_ms, node));
         }
@@ -111,7 +111,7 @@ impl Countdowns {
 
 /// The update that a voter writes about an ephemeral member that has left or expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gone {
+pub enum GoneUpdate {
     /// The member has been gone for this long, in ms.
     For(u64),
     /// The member has been gone for long enough, and is forgotten: its document is deleted, and it cannot return.
@@ -128,37 +128,40 @@ impl Membership {
 
 impl MembershipView<'_> {
     /// The records that this node must write now.
-    pub(in crate::engine) fn forgettings_due(&self, now: Now) -> Vec<(NodeId, Gone)> {
-        let Countdowns { counted_ms, by_node, by_time } = &self.membership.countdowns;
+    pub(in crate::engine) fn forgettings_due(&self, now: Now) -> Vec<(NodeId, GoneUpdate)> {
+        let ForgetTimers { counted_ms, by_node, by_time } = &self.membership.forget_timers;
         let is_idle = by_time.first().is_none_or(|(due_ms, _)| due_ms > counted_ms);
         if is_idle || !self.may_record_absences(now) {
             return Vec::new();
         }
         let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-        let turn_ms = TURN_MS * voters.range(..self.own.id.node).count() as u64;
+        let turn_ms = STAGGER_MS * voters.range(..self.own.id.node).count() as u64;
         let due = by_time.iter().take_while(|(due_ms, _)| due_ms + turn_ms <= *counted_ms).map(|(_, node)| *node);
         // A member that has just returned must catch up before it can say so.
         let gone = due.filter(|node| !voters.contains(node) && !self.has_link_to_voter(node));
         let record = |node| {
             let member = self.members().get(&node)?;
             let (_, gone_ms) = *by_node.get(&node)?;
-            Some((node, if gone_ms >= member.expiry.forget_ms { Gone::ForGood } else { Gone::For(gone_ms) }))
+            Some((
+                node,
+                if gone_ms >= member.expiry.forget_ms { GoneUpdate::ForGood } else { GoneUpdate::For(gone_ms) },
+            ))
         };
         gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
     }
 }
 
 /// The writes for these records.
-pub(in crate::engine) fn plan(due: &[(NodeId, Gone)], marks: &Marks) -> Vec<(Address, Write)> {
-    let write = |(node, gone): &(NodeId, Gone)| {
+pub(in crate::engine) fn plan(due: &[(NodeId, GoneUpdate)], marks: &ForgottenNodes) -> Vec<(Address, Write)> {
+    let write = |(node, gone): &(NodeId, GoneUpdate)| {
         let write = match gone {
-            Gone::For(ms) => Write::Edits(vec![Edit::Set { field: GONE_MS.into(), value: (*ms).into() }]),
-            Gone::ForGood => Write::Delete,
+            GoneUpdate::For(ms) => Write::Edits(vec![Edit::Set { field: GONE_MS.into(), value: (*ms).into() }]),
+            GoneUpdate::ForGood => Write::Delete,
         };
         Some((member::address(*node).ok()?, write))
     };
-    let new = due.iter().filter(|(node, gone)| *gone == Gone::ForGood && marks.of(node).is_none());
-    let number = marks.last().saturating_add(1);
+    let new = due.iter().filter(|(node, gone)| *gone == GoneUpdate::ForGood && marks.mark_of(node).is_none());
+    let number = marks.last_mark().saturating_add(1);
     let words = Vec::from_iter([number].into_iter().chain(new.map(|(node, _)| node.key())).map(|it| format!("{it:x}")));
     let address = Address::new(member::COLLECTION, &format!("{MARKS}{}", number / MARKS_PER_DOCUMENT));
     let add = Write::Upsert(vec![Edit::Add { field: FIELD.into(), value: words.join(" ").into() }]);
@@ -169,7 +172,7 @@ pub(in crate::engine) fn plan(due: &[(NodeId, Gone)], marks: &Marks) -> Vec<(Add
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::message::Refusal;
+    use crate::engine::message::LinkRefusal;
     use crate::engine::test_cluster::TestCluster;
     use crate::engine::{Event, Expiry};
 
@@ -222,7 +225,7 @@ mod tests {
         (0..3).for_each(|node| world.restart(node, None));
         world.heal();
         world.run(20_000);
-        let is_refusal = |event: &Event| matches!(event, Event::Refused { refusal: Refusal::Forgotten, .. });
+        let is_refusal = |event: &Event| matches!(event, Event::Refused { refusal: LinkRefusal::Forgotten, .. });
         assert!(world.nodes[3].events.iter().any(is_refusal));
         let voter = world.replica(0);
         assert!(!voter.state().is_visible("notes/unsent") && !voter.members().contains_key(&world.id(3)));
@@ -232,11 +235,11 @@ mod tests {
 
     #[test]
     fn a_long_wait_is_recorded_in_steps() {
-        let mut countdowns = Countdowns::default();
+        let mut countdowns = ForgetTimers::default();
         let node = NodeId([1; 32]);
         let mut member = Member { left: true, expiry: Expiry::EPHEMERAL, ..Member::default() };
         for hours in [6, 12, 18, 24] {
-            countdowns.note(node, Some(&member));
+            countdowns.update(node, Some(&member));
             (countdowns.counted_ms, member.gone_ms) = countdowns.by_node[&node];
             assert_eq!([countdowns.counted_ms, member.gone_ms], [hours * 3_600_000; 2]);
         }

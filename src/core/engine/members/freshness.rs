@@ -13,13 +13,13 @@
 //! few that answered a probe most recently therefore stand in for all of them. That is enough to see that a timer is
 //! due. Before a timer deletes, the node asks all peers.
 
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::Peer;
 use super::probes::CLOSE_MS;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::message::{Beat, Timestamps};
+use crate::engine::message::{HeartbeatKind, Timestamps};
 use crate::engine::{Liveness, Mutant, Now};
 
 /// A longer pause between two ticks means that the process was frozen, in ms.
@@ -36,13 +36,13 @@ const UP_TO_DATE_MS: u64 = 3_000;
 /// Detects that this process has just started, or has woken from a freeze (a long gap between two ticks). Its data may
 /// then be stale, so timers must not act until it has synced with its peers.
 #[derive(Debug)]
-pub(super) struct Freshness {
+pub(super) struct WakeDetector {
     ticked_ms: u64,
     /// The time of the start or of the end of a freeze, until the node has synced with all peers that it hears.
     pub woke_ms: Option<u64>,
 }
 
-impl Freshness {
+impl WakeDetector {
     pub fn new(now: Now) -> Self {
         Self { ticked_ms: now.mono_ms(), woke_ms: Some(now.mono_ms()) }
     }
@@ -56,26 +56,27 @@ impl<'a> MembershipView<'a> {
     /// The latest time up to which this node has the writes of at least half of the peers that it hears. A timer that
     /// deletes or expires must measure ages at this time. So one slow peer stops no timer here, and both sides of a
     /// partition go on. `None` after a start or a freeze, until the node has caught up.
-    pub fn synced(&self, now: Now) -> Option<Now> {
+    pub fn synced_until(&self, now: Now) -> Option<Now> {
         let has_answered = |id: &NodeId| self.membership.prober.answered.iter().any(|(node, _)| node == id);
         let counts = |id: &NodeId| has_answered(id) || self.config.planted(Mutant::OldAnswersCount);
-        let heard = self.peers.iter().filter(|(id, peer)| self.is_heard(peer, now) && (!peer.is_quiet() || counts(id)));
-        self.synced_with(heard.map(|(_, peer)| peer), now)
+        let heard =
+            self.peers.iter().filter(|(id, peer)| self.is_in_contact(peer, now) && (!peer.is_quiet() || counts(id)));
+        self.synced_with_until(heard.map(|(_, peer)| peer), now)
     }
 
-    /// Like [`Self::synced`], but all quiet peers count. The time is old, unless
-    /// [`Replica::sweep_links`](crate::engine::Replica::sweep_links) has just asked them.
-    pub fn synced_with_all(&self, now: Now) -> Option<Now> {
-        let counts = |peer: &&Peer| self.is_heard(peer, now) || peer.is_quiet() && peer.liveness != Liveness::Down;
-        self.synced_with(self.peers.values().filter(counts), now)
+    /// Like [`Self::synced_until`], but all quiet peers count. The time is old, unless
+    /// [`Replica::probe_all_links`](crate::engine::Replica::probe_all_links) has just asked them.
+    pub fn synced_with_all_until(&self, now: Now) -> Option<Now> {
+        let counts = |peer: &&Peer| self.is_in_contact(peer, now) || peer.is_quiet() && peer.liveness != Liveness::Down;
+        self.synced_with_until(self.peers.values().filter(counts), now)
     }
 
-    fn synced_with(&self, peers: impl Iterator<Item = &'a Peer>, now: Now) -> Option<Now> {
+    fn synced_with_until(&self, peers: impl Iterator<Item = &'a Peer>, now: Now) -> Option<Now> {
         let is_alone = self.membership.members.present().all(|node| node == self.own.id.node);
         if is_alone || self.config.planted(Mutant::StaleTimers) {
             return Some(now);
         }
-        if self.membership.freshness.woke_ms.is_some() || self.membership.freshness.was_frozen(now) {
+        if self.membership.wake_detector.woke_ms.is_some() || self.membership.wake_detector.was_frozen(now) {
             return None;
         }
         let mut times: Vec<u64> = peers.map(|peer| peer.synced_ms).collect();
@@ -86,52 +87,53 @@ impl<'a> MembershipView<'a> {
 
     /// True if this node is [synced](Self::synced) up to a moment ago. A timer that takes over must check this.
     pub fn is_up_to_date(&self, now: Now) -> bool {
-        self.synced(now).is_some_and(|synced| now.mono_ms() <= synced.mono_ms() + UP_TO_DATE_MS)
+        self.synced_until(now).is_some_and(|synced| now.mono_ms() <= synced.mono_ms() + UP_TO_DATE_MS)
     }
 
     /// True if the peer has sent something lately. After a link breaks, its peer counts while its ops are missing here.
-    fn is_heard(&self, peer: &Peer, now: Now) -> bool {
-        now.mono_ms() < peer.heard_ms + SILENT_MS
+    fn is_in_contact(&self, peer: &Peer, now: Now) -> bool {
+        now.mono_ms() < peer.last_message_ms + SILENT_MS
             && (peer.established().is_some() || !self.state.clock().covers_all(&peer.durable))
     }
 
-    fn heard_peers(self, now: Now) -> impl Iterator<Item = &'a Peer> {
-        self.peers.values().filter(move |peer| self.is_heard(peer, now))
+    fn peers_in_contact(self, now: Now) -> impl Iterator<Item = &'a Peer> {
+        self.peers.values().filter(move |peer| self.is_in_contact(peer, now))
     }
 }
 
 impl Membership {
     /// Call this on every tick, to notice a freeze. If the freeze was so long that the peers have closed their links,
     /// returns the time of its start, in ms.
-    pub fn on_tick(&mut self, cx: &mut Context<'_>) -> Option<u64> {
-        if self.freshness.was_frozen(cx.now) {
-            self.freshness.woke_ms = Some(cx.now.mono_ms());
+    pub fn on_tick(&mut self, cx: &mut MembershipContext<'_>) -> Option<u64> {
+        if self.wake_detector.was_frozen(cx.now) {
+            self.wake_detector.woke_ms = Some(cx.now.mono_ms());
         }
-        if cx.now.mono_ms() > self.freshness.ticked_ms + 2 * HEARTBEAT_MS {
+        if cx.now.mono_ms() > self.wake_detector.ticked_ms + 2 * HEARTBEAT_MS {
             self.on_stall(cx);
         }
-        let ticked_ms = std::mem::replace(&mut self.freshness.ticked_ms, cx.now.mono_ms());
+        let ticked_ms = std::mem::replace(&mut self.wake_detector.ticked_ms, cx.now.mono_ms());
         (cx.now.mono_ms() >= ticked_ms + CLOSE_MS).then_some(ticked_ms)
     }
 
     /// Ends the wait after a start or a freeze, once this node is synced with all peers that it hears. Half of the
     /// peers are not enough here: they may have been frozen too.
-    pub fn finish_waking(&mut self, cx: &mut Context<'_>) {
+    pub fn finish_waking(&mut self, cx: &mut MembershipContext<'_>) {
         // The ops that a quiet peer has reported can arrive long before its next heartbeat.
         cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(cx.state.clock()));
-        let Some(woke_ms) = self.freshness.woke_ms else { return };
+        let Some(woke_ms) = self.wake_detector.woke_ms else { return };
         let is_synced = |peer: &Peer| peer.synced_ms >= woke_ms;
-        let wait_ms = if self.view(cx).heard_peers(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };
+        let wait_ms = if self.view(cx).peers_in_contact(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };
         let has_all = || self.view(cx).wanted_links().iter().all(|node| cx.peers.get(node).is_some_and(is_synced));
-        if self.view(cx).heard_peers(cx.now).all(is_synced) && (cx.now.mono_ms() >= woke_ms + wait_ms || has_all()) {
-            self.freshness.woke_ms = None;
+        if self.view(cx).peers_in_contact(cx.now).all(is_synced) && (cx.now.mono_ms() >= woke_ms + wait_ms || has_all())
+        {
+            self.wake_detector.woke_ms = None;
         }
     }
 }
 
 impl Peer {
     /// Call this after the report of the same heartbeat. `own` is this node's clock.
-    pub(in crate::engine) fn on_timestamps(&mut self, times: Timestamps, beat: Beat, own: &Clock, now: Now) {
+    pub(in crate::engine) fn on_timestamps(&mut self, times: Timestamps, beat: HeartbeatKind, own: &Clock, now: Now) {
         self.finish_syncing(own);
         let Peer { link: Some(link), durable, synced_ms, .. } = self else { return };
         link.echo_ms = link.echo_ms.max(times.sent_ms);
@@ -139,7 +141,7 @@ impl Peer {
         let at_ms = times.echo_ms.max(link.since_ms).min(now.mono_ms());
         if own.covers_all(durable) {
             *synced_ms = at_ms.max(*synced_ms);
-        } else if beat != Beat::Probe {
+        } else if beat != HeartbeatKind::Probe {
             // While writes go on, the latest report can always be ahead. So keep an earlier one until it is covered. A
             // probe repeats the time of the previous contact, which is too old to be worth that.
             link.syncing.get_or_insert_with(|| (at_ms, durable.clone()));

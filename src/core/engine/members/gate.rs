@@ -33,7 +33,7 @@ pub const OPENED: &str = "gate";
 /// This node's view of the feature gate: the feature level up to which the cluster may write, and the members that
 /// still run an older version.
 #[derive(Clone, Debug, Default)]
-pub(in crate::engine) struct Gate {
+pub(in crate::engine) struct FeatureGate {
     /// The highest level for which this process knows that somebody has opened the gate, or 0.
     pub(super) opened: u64,
     /// The levels that member documents record, also those of members that have left.
@@ -43,7 +43,7 @@ pub(in crate::engine) struct Gate {
 }
 
 /// The edit of a member document that opens the gate up to this level.
-pub fn opening(level: u64) -> Edit {
+pub fn opening_edit(level: u64) -> Edit {
     Edit::Set { field: OPENED.into(), value: level.into() }
 }
 
@@ -52,9 +52,9 @@ pub(super) fn own_level(config: &Config) -> u64 {
     FEATURE_LEVEL - config.hooks.levels_behind()
 }
 
-impl Gate {
+impl FeatureGate {
     /// Call this after the member's document has changed.
-    pub(super) fn note(&mut self, node: NodeId, member: Option<&Member>) {
+    pub(super) fn update(&mut self, node: NodeId, member: Option<&Member>) {
         (0..=FEATURE_LEVEL).for_each(|level| _ = self.records.remove(&(level, node)));
         self.outdated.remove(&node);
         let Some(member) = member else { return };
@@ -90,7 +90,7 @@ impl Members {
 
     /// True if the gate was opened for a level that the node has not announced. Such a node must not become a voter,
     /// and must not choose the voters.
-    pub(in crate::engine) fn is_barred(&self, node: &NodeId) -> bool {
+    pub(in crate::engine) fn is_barred_by_gate(&self, node: &NodeId) -> bool {
         self.get(node).map_or(0, |member| member.feature_level) < self.gate.opened
     }
 }
@@ -114,7 +114,7 @@ impl<'a> MembershipView<'a> {
 
     /// True if this node is a voter that knows all members, and waits for none of them.
     pub(in crate::engine) fn may_open_gate(&self, now: Now) -> bool {
-        let decides = self.electorate.votes_here() && self.has_quorum();
+        let decides = self.electorate.is_local_voter() && self.has_quorum();
         decides && self.gate_waits_for().next().is_none() && self.has_caught_up() && self.is_up_to_date(now)
     }
 
@@ -145,11 +145,11 @@ mod tests {
     }
 
     fn voters(world: &TestCluster, node: usize) -> BTreeSet<NodeId> {
-        world.replica(node).ballots().voters().unwrap().nodes()
+        world.replica(node).consensus().voters().unwrap().nodes()
     }
 
     fn open_early(world: &mut TestCluster, node: usize) {
-        world.edit(node, &format!("members/{}", world.id(node)), opening(FEATURE_LEVEL));
+        world.edit(node, &format!("members/{}", world.id(node)), opening_edit(FEATURE_LEVEL));
     }
 
     #[test]
@@ -158,7 +158,7 @@ mod tests {
         world.announce(0);
         assert_eq!(open(&world), [false, false]);
         let now = world.now;
-        world.nodes[0].replica.found(crate::clock::ClusterId([7; 16]), now);
+        world.nodes[0].replica.found_cluster(crate::clock::ClusterId([7; 16]), now);
         world.carry_out(0);
         assert_eq!(open(&world), [true, false]);
         while !world.replica(1).membership().has_data() {
@@ -231,7 +231,7 @@ mod tests {
         world.settle();
         assert_eq!(open(&world), [true, true, false]);
         assert_eq!(Vec::from_iter(world.replica(0).members().outdated()), [world.id(2)]);
-        assert!(world.agree());
+        assert!(world.has_converged());
     }
 
     #[test]

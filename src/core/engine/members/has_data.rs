@@ -9,19 +9,19 @@ use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
 use crate::engine::rows::keys::HAS_DATA;
-use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 
 /// A persistent flag that says whether this node has ever had the full state of its cluster, because it created the
 /// cluster or caught up from a node that had the state.
 #[derive(Debug)]
-pub(super) struct DataFlag {
+pub(super) struct HasDataFlag {
     /// This node has the data.
     pub is_set: bool,
     /// The value of the row [`HAS_DATA`].
     stored: Option<bool>,
 }
 
-impl DataFlag {
+impl HasDataFlag {
     /// The row is missing in a new store.
     pub fn load(stored: Option<bool>) -> Self {
         Self { is_set: stored.unwrap_or(false), stored }
@@ -48,7 +48,7 @@ impl Membership {
     /// Adds the row of the flag, if it has changed.
     pub fn take_rows(&mut self, rows: &mut WriteBatch) {
         if self.data.stored.replace(self.has_data()) != Some(self.has_data()) {
-            rows.put(Tree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
+            rows.put(StoreTree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
         }
     }
 }
@@ -65,7 +65,7 @@ impl MembershipView<'_> {
     ///
     /// An ephemeral member counts only until it has had the time to answer. It has often ended together with this node.
     pub fn has_caught_up(&self) -> bool {
-        let has_waited = self.membership.freshness.woke_ms.is_none();
+        let has_waited = self.membership.wake_detector.woke_ms.is_none();
         let has_ended =
             |id: &NodeId| has_waited && self.members().is_ephemeral(id) && self.liveness(id) == Liveness::Down;
         let alone = || self.members().present().all(|id| id == self.own.id.node || has_ended(&id));

@@ -12,7 +12,7 @@
 //! then. Once it knows of one, it closes the link, and the next one is an ordinary link.
 
 use super::gate::{self, ASSUMED_LEVEL, FEATURE_LEVEL};
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::Peers;
 use super::{Membership, member};
 use crate::clock::{Clock, NodeId};
@@ -22,7 +22,7 @@ use crate::document::batch::OwnSlots;
 use crate::document::codec::DecodeError;
 use crate::document::view::EXISTENCE_KEY;
 use crate::engine::message::chunk::{CellName, read_cells};
-use crate::engine::message::{AskedClock, Compared, Goal, Message, PROTOCOL_OF_0_4};
+use crate::engine::message::{ComparedSet, Message, PROTOCOL_OF_0_4, RequestClock, SyncGoal};
 use crate::engine::{Config, Event, Output};
 
 /// Why this node refuses a peer, and what helps.
@@ -37,7 +37,7 @@ const PAUSE_MS: u64 = 2_000;
 /// documents through a catch-up, and looks for a record that the feature gate is open. The link is not established
 /// meanwhile.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Inquiry {
+pub(in crate::engine) struct GateInquiry {
     /// The running catch-up, and the clock of its snapshot.
     session: Option<(u64, Clock)>,
     /// The ops that were searched already. None of them records an open gate, so each further question costs the peer
@@ -48,22 +48,22 @@ pub(in crate::engine) struct Inquiry {
 
 /// The result of one search of the peer's member documents: whether they record that the feature gate is open up to
 /// [`ASSUMED_LEVEL`].
-enum Finding {
+enum GateFinding {
     Record,
     NoRecord,
 }
 
-impl Inquiry {
+impl GateInquiry {
     /// Returns the answer to a message of the peer, and the finding if there is one now.
     fn handle(
         &mut self,
         message: &Message<'_>,
         now_ms: u64,
-    ) -> Result<(Option<Message<'static>>, Option<Finding>), DecodeError> {
+    ) -> Result<(Option<Message<'static>>, Option<GateFinding>), DecodeError> {
         let running = self.session.as_ref().map(|(session, _)| *session);
         let (session, index, left_bytes, cells) = match *message {
             Message::Heartbeat { has_data: true, .. } if running.is_none() && now_ms >= self.due_ms => {
-                return Ok((Some(self.ask(now_ms)), None));
+                return Ok((Some(self.start_search(now_ms)), None));
             }
             // The peer would close a silent link.
             Message::Heartbeat { .. } => return Ok((Some(Message::Report(Vec::new())), None)),
@@ -75,7 +75,7 @@ impl Inquiry {
             }
             // This node wants none of the cells before the member documents, and all others.
             Message::SyncSymbols { session, of, .. } if running == Some(session) => {
-                let whole = of == Compared::States;
+                let whole = of == ComparedSet::States;
                 return Ok((Some(Message::SyncFound { session, of, whole, wanted: Vec::new() }), None));
             }
             Message::SyncGone { session } if running == Some(session) => {
@@ -90,23 +90,23 @@ impl Inquiry {
         if running != Some(session) {
             return Ok((None, None));
         }
-        let Some(finding) = search(cells)?.or((left_bytes == 0).then_some(Finding::NoRecord)) else {
+        let Some(finding) = search(cells)?.or((left_bytes == 0).then_some(GateFinding::NoRecord)) else {
             return Ok((Some(Message::SyncAck { session, next: index.saturating_add(1) }), None));
         };
         self.searched = self.session.take().map(|(_, snapshot)| snapshot).unwrap_or_default();
         Ok((Some(Message::SyncCancel { session }), Some(finding)))
     }
 
-    fn ask(&mut self, now_ms: u64) -> Message<'static> {
+    fn start_search(&mut self, now_ms: u64) -> Message<'static> {
         self.session = Some((now_ms, self.searched.clone()));
         self.due_ms = now_ms + PAUSE_MS;
         // The peer accepts only the name of a cell that could exist. This one comes before those of all members.
         let before_members = CellName { document: members_prefix() + "0", key: EXISTENCE_KEY.to_vec() };
-        let goal = Goal::CatchUp { kept_until: Some(before_members) };
+        let goal = SyncGoal::CatchUp { kept_until: Some(before_members) };
         Message::SyncRequest {
             session: now_ms,
             goal,
-            clock: AskedClock { clock: self.searched.clone(), heads: vec![] },
+            clock: RequestClock { clock: self.searched.clone(), heads: vec![] },
         }
     }
 }
@@ -116,24 +116,24 @@ fn members_prefix() -> String {
 }
 
 /// Looks for a record of [`ASSUMED_LEVEL`] in the cells of one chunk. `None` if a later chunk may have one.
-fn search(cells: &[u8]) -> Result<Option<Finding>, DecodeError> {
+fn search(cells: &[u8]) -> Result<Option<GateFinding>, DecodeError> {
     let prefix = members_prefix();
     for cell in read_cells(cells, OwnSlots) {
         let (document, cell) = cell?;
         if document.starts_with(&prefix) {
             let is_gate = CellKey::decode(cell.key).is_some_and(|key| key.field == gate::OPENED);
             if is_gate && cell.entries.iter().filter_map(|staged| staged.entry.value).any(has_assumed_level) {
-                return Ok(Some(Finding::Record));
+                return Ok(Some(GateFinding::Record));
             }
         } else if document > prefix.as_str() {
-            return Ok(Some(Finding::NoRecord));
+            return Ok(Some(GateFinding::NoRecord));
         }
     }
     Ok(None)
 }
 
 fn has_assumed_level(record: &[u8]) -> bool {
-    let level = Value::decode(creation::bare(record)).ok().and_then(|value| value.into_json().as_u64());
+    let level = Value::decode(creation::strip_creation_ids(record)).ok().and_then(|value| value.into_json().as_u64());
     level.is_some_and(|level| level >= ASSUMED_LEVEL)
 }
 
@@ -146,9 +146,9 @@ impl Peers {
 
 impl Membership {
     /// Returns an inquiry if a link with this protocol must not be established yet.
-    pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<Inquiry> {
+    pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<GateInquiry> {
         let is_unsure = self.members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
-        (protocol <= PROTOCOL_OF_0_4 && is_unsure).then(Inquiry::default)
+        (protocol <= PROTOCOL_OF_0_4 && is_unsure).then(GateInquiry::default)
     }
 
     /// Handles a message that needs an established link, but came on another one.
@@ -156,7 +156,7 @@ impl Membership {
         &mut self,
         peer: NodeId,
         message: &Message<'_>,
-        cx: &mut Context<'_>,
+        cx: &mut MembershipContext<'_>,
     ) -> Result<(), DecodeError> {
         let Some(record) = cx.peers.get_mut(&peer) else { return Ok(()) };
         let Some(link) = &mut record.link else { return Ok(()) };
@@ -170,8 +170,8 @@ impl Membership {
         // A peer without data is about to get ours. It needs the record with it, or its gate would stay closed.
         let is_joining = matches!(message, Message::Heartbeat { has_data: false, .. }) && self.has_data();
         match finding {
-            Some(Finding::Record) => self.open_gate(ASSUMED_LEVEL, cx.config),
-            Some(Finding::NoRecord) if !std::mem::replace(&mut record.has_closed_gate, true) => {
+            Some(GateFinding::Record) => self.open_gate(ASSUMED_LEVEL, cx.config),
+            Some(GateFinding::NoRecord) if !std::mem::replace(&mut record.has_closed_gate, true) => {
                 cx.out.emit(Event::ClosedGate { peer });
             }
             _ if is_joining => self.open_gate(ASSUMED_LEVEL, cx.config),
@@ -221,10 +221,10 @@ mod tests {
         assert_eq!((refused(&world, 1), refusals(&world, 1)), (vec![world.id(0)], 1));
         assert!(world.replica(0).view("notes/new").is_none() && world.replica(1).view("notes/old").is_none());
 
-        world.edit(0, &member::name(world.id(0)), gate::opening(ASSUMED_LEVEL));
+        world.edit(0, &member::name(world.id(0)), gate::opening_edit(ASSUMED_LEVEL));
         world.run(10_000);
         assert_eq!(refused(&world, 1), []);
-        assert!(world.agree() && world.replica(0).view("notes/new").is_some());
+        assert!(world.has_converged() && world.replica(0).view("notes/new").is_some());
     }
 
     #[test]
@@ -243,7 +243,7 @@ mod tests {
         let sent_bytes = world.sent_bytes;
         let new = world.join_as("new");
         world.run(5_000);
-        assert!(world.agree() && world.replica(new).membership().has_data());
+        assert!(world.has_converged() && world.replica(new).membership().has_data());
         assert_eq!(refusals(&world, new), 0);
         assert!(world.sent_bytes - sent_bytes < 80 * 30_000 * 5 / 4);
     }

@@ -1,15 +1,17 @@
 //! The membership protocol on a link to a peer: the hello that admits or refuses the peer, heartbeats, and reports of
 //! the ops that are on this node's disk. It also keeps the list of unreachable members up to date.
 
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::{Link, Peer};
-use super::probes::Probing;
+use super::probes::ProbeState;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Output};
-use crate::engine::message::{Beat, Founding, Hello, Message, Pulse, Refusal, Timestamps};
+use crate::engine::message::{
+    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, Message, Timestamps,
+};
 
 impl<'a> MembershipView<'a> {
     /// The current members that this node cannot reach. If it needs no link to a member, the view of the voters counts.
@@ -18,14 +20,14 @@ impl<'a> MembershipView<'a> {
     }
 
     /// The highest seq of this replica that is known to be on the disk of a member.
-    pub fn reported_of_us(&self, id: &NodeId) -> u64 {
+    pub fn own_seq_durable_at(&self, id: &NodeId) -> u64 {
         let stable = if self.wants_link(id) { 0 } else { self.membership.overviews.own.stable.get(self.own.slot) };
         self.peers.get(id).map_or(0, |peer| peer.durable.get(self.own.slot)).max(stable)
     }
 }
 
 impl Membership {
-    pub fn on_link_up(&self, peer: NodeId, link: LinkId, protocol: u16, cx: &mut Context<'_>) {
+    pub fn on_link_up(&self, peer: NodeId, link: LinkId, protocol: u16, cx: &mut MembershipContext<'_>) {
         let away = |peer: &Peer| peer.replica.is_some() && cx.now.mono_ms() > peer.link_down_ms + 2_000;
         if cx.config.planted(Mutant::LostForGood) && cx.peers.get(&peer).is_some_and(away) {
             cx.out.push(Output::Disconnect { peer, link, reason: "a stranger".into() });
@@ -33,21 +35,21 @@ impl Membership {
         }
         let mut link = Link::new(link, cx.now.mono_ms(), cx.config.limits.live_window_bytes);
         link.protocol = protocol;
-        link.probing = Probing::new(&cx.own.id.node, &peer);
+        link.probing = ProbeState::new(&cx.own.id.node, &peer);
         cx.peers.open(peer, link);
         self.greet(peer, cx);
     }
 
     /// Says hello on all links. If a peer has refused this node, the hello makes it decide again.
-    pub fn greet_all(&self, cx: &mut Context<'_>) {
+    pub fn greet_all(&self, cx: &mut MembershipContext<'_>) {
         cx.peers.linked().into_iter().for_each(|peer| self.greet(peer, cx));
     }
 
-    pub fn greet(&self, peer: NodeId, cx: &mut Context<'_>) {
+    pub fn greet(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
         let hello = Hello {
             replica: cx.own.id,
             cluster: self.cluster(),
-            founding: if self.cluster.is_some() { Founding::Never } else { self.founding },
+            founding: if self.cluster.is_some() { FoundingReadiness::Never } else { self.founding },
             name: cx.config.name.clone(),
             software: cx.config.software.clone(),
             store: *cx.electorate.store,
@@ -57,7 +59,7 @@ impl Membership {
     }
 
     /// Returns true if the peer is in this node's cluster, and may have a link.
-    pub fn on_hello(&mut self, peer: NodeId, hello: Hello, cx: &mut Context<'_>) -> bool {
+    pub fn on_hello(&mut self, peer: NodeId, hello: Hello, cx: &mut MembershipContext<'_>) -> bool {
         // A hello is valid only for the node that the transport authenticated.
         if hello.replica.node != peer || hello.name.len() > 256 {
             cx.out.statistics.refused += 1;
@@ -82,7 +84,7 @@ impl Membership {
         });
         match (self.cluster(), hello.cluster) {
             (Some(ours), theirs) if theirs.is_none_or(|it| it == ours) && self.members.is_forgotten(&peer) => {
-                refuse(peer, Refusal::Forgotten, cx);
+                refuse(peer, LinkRefusal::Forgotten, cx);
             }
             (Some(ours), Some(theirs)) if ours == theirs => {
                 // If the peer was evicted, another node may have taken its name.
@@ -92,7 +94,7 @@ impl Membership {
                     None => return true,
                 }
             }
-            (Some(ours), Some(_)) => refuse(peer, Refusal::OtherCluster { ours }, cx),
+            (Some(ours), Some(_)) => refuse(peer, LinkRefusal::OtherCluster { ours }, cx),
             // A second hello admits the new node. The new node then adopts our cluster, and says hello as a member.
             (Some(_), None) => match self.refuses_member(peer, &hello.name, cx) {
                 Some(refusal) => refuse(peer, refusal, cx),
@@ -103,11 +105,11 @@ impl Membership {
             (None, Some(theirs)) if self.cluster.is_none() && cx.config.joins => {
                 if again {
                     self.cluster = Some(theirs);
-                    cx.out.commit.touch();
+                    cx.out.commit.request();
                 }
             }
             (None, Some(ours)) if self.cluster.is_none() => {
-                cx.out.emit(Event::Refused { peer, refusal: Refusal::OtherCluster { ours } });
+                cx.out.emit(Event::Refused { peer, refusal: LinkRefusal::OtherCluster { ours } });
             }
             (None, _) => {}
         }
@@ -115,7 +117,7 @@ impl Membership {
     }
 
     /// Takes no further message from a forgotten node. It learns the reason when it connects again.
-    pub fn close_forgotten(&self, cx: &mut Context<'_>) {
+    pub fn close_forgotten(&self, cx: &mut MembershipContext<'_>) {
         for (peer, record) in cx.peers.iter_mut().filter(|(node, _)| self.members.is_forgotten(node)) {
             if let Some(link) = record.link.as_mut().filter(|link| !link.wire.is_broken) {
                 link.wire.is_broken = true;
@@ -125,17 +127,17 @@ impl Membership {
     }
 
     /// Returns a refusal if another member already uses this name.
-    fn refuses_member(&self, peer: NodeId, name: &str, cx: &Context<'_>) -> Option<Refusal> {
+    fn refuses_member(&self, peer: NodeId, name: &str, cx: &MembershipContext<'_>) -> Option<LinkRefusal> {
         // The table may still contain dead members with this name. They do not count.
         let is_alive = |node: &NodeId| self.view(cx).liveness(node) != Liveness::Down;
-        let namesakes = self.members.current().filter(|(node, member)| member.name == name && **node != peer);
+        let namesakes = self.members.present_entries().filter(|(node, member)| member.name == name && **node != peer);
         let by = namesakes.map(|(node, _)| *node).find(is_alive)?;
-        Some(Refusal::NameTaken { name: name.to_owned(), by })
+        Some(LinkRefusal::NameTaken { name: name.to_owned(), by })
     }
 
     /// Updates the liveness of every peer. Reports changes, and the members that cannot be reached. Returns the peers
     /// that this node needs a link to, and has just lost.
-    pub fn update_liveness(&mut self, cx: &mut Context<'_>) -> Vec<NodeId> {
+    pub fn update_liveness(&mut self, cx: &mut MembershipContext<'_>) -> Vec<NodeId> {
         let mut changes = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
             if let Some(link) = peer.link.as_mut().filter(|link| link.is_held_back) {
@@ -156,13 +158,13 @@ impl Membership {
             }
         }
         self.update_unreachable(cx);
-        changes.retain(|(peer, liveness)| *liveness == Liveness::Down && self.view(cx).is_wanted(peer));
+        changes.retain(|(peer, liveness)| *liveness == Liveness::Down && self.view(cx).is_wanted_member(peer));
         changes.into_iter().map(|(peer, _)| peer).collect()
     }
 
     /// Visits all members only if the members, the voters or their overviews have changed.
-    fn update_unreachable(&mut self, cx: &mut Context<'_>) {
-        let basis = Some((cx.electorate.voters.map_or(0, |voters| voters.version), cx.electorate.votes_here()));
+    fn update_unreachable(&mut self, cx: &mut MembershipContext<'_>) {
+        let basis = Some((cx.electorate.voters.map_or(0, |voters| voters.version), cx.electorate.is_local_voter()));
         let is_complete = std::mem::replace(&mut self.unreachable_for, basis) != basis;
         let changed = std::mem::take(&mut self.changed);
         if !is_complete && changed.is_empty() {
@@ -172,11 +174,12 @@ impl Membership {
             true => Vec::from_iter(self.members.present()),
             false => Vec::from_iter(changed),
         };
-        self.update_shifts(&unreachable, cx);
+        self.update_live_incarnations(&unreachable, cx);
         unreachable.extend(&self.unreachable);
         let view = self.view(cx);
         let is_lost = |id: &NodeId| {
-            let is_missed = || view.is_wanted(id) && !view.is_vouched_for(id) || view.voters_reach(id) == Some(false);
+            let is_missed =
+                || view.is_wanted_member(id) && !view.is_vouched_for(id) || view.voters_reach(id) == Some(false);
             view.link_liveness(id) == Liveness::Down && is_missed()
         };
         unreachable.retain(|id| self.members.is_present(id) && is_lost(id));
@@ -192,42 +195,43 @@ impl Membership {
     /// all these hosts. No peer may have a cluster, and no peer with a lower id may be ready to create one. `listed`
     /// contains the other hosts in the list. It is `None` while one of them is not connected. This function also
     /// informs the peers when this node's readiness changes.
-    pub fn founds_for(&mut self, listed: Option<&[NodeId]>, cx: &mut Context<'_>) -> bool {
+    pub fn should_found_cluster(&mut self, listed: Option<&[NodeId]>, cx: &mut MembershipContext<'_>) -> bool {
         let of = |peer: &NodeId| {
             let link = cx.peers.get(peer).and_then(|peer| peer.link.as_ref());
-            link.map_or(Founding::Never, |link| link.founding)
+            link.map_or(FoundingReadiness::Never, |link| link.founding)
         };
         let linked = cx.peers.linked();
-        let waits = |peer: &NodeId| of(peer) != Founding::Never;
+        let waits = |peer: &NodeId| of(peer) != FoundingReadiness::Never;
         // If the list names no other host, this node is not ready: no peer could reveal an existing cluster.
         let ready =
             listed.is_some_and(|listed| !listed.is_empty() && listed.iter().all(waits)) && linked.iter().all(waits);
         let founding = match (self.cluster.is_some() || cx.config.rebuilt, ready) {
-            (true, _) => Founding::Never,
-            (false, true) => Founding::Ready,
-            (false, false) => Founding::Waits,
+            (true, _) => FoundingReadiness::Never,
+            (false, true) => FoundingReadiness::Ready,
+            (false, false) => FoundingReadiness::Waits,
         };
         // Do not wait for peers that are not ready. A peer may never become ready, for example if its list names no
         // other host.
-        let is_first = linked.iter().filter(|peer| of(peer) == Founding::Ready).all(|peer| cx.own.id.node < *peer);
+        let is_first =
+            linked.iter().filter(|peer| of(peer) == FoundingReadiness::Ready).all(|peer| cx.own.id.node < *peer);
         if std::mem::replace(&mut self.founding, founding) != founding {
             self.greet_all(cx);
         }
-        founding == Founding::Ready && is_first
+        founding == FoundingReadiness::Ready && is_first
     }
 
     /// Updates the links that this node needs. Call this before each round of heartbeats. `has_session` tells
     /// whether a catch-up or a repair with a peer is running.
-    pub fn update_links(&mut self, has_session: impl Fn(&NodeId) -> bool, cx: &mut Context<'_>) {
+    pub fn update_links(&mut self, has_session: impl Fn(&NodeId) -> bool, cx: &mut MembershipContext<'_>) {
         self.select_overviews(cx);
         self.exchange_reach(cx);
-        self.grow_tree(cx);
-        self.note_wanted_links(cx);
+        self.rebuild_tree_if_due(cx);
+        self.update_wanted_links(cx);
         self.close_spare_links(has_session, cx);
     }
 
     /// `voters`: see `Consensus::version_to_report`.
-    pub fn send_heartbeat(&self, peer: NodeId, beat: Beat, voters: u64, cx: &mut Context<'_>) {
+    pub fn send_heartbeat(&self, peer: NodeId, beat: HeartbeatKind, voters: u64, cx: &mut MembershipContext<'_>) {
         let Some(link) = cx.peers.link_mut(&peer).filter(|link| link.established) else { return };
         let digests = cx.state.digests();
         let report = link.next_report(cx.durable);
@@ -235,22 +239,22 @@ impl Membership {
         let has_data = self.has_data();
         let attributes = self.attributes;
         let cannot_write = self.cannot_write;
-        let pulse = Pulse { beat, cannot_write, votes: cx.electorate.durable_votes };
+        let status = HeartbeatStatus { kind: beat, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(beat, cx.now);
-        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse });
-        if beat == Beat::Steady || self.prober.home == Some(peer) {
+        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, status });
+        if beat == HeartbeatKind::Steady || self.prober.home == Some(peer) {
             self.send_host_metrics(peer, cx);
         }
     }
 }
 
-fn refuse(peer: NodeId, refusal: Refusal, cx: &mut Context<'_>) {
+fn refuse(peer: NodeId, refusal: LinkRefusal, cx: &mut MembershipContext<'_>) {
     cx.out.statistics.refused += 1;
     cx.send(peer, &Message::Refuse(refusal));
 }
 
 /// Sends reports to the peers that wait for one, and to those that sent a lot of data. Call this after a commit.
-pub(in crate::engine) fn report_durable(cx: &mut Context<'_>) {
+pub(in crate::engine) fn report_durable(cx: &mut MembershipContext<'_>) {
     for (peer, record) in cx.peers.iter_mut() {
         let is_waiting = |link: &&mut Link| link.established && link.waits_for_report(cx.config.limits.report_bytes);
         if let Some(link) = record.link.as_mut().filter(is_waiting) {

@@ -5,10 +5,10 @@ use std::ops::Deref;
 
 use serde_json::{Map, Value as Json, json};
 
-use super::departed::Departures;
-use super::eviction::departure;
-use super::forgetting::Marks;
-use super::gate::{self, Gate};
+use super::departed::ShrinkQueue;
+use super::eviction::departure_edit;
+use super::forgetting::ForgottenNodes;
+use super::gate::{self, FeatureGate};
 use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
@@ -35,7 +35,7 @@ pub const DEPARTURE: &str = "departure";
 
 /// The way in which a member has left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Departure {
+pub enum DepartureKind {
     /// It was evicted, or its cluster was restored. Version 0.2 recorded no other way.
     #[default]
     Lost,
@@ -45,7 +45,7 @@ pub enum Departure {
     Expired,
 }
 
-impl Departure {
+impl DepartureKind {
     fn name(self) -> &'static str {
         match self {
             Self::Lost => "lost",
@@ -58,7 +58,7 @@ impl Departure {
     pub fn edits(self) -> Vec<Edit> {
         let way = Edit::Set { field: DEPARTURE.into(), value: self.name().into() };
         // The recorded time of an earlier absence can survive a concurrent return, so remove it.
-        vec![departure(), way, Edit::Unset { field: GONE_MS.into() }]
+        vec![departure_edit(), way, Edit::Unset { field: GONE_MS.into() }]
     }
 }
 
@@ -70,7 +70,7 @@ pub struct Member {
     /// True if the node is no longer a member.
     pub left: bool,
     /// The way in which it has left. It has no meaning unless `left` is true.
-    pub departure: Departure,
+    pub departure: DepartureKind,
     /// When it expires.
     pub expiry: Expiry,
     /// For how long the voters had not reached it when they last recorded that, in ms.
@@ -97,7 +97,7 @@ pub struct Member {
 }
 
 /// The table of the cluster's members, as read from their replicated documents. It also contains all permanent members
-/// that have ever left, so recurring work should iterate over [`Members::present`] or [`Members::current`] instead of
+/// that have ever left, so recurring work should iterate over [`Members::present`] or [`Members::present_entries`] instead of
 /// the whole table.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
@@ -112,9 +112,9 @@ pub struct Members {
     /// The time of the newest one about a member that is not ephemeral.
     latest_permanent_expiry: Option<HybridTime>,
     departure_count: u64,
-    marks: Marks,
-    pub(super) departures: Departures,
-    pub(super) gate: Gate,
+    forgotten: ForgottenNodes,
+    pub(super) shrink_queue: ShrinkQueue,
+    pub(super) gate: FeatureGate,
 }
 
 impl Deref for Members {
@@ -132,7 +132,7 @@ impl Members {
     }
 
     /// The members that have not left, with their descriptions.
-    pub fn current(&self) -> impl Iterator<Item = (&NodeId, &Member)> + Clone {
+    pub fn present_entries(&self) -> impl Iterator<Item = (&NodeId, &Member)> + Clone {
         self.present.iter().filter_map(|node| self.all.get_key_value(node))
     }
 
@@ -147,7 +147,7 @@ impl Members {
     }
 
     /// The number of rows of a clock that usually change: one for each member, and a few for the last restarts.
-    pub(in crate::engine) fn active_rows(&self) -> usize {
+    pub(in crate::engine) fn active_clock_rows(&self) -> usize {
         self.present_len() + 4
     }
 
@@ -167,13 +167,13 @@ impl Members {
     }
 
     /// The nodes that the cluster has forgotten.
-    pub fn marks(&self) -> &Marks {
-        &self.marks
+    pub fn forgotten(&self) -> &ForgottenNodes {
+        &self.forgotten
     }
 
     /// True if the node was an ephemeral member, and can never be one again. It has no document any more.
     pub fn is_forgotten(&self, node: &NodeId) -> bool {
-        self.marks.of(node).is_some()
+        self.forgotten.mark_of(node).is_some()
     }
 
     /// True if the node has left, was evicted, has expired or is forgotten.
@@ -194,15 +194,18 @@ impl Members {
     /// True if the member has left, and a later host with the same name does not count as its replacement. That is the
     /// case if the member resigned or was ephemeral. Only a host that replaces a lost one takes over its instances and
     /// its drain.
-    pub fn has_no_heir(&self, node: &NodeId) -> bool {
-        let has_resigned = self.all.get(node).is_some_and(|member| member.departure == Departure::Resigned);
+    pub fn has_no_successor(&self, node: &NodeId) -> bool {
+        let has_resigned = self.all.get(node).is_some_and(|member| member.departure == DepartureKind::Resigned);
         self.has_left(node) && (has_resigned || self.is_ephemeral(node))
     }
 
     /// The time and the dot of the latest write that expired or forgot a member. No such member has this write, unless
     /// it has caught up since.
     pub fn latest_expiry(&self) -> Option<(HybridTime, Dot)> {
-        self.latest_expiry.into_iter().chain(self.marks.write_of(self.marks.last())).max_by_key(|(at, _)| *at)
+        self.latest_expiry
+            .into_iter()
+            .chain(self.forgotten.write_of_mark(self.forgotten.last_mark()))
+            .max_by_key(|(at, _)| *at)
     }
 
     /// The time at which the last of the currently expired permanent members expired. Such a member can return, and may
@@ -217,12 +220,12 @@ impl Members {
     }
 
     pub(super) fn read_marks(&mut self, document: &Document) {
-        self.marks.read(document);
+        self.forgotten.read(document);
         self.departure_count += 1;
     }
 
-    fn note_expiry(&mut self, node: NodeId, document: Option<&Document>) {
-        let entries = document.into_iter().flat_map(|it| it.cells_of(DEPARTURE)).flat_map(|cell| cell.valued());
+    fn record_expiry(&mut self, node: NodeId, document: Option<&Document>) {
+        let entries = document.into_iter().flat_map(|it| it.cells_of(DEPARTURE)).flat_map(|cell| cell.live_entries());
         let Some(write) = entries.map(|entry| (entry.at, entry.dot)).max_by_key(|(at, _)| *at) else {
             if self.expired.remove(&node).is_some() {
                 let permanent = self.expired.iter().filter(|(node, _)| !self.is_ephemeral(node));
@@ -238,7 +241,7 @@ impl Members {
 
     /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
     /// partition has its own leader.
-    pub(in crate::engine) fn leads(&self, own: &NodeId, liveness: impl Fn(&NodeId) -> Liveness) -> bool {
+    pub(in crate::engine) fn is_leader(&self, own: &NodeId, liveness: impl Fn(&NodeId) -> Liveness) -> bool {
         !self.present().any(|node| node < *own && liveness(&node) == Liveness::Alive)
     }
 
@@ -264,12 +267,12 @@ impl Members {
 impl Member {
     /// True if it has expired, and has not returned.
     pub fn has_expired(&self) -> bool {
-        self.left && self.departure == Departure::Expired
+        self.left && self.departure == DepartureKind::Expired
     }
 
     /// The member that the document of a forgotten node stands for, whatever a late write has put there: one that has
     /// left and is due to be forgotten, so that a voter deletes the document at once.
-    pub(in crate::engine) fn forgotten(self) -> Self {
+    pub(in crate::engine) fn into_forgotten(self) -> Self {
         Self { name: self.name, left: true, expiry: Expiry { forget_ms: 0, ..Expiry::EPHEMERAL }, ..Self::default() }
     }
 
@@ -280,11 +283,12 @@ impl Member {
         let addresses = addresses.into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
         let after_ms = view.fields.get(EXPIRE_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::PERMANENT.after_ms);
         let forget_ms = view.fields.get(FORGET_AFTER_MS).and_then(Json::as_u64).unwrap_or(Expiry::EPHEMERAL.forget_ms);
-        let departure = [Departure::Resigned, Departure::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
+        let departure =
+            [DepartureKind::Resigned, DepartureKind::Expired].into_iter().find(|it| it.name() == text(DEPARTURE));
         Self {
             name: text("name"),
             // Even if the member has written its status meanwhile, it stays expired until it has caught up.
-            left: text("status") == "left" || departure == Some(Departure::Expired) && number(gate::LEVEL) > 0,
+            left: text("status") == "left" || departure == Some(DepartureKind::Expired) && number(gate::LEVEL) > 0,
             departure: departure.unwrap_or_default(),
             expiry: Expiry { after_ms, forget_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },
             absent_ms: number(ABSENT_MS),
@@ -337,8 +341,8 @@ impl<'a> MembershipView<'a> {
     }
 
     /// How often this process has learned that its node had expired.
-    pub fn own_expiries(&self) -> u64 {
-        self.membership.own_expiries
+    pub fn own_expiry_count(&self) -> u64 {
+        self.membership.own_expiry_count
     }
 
     /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
@@ -368,21 +372,21 @@ impl Membership {
         }
         self.changed.insert(node);
         if member.as_ref().is_none_or(|member| member.left) {
-            self.hosts.forget(&node);
-            self.shifts.forget(&node);
+            self.host_metrics.forget(&node);
+            self.incarnations.forget(&node);
         }
-        self.members.gate.note(node, member.as_ref());
+        self.members.gate.update(node, member.as_ref());
         self.open_gate(self.members.gate.recorded(), config);
-        self.members.departures.note(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
+        self.members.shrink_queue.update(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
         let has_expired = member.as_ref().is_some_and(Member::has_expired);
-        self.own_expiries += u64::from(node == *own && has_expired && !self.members.has_expired(own));
+        self.own_expiry_count += u64::from(node == *own && has_expired && !self.members.has_expired(own));
         match member.as_ref().is_some_and(|member| !member.left && member.absent_ms > 0) {
             true => self.absences.recorded.insert(node),
             false => self.absences.recorded.remove(&node),
         };
-        self.countdowns.note(node, member.as_ref());
+        self.forget_timers.update(node, member.as_ref());
         self.members.set(node, member);
-        self.members.note_expiry(node, document.filter(|_| has_expired));
+        self.members.record_expiry(node, document.filter(|_| has_expired));
     }
 }
 

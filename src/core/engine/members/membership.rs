@@ -1,26 +1,26 @@
 //! [`Membership`] holds the state of all modules in `members`: the cluster's id, its members, their liveness and the
-//! links that this node needs. The replica changes it through a `Context`, and others read it through a
+//! links that this node needs. The replica changes it through a `MembershipContext`, and others read it through a
 //! [`MembershipView`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Electorate;
-use super::at_work::Shifts;
-use super::expiry::Absences;
-use super::forgetting::Countdowns;
-use super::freshness::Freshness;
+use super::expiry::AbsenceTimers;
+use super::forgetting::ForgetTimers;
+use super::freshness::WakeDetector;
 use super::gate::FEATURE_LEVEL;
-use super::has_data::DataFlag;
-use super::host_metrics::Hosts;
+use super::has_data::HasDataFlag;
+use super::host_metrics::HostMetricsTable;
+use super::incarnations::LiveIncarnations;
 use super::member::Members;
 use super::overview::Overviews;
 use super::peer::Peers;
 use super::probes::Prober;
-use super::reach::Reach;
-use super::tree::Tree;
+use super::reach::VoterlessReach;
+use super::tree::RelayTree;
 use crate::clock::{Clock, ClusterId, NodeId};
-use crate::engine::keys::Identity;
-use crate::engine::message::{Founding, MemberAttributes, Message, Overview};
+use crate::engine::keys::ReplicaIdentity;
+use crate::engine::message::{FoundingReadiness, MemberAttributes, Message, Overview};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{LeaseState, QuorumError};
 use crate::engine::state::State;
@@ -33,28 +33,28 @@ pub(in crate::engine) struct Membership {
     pub(super) cluster: Option<ClusterId>,
     /// True if the cluster id is on the disk. The node does not act on the id before that.
     is_cluster_durable: bool,
-    pub(super) founding: Founding,
-    pub(super) data: DataFlag,
+    pub(super) founding: FoundingReadiness,
+    pub(super) data: HasDataFlag,
     /// True if this node has caught up with another member since this start.
     pub(super) has_synced: bool,
     pub(super) members: Members,
     /// The tree along which members forward batches. It is updated when a heartbeat is due. `None` in a full mesh.
-    pub(super) tree: Option<Tree>,
+    pub(super) tree: Option<RelayTree>,
     pub(super) tree_due: bool,
     /// The links that the tree and the voters need. A new one has the time by which it must be open, in ms.
     pub(super) wanted: BTreeMap<NodeId, Option<u64>>,
     pub(super) overviews: Overviews,
-    pub(super) reach: Reach,
-    pub(super) freshness: Freshness,
+    pub(super) reach: VoterlessReach,
+    pub(super) wake_detector: WakeDetector,
     pub(super) attributes: MemberAttributes,
     /// True while this node refuses writes.
     pub(super) cannot_write: bool,
     pub(super) prober: Prober,
-    pub(super) hosts: Hosts,
-    pub(super) shifts: Shifts,
-    pub(super) absences: Absences,
-    pub(super) countdowns: Countdowns,
-    pub(super) own_expiries: u64,
+    pub(super) host_metrics: HostMetricsTable,
+    pub(super) incarnations: LiveIncarnations,
+    pub(super) absences: AbsenceTimers,
+    pub(super) forget_timers: ForgetTimers,
+    pub(super) own_expiry_count: u64,
     pub(super) unreachable: Vec<NodeId>,
     /// The version of the voters with which `unreachable` was computed, and whether this node voted. `None` after a
     /// change of the members or of their overviews.
@@ -70,7 +70,7 @@ pub(in crate::engine) struct Membership {
 pub struct MembershipView<'a> {
     pub(in crate::engine) membership: &'a Membership,
     pub(in crate::engine) config: &'a Config,
-    pub(in crate::engine) own: &'a Identity,
+    pub(in crate::engine) own: &'a ReplicaIdentity,
     pub(in crate::engine) state: &'a State,
     pub(in crate::engine) electorate: Electorate<'a>,
     pub(in crate::engine) durable: &'a Clock,
@@ -79,10 +79,10 @@ pub struct MembershipView<'a> {
 
 /// The fields of the replica that [`Membership`] borrows for one call. It can change the links to peers and emit
 /// outputs, but it can only read the documents and the voters.
-pub(in crate::engine) struct Context<'a> {
+pub(in crate::engine) struct MembershipContext<'a> {
     pub now: Now,
     pub config: &'a Config,
-    pub own: &'a Identity,
+    pub own: &'a ReplicaIdentity,
     pub state: &'a State,
     pub electorate: Electorate<'a>,
     /// The ops on this node's disk.
@@ -91,7 +91,7 @@ pub(in crate::engine) struct Context<'a> {
     pub out: &'a mut Outbox,
 }
 
-impl Context<'_> {
+impl MembershipContext<'_> {
     pub(super) fn send(&mut self, peer: NodeId, message: &Message<'_>) {
         self.peers.send(peer, message, self.state.replica_table(), self.out);
     }
@@ -103,24 +103,24 @@ impl Membership {
         Self {
             cluster,
             is_cluster_durable: cluster.is_some(),
-            founding: Founding::Never,
-            data: DataFlag::load(has_data),
+            founding: FoundingReadiness::Never,
+            data: HasDataFlag::load(has_data),
             has_synced: false,
             members: Members::default(),
             tree: None,
             tree_due: true,
             wanted: BTreeMap::new(),
             overviews: Overviews::default(),
-            reach: Reach::default(),
-            freshness: Freshness::new(now),
+            reach: VoterlessReach::default(),
+            wake_detector: WakeDetector::new(now),
             attributes: MemberAttributes::ORDINARY,
             cannot_write: false,
             prober: Prober::default(),
-            hosts: Hosts::default(),
-            shifts: Shifts::default(),
-            absences: Absences::default(),
-            countdowns: Countdowns::default(),
-            own_expiries: 0,
+            host_metrics: HostMetricsTable::default(),
+            incarnations: LiveIncarnations::default(),
+            absences: AbsenceTimers::default(),
+            forget_timers: ForgetTimers::default(),
+            own_expiry_count: 0,
             unreachable: Vec::new(),
             unreachable_for: None,
             changed: BTreeSet::new(),
@@ -128,8 +128,8 @@ impl Membership {
         }
     }
 
-    pub(super) fn view<'a>(&'a self, cx: &'a Context<'_>) -> MembershipView<'a> {
-        let Context { config, own, state, electorate, durable, .. } = *cx;
+    pub(super) fn view<'a>(&'a self, cx: &'a MembershipContext<'_>) -> MembershipView<'a> {
+        let MembershipContext { config, own, state, electorate, durable, .. } = *cx;
         MembershipView { membership: self, config, own, state, electorate, durable, peers: cx.peers }
     }
 
@@ -137,7 +137,7 @@ impl Membership {
         &self.members
     }
 
-    pub fn tree(&self) -> Option<&Tree> {
+    pub fn tree(&self) -> Option<&RelayTree> {
         self.tree.as_ref()
     }
 
@@ -157,11 +157,11 @@ impl Membership {
     }
 
     /// Makes this node the first member of a new cluster.
-    pub fn found(&mut self, cluster: ClusterId, config: &Config, out: &mut Outbox) {
+    pub fn found_cluster(&mut self, cluster: ClusterId, config: &Config, out: &mut Outbox) {
         self.cluster = Some(cluster);
         self.data.is_set = true;
         self.open_gate(FEATURE_LEVEL, config);
-        out.commit.touch();
+        out.commit.request();
     }
 
     /// Call this after a commit with the cluster's id. Returns the id if it was not on the disk before.
@@ -187,16 +187,16 @@ impl<'a> MembershipView<'a> {
     }
 
     /// The lease state of a held lock, from local knowledge. Only voters receive renewals.
-    pub fn lease(&self, name: &str, now: Now) -> LeaseState {
-        match self.has_quorum() && self.electorate.votes_here() {
-            true => self.electorate.watch.lease(name, now.mono_us),
+    pub fn lease_state(&self, name: &str, now: Now) -> LeaseState {
+        match self.has_quorum() && self.electorate.is_local_voter() {
+            true => self.electorate.lease_timers.lease_state(name, now.mono_us),
             false => LeaseState::Unknown,
         }
     }
 
     /// True if this node has the lowest id of all reachable members. Each side of a partition has such a node.
-    pub fn leads(&self) -> bool {
-        self.members().leads(&self.own.id.node, |node| self.liveness(node))
+    pub fn is_leader(&self) -> bool {
+        self.members().is_leader(&self.own.id.node, |node| self.liveness(node))
     }
 
     pub(in crate::engine) fn members(&self) -> &'a Members {

@@ -13,7 +13,7 @@
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
 //! | `reach` | the liveness of members without a link, while no voter is reachable |
 //! | [`freshness`] | the time up to which this node has the writes of its peers |
-//! | `at_work` | which incarnation of each member is live and able to write |
+//! | `live_incarnation` | which incarnation of each member is live and able to write |
 //! | `copies` | the number of disks that have a write |
 //! | [`attributes`] | whether others can dial a node, and whether it may vote |
 //! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
@@ -24,7 +24,6 @@
 //! | [`forgetting`] | permanent removal of an ephemeral member that is gone |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
-mod at_work;
 pub mod attributes;
 mod copies;
 pub mod departed;
@@ -40,6 +39,7 @@ pub mod gate;
 pub(in crate::engine) mod has_data;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod host_metrics;
+mod incarnations;
 pub mod inquiry;
 pub(crate) mod link;
 pub mod member;

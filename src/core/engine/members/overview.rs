@@ -17,7 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::Peer;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
@@ -67,8 +67,8 @@ impl<'a> MembershipView<'a> {
     }
 
     /// True if this node is a voter, or has the overview of one.
-    pub(super) fn hears_voter(&self) -> bool {
-        self.electorate.votes_here() || !self.membership.overviews.received.is_empty()
+    pub(super) fn has_voter_overview(&self) -> bool {
+        self.electorate.is_local_voter() || !self.membership.overviews.received.is_empty()
     }
 
     /// The members that any voter counts as away.
@@ -82,8 +82,8 @@ impl<'a> MembershipView<'a> {
         &self.membership.overviews.own.cleanup
     }
 
-    /// A result of [`Self::stable`] from the last few seconds.
-    pub(in crate::engine) fn recent_stable(&self) -> &'a Clock {
+    /// A result of [`Self::stable_clock`] from the last few seconds.
+    pub(in crate::engine) fn recent_stable_clock(&self) -> &'a Clock {
         &self.membership.overviews.own.stable
     }
 
@@ -99,7 +99,7 @@ impl<'a> MembershipView<'a> {
             .members
             .get(node)
             .filter(|member| !member.left && !self.config.planted(Mutant::UnlinkedIsDown))?;
-        let own = self.electorate.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
+        let own = self.electorate.is_local_voter().then(|| self.link_liveness(node) != Liveness::Down);
         let received = &self.membership.overviews.received;
         let is_reached = own == Some(true) || received.values().any(|overview| overview.reached.contains(node));
         (own.is_some() || !received.is_empty()).then_some(is_reached)
@@ -113,7 +113,7 @@ impl<'a> MembershipView<'a> {
 
     /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
     /// new member, or an evicted one that comes back. It counts as having no ops until its first report.
-    pub fn stable(&self) -> Clock {
+    pub fn stable_clock(&self) -> Clock {
         self.common_clock(&BTreeSet::new(), |overview| &overview.stable)
     }
 
@@ -145,7 +145,7 @@ impl<'a> MembershipView<'a> {
 
 impl Membership {
     /// Computes both clocks again. `is_beyond_fence` is true if this node has own ops that a fence bars.
-    pub fn update_clocks(&mut self, is_beyond_fence: bool, cx: &Context<'_>) {
+    pub fn update_clocks(&mut self, is_beyond_fence: bool, cx: &MembershipContext<'_>) {
         self.update_away(is_beyond_fence, cx);
         let is_lost_at_once = |node: &NodeId| match cx.peers.get(node) {
             Some(peer) => peer.link.is_none() && peer.durable.get(cx.own.slot) == 0,
@@ -154,13 +154,13 @@ impl Membership {
         let mut skipped = self.view(cx).away();
         skipped.extend(self.members.present().filter(is_lost_at_once).filter(|node| self.members.is_ephemeral(node)));
         self.overviews.own.cleanup = self.view(cx).common_clock(&skipped, |overview| &overview.cleanup);
-        self.overviews.own.stable = self.view(cx).stable();
+        self.overviews.own.stable = self.view(cx).stable_clock();
     }
 
     /// A member is away if it is off or cut off, but also if its disk hangs. So the test is its progress, not its link.
-    fn update_away(&mut self, is_beyond_fence: bool, cx: &Context<'_>) {
+    fn update_away(&mut self, is_beyond_fence: bool, cx: &MembershipContext<'_>) {
         // A voter without a quorum may be the one that is away. One beyond its fence has ops that all others refuse.
-        if !cx.electorate.votes_here() || !self.view(cx).has_quorum() || is_beyond_fence {
+        if !cx.electorate.is_local_voter() || !self.view(cx).has_quorum() || is_beyond_fence {
             self.overviews.deadlines.clear();
             return self.overviews.own.away.clear();
         }
@@ -185,8 +185,8 @@ impl Membership {
     }
 
     /// If this node is a voter, sends its overview to the peers that lack it.
-    pub fn send_overview(&mut self, cx: &mut Context<'_>) {
-        if !cx.electorate.votes_here() {
+    pub fn send_overview(&mut self, cx: &mut MembershipContext<'_>) {
+        if !cx.electorate.is_local_voter() {
             self.overviews.own.reached = Arc::default();
             return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
         }
@@ -213,7 +213,7 @@ impl Membership {
     }
 
     /// Selects the overviews that count: those of the current voters that are not down.
-    pub(super) fn select_overviews(&mut self, cx: &Context<'_>) {
+    pub(super) fn select_overviews(&mut self, cx: &MembershipContext<'_>) {
         let of = |node: NodeId| {
             let peer = cx.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down)?;
             Some((node, peer.established()?.overview.clone()?))

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::detector::Detector;
-use super::inquiry::Inquiry;
+use super::detector::FailureDetector;
+use super::inquiry::GateInquiry;
 use super::member::Members;
-use super::probes::{PROBE_MS, Probing};
+use super::probes::{PROBE_MS, ProbeState};
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{Founding, MemberAttributes, Message, Overview, PROTOCOL};
+use crate::engine::message::{FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
-use crate::engine::wire::messages::Wire;
+use crate::engine::wire::messages::LinkCodec;
 use crate::engine::{Liveness, Now};
 
 /// The table of this node's peers, with their links. It contains the members that this node has met since it started,
@@ -34,7 +34,7 @@ impl Peers {
     }
 
     /// The nodes with an established link.
-    pub fn neighbours(&self) -> impl Iterator<Item = NodeId> {
+    pub fn established_ids(&self) -> impl Iterator<Item = NodeId> {
         self.iter().filter(|(_, peer)| peer.established().is_some()).map(|(id, _)| *id)
     }
 
@@ -65,7 +65,7 @@ impl Peers {
     }
 
     /// `None` if this link is closed, or has carried a malformed message.
-    pub(in crate::engine) fn wire(&mut self, peer: &NodeId, link: LinkId) -> Option<&mut Wire> {
+    pub(in crate::engine) fn wire(&mut self, peer: &NodeId, link: LinkId) -> Option<&mut LinkCodec> {
         self.link_mut(peer).filter(|open| open.id == link && !open.wire.is_broken).map(|open| &mut open.wire)
     }
 
@@ -103,10 +103,10 @@ impl Peers {
     }
 
     /// Forgets the nodes that are not members, and have been silent for this long. Returns them.
-    pub(in crate::engine) fn forget_strangers(&mut self, members: &Members, silent_ms: u64, now: Now) -> Vec<NodeId> {
+    pub(in crate::engine) fn forget_non_members(&mut self, members: &Members, silent_ms: u64, now: Now) -> Vec<NodeId> {
         let gone = self.0.extract_if(.., |node, peer| {
             let is_gone = peer.link.is_none() && peer.liveness == Liveness::Down;
-            is_gone && now.mono_ms() >= peer.heard_ms + silent_ms && !members.is_present(node)
+            is_gone && now.mono_ms() >= peer.last_message_ms + silent_ms && !members.is_present(node)
         });
         gone.map(|(node, _)| node).collect()
     }
@@ -118,7 +118,7 @@ pub struct Peer {
     /// The current connection, if there is one.
     pub link: Option<Link>,
     /// Estimates from the heartbeats whether the peer has failed.
-    pub detector: Detector,
+    pub detector: FailureDetector,
     /// The result of the latest such estimate.
     pub liveness: Liveness,
     /// The ops that the peer itself reported as durable. This clock is kept when the link breaks.
@@ -129,7 +129,7 @@ pub struct Peer {
     /// The time at which the link went down, in ms.
     pub link_down_ms: u64,
     /// The arrival time of the peer's last message, in ms.
-    pub heard_ms: u64,
+    pub last_message_ms: u64,
     /// The arrival time of the peer's last report of its durable ops, in ms.
     pub reported_ms: u64,
     /// The result of [`Peer::seen_ms`] when the last link broke.
@@ -163,12 +163,12 @@ impl Peer {
     pub fn new(now_ms: u64) -> Self {
         Self {
             link: None,
-            detector: Detector::new(HEARTBEAT_MS, now_ms),
+            detector: FailureDetector::new(HEARTBEAT_MS, now_ms),
             liveness: Liveness::Down,
             durable: Clock::new(),
             missing: None,
             link_down_ms: now_ms.saturating_sub(LINK_DOWN_MS),
-            heard_ms: now_ms,
+            last_message_ms: now_ms,
             reported_ms: now_ms,
             seen_ms: now_ms,
             synced_ms: 0,
@@ -203,13 +203,13 @@ impl Peer {
     }
 
     pub(super) fn restart_detector(&mut self, now: Now) {
-        self.detector = Detector::new(HEARTBEAT_MS, now.mono_ms());
+        self.detector = FailureDetector::new(HEARTBEAT_MS, now.mono_ms());
     }
 
     /// Call this for each message of the peer.
-    pub(in crate::engine) fn on_heard(&mut self, now: Now) {
-        self.heard_ms = now.mono_ms();
-        self.link.iter_mut().for_each(|link| link.probing.on_heard());
+    pub(in crate::engine) fn on_message(&mut self, now: Now) {
+        self.last_message_ms = now.mono_ms();
+        self.link.iter_mut().for_each(|link| link.probing.on_message());
     }
 
     /// The last time at which the peer could be reached, in ms. For a quiet peer this is an estimate: some node probes
@@ -217,10 +217,10 @@ impl Peer {
     pub(in crate::engine) fn seen_ms(&self, now: Now) -> u64 {
         match self.established() {
             Some(link) if link.probing.is_quiet => {
-                let asked_ms = link.probing.asked_ms.unwrap_or(now.mono_ms());
-                asked_ms.saturating_sub(PROBE_MS).max(self.heard_ms)
+                let asked_ms = link.probing.unanswered_since_ms.unwrap_or(now.mono_ms());
+                asked_ms.saturating_sub(PROBE_MS).max(self.last_message_ms)
             }
-            Some(_) => self.detector.last_heard_ms(),
+            Some(_) => self.detector.last_heartbeat_ms(),
             None => self.seen_ms,
         }
     }
@@ -235,7 +235,7 @@ impl Peer {
     /// Returns true for the first heartbeat of the link.
     pub(in crate::engine) fn on_heartbeat(&mut self, voters: u64, has_data: bool, now: Now) -> bool {
         self.voters = voters;
-        self.detector.heartbeat(now.mono_ms());
+        self.detector.on_heartbeat(now.mono_ms());
         self.link.as_mut().is_some_and(|link| {
             link.has_data = has_data;
             !std::mem::replace(&mut link.contacted, true)
@@ -246,7 +246,7 @@ impl Peer {
     pub(in crate::engine) fn on_report(&mut self, report: impl Iterator<Item = (Slot, u64)>, clock: &Clock, now: Now) {
         self.reported_ms = now.mono_ms();
         report.for_each(|(slot, seq)| self.durable.raise(slot, seq));
-        self.link.iter_mut().for_each(|link| link.acknowledged(&self.durable));
+        self.link.iter_mut().for_each(|link| link.on_acknowledged(&self.durable));
         self.missing.take_if(|(_, mark)| clock.covers_all(mark));
         if self.missing.is_none() && !clock.covers_all(&self.durable) {
             self.missing = Some((now.mono_ms(), self.durable.clone()));
@@ -272,8 +272,8 @@ pub struct Link {
     /// The version of the protocol that both ends speak.
     pub protocol: u16,
     /// Set if this node does not establish the link, because the gate of the peer may be closed.
-    pub(in crate::engine) inquiry: Option<Inquiry>,
-    pub(in crate::engine) probing: Probing,
+    pub(in crate::engine) inquiry: Option<GateInquiry>,
+    pub(in crate::engine) probing: ProbeState,
     /// The time at which this host measured the metrics that the peer got last, in ms.
     pub(super) host_metrics_ms: Option<u64>,
     /// The time of the last clock report to the peer, in ms.
@@ -285,12 +285,12 @@ pub struct Link {
     /// The peer said hello.
     pub greeted: bool,
     /// The peer's readiness to create a cluster, according to its last hello.
-    pub founding: Founding,
+    pub founding: FoundingReadiness,
     /// The peer sent its first heartbeat on this link. This node compares digests as soon as that heartbeat arrives.
     pub contacted: bool,
     /// The peer has the data of the cluster, according to its last heartbeat.
     pub has_data: bool,
-    pub(in crate::engine) wire: Wire,
+    pub(in crate::engine) wire: LinkCodec,
     /// The ops that this node reported to the peer as durable.
     pub reported: Clock,
     /// The seqs that the peer has reported, but that a fence keeps out of [`Peer::durable`] so far.
@@ -331,17 +331,17 @@ impl Link {
             id,
             protocol: PROTOCOL,
             inquiry: None,
-            probing: Probing::default(),
+            probing: ProbeState::default(),
             host_metrics_ms: None,
             clock_reported_ms: None,
             since_ms,
             window_bytes_max,
             established: false,
             greeted: false,
-            founding: Founding::Never,
+            founding: FoundingReadiness::Never,
             contacted: false,
             has_data: false,
-            wire: Wire::default(),
+            wire: LinkCodec::default(),
             reported: Clock::new(),
             beyond_fence: BTreeMap::new(),
             echo_ms: 0,
@@ -375,14 +375,14 @@ impl Link {
     }
 
     /// Records a sent batch that ends at `last`.
-    pub fn sent(&mut self, last: Dot, bytes: usize) {
+    pub fn on_batch_sent(&mut self, last: Dot, bytes: usize) {
         self.window.push_back((last, bytes));
         self.window_bytes += bytes;
         self.lagging = self.window_bytes > self.window_bytes_max;
     }
 
     /// Records the ops that are durable at the peer.
-    pub fn acknowledged(&mut self, durable: &Clock) {
+    pub fn on_acknowledged(&mut self, durable: &Clock) {
         while let Some((_, bytes)) = self.window.front().copied().filter(|(last, _)| durable.covers(*last)) {
             self.window_bytes -= bytes;
             self.window.pop_front();
@@ -421,13 +421,13 @@ mod tests {
         let mut seq = 0;
         while !link.lagging {
             seq += 1;
-            link.sent(Dot::new(Slot(0), seq), 1 << 20);
+            link.on_batch_sent(Dot::new(Slot(0), seq), 1 << 20);
         }
         assert!(link.window_bytes() <= (8 << 20) + (1 << 20));
         let durable = |seq| [(Slot(0), seq)].into_iter().collect::<Clock>();
-        link.acknowledged(&durable(1));
+        link.on_acknowledged(&durable(1));
         assert!(link.lagging, "one acknowledged batch is not enough to go on");
-        link.acknowledged(&durable(seq));
+        link.on_acknowledged(&durable(seq));
         assert!(!link.lagging && link.window_bytes() == 0);
     }
 }

@@ -21,11 +21,11 @@ use std::collections::{BTreeSet, VecDeque};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Membership;
-use super::membership::Context;
+use super::membership::MembershipContext;
 use super::peer::{Link, Peer};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::message::{Beat, MemberAttributes, Message, Pulse};
+use crate::engine::message::{HeartbeatKind, HeartbeatStatus, MemberAttributes, Message};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant, Now, Output};
 
@@ -55,13 +55,13 @@ const ANSWERS_KEPT: usize = 3;
 /// The failure detection state of one link: whether the peer sends regular heartbeats, when this node last probed it,
 /// whether an answer is outstanding, and the round-trip time.
 #[derive(Debug, Default)]
-pub struct Probing {
+pub struct ProbeState {
     /// True if the peer sends no regular heartbeats.
     pub(super) is_quiet: bool,
     /// True if the peer expects regular heartbeats.
     was_steady: bool,
     /// The time of the oldest probe that has no answer, in ms.
-    pub(super) asked_ms: Option<u64>,
+    pub(super) unanswered_since_ms: Option<u64>,
     /// The time of the last probe, in ms.
     probed_ms: u64,
     /// True if a probe is wanted, and waits for the end of the link's rest.
@@ -74,21 +74,21 @@ pub struct Probing {
     /// True if another node has suspected the peer since its last message.
     is_suspected: bool,
     /// The place of the link in an order that differs from node to node.
-    pub(in crate::engine) turn: u64,
+    pub(in crate::engine) position: u64,
 }
 
-impl Probing {
+impl ProbeState {
     pub(super) fn new(own: &NodeId, peer: &NodeId) -> Self {
-        Self { turn: xxh3_128(&[own.0, peer.0].concat()) as u64, ..Self::default() }
+        Self { position: xxh3_128(&[own.0, peer.0].concat()) as u64, ..Self::default() }
     }
 
     /// The time that an answer is expected to take. It includes the time that both nodes need to get to a message.
-    pub(in crate::engine) fn expected_ms(&self) -> u64 {
+    pub(in crate::engine) fn expected_round_trip_ms(&self) -> u64 {
         self.round_trip_ms.max(self.usual_ms)
     }
 
     fn has_rested(&self, now_ms: u64) -> bool {
-        now_ms >= self.probed_ms + 2 * self.expected_ms()
+        now_ms >= self.probed_ms + 2 * self.expected_round_trip_ms()
     }
 
     /// The greeting has taken this long, which is two round trips.
@@ -101,25 +101,25 @@ impl Probing {
         self.waited_rounds.get_or_insert(0);
     }
 
-    pub(super) fn on_heard(&mut self) {
-        self.asked_ms = None;
+    pub(super) fn on_message(&mut self) {
+        self.unanswered_since_ms = None;
         self.waited_rounds = None;
         self.is_suspected = false;
     }
 
-    pub(super) fn on_sent(&mut self, beat: Beat, now: Now) {
-        self.was_steady = beat == Beat::Steady;
-        if beat != Beat::Answer {
+    pub(super) fn on_sent(&mut self, beat: HeartbeatKind, now: Now) {
+        self.was_steady = beat == HeartbeatKind::Steady;
+        if beat != HeartbeatKind::Answer {
             self.probed_ms = now.mono_ms();
             self.is_due = false;
-            self.asked_ms.get_or_insert(now.mono_ms());
+            self.unanswered_since_ms.get_or_insert(now.mono_ms());
         }
     }
 
     /// The state of a quiet peer.
     pub(super) fn liveness(&self, now_ms: u64) -> Liveness {
-        let waited_ms = self.asked_ms.map_or(0, |asked_ms| now_ms.saturating_sub(asked_ms));
-        match waited_ms.saturating_sub(3 * self.expected_ms()) {
+        let waited_ms = self.unanswered_since_ms.map_or(0, |asked_ms| now_ms.saturating_sub(asked_ms));
+        match waited_ms.saturating_sub(3 * self.expected_round_trip_ms()) {
             ANSWER_MS.. => Liveness::Down,
             late_ms if late_ms >= ANSWER_MS / 2 => Liveness::Suspect,
             _ => Liveness::Alive,
@@ -133,7 +133,7 @@ impl Probing {
 pub(super) struct Prober {
     /// The time and the place of the next regular probe.
     due_ms: u64,
-    turn: u64,
+    next_position: u64,
     is_sweep_due: bool,
     next_sweep_ms: u64,
     /// The lost members that the peers have not been told of.
@@ -166,31 +166,31 @@ impl Peer {
 
     /// The time since which this node waits in vain for the peer, in ms.
     fn silent_since_ms(&self) -> u64 {
-        let asked_ms = self.established().and_then(|link| link.probing.asked_ms);
+        let asked_ms = self.established().and_then(|link| link.probing.unanswered_since_ms);
         let linked_ms = self.link.as_ref().map_or(0, |link| link.since_ms);
-        asked_ms.filter(|_| self.is_quiet()).unwrap_or(self.heard_ms).max(linked_ms)
+        asked_ms.filter(|_| self.is_quiet()).unwrap_or(self.last_message_ms).max(linked_ms)
     }
 }
 
 impl Membership {
     /// Probes all links in one of the next rounds.
-    pub fn want_sweep(&mut self) {
+    pub fn probe_all_links(&mut self) {
         self.prober.is_sweep_due = true;
     }
 
     /// The kind of this node's next heartbeat to a peer. `quiet` is the kind for a quiet link.
-    pub fn beat_for(&self, peer: &NodeId, quiet: Beat, cx: &Context<'_>) -> Beat {
-        let votes = || cx.electorate.voters.is_some_and(|voters| voters.at(peer).next().is_some());
-        if self.is_all_steady(cx) || cx.electorate.votes_here() && votes() { Beat::Steady } else { quiet }
+    pub fn heartbeat_kind_for(&self, peer: &NodeId, quiet: HeartbeatKind, cx: &MembershipContext<'_>) -> HeartbeatKind {
+        let votes = || cx.electorate.voters.is_some_and(|voters| voters.with_node(peer).next().is_some());
+        if self.is_all_steady(cx) || cx.electorate.is_local_voter() && votes() { HeartbeatKind::Steady } else { quiet }
     }
 
     /// A node without the data learns from heartbeats who has it.
-    fn is_all_steady(&self, cx: &Context<'_>) -> bool {
+    fn is_all_steady(&self, cx: &MembershipContext<'_>) -> bool {
         self.members.present_len() <= cx.config.limits.voters || !self.has_data()
     }
 
     /// The peers that get a heartbeat in this round. `voters`: see `Consensus::version_to_report`.
-    pub fn due_heartbeats(&mut self, voters: u64, cx: &mut Context<'_>) -> Vec<NodeId> {
+    pub fn due_heartbeats(&mut self, voters: u64, cx: &mut MembershipContext<'_>) -> Vec<NodeId> {
         let now_ms = cx.now.mono_ms();
         // The voters choose the next voters by these facts, so a change must not wait for its turn.
         let facts = Some((voters, self.has_data(), self.attributes, self.cannot_write));
@@ -199,27 +199,28 @@ impl Membership {
         let is_sweep = self.take_sweep(now_ms);
         let all_voters = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
         let is_all_steady = self.is_all_steady(cx);
-        let is_voter = cx.electorate.votes_here();
+        let is_voter = cx.electorate.is_local_voter();
         let is_steady = |id: &NodeId| is_all_steady || is_voter && all_voters.contains(id);
         let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
         let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
-        self.prober.home = homes.min_by_key(|(link, _)| link.probing.turn).map(|it| it.1);
-        let next = self.take_turn(is_steady, cx);
+        self.prober.home = homes.min_by_key(|(link, _)| link.probing.position).map(|it| it.1);
+        let next = self.next_probe_target(is_steady, cx);
         let mut due = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
             let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
             // While the ops of its last report are missing, a new report would not help.
-            let is_waking = link.syncing.is_none() && self.freshness.woke_ms.is_some_and(|ms| peer.synced_ms < ms);
+            let is_waking = link.syncing.is_none() && self.wake_detector.woke_ms.is_some_and(|ms| peer.synced_ms < ms);
             // The last heartbeat of a steady link tells the peer that no more will come.
             let is_regular = is_steady(id) || link.probing.was_steady;
             let probing = &mut link.probing;
             probing.usual_ms = usual_ms;
             probing.waited_rounds = probing.waited_rounds.map(|rounds| rounds.saturating_add(1));
-            let is_unanswered = probing.asked_ms.is_some() || probing.waited_rounds > Some(1);
+            let is_unanswered = probing.unanswered_since_ms.is_some() || probing.waited_rounds > Some(1);
             let has_turn = next == Some(*id) || self.prober.home == Some(*id) && now_ms >= probing.probed_ms + HOME_MS;
             // The probes of a peer that fills its link may wait behind its data. So it must hear from this node.
             let is_busy = now_ms < link.backlog_until_ms;
-            let is_in_doubt = is_unanswered || peer.liveness != Liveness::Alive || now_ms >= peer.heard_ms + SILENCE_MS;
+            let is_in_doubt =
+                is_unanswered || peer.liveness != Liveness::Alive || now_ms >= peer.last_message_ms + SILENCE_MS;
             probing.is_due |= is_sweep || has_turn;
             let has_rested = probing.has_rested(now_ms);
             if is_regular || has_news || is_busy || has_rested && (probing.is_due || is_in_doubt || is_waking) {
@@ -240,29 +241,35 @@ impl Membership {
     }
 
     /// The link whose regular probe is due.
-    fn take_turn(&mut self, is_steady: impl Fn(&NodeId) -> bool, cx: &Context<'_>) -> Option<NodeId> {
-        let Prober { due_ms, turn, .. } = &mut self.prober;
+    fn next_probe_target(&mut self, is_steady: impl Fn(&NodeId) -> bool, cx: &MembershipContext<'_>) -> Option<NodeId> {
+        let Prober { due_ms, next_position: turn, .. } = &mut self.prober;
         if cx.now.mono_ms() < *due_ms {
             return None;
         }
         *due_ms = (*due_ms + PROBE_MS).max(cx.now.mono_ms() + PROBE_MS - HEARTBEAT_MS);
         let live = cx.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
         let quiet = live.filter_map(|(id, peer)| Some((*id, peer.established().filter(|_| !is_steady(id))?)));
-        let (id, link) = quiet.min_by_key(|(_, link)| link.probing.turn.wrapping_sub(*turn))?;
-        *turn = link.probing.turn.wrapping_add(1);
+        let (id, link) = quiet.min_by_key(|(_, link)| link.probing.position.wrapping_sub(*turn))?;
+        *turn = link.probing.position.wrapping_add(1);
         Some(id)
     }
 
-    /// Handles the pulse of a heartbeat. Returns true if the peer needs an answer.
-    pub fn on_pulse(&mut self, peer: NodeId, pulse: Pulse, echo_ms: u64, cx: &mut Context<'_>) -> bool {
-        let is_steady_here = self.beat_for(&peer, Beat::Answer, cx) == Beat::Steady;
+    /// Handles the status of a heartbeat. Returns true if the peer needs an answer.
+    pub fn on_heartbeat_status(
+        &mut self,
+        peer: NodeId,
+        status: HeartbeatStatus,
+        echo_ms: u64,
+        cx: &mut MembershipContext<'_>,
+    ) -> bool {
+        let is_steady_here = self.heartbeat_kind_for(&peer, HeartbeatKind::Answer, cx) == HeartbeatKind::Steady;
         let Some(record) = cx.peers.get_mut(&peer) else { return false };
         let Some(Link { probing, .. }) = &mut record.link else { return false };
-        if std::mem::replace(&mut record.cannot_write, pulse.cannot_write) != pulse.cannot_write {
+        if std::mem::replace(&mut record.cannot_write, status.cannot_write) != status.cannot_write {
             self.changed.insert(peer);
         }
-        let was_quiet = std::mem::replace(&mut probing.is_quiet, pulse.beat != Beat::Steady);
-        if pulse.beat == Beat::Answer && echo_ms > 0 {
+        let was_quiet = std::mem::replace(&mut probing.is_quiet, status.kind != HeartbeatKind::Steady);
+        if status.kind == HeartbeatKind::Answer && echo_ms > 0 {
             let sample_ms = cx.now.mono_ms().saturating_sub(echo_ms).min(ROUND_TRIP_MS_MAX);
             probing.round_trip_ms = (probing.round_trip_ms + sample_ms) / 2;
             let answered = &mut self.prober.answered;
@@ -270,28 +277,28 @@ impl Membership {
             answered.push_front((peer, sample_ms));
             answered.truncate(ANSWERS_KEPT);
         }
-        if was_quiet && pulse.beat == Beat::Steady {
+        if was_quiet && status.kind == HeartbeatKind::Steady {
             record.restart_detector(cx.now);
         }
-        pulse.beat == Beat::Probe || pulse.beat == Beat::Steady && !is_steady_here
+        status.kind == HeartbeatKind::Probe || status.kind == HeartbeatKind::Steady && !is_steady_here
     }
 
     /// Call this when a peer with a link has just gone down. If the link itself was closed, all peers notice that.
-    pub(super) fn on_silent(&mut self, peer: NodeId, cx: &Context<'_>) {
+    pub(super) fn on_silent(&mut self, peer: NodeId, cx: &MembershipContext<'_>) {
         let Some(link) = cx.peers.established(&peer) else { return };
         self.prober.is_sweep_due |= !cx.config.planted(Mutant::NeverSwept);
         // Only a voter reaches the peers of the member in other groups.
-        if (!link.probing.is_suspected || cx.electorate.votes_here()) && !cx.config.planted(Mutant::SuspicionKept) {
+        if (!link.probing.is_suspected || cx.electorate.is_local_voter()) && !cx.config.planted(Mutant::SuspicionKept) {
             self.prober.suspects.insert(peer);
         }
     }
 
     /// Returns the peers to probe at once.
-    pub fn on_suspicion(&self, members: &BTreeSet<NodeId>, cx: &mut Context<'_>) -> Vec<NodeId> {
+    pub fn on_suspicion(&self, members: &BTreeSet<NodeId>, cx: &mut MembershipContext<'_>) -> Vec<NodeId> {
         let needs_probe = |member: &&NodeId| {
             cx.peers.link_mut(member).is_some_and(|Link { probing, .. }| {
                 probing.is_suspected = true;
-                probing.is_due |= probing.is_quiet && probing.asked_ms.is_none();
+                probing.is_due |= probing.is_quiet && probing.unanswered_since_ms.is_none();
                 probing.is_due && probing.has_rested(cx.now.mono_ms())
             })
         };
@@ -299,7 +306,7 @@ impl Membership {
     }
 
     /// The peers to probe at once, because somebody waits until they have the ops in `clock`.
-    pub fn lacking(&self, clock: &Clock, cx: &Context<'_>) -> Vec<NodeId> {
+    pub fn quiet_peers_lacking(&self, clock: &Clock, cx: &MembershipContext<'_>) -> Vec<NodeId> {
         let may_probe =
             |link: &Link| link.probing.is_quiet && cx.now.mono_ms() >= link.probing.probed_ms + HEARTBEAT_MS / 2;
         let lacks = |peer: &Peer| peer.established().is_some_and(may_probe) && !peer.durable.covers_all(clock);
@@ -307,7 +314,7 @@ impl Membership {
     }
 
     /// Tells the peers of the lost members, and closes the links that have been silent for too long.
-    pub fn report_losses(&mut self, cx: &mut Context<'_>) {
+    pub fn report_losses(&mut self, cx: &mut MembershipContext<'_>) {
         let prober = &mut self.prober;
         let now_ms = cx.now.mono_ms();
         prober.suspects.retain(|peer| cx.peers.get(peer).is_some_and(|peer| peer.liveness == Liveness::Down));
@@ -319,7 +326,8 @@ impl Membership {
             let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
             let Some(link) = &mut peer.link else { continue };
             // A peer without a cluster, or with another one, has no reason to speak after its hello.
-            let is_awaited = link.established || !link.greeted || link.wire.is_searching() || link.inquiry.is_some();
+            let is_awaited =
+                link.established || !link.greeted || link.wire.is_negotiating_base() || link.inquiry.is_some();
             if peer.liveness == Liveness::Down && is_over && is_awaited {
                 cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
             } else if let Some(suspicion) = suspicion.as_ref().filter(|_| peer.liveness != Liveness::Down) {
@@ -330,11 +338,11 @@ impl Membership {
 
     /// This process has not run for a while. The answers to its probes may wait in its sockets (Dadgar et al.,
     /// "Lifeguard", 2018).
-    pub(super) fn on_stall(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn on_stall(&mut self, cx: &mut MembershipContext<'_>) {
         self.prober.stalled_ms = cx.now.mono_ms();
         let awaited = cx.peers.iter_mut().filter(|(_, peer)| peer.liveness != Liveness::Down);
         for link in awaited.flat_map(|(_, peer)| &mut peer.link) {
-            link.probing.asked_ms = link.probing.asked_ms.map(|_| cx.now.mono_ms());
+            link.probing.unanswered_since_ms = link.probing.unanswered_since_ms.map(|_| cx.now.mono_ms());
         }
     }
 }

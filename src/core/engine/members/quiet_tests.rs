@@ -22,7 +22,7 @@ fn large() -> (TestCluster, usize, usize) {
 }
 
 fn members(world: &TestCluster) -> Vec<usize> {
-    (0..world.nodes.len()).filter(|node| !world.replica(*node).ballots().is_voter(&world.id(*node))).collect()
+    (0..world.nodes.len()).filter(|node| !world.replica(*node).consensus().is_voter(&world.id(*node))).collect()
 }
 
 /// Lets time pass, and returns the number of heartbeats that each node sent. A `frozen` node does nothing.
@@ -108,7 +108,7 @@ fn only_a_member_that_asks_gets_the_metrics_of_all_hosts() {
     let read = |world: &TestCluster| world.replica(reader).membership().host_metrics(&world.id(host), world.now);
     assert_eq!(read(&world), None);
     let now = world.now;
-    world.nodes[reader].replica.ask_for_host_metrics(now);
+    world.nodes[reader].replica.request_host_metrics(now);
     world.carry_out(reader);
     assert!(world.replica(reader).membership().awaits_host_metrics());
     world.drain_wires();
@@ -122,8 +122,7 @@ fn only_a_member_that_asks_gets_the_metrics_of_all_hosts() {
 fn a_start_is_at_work_until_it_cannot_write_or_ends() {
     let (mut world, reader, writer) = large();
     let first = world.replica(writer).id();
-    let at_work =
-        |world: &TestCluster| world.nodes.iter().filter(|it| it.replica.membership().is_at_work(&first)).count();
+    let at_work = |world: &TestCluster| world.nodes.iter().filter(|it| it.replica.membership().is_live(&first)).count();
     assert_eq!(at_work(&world), 10);
     for (cannot_write, expected) in [(true, 0), (false, 10)] {
         world.nodes[writer].replica.set_cannot_write(cannot_write);
@@ -135,8 +134,8 @@ fn a_start_is_at_work_until_it_cannot_write_or_ends() {
     world.run(10_000);
     assert_eq!(at_work(&world), 0);
     let view = world.replica(reader).membership();
-    assert!(view.is_at_work(&world.replica(writer).id()));
-    assert!((8_000..=10_000).contains(&view.off_work_ms(&first, world.now).unwrap()));
+    assert!(view.is_live(&world.replica(writer).id()));
+    assert!((8_000..=10_000).contains(&view.not_live_for_ms(&first, world.now).unwrap()));
 }
 
 #[test]
@@ -145,7 +144,7 @@ fn a_start_stays_at_work_behind_one_broken_link() {
     world.run(10_000);
     let reader = members(&world)[0];
     let writer = members(&world)[1];
-    let is_at_work = |world: &TestCluster| world.replica(reader).membership().is_at_work(&world.replica(writer).id());
+    let is_at_work = |world: &TestCluster| world.replica(reader).membership().is_live(&world.replica(writer).id());
     world.partition(&[reader], &[writer]);
     world.run(60_000);
     assert!(is_at_work(&world));
@@ -165,10 +164,10 @@ fn who_waits_for_copies_or_for_a_final_time_does_not_wait_for_the_probes() {
     world.nodes[asker].replica.request_clock_reports(at, now);
     for _ in 0..6 {
         let now = world.now;
-        world.nodes[asker].replica.ask_for_copies(&clock, now);
+        world.nodes[asker].replica.request_copy_count(&clock, now);
         world.carry_out(asker);
         world.run(300);
     }
-    assert_eq!(world.replica(asker).membership().replicated_clock(&clock), 10);
-    assert_eq!(world.replica(asker).unheard(at).count(), 0);
+    assert_eq!(world.replica(asker).membership().copies_of_clock(&clock), 10);
+    assert_eq!(world.replica(asker).members_with_unknown_ops(at).count(), 0);
 }

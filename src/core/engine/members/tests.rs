@@ -39,7 +39,7 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
     let evict =
         |world: &TestCluster| world.replica(a).membership().plan_eviction(&id, "ada", RequestId(1), world.now).err();
     assert_eq!(evict(&world), Some(NotLost::Alive(id)));
-    assert_eq!((0..NODES).filter(|node| world.replica(*node).membership().leads()).count(), 1);
+    assert_eq!((0..NODES).filter(|node| world.replica(*node).membership().is_leader()).count(), 1);
     assert!((0..NODES).all(|node| world.replica(node).membership().unreachable().is_empty()));
     let others = cut_off(&mut world, b);
     world.run(4_000);
@@ -50,7 +50,7 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
 #[test]
 fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
     let (mut world, ..) = large();
-    let voters = |world: &TestCluster| world.replica(0).ballots().voters().unwrap().nodes();
+    let voters = |world: &TestCluster| world.replica(0).consensus().voters().unwrap().nodes();
     let before = voters(&world);
     let ids = Vec::from_iter((0..NODES).map(|node| world.id(node)));
     let voter = (0..NODES).find(|node| before.contains(&ids[*node])).unwrap();
@@ -60,7 +60,7 @@ fn a_new_voter_is_alive_while_its_links_open_and_down_if_they_never_do() {
         for _ in 0..ms / 100 {
             (0..NODES).for_each(|node| world.sync(node));
             world.drain_wires();
-            world.pass(100);
+            world.advance_time(100);
         }
         let new = voters(&world).into_iter().find(|node| !before.contains(node)).unwrap();
         let views = (0..NODES).map(|node| world.replica(node).membership());
@@ -82,7 +82,7 @@ fn a_spare_link_stays_until_its_catch_up_has_ended() {
     world.run(9_000);
     let now = world.now;
     world.nodes[receiver].events.clear();
-    world.nodes[receiver].replica.with_sync(now, |sync, cx| sync.want_pull(id, cx));
+    world.nodes[receiver].replica.with_sync(now, |sync, cx| sync.queue_pull(id, cx));
     world.carry_out(receiver);
     // The chunks wait until the link is over ten seconds old, but not so long that the session stalls.
     let mut held = Vec::new();
@@ -95,7 +95,7 @@ fn a_spare_link_stays_until_its_catch_up_has_ended() {
                 world.deliver(from, to);
             }
         }
-        world.pass(100);
+        world.advance_time(100);
     }
     assert!(is_linked(&world) && !held.is_empty());
     held.into_iter().for_each(|(link, bytes)| world.input(receiver, Input::Message { peer: id, link, bytes }));
@@ -110,7 +110,7 @@ fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
     let (mut world, a, b) = large();
     let voter = cut_off(&mut world, b)
         .into_iter()
-        .find(|node| world.replica(*node).ballots().electorate().votes_here())
+        .find(|node| world.replica(*node).consensus().electorate().is_local_voter())
         .unwrap();
     world.run(4_000);
     // A voter on a new host is in this state until it has caught up. So is one that learns of an eviction first.
@@ -128,7 +128,7 @@ fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
 fn a_side_without_a_voter_knows_exactly_its_members() {
     let (mut world, ..) = large();
     let (voters, mut side): (Vec<_>, Vec<_>) =
-        (0..NODES).partition(|node| world.replica(*node).ballots().electorate().votes_here());
+        (0..NODES).partition(|node| world.replica(*node).consensus().electorate().is_local_voter());
     world.partition(&voters, &side);
     // Each round loses one more member, so the gateways change too.
     while side.len() > 1 {
@@ -158,19 +158,19 @@ fn only_the_clean_up_clock_skips_a_member_that_is_away() {
         world
             .replica(a)
             .membership()
-            .stable()
-            .covers_all(&world.replica(a).membership().own_ops(world.replica(a).own_seq()))
+            .stable_clock()
+            .covers_all(&world.replica(a).membership().own_ops_clock(world.replica(a).own_seq()))
     );
     let others = cut_off(&mut world, b);
     world.write(a, "c/x", Write::Delete);
     world.put(b, "c/offline", json!({ "v": 2 }));
-    let deletion = world.replica(a).membership().own_ops(world.replica(a).own_seq());
+    let deletion = world.replica(a).membership().own_ops_clock(world.replica(a).own_seq());
     let has_tombstones = |world: &TestCluster, node: usize| world.replica(node).state().document("c/x").is_some();
     world.run(AWAY_MS - 10_000);
     assert!(others.iter().all(|node| has_tombstones(&world, *node)));
     world.run(25_000);
     assert!(!others.iter().any(|node| has_tombstones(&world, *node)));
-    assert!(!world.replica(a).membership().stable().covers_all(&deletion));
+    assert!(!world.replica(a).membership().stable_clock().covers_all(&deletion));
     world.heal();
     world.settle();
     for node in 0..NODES {
@@ -183,7 +183,7 @@ fn a_voter_that_restarts_learns_who_is_away() {
     let (mut world, _, b) = large();
     let voter = cut_off(&mut world, b)
         .into_iter()
-        .find(|node| world.replica(*node).ballots().electorate().votes_here())
+        .find(|node| world.replica(*node).consensus().electorate().is_local_voter())
         .unwrap();
     world.run(AWAY_MS + 10_000);
     world.restart(voter, None);
@@ -196,13 +196,13 @@ fn the_past_waits_only_for_the_member_that_is_off() {
     let (mut world, a, b) = large();
     let before = HybridTime::from_ms(world.now.wall_ms - 6_000);
     let off = (0..NODES)
-        .find(|node| ![a, b].contains(node) && !world.replica(*node).ballots().electorate().votes_here())
+        .find(|node| ![a, b].contains(node) && !world.replica(*node).consensus().electorate().is_local_voter())
         .unwrap();
     cut_off(&mut world, off);
     let after = HybridTime::from_ms(world.now.wall_ms + 1_000);
     world.run(15_000);
-    assert_eq!(Vec::from_iter(world.replica(a).unheard(before)), []);
-    assert_eq!(Vec::from_iter(world.replica(a).unheard(after)), [world.id(off)]);
+    assert_eq!(Vec::from_iter(world.replica(a).members_with_unknown_ops(before)), []);
+    assert_eq!(Vec::from_iter(world.replica(a).members_with_unknown_ops(after)), [world.id(off)]);
 }
 
 #[test]
@@ -213,17 +213,17 @@ fn the_voters_count_the_copies_that_a_writer_cannot_see() {
     world.put(a, "c/x", json!({ "v": 1 }));
     let seq = world.replica(a).own_seq();
     world.run(3_000);
-    assert!(world.replica(a).membership().replicated(seq) < NODES - 1);
-    let ops = world.replica(a).membership().own_ops(seq);
+    assert!(world.replica(a).membership().copies_of_own_ops(seq) < NODES - 1);
+    let ops = world.replica(a).membership().own_ops_clock(seq);
     // A writer asks until it is satisfied. The first question makes the voters ask the members.
     for _ in 0..2 {
-        world.nodes[a].replica.ask_for_copies(&ops, world.now);
+        world.nodes[a].replica.request_copy_count(&ops, world.now);
         world.run(300);
     }
-    assert_eq!(world.replica(a).membership().replicated(seq), NODES - 1);
+    assert_eq!(world.replica(a).membership().copies_of_own_ops(seq), NODES - 1);
     world.put(a, "c/x", json!({ "v": 2 }));
     assert!(
-        world.replica(a).membership().replicated(world.replica(a).own_seq()) <= 1,
+        world.replica(a).membership().copies_of_own_ops(world.replica(a).own_seq()) <= 1,
         "the count is only about the first write"
     );
 }
@@ -239,7 +239,7 @@ fn all_ephemeral_members_together_count_as_one_copy() {
     let copies = |world: &mut TestCluster, writer: usize| {
         world.put(writer, "c/x", json!({ "by": writer, "at": world.now.wall_ms }));
         world.run(3_000);
-        world.replica(writer).membership().replicated(world.replica(writer).own_seq())
+        world.replica(writer).membership().copies_of_own_ops(world.replica(writer).own_seq())
     };
     assert_eq!([0, 2].map(|writer| copies(&mut world, writer)), [3, 3]);
     assert_eq!([0, 2].map(|node| world.replica(node).membership().copies_max()), [3, 3]);
@@ -287,7 +287,7 @@ fn a_node_never_counts_as_synced_beyond_the_renewals_that_it_has() {
             late.iter().for_each(|node| _ = world.deliver(0, *node));
             while world.deliver(1, 2) || world.deliver(2, 1) {}
             let renewed_ms = world.get(2, "c/session")["at"].as_u64().unwrap();
-            let synced_ms = world.replica(2).membership().synced(world.now).map_or(0, |then| then.mono_ms());
+            let synced_ms = world.replica(2).membership().synced_until(world.now).map_or(0, |then| then.mono_ms());
             assert!(synced_ms <= renewed_ms + 100, "{late:?}: synced to {synced_ms}, renewed at {renewed_ms}");
         }
         assert!(
@@ -307,7 +307,7 @@ fn the_timers_go_on_in_a_partition() {
     assert!((0..3).all(|node| world.replica(node).membership().is_up_to_date(world.now)));
     world.restart(2, None);
     world.run(5_000);
-    assert!(world.replica(2).membership().synced(world.now).is_none(), "its peers may answer soon");
+    assert!(world.replica(2).membership().synced_until(world.now).is_none(), "its peers may answer soon");
     world.run(6_000);
     assert!(world.replica(2).membership().is_up_to_date(world.now));
 }

@@ -30,17 +30,17 @@ type GroupName = (String, usize);
 /// The overlay along which batches are relayed in a cluster that is too large for a full mesh, as one node sees it. It
 /// holds the group of each member, and this node's neighbours: its own group, and gateways of other groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tree {
+pub struct RelayTree {
     groups: BTreeMap<NodeId, GroupName>,
     own: GroupName,
-    mates: Vec<NodeId>,
+    group_peers: Vec<NodeId>,
     /// The gateways of other groups that this node is linked to, if it is a gateway itself.
-    beyond: Vec<NodeId>,
+    remote_gateways: Vec<NodeId>,
     /// The members of each group in which all members are down, if this node is a gateway to that group.
     lost: Vec<NodeId>,
 }
 
-impl Tree {
+impl RelayTree {
     /// Builds the tree around `me` from all `members` and their regions, in groups of about `size`. `is_down`: true for
     /// members that are known to be down. Other members replace them as gateways.
     pub fn new<'a>(
@@ -64,61 +64,62 @@ impl Tree {
             }
         }
         let Some(own) = tree.groups.get(&me).cloned() else { return tree };
-        tree.mates = groups[&own].iter().copied().filter(|mate| *mate != me).collect();
+        tree.group_peers = groups[&own].iter().copied().filter(|mate| *mate != me).collect();
         for (other, nodes) in groups.iter().filter(|(name, _)| **name != own) {
             let pair = pair_hash(&own, other);
             let ours = gateways(pair, &groups[&own], |mate| *mate != me && is_down(mate));
             if ours.contains(&Some(me)) {
                 let pairs = ours.into_iter().zip(gateways(pair, nodes, &is_down));
-                tree.beyond.extend(pairs.filter(|(ours, _)| *ours == Some(me)).filter_map(|(_, theirs)| theirs));
+                tree.remote_gateways
+                    .extend(pairs.filter(|(ours, _)| *ours == Some(me)).filter_map(|(_, theirs)| theirs));
                 if nodes.iter().all(&is_down) {
                     tree.lost.extend(nodes);
                 }
             }
         }
-        tree.beyond.sort_unstable();
-        tree.beyond.dedup();
+        tree.remote_gateways.sort_unstable();
+        tree.remote_gateways.dedup();
         tree.own = own;
         tree
     }
 
     /// Also wants links to the members of lost groups. Without a voter, nobody tells a gateway which of them are on its
     /// side of a partition. The gateways of those groups search too, so both ends want a link.
-    pub fn search(&mut self) {
-        self.beyond.extend(self.lost.iter().take(SEARCHED_MAX));
-        self.beyond.sort_unstable();
-        self.beyond.dedup();
+    pub fn link_to_lost_groups(&mut self) {
+        self.remote_gateways.extend(self.lost.iter().take(SEARCHED_MAX));
+        self.remote_gateways.sort_unstable();
+        self.remote_gateways.dedup();
     }
 
     /// True if `node` is in the group of this node.
-    pub fn is_mate(&self, node: &NodeId) -> bool {
+    pub fn is_in_own_group(&self, node: &NodeId) -> bool {
         self.groups.get(node) == Some(&self.own)
     }
 
     /// The members that this node must be linked to.
     pub fn neighbours(&self) -> BTreeSet<NodeId> {
-        self.mates.iter().chain(&self.beyond).copied().collect()
+        self.group_peers.iter().chain(&self.remote_gateways).copied().collect()
     }
 
     pub fn is_neighbour(&self, node: &NodeId) -> bool {
-        self.is_mate(node) || self.beyond.contains(node)
+        self.is_in_own_group(node) || self.remote_gateways.contains(node)
     }
 
     /// The nodes that this node forwards a batch to. `from` is the sender of the batch, or `None` if this node wrote
     /// it.
-    pub fn passes_on(&self, from: Option<&NodeId>, origin: &NodeId) -> Vec<NodeId> {
+    pub fn next_hops(&self, from: Option<&NodeId>, origin: &NodeId) -> Vec<NodeId> {
         match from {
-            None => self.mates.iter().chain(&self.beyond).copied().collect(),
+            None => self.group_peers.iter().chain(&self.remote_gateways).copied().collect(),
             // A node of this group wrote the batch. Gateways forward it to other groups.
-            Some(from) if self.is_mate(from) && from == origin => self.beyond.clone(),
+            Some(from) if self.is_in_own_group(from) && from == origin => self.remote_gateways.clone(),
             // A gateway of this group received the batch, and has sent it to the whole group.
-            Some(from) if self.is_mate(from) => Vec::new(),
-            Some(from) => self.mates.iter().copied().filter(|mate| mate != from && mate != origin).collect(),
+            Some(from) if self.is_in_own_group(from) => Vec::new(),
+            Some(from) => self.group_peers.iter().copied().filter(|mate| mate != from && mate != origin).collect(),
         }
     }
 
     /// Returns true if the tree contains `node`.
-    pub fn knows(&self, node: &NodeId) -> bool {
+    pub fn contains(&self, node: &NodeId) -> bool {
         self.groups.contains_key(node)
     }
 }
@@ -163,16 +164,17 @@ mod tests {
         NodeId(id)
     }
 
-    fn trees(regions: &[&str], down: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Tree> {
+    fn trees(regions: &[&str], down: &BTreeSet<NodeId>) -> BTreeMap<NodeId, RelayTree> {
         let members: Vec<(NodeId, &str)> = regions.iter().enumerate().map(|(n, region)| (node(n), *region)).collect();
-        let tree =
-            |(id, _): &(NodeId, &str)| (*id, Tree::new(*id, members.iter().copied(), 28, |node| down.contains(node)));
+        let tree = |(id, _): &(NodeId, &str)| {
+            (*id, RelayTree::new(*id, members.iter().copied(), 28, |node| down.contains(node)))
+        };
         members.iter().map(tree).collect()
     }
 
     /// How often each node receives a batch of `origin`, and the largest number of hops.
     fn spread(
-        trees: &BTreeMap<NodeId, Tree>,
+        trees: &BTreeMap<NodeId, RelayTree>,
         origin: NodeId,
         down: &BTreeSet<NodeId>,
     ) -> (BTreeMap<NodeId, usize>, usize) {
@@ -191,7 +193,7 @@ mod tests {
                 }
                 hops_max = hops_max.max(hops);
             }
-            for to in trees[&at].passes_on(from.as_ref(), &origin) {
+            for to in trees[&at].next_hops(from.as_ref(), &origin) {
                 under_way.push_back((Some(at), to, hops + 1));
             }
         }

@@ -9,8 +9,8 @@
 //! already removed or replaced it.
 
 use crate::clock::{Clock, Dot, HybridTime};
-use crate::document::batch::{Naming, OwnSlots, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::batch::{OwnSlots, ReplicaNaming, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::document::{CellRef, EntryRef};
 
 /// A cell that a peer has sent in a catch-up. It is *staged*: buffered, and merged into the state only when the
@@ -41,7 +41,7 @@ pub struct CellName {
 
 impl CellName {
     /// True if the cell with this `document` and `key` is `self`, or comes before it.
-    pub fn reaches(&self, document: &str, key: &[u8]) -> bool {
+    pub fn is_at_or_after(&self, document: &str, key: &[u8]) -> bool {
         (document, key) <= (self.document.as_str(), self.key.as_slice())
     }
 }
@@ -50,14 +50,14 @@ impl CellName {
 /// dot is written.
 #[derive(Debug)]
 pub struct ChunkWriter<'a> {
-    pub writer: Writer,
+    pub writer: ByteWriter,
     clock: &'a Clock,
     document: String,
 }
 
 impl<'a> ChunkWriter<'a> {
     pub fn new(clock: &'a Clock) -> Self {
-        Self { writer: Writer::new(), clock, document: String::new() }
+        Self { writer: ByteWriter::new(), clock, document: String::new() }
     }
 
     pub fn push(&mut self, document: &str, cell: CellRef<'_>) {
@@ -69,7 +69,7 @@ impl<'a> ChunkWriter<'a> {
 
 /// `last` is the document of the previous cell.
 pub fn write_cell<'a, I: Iterator<Item = StagedEntry<'a>>>(
-    w: &mut Writer,
+    w: &mut ByteWriter,
     last: &mut String,
     document: &str,
     key: &[u8],
@@ -93,9 +93,9 @@ pub fn write_cell<'a, I: Iterator<Item = StagedEntry<'a>>>(
 /// Iterates over the cells of one chunk, each with the name of its document. The iterator ends after the first error.
 pub fn read_cells<'a>(
     bytes: &'a [u8],
-    names: impl Naming + Copy,
+    names: impl ReplicaNaming + Copy,
 ) -> impl Iterator<Item = Result<(&'a str, StagedCell<'a>), DecodeError>> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let mut document = "";
     std::iter::from_fn(move || {
         if reader.is_empty() {
@@ -103,13 +103,17 @@ pub fn read_cells<'a>(
         }
         let cell = read_cell(&mut reader, &mut document, names);
         if cell.is_err() {
-            reader = Reader::new(&[]);
+            reader = ByteReader::new(&[]);
         }
         Some(cell.map(|cell| (document, cell)))
     })
 }
 
-fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: impl Naming) -> Result<StagedCell<'a>, DecodeError> {
+fn read_cell<'a>(
+    r: &mut ByteReader<'a>,
+    last: &mut &'a str,
+    names: impl ReplicaNaming,
+) -> Result<StagedCell<'a>, DecodeError> {
     let key = read_cell_name(r, last)?;
     let count = r.count(3)?;
     let mut entries = Vec::with_capacity(count);

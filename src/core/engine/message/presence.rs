@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::read_size;
 use crate::clock::{Clock, NodeId};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// The maximum size of the metrics of one host. Those of 4,096 hosts fit into a message.
 pub const HOST_METRICS_BYTES_MAX: usize = 200;
@@ -24,7 +24,7 @@ pub struct Timestamps {
 
 /// The kind of a heartbeat: a regular one, a probe that asks for an answer, or such an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beat {
+pub enum HeartbeatKind {
     /// The sender sends one in each round. The receiver answers, unless it does the same.
     Steady,
     /// The receiver must answer.
@@ -35,8 +35,8 @@ pub enum Beat {
 
 /// The part of a heartbeat that gives its kind and the status of the sender's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pulse {
-    pub beat: Beat,
+pub struct HeartbeatStatus {
+    pub kind: HeartbeatKind,
     /// True if the sender refuses writes, for example because its disk is full.
     pub cannot_write: bool,
     /// The number of commits with votes on the sender's disk. Peers remember it, so that a voter can detect that its
@@ -118,33 +118,33 @@ pub struct HostMetrics {
     pub values: Arc<[u8]>,
 }
 
-impl Pulse {
-    pub(super) fn write(self, w: &mut Writer) {
-        w.u8(((self.beat as u8) << 1) | u8::from(self.cannot_write));
+impl HeartbeatStatus {
+    pub(super) fn write(self, w: &mut ByteWriter) {
+        w.u8(((self.kind as u8) << 1) | u8::from(self.cannot_write));
         w.varint(self.votes);
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         let flags = r.u8()?;
         let beat = match flags >> 1 {
-            0 => Beat::Steady,
-            1 => Beat::Probe,
-            2 => Beat::Answer,
+            0 => HeartbeatKind::Steady,
+            1 => HeartbeatKind::Probe,
+            2 => HeartbeatKind::Answer,
             _ => return Err(DecodeError::Bounds("the kind of a heartbeat")),
         };
-        Ok(Self { beat, cannot_write: flags & 1 == 1, votes: r.varint()? })
+        Ok(Self { kind: beat, cannot_write: flags & 1 == 1, votes: r.varint()? })
     }
 }
 
 impl HostMetrics {
-    pub(super) fn write(&self, w: &mut Writer) {
+    pub(super) fn write(&self, w: &mut ByteWriter) {
         w.raw(&self.node.0);
         w.varint(self.age_ms);
         w.varint(self.values.len() as u64);
         w.raw(&self.values);
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         let node = NodeId(r.array()?);
         let age_ms = r.varint()?;
         let length = read_size(r, HOST_METRICS_BYTES_MAX)?;

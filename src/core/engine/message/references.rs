@@ -15,7 +15,7 @@ use std::sync::Arc;
 use super::{read_nodes, read_pairs, write_nodes, write_pairs};
 use crate::clock::{Clock, NodeId, Slot};
 use crate::document::batch::PeerSlots;
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// Far more nodes than a voter can have links to. Without a bound, differences could add up for ever.
 const REACHED_MAX: usize = 1 << 16;
@@ -23,9 +23,9 @@ const REACHED_MAX: usize = 1 << 16;
 /// The purpose of a vector clock in a message. A link remembers the last clock of each role, so that the next one can
 /// be sent as a difference from it.
 #[derive(Clone, Copy, Debug)]
-pub enum Role {
+pub enum ClockRole {
     /// The sender's clock in a request.
-    Asked,
+    Request,
     Cleanup,
     Stable,
     Freed,
@@ -36,14 +36,14 @@ pub enum Role {
     Floor,
 }
 
-impl Role {
+impl ClockRole {
     const COUNT: usize = Self::Floor as usize + 1;
 
     /// The role whose last clock is probably similar.
     fn related(self) -> Self {
         match self {
-            Self::Asked | Self::Stable | Self::Counted => Self::Cleanup,
-            Self::Cleanup | Self::Freed => Self::Asked,
+            Self::Request | Self::Stable | Self::Counted => Self::Cleanup,
+            Self::Cleanup | Self::Freed => Self::Request,
             Self::Present | Self::Floor => Self::Present,
         }
     }
@@ -52,24 +52,24 @@ impl Role {
 /// The state of the delta encoding in one direction of a link: the last clock of each role, and the last set of nodes
 /// that a voter reached. Sender and receiver keep equal copies, so a message carries only the differences.
 #[derive(Clone, Debug, Default)]
-pub struct References {
-    clocks: [Clock; Role::COUNT],
+pub struct DeltaReferences {
+    clocks: [Clock; ClockRole::COUNT],
     /// The nodes that a voter reached in its last overview.
     reached: Arc<BTreeSet<NodeId>>,
 }
 
-impl References {
+impl DeltaReferences {
     /// The references of a new link with this [base](crate::engine::wire::base).
     pub fn new(base: &Clock) -> Self {
         Self { clocks: std::array::from_fn(|_| base.clone()), reached: Arc::default() }
     }
 
-    pub fn set(&mut self, role: Role, clock: &Clock) {
+    pub fn set(&mut self, role: ClockRole, clock: &Clock) {
         self.clocks[role as usize].clone_from(clock);
     }
 
     /// Writes the shortest difference, and adds its slots to `named`.
-    pub fn write(&mut self, w: &mut Writer, role: Role, clock: &Clock, named: &mut Vec<Slot>) {
+    pub fn write(&mut self, w: &mut ByteWriter, role: ClockRole, clock: &Clock, named: &mut Vec<Slot>) {
         let empty = Clock::new();
         let choices = [&empty, &self.clocks[role as usize], &self.clocks[role.related() as usize]];
         let choice = shortest(choices.map(|reference| clock.differences(reference)));
@@ -80,7 +80,7 @@ impl References {
         self.set(role, clock);
     }
 
-    pub fn read(&mut self, r: &mut Reader<'_>, role: Role, names: &PeerSlots) -> Result<Clock, DecodeError> {
+    pub fn read(&mut self, r: &mut ByteReader<'_>, role: ClockRole, names: &PeerSlots) -> Result<Clock, DecodeError> {
         let mut clock = match r.u8()? {
             0 => Clock::new(),
             1 => self.clocks[role as usize].clone(),
@@ -93,12 +93,12 @@ impl References {
     }
 
     /// Writes only the nodes that were added or removed since the last overview.
-    pub fn write_reached(&mut self, w: &mut Writer, reached: &Arc<BTreeSet<NodeId>>) {
+    pub fn write_reached(&mut self, w: &mut ByteWriter, reached: &Arc<BTreeSet<NodeId>>) {
         let before = std::mem::replace(&mut self.reached, reached.clone());
         write_nodes(w, &if Arc::ptr_eq(&before, reached) { BTreeSet::new() } else { &*before ^ &**reached });
     }
 
-    pub fn read_reached(&mut self, r: &mut Reader<'_>) -> Result<Arc<BTreeSet<NodeId>>, DecodeError> {
+    pub fn read_reached(&mut self, r: &mut ByteReader<'_>) -> Result<Arc<BTreeSet<NodeId>>, DecodeError> {
         let changed = read_nodes(r)?;
         if !changed.is_empty() {
             self.reached = Arc::new(&*self.reached ^ &changed);

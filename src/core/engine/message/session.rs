@@ -3,8 +3,8 @@
 
 use super::chunk::CellName;
 use crate::document::batch::{read_cell_name, write_cell_name};
-use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::fingerprint::Shards;
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::engine::fingerprint::ShardSet;
 
 /// The maximum number of symbols in one comparison. Together they take 3.6 MB, and can reveal a difference of 190,000
 /// items.
@@ -13,17 +13,17 @@ pub const SYMBOLS_MAX: usize = 1 << 18;
 /// What a node asks for when it requests an anti-entropy session from a peer: a catch-up, the rest of an interrupted
 /// one, or a repair.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Goal {
+pub enum SyncGoal {
     /// All that it lacks. `kept_until`: the last cell that it has kept from an earlier session.
     CatchUp { kept_until: Option<CellName> },
     /// The rest of a session whose link broke, from this chunk on.
     Resume { chunk: u32 },
     /// The entries that it lacks in these shards.
-    Repair(Shards),
+    Repair(ShardSet),
 }
 
-impl Goal {
-    pub(super) fn write(&self, w: &mut Writer) {
+impl SyncGoal {
+    pub(super) fn write(&self, w: &mut ByteWriter) {
         match self {
             Self::CatchUp { kept_until: None } => w.u8(0),
             Self::CatchUp { kept_until: Some(cell) } => {
@@ -41,7 +41,7 @@ impl Goal {
         }
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         match r.u8()? {
             0 => Ok(Self::CatchUp { kept_until: None }),
             1 => {
@@ -50,7 +50,7 @@ impl Goal {
                 Ok(Self::CatchUp { kept_until: Some(CellName { document: document.to_owned(), key }) })
             }
             2 => Ok(Self::Resume { chunk: u32::from_le_bytes(r.array()?) }),
-            3 => Ok(Self::Repair(Shards::from_bytes(&r.array()?))),
+            3 => Ok(Self::Repair(ShardSet::from_bytes(&r.array()?))),
             _ => Err(DecodeError::Bounds("a session's goal")),
         }
     }
@@ -58,7 +58,7 @@ impl Goal {
 
 /// How a session finds the entries that the receiver lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
+pub enum SyncMode {
     /// Sends the cells with new entries. This mode requires that the sender still has all tombstones that the receiver
     /// needs.
     Incremental,
@@ -70,15 +70,15 @@ pub enum Mode {
 
 /// Says which of the two set reconciliations of a catch-up session a message belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compared {
+pub enum ComparedSet {
     /// The entries of both states.
     States,
     /// The cells that the receiver has kept from an interrupted catch-up, and the cells of the sender's snapshot.
     Kept,
 }
 
-impl Compared {
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+impl ComparedSet {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         match r.u8()? {
             0 => Ok(Self::States),
             1 => Ok(Self::Kept),
@@ -90,7 +90,7 @@ impl Compared {
 /// The header of one fragment of a cell that is too large for a single chunk of a catch-up. It identifies the cell, and
 /// gives the position of the fragment in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct PieceHeader {
     /// The hash of the whole cell.
     pub cell: u128,
     /// The number of bytes before this piece.
@@ -99,14 +99,14 @@ pub struct Piece {
     pub is_last: bool,
 }
 
-impl Piece {
-    pub(super) fn write(&self, w: &mut Writer) {
+impl PieceHeader {
+    pub(super) fn write(&self, w: &mut ByteWriter) {
         w.raw(&self.cell.to_le_bytes());
         w.varint(self.offset as u64);
         w.u8(u8::from(self.is_last));
     }
 
-    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         let cell = u128::from_le_bytes(r.array()?);
         Ok(Self { cell, offset: super::read_size(r, usize::MAX)?, is_last: r.u8()? != 0 })
     }

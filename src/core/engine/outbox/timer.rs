@@ -14,7 +14,7 @@ const LAZY_US_MAX: u64 = 1_400_000;
 /// until a deadline.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct CommitTimer {
-    is_touched: bool,
+    is_requested: bool,
     /// The time of the commit for the batches of peers that nobody waits for, in µs.
     lazy_due_us: Option<u64>,
     /// The time of the commit for votes that may wait a moment, in µs.
@@ -25,24 +25,24 @@ pub(in crate::engine) struct CommitTimer {
 
 impl CommitTimer {
     /// Call this after a change that the disk must store.
-    pub fn touch(&mut self) {
-        self.is_touched = true;
+    pub fn request(&mut self) {
+        self.is_requested = true;
     }
 
     /// Call this after a change that the disk must begin to store at this time.
-    pub fn touch_by(&mut self, at_us: u64) {
+    pub fn request_by(&mut self, at_us: u64) {
         self.votes_due_us = Some(self.votes_due_us.map_or(at_us, |due_us| due_us.min(at_us)));
     }
 
     /// Call this after a change that nobody waits for. A sync for each batch of a peer would cost more than all the
     /// rest of its work, and wear the disk out. The authors have stored their batches already.
-    pub fn touch_lazily(&mut self, members: usize) {
+    pub fn request_lazily(&mut self, members: usize) {
         self.lazy_due_us = Some(self.committed_us + (members as u64 * LAZY_US_EACH).clamp(LAZY_US_MIN, LAZY_US_MAX));
     }
 
     /// Call this if somebody has begun to wait for the batches of peers.
-    pub fn hurry(&mut self) {
-        self.is_touched |= self.lazy_due_us.take().is_some();
+    pub fn expedite(&mut self) {
+        self.is_requested |= self.lazy_due_us.take().is_some();
     }
 
     /// The time of the next commit that needs a tick, in µs.
@@ -53,11 +53,11 @@ impl CommitTimer {
     /// True if a commit should start as soon as the disk is ready.
     pub(in crate::engine) fn is_due(&mut self, now: Now) -> bool {
         if self.due_us() <= now.mono_us {
-            self.is_touched = true;
+            self.is_requested = true;
             self.lazy_due_us = None;
             self.votes_due_us = None;
         }
-        self.is_touched
+        self.is_requested
     }
 
     pub(in crate::engine) fn on_commit(&mut self, now: Now) {

@@ -5,12 +5,12 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::cuts::{FOUND_MAX, Found};
 use super::observation::NAMES_MAX;
-use super::{Context, Cuts};
+use super::tracker::{ConflictAfterHeal, FOUND_MAX};
+use super::{PartitionContext, PartitionTracker};
 use crate::crdt::FieldKind;
 use crate::document::address::collection_of;
-use crate::engine::work::{Budget, count_visits};
+use crate::engine::work::{WorkBudget, count_visits};
 
 /// To look up and remember the conflicts of a document takes as long as to visit this many documents.
 const CONFLICTS_COST: usize = 4;
@@ -18,48 +18,48 @@ const CONFLICTS_COST: usize = 4;
 /// The totals for the report of a partition: how many documents changed on this side (`here`), on the other side
 /// (`there`), and on both. They cover all members that came back, and are computed over several steps.
 #[derive(Debug, Default)]
-pub(super) struct Comparison {
+pub(super) struct SideComparison {
     /// The last name that was read.
     after: Arc<str>,
     pub is_done: bool,
     pub here: u64,
     pub there: u64,
-    pub both: Sample,
+    pub both: CountedNames,
     /// The changed work documents, such as tasks.
-    pub work: Sample,
-    /// The conflicts between the sides that had no room in [`Cuts::found`].
+    pub work: CountedNames,
+    /// The conflicts between the sides that had no room in [`PartitionTracker::conflicts`].
     pub further_conflicts: u64,
 }
 
 /// A count of documents for the report of a partition, with the first few names as examples.
 #[derive(Debug, Default)]
-pub(super) struct Sample {
+pub(super) struct CountedNames {
     pub count: u64,
     pub names: Vec<String>,
 }
 
-impl Sample {
+impl CountedNames {
     fn add(&mut self, name: &str) {
         self.count += 1;
         self.names.extend((self.names.len() < NAMES_MAX).then(|| name.to_owned()));
     }
 }
 
-impl Cuts {
+impl PartitionTracker {
     /// Starts the comparison when all changes are known, and continues it until the budget ends.
-    pub(super) fn compare(&mut self, budget: &mut Budget, cx: &Context<'_>) {
+    pub(super) fn compare(&mut self, budget: &mut WorkBudget, cx: &PartitionContext<'_>) {
         let conflicts = cx.documents.conflicts;
-        let has_arrived = self.back.values().all(|back| back.has_arrived);
+        let has_arrived = self.returned.values().all(|back| back.has_arrived);
         if has_arrived && self.searches.is_empty() && self.has_seen_all(!conflicts.is_behind(), cx.now.mono_ms()) {
             self.comparison.get_or_insert_default();
         }
         let Some(comparison) = self.comparison.as_mut().filter(|comparison| !comparison.is_done) else { return };
         let rest = (Bound::Excluded(&*comparison.after), Bound::Unbounded);
-        let sides = self.back.values().flat_map(|back| [(&back.changed.here, true), (&back.changed.there, false)]);
+        let sides = self.returned.values().flat_map(|back| [(&back.changed.here, true), (&back.changed.there, false)]);
         let mut sets = Vec::from_iter(sides.map(|(names, is_here)| (names.range::<str, _>(rest).peekable(), is_here)));
         let mut collection = "";
         let mut is_work = false;
-        while budget.is_left() {
+        while budget.has_remaining() {
             let Some(name) = sets.iter_mut().filter_map(|(names, _)| names.peek().copied()).min() else {
                 comparison.is_done = true;
                 return;
@@ -89,9 +89,9 @@ impl Cuts {
             budget.spend(CONFLICTS_COST * conflicts.of(name).len().max(1));
             for conflict in conflicts.of(name).iter().filter(|conflict| conflict.others.is_empty()) {
                 // A full list gets no more entries, so no conflict counts twice.
-                let has_room = self.found.len() < FOUND_MAX;
-                match self.found.entry(conflict.id.clone()) {
-                    Entry::Vacant(entry) if has_room => _ = entry.insert(Found::of(conflict)),
+                let has_room = self.conflicts.len() < FOUND_MAX;
+                match self.conflicts.entry(conflict.id.clone()) {
+                    Entry::Vacant(entry) if has_room => _ = entry.insert(ConflictAfterHeal::of(conflict)),
                     Entry::Vacant(_) => comparison.further_conflicts += 1,
                     Entry::Occupied(_) => {}
                 }

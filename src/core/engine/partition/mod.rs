@@ -3,8 +3,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`cuts`] | tracks the members that are away, and those that came back a moment ago |
-//! | `meeting` | compares two members when they meet again |
+//! | [`tracker`] | tracks the members that are away, and those that came back a moment ago |
+//! | `reconnection` | compares two members when they meet again |
 //! | `comparison` | compares the documents that the two sides changed |
 //! | `report` | writes the report once a partition is over |
 //! | [`observation`] | the document: its fields, its limits, and how it is read |
@@ -16,19 +16,19 @@
 //! If a process ends during a partition, its observation is lost.
 
 mod comparison;
-pub(crate) mod cuts;
-mod meeting;
 pub mod observation;
+mod reconnection;
 mod report;
+pub(crate) mod tracker;
 
 #[cfg(test)]
 mod tests;
 
-pub(super) use cuts::Context;
-pub use cuts::Cuts;
 pub use observation::{ConflictRef, Lost, Moved, Observation};
 pub(super) use report::documents_of_report;
 pub use report::observations;
+pub(super) use tracker::PartitionContext;
+pub use tracker::PartitionTracker;
 
 /// The collection of observations.
 pub const COLLECTION: &str = "partitions";

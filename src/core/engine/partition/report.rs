@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::comparison::Comparison;
-use super::cuts::{AGAIN_MS, Back, Changed, Found, Names};
-use super::meeting::{is_cut_off, lock_tokens};
+use super::comparison::SideComparison;
 use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
-use super::{COLLECTION, Context, Cuts, FIELD};
+use super::reconnection::{is_cut_off, lock_tokens};
+use super::tracker::{AGAIN_MS, ChangesBySide, ConflictAfterHeal, ReturnedMember, SideNames};
+use super::{COLLECTION, FIELD, PartitionContext, PartitionTracker};
 use crate::clock::NodeId;
 use crate::document::{Address, Document, Write};
-use crate::engine::conflicts::Documents;
+use crate::engine::conflicts::DocumentReader;
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::work::Budget;
+use crate::engine::work::WorkBudget;
 use crate::engine::{Liveness, Mutant, Now};
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
@@ -22,12 +22,12 @@ pub const OBSERVATIONS_MAX: usize = 64;
 /// The number of ids to try for a report. If the clock was set back, an earlier report may already have the same id.
 const IDS_TRIED: u64 = 64;
 
-impl Cuts {
+impl PartitionTracker {
     /// Runs on every tick. Finds the documents that members had changed before they came back, and forgets the members
     /// that cannot come back.
-    pub(in crate::engine) fn on_tick(&mut self, cx: &Context<'_>) {
-        let budget = &mut Budget::of_step(&cx.documents.config.limits);
-        self.unneeded.free(budget);
+    pub(in crate::engine) fn on_tick(&mut self, cx: &PartitionContext<'_>) {
+        let budget = &mut WorkBudget::of_step(&cx.documents.config.limits);
+        self.names_to_free.free(budget);
         if self.is_empty() {
             self.searches.clear();
             return;
@@ -36,7 +36,7 @@ impl Cuts {
         self.away.retain(|node, away| {
             let may_return = cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node);
             if !may_return {
-                self.unneeded.take(&mut away.changed);
+                self.names_to_free.push(&mut away.changed);
             }
             may_return
         });
@@ -50,38 +50,38 @@ impl Cuts {
 
     /// If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
     /// would write a report. Wait a moment, because the first heartbeats after a pause are old.
-    fn forget_unchanged(&mut self, cx: &Context<'_>) {
-        self.back.retain(|node, back| {
+    fn forget_unchanged(&mut self, cx: &PartitionContext<'_>) {
+        self.returned.retain(|node, back| {
             let kept_link = back.kept_link && cx.membership.peers.established(node).is_some();
             let was_paused = kept_link && cx.now.mono_ms() >= back.until_ms + HEARTBEAT_MS;
             let is_unchanged = back.has_arrived && !back.is_overdue && back.changed.there.is_empty();
-            let is_forgotten = (back.restarted || was_paused) && is_unchanged && !back.was_cut_before;
+            let is_forgotten = (back.restarted || was_paused) && is_unchanged && !back.was_partitioned_before;
             if is_forgotten {
-                self.unneeded.take(&mut back.changed);
+                self.names_to_free.push(&mut back.changed);
                 self.comparison = None;
             }
             !is_forgotten
         });
         if self.is_empty() {
-            self.found.clear();
+            self.conflicts.clear();
         }
     }
 
     /// Returns the id for this node's next partition report, or `None` if no report is due.
-    pub(in crate::engine) fn observation_due(&self, cx: &Context<'_>) -> Option<String> {
+    pub(in crate::engine) fn observation_due(&self, cx: &PartitionContext<'_>) -> Option<String> {
         let may_write = || cx.membership.cluster().is_some() && cx.membership.is_member();
         self.comparison.as_ref().filter(|comparison| comparison.is_done)?;
         if !self.is_due(!cx.documents.conflicts.is_behind(), cx.now.mono_ms()) || !may_write() {
             return None;
         }
-        let since_ms = self.back.values().map(|back| back.since_ms).min()?;
+        let since_ms = self.returned.values().map(|back| back.since_ms).min()?;
         let from_ms = wall_ms(since_ms, cx.now);
         let mut ids = (from_ms..from_ms + IDS_TRIED).map(|ms| observation::id(ms, &cx.membership.own.id.node));
         ids.find(|id| cx.documents.state.document(&format!("{COLLECTION}/{id}")).is_none())
     }
 
-    /// The writes of the report that is due. Call [`Cuts::on_reported`] afterwards.
-    pub(in crate::engine) fn report(&self, id: &str, cx: &Context<'_>) -> Option<Vec<(Address, Write)>> {
+    /// The writes of the report that is due. Call [`PartitionTracker::on_reported`] afterwards.
+    pub(in crate::engine) fn plan_report(&self, id: &str, cx: &PartitionContext<'_>) -> Option<Vec<(Address, Write)>> {
         let observation = self.observation(self.comparison.as_ref()?, cx);
         let report = (Address::new(COLLECTION, id).ok()?, Write::Put(observation.fields()));
         let outdated = outdated(cx).into_iter().filter_map(|name| Some((Address::parse(&name).ok()?, Write::Delete)));
@@ -89,31 +89,32 @@ impl Cuts {
     }
 
     /// The write fails if this node is fenced.
-    pub(in crate::engine) fn on_reported(&mut self, is_written: bool, cx: &Context<'_>) {
+    pub(in crate::engine) fn on_reported(&mut self, is_written: bool, cx: &PartitionContext<'_>) {
         if !is_written {
             self.not_before_ms = cx.now.mono_ms() + AGAIN_MS;
             return;
         }
-        std::mem::take(&mut self.back).values_mut().for_each(|back| self.unneeded.take(&mut back.changed));
+        std::mem::take(&mut self.returned).values_mut().for_each(|back| self.names_to_free.push(&mut back.changed));
         self.comparison = None;
-        self.found.clear();
+        self.conflicts.clear();
         self.tokens = if self.is_empty() { BTreeMap::new() } else { lock_tokens(cx) };
     }
 
-    fn observation(&self, comparison: &Comparison, cx: &Context<'_>) -> Observation {
-        let lost = |(node, back): (&NodeId, &Back)| Lost {
+    fn observation(&self, comparison: &SideComparison, cx: &PartitionContext<'_>) -> Observation {
+        let lost = |(node, back): (&NodeId, &ReturnedMember)| Lost {
             node: node.to_string(),
             from_ms: wall_ms(back.since_ms, cx.now),
             until_ms: wall_ms(back.until_ms, cx.now),
             restarted: back.restarted,
         };
-        let mut lost: Vec<Lost> = self.back.iter().map(lost).take(MEMBERS_MAX / 2).collect();
+        let mut lost: Vec<Lost> = self.returned.iter().map(lost).take(MEMBERS_MAX / 2).collect();
         if cx.documents.config.planted(Mutant::CutForgotten) && lost.len() > 1 {
             lost.pop();
         }
         let others = cx.membership.wanted_links();
-        let reached =
-            others.iter().filter(|node| !self.is_apart(node) && cx.membership.liveness(node) != Liveness::Down);
+        let reached = others
+            .iter()
+            .filter(|node| !self.is_away_or_unreported(node) && cx.membership.liveness(node) != Liveness::Down);
         // In a cluster too large for a full mesh, a member that is away may not be a neighbour any more.
         let away = cx.membership.unreachable().iter().filter(|node| self.away.contains_key(node));
         let (conflicts, examples) = self.conflicts_between(cx);
@@ -138,12 +139,12 @@ impl Cuts {
     }
 
     /// Returns true if this node and the members that it could reach were a quorum.
-    fn had_quorum(&self, cx: &Context<'_>) -> bool {
-        let reached = |node: &NodeId| *node == cx.membership.own.id.node || !self.is_apart(node);
+    fn had_quorum(&self, cx: &PartitionContext<'_>) -> bool {
+        let reached = |node: &NodeId| *node == cx.membership.own.id.node || !self.is_away_or_unreported(node);
         cx.membership.electorate.voters.is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
     }
 
-    fn locks_moved(&self, cx: &Context<'_>) -> Vec<Moved> {
+    fn locks_moved(&self, cx: &PartitionContext<'_>) -> Vec<Moved> {
         let before = &self.tokens;
         let tokens = lock_tokens(cx);
         let moved = tokens.iter().filter(|(name, token)| before.get(*name).is_none_or(|before| before < *token));
@@ -152,38 +153,46 @@ impl Cuts {
 
     /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
     /// were resolved since the sides met again.
-    fn conflicts_between(&self, cx: &Context<'_>) -> (u64, Vec<ConflictRef>) {
-        let has = |side: fn(&Changed) -> &Names, found: &Found| {
-            let is_in = |back: &Back| found.documents.iter().any(|name| side(&back.changed).contains(name.as_str()));
-            self.back.values().any(is_in)
+    fn conflicts_between(&self, cx: &PartitionContext<'_>) -> (u64, Vec<ConflictRef>) {
+        let has = |side: fn(&ChangesBySide) -> &SideNames, found: &ConflictAfterHeal| {
+            let is_in =
+                |back: &ReturnedMember| found.documents.iter().any(|name| side(&back.changed).contains(name.as_str()));
+            self.returned.values().any(is_in)
         };
-        let between = |found: &Found| has(|changed| &changed.here, found) && has(|changed| &changed.there, found);
+        let between =
+            |found: &ConflictAfterHeal| has(|changed| &changed.here, found) && has(|changed| &changed.there, found);
         // The comparison has added the conflicts of single documents to `found`.
-        let listed = cx.documents.conflicts.with_others().map(Found::of).filter(between).map(|found| found.reference);
-        let settled = self.found.values().filter(|found| between(found)).map(|found| found.reference.clone());
+        let listed = cx
+            .documents
+            .conflicts
+            .involving_other_documents()
+            .map(ConflictAfterHeal::of)
+            .filter(between)
+            .map(|found| found.reference);
+        let settled = self.conflicts.values().filter(|found| between(found)).map(|found| found.reference.clone());
         let all: BTreeMap<String, ConflictRef> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
         (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
     }
 }
 
 /// The reports of all nodes, by their ids.
-pub fn observations(documents: Documents<'_>) -> Vec<(String, Observation)> {
+pub fn observations(documents: DocumentReader<'_>) -> Vec<(String, Observation)> {
     let report = |(name, document): (&Arc<str>, &Document)| {
-        let view = documents.show(name, document).filter(|view| view.fields.contains_key(FIELD))?;
+        let view = documents.view_of(name, document).filter(|view| view.fields.contains_key(FIELD))?;
         Some((name[COLLECTION.len() + 1..].to_owned(), Observation::of(&view.fields)?))
     };
     documents.state.visible_in(COLLECTION).filter_map(report).collect()
 }
 
 /// The documents that the report changes.
-pub(in crate::engine) fn documents_of_report(id: &str, cx: &Context<'_>) -> Vec<String> {
+pub(in crate::engine) fn documents_of_report(id: &str, cx: &PartitionContext<'_>) -> Vec<String> {
     let mut names = outdated(cx);
     names.push(format!("{COLLECTION}/{id}"));
     names
 }
 
 /// The old reports that this node must delete so that its next report does not exceed the limit.
-fn outdated(cx: &Context<'_>) -> Vec<String> {
+fn outdated(cx: &PartitionContext<'_>) -> Vec<String> {
     let names = cx.documents.state.visible_in(COLLECTION).map(|(name, _)| name);
     let own = names.filter(|name| observation::is_of(name, &cx.membership.own.id.node) && is_own(name, cx));
     let own: Vec<&Arc<str>> = own.collect();
@@ -192,7 +201,7 @@ fn outdated(cx: &Context<'_>) -> Vec<String> {
 }
 
 /// True if this node wrote the report. Compares the full node id, because the short ids of two nodes may be equal.
-fn is_own(name: &str, cx: &Context<'_>) -> bool {
+fn is_own(name: &str, cx: &PartitionContext<'_>) -> bool {
     let report = cx.documents.view(name).and_then(|view| Observation::of(&view.fields));
     report.is_some_and(|report| report.observer == cx.membership.own.id.node.to_string())
 }

@@ -45,7 +45,7 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
     assert!(observations(&world, 0).is_empty(), "the partition is not over");
     world.heal();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(observations(&world, 0).len(), 5, "one report for each node: {:?}", observations(&world, 0));
     for node in 0..5 {
         let own = told_by(&world, node);
@@ -82,7 +82,7 @@ fn a_pause_just_after_a_partition_does_not_hide_a_lost_member() {
     world.heal();
     world.run(300);
     for _ in 0..16 {
-        world.pass(100);
+        world.advance_time(100);
         let wires = Vec::from_iter(world.wires.keys().copied().filter(|(_, to)| *to != 4));
         wires.into_iter().for_each(|(from, to)| while world.deliver(from, to) {});
     }
@@ -103,7 +103,7 @@ fn the_report_includes_conflicts_that_are_already_resolved() {
     world.heal();
     while world.replica(0).conflicts().of("notes/1").is_empty() {
         world.drain_wires();
-        world.pass(50);
+        world.advance_time(50);
     }
     let conflict = world.replica(0).conflicts().of("notes/1")[0].id.clone();
     assert!(observations(&world, 0).is_empty(), "the conflict is settled before the partition is reported");
@@ -124,7 +124,7 @@ fn a_member_that_was_only_down_causes_no_report() {
     world.heal();
     world.settle();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(observations(&world, 1), []);
 }
 
@@ -148,7 +148,7 @@ fn a_flapping_link_counts_as_one_long_partition() {
     let mut world = TestCluster::new(2);
     for _ in 0..5 {
         world.partition(&[0], &[1]);
-        (0..15).for_each(|_| world.pass(100));
+        (0..15).for_each(|_| world.advance_time(100));
         world.heal();
         world.run(500);
     }
@@ -176,12 +176,12 @@ fn an_observer_deletes_its_oldest_reports() {
     let mut world = TestCluster::new(2);
     for _ in 0..OBSERVATIONS_MAX + 3 {
         world.partition(&[0], &[1]);
-        (0..12).for_each(|_| world.pass(100));
+        (0..12).for_each(|_| world.advance_time(100));
         world.heal();
         world.run(2_600);
     }
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     for node in [0, 1] {
         let id = world.id(node).to_string();
         assert_eq!(observations(&world, 0).iter().filter(|report| report.observer == id).count(), OBSERVATIONS_MAX);

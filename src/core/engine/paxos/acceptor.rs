@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::guard::Guard;
-use super::number::Ballot;
-use super::request::GUARD;
+use super::ballot::Ballot;
+use super::register::DocumentRegister;
+use super::request::DOCUMENT_REGISTER_PREFIX;
 
 /// The encoded value of a register. The encoding depends on the kind of register.
-pub type Value = Vec<u8>;
+pub type RegisterBytes = Vec<u8>;
 
 /// A value that a voter has accepted for a register, with the ballot that proposed it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Accepted {
+pub struct AcceptedValue {
     pub ballot: Ballot,
-    pub value: Value,
+    pub value: RegisterBytes,
 }
 
 /// A question from a proposer to a voter, about one register.
@@ -30,7 +30,7 @@ pub enum Question {
     Prepare { ballot: Ballot },
     /// Asks the voter to accept this value. It also asks for a promise of the ballot `promise`, so that this proposer
     /// can skip `Prepare` next time.
-    Accept { ballot: Ballot, value: Value, promise: Ballot },
+    Accept { ballot: Ballot, value: RegisterBytes, promise: Ballot },
 }
 
 impl Question {
@@ -45,7 +45,7 @@ impl Question {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Answer {
     Promised {
-        accepted: Option<Accepted>,
+        accepted: Option<AcceptedValue>,
     },
     Accepted,
     /// The voter has promised a later ballot.
@@ -63,13 +63,13 @@ pub enum Answer {
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct RegisterRecord {
     pub promised: Ballot,
-    pub accepted: Option<Accepted>,
+    pub accepted: Option<AcceptedValue>,
 }
 
 impl RegisterRecord {
     /// The accepted lock and decided fields, if the register holds them.
-    pub fn guard(&self) -> Option<Guard> {
-        Guard::decode(Some(&self.accepted.as_ref()?.value)).ok()
+    pub fn document_register(&self) -> Option<DocumentRegister> {
+        DocumentRegister::decode(Some(&self.accepted.as_ref()?.value)).ok()
     }
 }
 
@@ -88,7 +88,7 @@ impl Acceptor {
     }
 
     /// Returns true if the version was new.
-    pub fn learn(&mut self, version: u64) -> bool {
+    pub fn learn_version(&mut self, version: u64) -> bool {
         let news = version > self.version;
         self.version = self.version.max(version);
         news
@@ -113,13 +113,15 @@ impl Acceptor {
     }
 
     /// The lock and the decided fields that this voter accepted for `name`.
-    pub fn guard(&self, name: &str) -> Option<Guard> {
-        self.get(&format!("{GUARD}{name}"))?.guard()
+    pub fn document_register(&self, name: &str) -> Option<DocumentRegister> {
+        self.get(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"))?.document_register()
     }
 
     /// All accepted locks and decided fields, by name.
-    pub fn guards(&self) -> impl Iterator<Item = (Arc<str>, Guard)> {
-        self.registers.iter().filter_map(|(register, held)| Some((register.strip_prefix(GUARD)?.into(), held.guard()?)))
+    pub fn document_registers(&self) -> impl Iterator<Item = (Arc<str>, DocumentRegister)> {
+        self.registers.iter().filter_map(|(register, held)| {
+            Some((register.strip_prefix(DOCUMENT_REGISTER_PREFIX)?.into(), held.document_register()?))
+        })
     }
 
     pub fn len(&self) -> usize {
@@ -159,7 +161,7 @@ impl Acceptor {
                 (Answer::Promised { accepted: before.clone() }, RegisterRecord { promised: ballot, accepted: before })
             }
             Question::Accept { value, promise, .. } => {
-                let accepted = Some(Accepted { ballot, value: value.clone() });
+                let accepted = Some(AcceptedValue { ballot, value: value.clone() });
                 (Answer::Accepted, RegisterRecord { promised: ballot.max(*promise), accepted })
             }
         };
@@ -193,7 +195,7 @@ mod tests {
             Answer::Refused { promised: first.next() }
         );
         let later = ballot(3, 2);
-        let accepted = Some(Accepted { ballot: first, value: vec![7] });
+        let accepted = Some(AcceptedValue { ballot: first, value: vec![7] });
         assert_eq!(acceptor.answer(1, "r", &Question::Prepare { ballot: later }), Answer::Promised { accepted });
         assert_eq!(acceptor.answer(1, "r", &accept(first.next(), 8)), Answer::Refused { promised: later });
         assert_eq!(acceptor.answer(1, "other", &accept(first, 9)), Answer::Accepted, "registers are independent");
@@ -218,6 +220,6 @@ mod tests {
         assert_eq!(acceptor.answer(2, "r", &accept(ballot(1, 1), 7)), Answer::Accepted);
         assert_eq!(acceptor.answer(1, "s", &accept(ballot(9, 1), 8)), Answer::Outdated { version: 2 });
         assert_eq!(acceptor.get("s"), None);
-        assert!(acceptor.learn(3) && !acceptor.learn(2) && acceptor.version() == 3);
+        assert!(acceptor.learn_version(3) && !acceptor.learn_version(2) && acceptor.version() == 3);
     }
 }

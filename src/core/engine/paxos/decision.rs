@@ -6,7 +6,7 @@ use std::time::Duration;
 use folkmoot_base::lock::LockError;
 use serde_json::Value as Json;
 
-use super::fields::{FieldValue, FieldsChange};
+use super::fields::{EncodedFieldValue, FieldsChange};
 use super::lock::{HOLDER_MAX, LEASE_MS_MAX, LEASE_MS_MIN, LockChange, NAME_MAX, RequestId, Waiter};
 use crate::crdt::value::{LEVELS_MAX, within_depth};
 use crate::crdt::{FieldKind, Value};
@@ -68,7 +68,7 @@ impl Decision {
             Ok((field.clone(), value.as_ref().map(Value::encode_json)))
         };
         let values = |fields: &[(String, Option<Json>)]| {
-            fields.iter().map(value).collect::<Result<Vec<(String, FieldValue)>, _>>()
+            fields.iter().map(value).collect::<Result<Vec<(String, EncodedFieldValue)>, _>>()
         };
         Ok(FieldsChange {
             take: self.take.as_ref().map(Take::change).transpose()?,

@@ -7,34 +7,34 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::Guard;
+use super::DocumentRegister;
 use super::lock::{LockChange, LockVerdict, RequestId};
 use crate::clock::ReplicaTable;
 use crate::document::Document;
-use crate::document::decided::all_published;
+use crate::document::decided::latest_decisions;
 
 /// The number of recent writes that a register remembers, so that a repeated request is applied only once.
 pub const RECENT_MAX: usize = 16;
 
 /// The value of a decided field in its canonical encoding, so that equal values have equal bytes. `None` if the field
 /// has no value.
-pub type FieldValue = Option<Vec<u8>>;
+pub type EncodedFieldValue = Option<Vec<u8>>;
 
 /// The fields of a document that a quorum decides.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-pub struct Fields {
+pub struct DecidedFields {
     /// Grows with every decided write.
     pub version: u64,
-    values: BTreeMap<String, Decided>,
+    values: BTreeMap<String, RegisterField>,
     /// The most recent writes. Each has its request id and the version that it created.
     recent: VecDeque<(RequestId, u64)>,
 }
 
 /// The value of one decided field, with the version of the write that set it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Decided {
+pub struct RegisterField {
     pub version: u64,
-    pub value: FieldValue,
+    pub value: EncodedFieldValue,
 }
 
 /// A conditional write to the quorum fields of a document.
@@ -48,9 +48,9 @@ pub struct FieldsChange {
     /// The fencing token of the writer, if the writer holds the lock.
     pub token: Option<u64>,
     /// Write only if these fields have these values.
-    pub tests: Vec<(String, FieldValue)>,
+    pub tests: Vec<(String, EncodedFieldValue)>,
     /// The new value of each field.
-    pub set: Vec<(String, FieldValue)>,
+    pub set: Vec<(String, EncodedFieldValue)>,
     /// Releases the lock together with the write.
     pub release: bool,
     /// True if the lock is checked. Only a planted bug sets this to `false`.
@@ -82,16 +82,16 @@ pub struct FieldsVerdict {
     /// Whether a change of quorum fields was applied.
     pub outcome: FieldsOutcome,
     /// The lock and the fields after this decision.
-    pub guard: Guard,
+    pub register: DocumentRegister,
 }
 
-impl Fields {
+impl DecidedFields {
     /// The decided fields that are stored in the document.
-    pub fn published(document: &Document, replica_table: &ReplicaTable) -> Self {
-        let decided = all_published(document, replica_table).map(|(field, decided)| {
-            (field.to_owned(), Decided { version: decided.version, value: decided.value.map(<[u8]>::to_vec) })
+    pub fn from_document(document: &Document, replica_table: &ReplicaTable) -> Self {
+        let decided = latest_decisions(document, replica_table).map(|(field, decided)| {
+            (field.to_owned(), RegisterField { version: decided.version, value: decided.value.map(<[u8]>::to_vec) })
         });
-        let values: BTreeMap<String, Decided> = decided.collect();
+        let values: BTreeMap<String, RegisterField> = decided.collect();
         let version = values.values().map(|decided| decided.version).max().unwrap_or_default();
         Self { version, values, recent: VecDeque::new() }
     }
@@ -119,7 +119,7 @@ impl Fields {
     }
 
     /// All fields that were ever decided, including those without a value now.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Decided)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &RegisterField)> {
         self.values.iter().map(|(name, decided)| (name.as_str(), decided))
     }
 }
@@ -142,7 +142,7 @@ impl FieldsChange {
     /// Handles a repeated request that was already applied. The holder restarts its lease, so the nodes that watch the
     /// lock must restart their timers. If the holder has lost the lock since the first request, the result is
     /// `NotHolder`.
-    fn done_again(&self, guard: &mut Guard) -> FieldsOutcome {
+    fn done_again(&self, guard: &mut DocumentRegister) -> FieldsOutcome {
         let Some(take @ LockChange::Acquire { waiter, .. }) = self.take.as_ref().filter(|_| !self.release) else {
             return FieldsOutcome::Done;
         };
@@ -154,7 +154,7 @@ impl FieldsChange {
     }
 
     /// Applies the whole change or nothing. Discard `guard` unless the result is `Done`.
-    pub(in crate::engine) fn apply(&self, guard: &mut Guard) -> FieldsOutcome {
+    pub(in crate::engine) fn apply(&self, guard: &mut DocumentRegister) -> FieldsOutcome {
         let recent = &guard.fields.recent;
         if recent.iter().any(|(request, _)| *request == self.request) {
             return self.done_again(guard);
@@ -191,7 +191,7 @@ impl FieldsChange {
         let version = guard.fields.version.max(guard.lock.floor) + 1;
         for (field, value) in &self.set {
             if guard.fields.get(field) != value.as_deref() {
-                guard.fields.values.insert(field.clone(), Decided { version, value: value.clone() });
+                guard.fields.values.insert(field.clone(), RegisterField { version, value: value.clone() });
             }
         }
         if let Some(token) = token.filter(|_| self.release) {
@@ -221,94 +221,119 @@ mod tests {
         FieldsChange { set: vec![("host".into(), Some(value.into()))], ..change(request) }
     }
 
-    fn host(guard: &Guard) -> Option<&[u8]> {
+    fn host(guard: &DocumentRegister) -> Option<&[u8]> {
         guard.fields.get("host")
     }
 
     #[test]
     fn a_write_is_applied_only_if_all_its_tests_hold() {
-        let mut guard = Guard::default();
+        let mut guard = DocumentRegister::default();
         let first = FieldsChange { tests: vec![("host".into(), None)], ..set(1, "a") };
-        assert_eq!(guard.ask(&first), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&first), FieldsOutcome::Done);
         let second = FieldsChange { tests: vec![("host".into(), None)], ..set(2, "b") };
         let before = guard.clone();
-        assert_eq!(guard.ask(&second), FieldsOutcome::Differs("host".into()));
+        assert_eq!(guard.apply_fields_change(&second), FieldsOutcome::Differs("host".into()));
         assert_eq!(guard, before);
         let third = FieldsChange { tests: vec![("host".into(), Some("a".into()))], ..set(3, "b") };
-        assert_eq!(guard.ask(&third), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&third), FieldsOutcome::Done);
         assert_eq!((host(&guard), guard.fields.version), (Some(&b"b"[..]), 2));
         let gone = FieldsChange { set: vec![("host".into(), None)], ..change(4) };
-        assert_eq!((guard.ask(&gone), host(&guard)), (FieldsOutcome::Done, None));
+        assert_eq!((guard.apply_fields_change(&gone), host(&guard)), (FieldsOutcome::Done, None));
         assert_eq!(guard.fields.iter().count(), 1, "the field is still listed, without a value");
     }
 
     #[test]
     fn a_repeated_write_renews_its_lock_unless_the_holder_changed() {
-        let mut guard = Guard::default();
+        let mut guard = DocumentRegister::default();
         let taken = FieldsChange { take: Some(acquire(1)), ..set(1, "a") };
-        assert_eq!(guard.ask(&taken), FieldsOutcome::Done);
-        let renewal = |guard: &Guard| guard.lock.held.as_ref().map(|held| held.renewal);
+        assert_eq!(guard.apply_fields_change(&taken), FieldsOutcome::Done);
+        let renewal = |guard: &DocumentRegister| guard.lock.held.as_ref().map(|held| held.renewal);
         let before = renewal(&guard);
         let version = guard.fields.version;
-        assert_eq!(guard.ask(&taken), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&taken), FieldsOutcome::Done);
         assert!(renewal(&guard) > before, "the holder and the watchers restart their count");
         assert_eq!((guard.lock.token, guard.fields.version), (1, version));
-        assert_eq!(guard.ask(&FieldsChange { token: Some(1), release: true, ..change(2) }), FieldsOutcome::Done);
-        assert_eq!(guard.ask(&FieldsChange { take: Some(acquire(3)), ..set(3, "b") }), FieldsOutcome::Done);
-        assert_eq!(guard.ask(&taken), FieldsOutcome::NotHolder, "somebody else has the lock now");
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { token: Some(1), release: true, ..change(2) }),
+            FieldsOutcome::Done
+        );
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { take: Some(acquire(3)), ..set(3, "b") }),
+            FieldsOutcome::Done
+        );
+        assert_eq!(guard.apply_fields_change(&taken), FieldsOutcome::NotHolder, "somebody else has the lock now");
         let passing = FieldsChange { take: Some(acquire(5)), release: true, ..set(5, "c") };
-        assert_eq!(guard.ask(&FieldsChange { token: Some(2), release: true, ..change(4) }), FieldsOutcome::Done);
-        assert_eq!((guard.ask(&passing), guard.ask(&passing)), (FieldsOutcome::Done, FieldsOutcome::Done));
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { token: Some(2), release: true, ..change(4) }),
+            FieldsOutcome::Done
+        );
+        assert_eq!(
+            (guard.apply_fields_change(&passing), guard.apply_fields_change(&passing)),
+            (FieldsOutcome::Done, FieldsOutcome::Done)
+        );
     }
 
     #[test]
     fn a_repeated_write_is_applied_once() {
-        let mut guard = Guard::default();
-        assert_eq!(guard.ask(&set(1, "a")), FieldsOutcome::Done);
-        assert_eq!(guard.ask(&set(2, "b")), FieldsOutcome::Done);
-        assert_eq!(guard.ask(&set(1, "a")), FieldsOutcome::Done);
+        let mut guard = DocumentRegister::default();
+        assert_eq!(guard.apply_fields_change(&set(1, "a")), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&set(2, "b")), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&set(1, "a")), FieldsOutcome::Done);
         assert_eq!(host(&guard), Some(&b"b"[..]), "the second came after the first");
         // After `RECENT_MAX` other writes, the first write is forgotten. It must not be applied a second time.
-        (10..10 + RECENT_MAX as u128).for_each(|n| assert_eq!(guard.ask(&set(n, &n.to_string())), FieldsOutcome::Done));
+        (10..10 + RECENT_MAX as u128)
+            .for_each(|n| assert_eq!(guard.apply_fields_change(&set(n, &n.to_string())), FieldsOutcome::Done));
         let again = FieldsChange { proposed: Some(1), ..set(1, "a") };
-        assert_eq!(guard.ask(&again), FieldsOutcome::Unknown);
+        assert_eq!(guard.apply_fields_change(&again), FieldsOutcome::Unknown);
         let never = FieldsChange { proposed: None, ..set(1, "a") };
-        assert_eq!(guard.ask(&never), FieldsOutcome::Done, "no earlier attempt proposed a value");
+        assert_eq!(guard.apply_fields_change(&never), FieldsOutcome::Done, "no earlier attempt proposed a value");
         let read = FieldsChange { proposed: Some(1), ..change(0) };
-        assert_eq!(guard.ask(&read), FieldsOutcome::Done, "a read can always be repeated");
+        assert_eq!(guard.apply_fields_change(&read), FieldsOutcome::Done, "a read can always be repeated");
     }
 
     #[test]
     fn a_write_needs_the_token_while_the_lock_is_held() {
-        let mut guard = Guard::default();
-        assert_eq!(guard.ask(&FieldsChange { take: Some(acquire(1)), ..set(1, "a") }), FieldsOutcome::Done);
+        let mut guard = DocumentRegister::default();
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { take: Some(acquire(1)), ..set(1, "a") }),
+            FieldsOutcome::Done
+        );
         assert_eq!((guard.lock.token, guard.fields.version), (1, 1));
-        assert_eq!(guard.ask(&set(2, "b")), FieldsOutcome::Held);
-        assert_eq!(guard.ask(&FieldsChange { take: Some(acquire(3)), ..set(3, "b") }), FieldsOutcome::Held);
-        assert_eq!(guard.ask(&change(4)), FieldsOutcome::Done, "everybody may read");
-        assert_eq!(guard.ask(&FieldsChange { token: Some(2), ..set(5, "b") }), FieldsOutcome::NotHolder);
+        assert_eq!(guard.apply_fields_change(&set(2, "b")), FieldsOutcome::Held);
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { take: Some(acquire(3)), ..set(3, "b") }),
+            FieldsOutcome::Held
+        );
+        assert_eq!(guard.apply_fields_change(&change(4)), FieldsOutcome::Done, "everybody may read");
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { token: Some(2), ..set(5, "b") }),
+            FieldsOutcome::NotHolder
+        );
         let last = FieldsChange { token: Some(1), release: true, ..set(6, "done") };
-        assert_eq!(guard.ask(&last), FieldsOutcome::Done);
+        assert_eq!(guard.apply_fields_change(&last), FieldsOutcome::Done);
         assert_eq!((guard.lock.held.is_none(), guard.lock.token), (true, 1));
-        assert_eq!(guard.ask(&FieldsChange { token: Some(1), ..set(7, "late") }), FieldsOutcome::NotHolder);
-        assert_eq!(guard.ask(&last), FieldsOutcome::Done, "asked again");
-        assert_eq!(guard.ask(&set(8, "free")), FieldsOutcome::Done);
+        assert_eq!(
+            guard.apply_fields_change(&FieldsChange { token: Some(1), ..set(7, "late") }),
+            FieldsOutcome::NotHolder
+        );
+        assert_eq!(guard.apply_fields_change(&last), FieldsOutcome::Done, "asked again");
+        assert_eq!(guard.apply_fields_change(&set(8, "free")), FieldsOutcome::Done);
     }
 
     #[test]
     fn a_refused_write_does_not_acquire_the_lock() {
-        let mut guard = Guard::default();
+        let mut guard = DocumentRegister::default();
         let asked =
             FieldsChange { take: Some(acquire(1)), tests: vec![("host".into(), Some("x".into()))], ..set(1, "a") };
-        assert_eq!(guard.ask(&asked), FieldsOutcome::Differs("host".into()));
-        assert_eq!(guard, Guard::default());
+        assert_eq!(guard.apply_fields_change(&asked), FieldsOutcome::Differs("host".into()));
+        assert_eq!(guard, DocumentRegister::default());
     }
 
     #[test]
     fn a_write_that_makes_the_register_too_large_is_refused() {
-        let mut guard = Guard::default();
+        let mut guard = DocumentRegister::default();
         let long = "x".repeat(super::super::message::VALUE_MAX);
-        assert_eq!(guard.ask(&set(1, &long)), FieldsOutcome::TooLarge);
-        assert_eq!(guard, Guard::default());
+        assert_eq!(guard.apply_fields_change(&set(1, &long)), FieldsOutcome::TooLarge);
+        assert_eq!(guard, DocumentRegister::default());
     }
 }

@@ -4,7 +4,7 @@
 
 use folkmoot_base::session::{Entry, SessionToken};
 
-use super::Guard;
+use super::DocumentRegister;
 use super::lock::{LockChange, LockVerdict};
 use super::message::VALUE_MAX;
 
@@ -31,7 +31,7 @@ pub struct HandoverChange {
 impl HandoverChange {
     /// Applies this update of the handover, and then the change of the lock. Only the current holder can change the
     /// writes.
-    pub(super) fn apply(&self, change: &LockChange, guard: &mut Guard) -> LockVerdict {
+    pub(super) fn apply(&self, change: &LockChange, guard: &mut DocumentRegister) -> LockVerdict {
         let lock = &mut guard.lock;
         let Some(held) = &lock.held else { return change.apply(lock) };
         match change {
@@ -66,19 +66,19 @@ mod tests {
     use super::*;
 
     /// Applies a change with a write of this replica. Returns the stored replicas, and whether writes may be missing.
-    fn apply(guard: &mut Guard, change: LockChange, replica: u64) -> (Vec<u64>, bool) {
+    fn apply(guard: &mut DocumentRegister, change: LockChange, replica: u64) -> (Vec<u64>, bool) {
         let next = Handover { writes: SessionToken::of_write(replica, 1), is_incomplete: false };
         HandoverChange { next, ..HandoverChange::default() }.apply(&change, guard);
-        let stored = Guard::decode(Some(&guard.encode())).unwrap().lock.handover;
+        let stored = DocumentRegister::decode(Some(&guard.encode())).unwrap().lock.handover;
         (stored.writes.entries.iter().map(|entry| entry.key).collect(), stored.is_incomplete)
     }
 
     #[test]
     fn writes_add_up_and_an_expiry_is_remembered_until_a_holder_has_learned_of_it() {
-        let guard = &mut Guard::default();
+        let guard = &mut DocumentRegister::default();
         apply(guard, acquire(1), 0);
         assert_eq!(apply(guard, LockChange::Renew { token: 1 }, 7), (vec![7], false));
-        let expired = guard.lock.held.as_ref().map(|held| held.expired(1));
+        let expired = guard.lock.held.as_ref().map(|held| held.as_expired(1));
         assert_eq!(apply(guard, LockChange::Acquire { waiter: waiter(2), waits: false, expired }, 0), (vec![7], true));
         assert_eq!(apply(guard, LockChange::Release { token: 1 }, 8), (vec![7], true), "no longer the holder");
         apply(guard, LockChange::Withdraw { request: RequestId(2), release: true }, 0);
@@ -88,13 +88,15 @@ mod tests {
 
     #[test]
     fn a_full_register_says_that_writes_may_be_missing() {
-        let guard = &mut Guard::default();
+        let guard = &mut DocumentRegister::default();
         let fill = |len| FieldsChange {
             take: Some(acquire(1)),
             set: vec![("f".into(), Some(vec![0; len]))],
             ..FieldsChange::read(RequestId(1))
         };
-        assert!((0..VALUE_MAX).rev().step_by(8).any(|len| guard.ask(&fill(len)) == FieldsOutcome::Done));
+        assert!(
+            (0..VALUE_MAX).rev().step_by(8).any(|len| guard.apply_fields_change(&fill(len)) == FieldsOutcome::Done)
+        );
         assert_eq!(apply(guard, LockChange::Renew { token: 1 }, 7), (vec![], true));
         assert!(guard.encode().len() <= VALUE_MAX);
     }

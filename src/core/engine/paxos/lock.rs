@@ -84,7 +84,7 @@ pub struct Waiter {
 /// fails if the lock was renewed or passed on in the meantime. The fencing token alone is not enough: before a
 /// decision, voters may accept two requests with the same token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Expired {
+pub struct ExpiredGrant {
     /// The request that got the lock.
     pub request: RequestId,
     /// The fencing token that the holder got with its lease.
@@ -105,7 +105,7 @@ pub enum LockChange {
         /// Join the queue if somebody else holds the lock.
         waits: bool,
         /// A lease that the proposer has seen run out.
-        expired: Option<Expired>,
+        expired: Option<ExpiredGrant>,
     },
     /// Extend the lease.
     Renew {
@@ -130,7 +130,7 @@ pub enum LockChange {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum LockVerdict {
     /// The state of the lock after a `Read`, `Renew`, `Release` or `Withdraw`.
-    Is(Lock),
+    Current(Lock),
     /// The caller has the lock.
     Granted(Lock),
     /// Somebody else holds the lock.
@@ -152,7 +152,9 @@ impl LockVerdict {
     /// The lock after this decision.
     pub fn lock(&self) -> &Lock {
         match self {
-            Self::Is(lock) | Self::Granted(lock) | Self::Held(lock) | Self::NotHolder(lock) | Self::Full(lock) => lock,
+            Self::Current(lock) | Self::Granted(lock) | Self::Held(lock) | Self::NotHolder(lock) | Self::Full(lock) => {
+                lock
+            }
             Self::Waits { lock, .. } => lock,
         }
     }
@@ -175,11 +177,11 @@ impl Lock {
     }
 
     /// True if this request ends the lease of another holder.
-    pub(super) fn is_taken_over(&self, waiter: &Waiter, expired: Option<Expired>) -> bool {
-        self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && expired == Some(held.expired(self.token)))
+    pub(super) fn is_taken_over(&self, waiter: &Waiter, expired: Option<ExpiredGrant>) -> bool {
+        self.held.as_ref().is_some_and(|held| !held.is_of(waiter) && expired == Some(held.as_expired(self.token)))
     }
 
-    fn acquire(&mut self, waiter: &Waiter, waits: bool, expired: Option<Expired>) -> LockVerdict {
+    fn acquire(&mut self, waiter: &Waiter, waits: bool, expired: Option<ExpiredGrant>) -> LockVerdict {
         if self.is_taken_over(waiter, expired) {
             self.pass_to_next_waiter();
         }
@@ -214,12 +216,12 @@ impl Holding {
     }
 
     /// Identifies this grant. A request needs this value to take over the lock.
-    pub fn expired(&self, token: u64) -> Expired {
-        Expired { request: self.request, token, renewal: self.renewal }
+    pub fn as_expired(&self, token: u64) -> ExpiredGrant {
+        ExpiredGrant { request: self.request, token, renewal: self.renewal }
     }
 
     /// The time that a watcher must wait before it may take the lock, in µs. Each renewal restarts the wait.
-    pub fn patience_us(&self) -> u64 {
+    pub fn takeover_wait_us(&self) -> u64 {
         let lease_ms = self.valid_ms();
         (lease_ms + lease_ms / DRIFT) * 1_000
     }
@@ -234,28 +236,28 @@ impl LockChange {
     pub fn apply(&self, lock: &mut Lock) -> LockVerdict {
         let is_current = |lock: &Lock, token: u64| lock.token == token && lock.held.is_some();
         match self {
-            Self::Read => LockVerdict::Is(lock.clone()),
+            Self::Read => LockVerdict::Current(lock.clone()),
             Self::Acquire { waiter, waits, expired } => lock.acquire(waiter, *waits, *expired),
             Self::Renew { token } if is_current(lock, *token) => {
                 if let Some(held) = &mut lock.held {
                     held.renewal = held.renewal + 1;
                     held.unclaimed = false;
                 }
-                LockVerdict::Is(lock.clone())
+                LockVerdict::Current(lock.clone())
             }
             Self::Release { token } if is_current(lock, *token) => {
                 lock.pass_to_next_waiter();
-                LockVerdict::Is(lock.clone())
+                LockVerdict::Current(lock.clone())
             }
             // Already released. The client repeated the request because its result was unknown.
-            Self::Release { token } if lock.token == *token && *token > 0 => LockVerdict::Is(lock.clone()),
+            Self::Release { token } if lock.token == *token && *token > 0 => LockVerdict::Current(lock.clone()),
             Self::Renew { .. } | Self::Release { .. } => LockVerdict::NotHolder(lock.clone()),
             Self::Withdraw { request, release } => {
                 lock.waiters.retain(|waiter| waiter.request != *request);
                 if *release && lock.held.as_ref().is_some_and(|held| held.request == *request) {
                     lock.pass_to_next_waiter();
                 }
-                LockVerdict::Is(lock.clone())
+                LockVerdict::Current(lock.clone())
             }
         }
     }
@@ -264,14 +266,14 @@ impl LockChange {
 /// Times the leases of locks on this process's monotonic clock, to tell when a lock may be taken from its holder. It
 /// remembers when this process first read each lock in its present state. After a restart, all timers start again.
 #[derive(Debug, Default)]
-pub struct Watch {
-    watched: BTreeMap<String, WatchedLock>,
+pub struct LeaseTimers {
+    timers: BTreeMap<String, LeaseTimer>,
 }
 
 /// A held lock, and the time when it may be taken if its state does not change.
 #[derive(Clone, Copy, Debug)]
-struct WatchedLock {
-    holding: Expired,
+struct LeaseTimer {
+    holding: ExpiredGrant,
     takeable_us: u64,
     /// True if this process saw the grant or the renewal. False if the lock was already held when this process first
     /// read it. In that case, the lease may have ended already.
@@ -280,70 +282,70 @@ struct WatchedLock {
 
 /// The maximum number of watched locks. Together they take about 10 MB. At this limit, the node forgets half of the
 /// locks: those that expire first. The timer of a forgotten lock starts again when the node next reads the lock.
-pub const WATCHED_MAX: usize = 65_536;
+pub const LEASE_TIMERS_MAX: usize = 65_536;
 
-impl Watch {
+impl LeaseTimers {
     /// Records a lock that a voter accepted at `now_us`. If somebody holds it, its lease starts now.
-    pub fn saw(&mut self, name: &str, lock: &Lock, now_us: u64) {
-        self.note(name, lock, now_us, true);
+    pub fn on_accepted(&mut self, name: &str, lock: &Lock, now_us: u64) {
+        self.record(name, lock, now_us, true);
     }
 
     /// Records a lock that was read at `now_us`. It may have been in this state for a long time.
-    pub fn found(&mut self, name: &str, lock: &Lock, now_us: u64) {
-        self.note(name, lock, now_us, false);
+    pub fn on_read(&mut self, name: &str, lock: &Lock, now_us: u64) {
+        self.record(name, lock, now_us, false);
     }
 
-    fn note(&mut self, name: &str, lock: &Lock, now_us: u64, witnessed: bool) {
+    fn record(&mut self, name: &str, lock: &Lock, now_us: u64, witnessed: bool) {
         let Some(held) = &lock.held else {
-            self.watched.remove(name);
+            self.timers.remove(name);
             return;
         };
-        let holding = held.expired(lock.token);
-        if self.watched.get(name).is_some_and(|watched| watched.holding == holding) {
+        let holding = held.as_expired(lock.token);
+        if self.timers.get(name).is_some_and(|watched| watched.holding == holding) {
             return;
         }
-        if self.watched.len() >= WATCHED_MAX && !self.watched.contains_key(name) {
+        if self.timers.len() >= LEASE_TIMERS_MAX && !self.timers.contains_key(name) {
             self.forget_oldest();
         }
-        self.watched
-            .insert(name.to_owned(), WatchedLock { holding, takeable_us: now_us + held.patience_us(), witnessed });
+        self.timers
+            .insert(name.to_owned(), LeaseTimer { holding, takeable_us: now_us + held.takeover_wait_us(), witnessed });
     }
 
     /// Stops timing the lease of this lock.
     pub fn forget(&mut self, name: &str) {
-        self.watched.remove(name);
+        self.timers.remove(name);
     }
 
     /// Forgets half of the locks at once, so that this runs rarely.
     fn forget_oldest(&mut self) {
-        let mut ends: Vec<u64> = self.watched.values().map(|watched| watched.takeable_us).collect();
-        let (_, middle, _) = ends.select_nth_unstable(WATCHED_MAX / 2);
+        let mut ends: Vec<u64> = self.timers.values().map(|watched| watched.takeable_us).collect();
+        let (_, middle, _) = ends.select_nth_unstable(LEASE_TIMERS_MAX / 2);
         let middle = *middle;
-        self.watched.retain(|_, watched| watched.takeable_us > middle);
+        self.timers.retain(|_, watched| watched.takeable_us > middle);
     }
 
     /// The watched locks whose names start with `prefix` and whose leases end by `until_us`.
     pub fn all_expired<'w>(&'w self, prefix: &'w str, until_us: u64) -> impl Iterator<Item = &'w str> + 'w {
-        let named = self.watched.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
+        let named = self.timers.range(prefix.to_owned()..).take_while(move |(name, _)| name.starts_with(prefix));
         named.filter(move |(_, watched)| watched.takeable_us <= until_us).map(|(name, _)| name.as_str())
     }
 
     /// The time when the lock may be taken if its state does not change, in µs. `None` if the lock is not watched.
     pub fn takeable_us(&self, name: &str) -> Option<u64> {
-        self.watched.get(name).map(|watched| watched.takeable_us)
+        self.timers.get(name).map(|watched| watched.takeable_us)
     }
 
     /// The rest of the lease in ms, without the margin for the drift of clocks. `None` if this process has not seen
     /// the start of the lease.
-    pub fn left_ms(&self, name: &str, lock: &Lock, now_us: u64) -> Option<u64> {
+    pub fn remaining_ms(&self, name: &str, lock: &Lock, now_us: u64) -> Option<u64> {
         let held = lock.held.as_ref()?;
-        let watched = self.watched.get(name).filter(|watched| watched.witnessed)?;
+        let watched = self.timers.get(name).filter(|watched| watched.witnessed)?;
         Some((watched.takeable_us.saturating_sub(now_us) / 1_000).saturating_sub(held.valid_ms() / DRIFT))
     }
 
     /// The lease state of a held lock, as far as this process knows.
-    pub fn lease(&self, name: &str, now_us: u64) -> LeaseState {
-        match self.watched.get(name) {
+    pub fn lease_state(&self, name: &str, now_us: u64) -> LeaseState {
+        match self.timers.get(name) {
             Some(watched) if now_us >= watched.takeable_us => LeaseState::Expired,
             Some(watched) if watched.witnessed => LeaseState::Held,
             _ => LeaseState::Unknown,
@@ -351,8 +353,8 @@ impl Watch {
     }
 
     /// The last grant of the lock that this process saw, if its lease has ended.
-    pub fn expired(&self, name: &str, now_us: u64) -> Option<Expired> {
-        self.watched.get(name).filter(|watched| now_us >= watched.takeable_us).map(|watched| watched.holding)
+    pub fn expired(&self, name: &str, now_us: u64) -> Option<ExpiredGrant> {
+        self.timers.get(name).filter(|watched| now_us >= watched.takeable_us).map(|watched| watched.holding)
     }
 }
 
@@ -363,7 +365,7 @@ mod tests {
 
     /// Request `n` takes over an expired lock. `of` is the request that held the lock.
     fn after(n: u128, of: u128, token: u64, renewal: u64) -> LockChange {
-        let expired = Expired { request: RequestId(of), token, renewal };
+        let expired = ExpiredGrant { request: RequestId(of), token, renewal };
         LockChange::Acquire { waiter: waiter(n), waits: true, expired: Some(expired) }
     }
 
@@ -396,7 +398,7 @@ mod tests {
         assert_eq!(register.grant(&acquire(1)), Some(1));
         assert!(matches!(register.ask(&acquire(2)), LockVerdict::Held(_)));
         assert!(
-            matches!(register.ask(&LockChange::Release { token: 1 }), LockVerdict::Is(lock) if lock.held.is_none())
+            matches!(register.ask(&LockChange::Release { token: 1 }), LockVerdict::Current(lock) if lock.held.is_none())
         );
         assert_eq!(register.lock().token, 1, "a free lock keeps its token");
         assert_eq!(register.grant(&acquire(2)), Some(2));
@@ -469,19 +471,19 @@ mod tests {
     fn a_watcher_counts_from_its_first_read_of_the_current_state() {
         let mut register = Register::default();
         register.ask(&acquire(1));
-        assert_eq!(register.lock().held.unwrap().patience_us(), 66_000_000);
-        let mut watch = Watch::default();
-        watch.saw("l", &register.lock(), 5);
-        watch.saw("l", &register.lock(), 9_000_000);
+        assert_eq!(register.lock().held.unwrap().takeover_wait_us(), 66_000_000);
+        let mut watch = LeaseTimers::default();
+        watch.on_accepted("l", &register.lock(), 5);
+        watch.on_accepted("l", &register.lock(), 9_000_000);
         assert_eq!(watch.takeable_us("l"), Some(66_000_005), "the lock has not changed");
         assert_eq!(watch.expired("l", 66_000_004), None);
-        assert_eq!(watch.expired("l", 66_000_005), Some(Expired { request: RequestId(1), token: 1, renewal: 0 }));
+        assert_eq!(watch.expired("l", 66_000_005), Some(ExpiredGrant { request: RequestId(1), token: 1, renewal: 0 }));
         register.ask(&LockChange::Renew { token: 1 });
-        watch.saw("l", &register.lock(), 7_000_000);
+        watch.on_accepted("l", &register.lock(), 7_000_000);
         assert_eq!(watch.takeable_us("l"), Some(73_000_000), "it was renewed");
-        assert_eq!(Watch::default().expired("l", u64::MAX), None, "a new process restarts the count");
+        assert_eq!(LeaseTimers::default().expired("l", u64::MAX), None, "a new process restarts the count");
         register.ask(&LockChange::Release { token: 1 });
-        watch.saw("l", &register.lock(), 8);
+        watch.on_accepted("l", &register.lock(), 8);
         assert_eq!(watch.takeable_us("l"), None);
     }
 
@@ -489,15 +491,18 @@ mod tests {
     fn a_watcher_reports_a_lease_as_held_only_if_it_saw_the_start() {
         let mut register = Register::default();
         register.ask(&acquire(1));
-        let mut watch = Watch::default();
-        assert_eq!(watch.lease("l", 0), LeaseState::Unknown);
-        watch.found("l", &register.lock(), 5);
-        watch.saw("l", &register.lock(), 6);
-        assert_eq!(watch.lease("l", 6), LeaseState::Unknown, "the same grant, accepted again");
-        assert_eq!(watch.lease("l", 66_000_005), LeaseState::Expired, "the lease is over, whenever it started");
+        let mut watch = LeaseTimers::default();
+        assert_eq!(watch.lease_state("l", 0), LeaseState::Unknown);
+        watch.on_read("l", &register.lock(), 5);
+        watch.on_accepted("l", &register.lock(), 6);
+        assert_eq!(watch.lease_state("l", 6), LeaseState::Unknown, "the same grant, accepted again");
+        assert_eq!(watch.lease_state("l", 66_000_005), LeaseState::Expired, "the lease is over, whenever it started");
         register.ask(&LockChange::Renew { token: 1 });
-        watch.saw("l", &register.lock(), 7);
-        assert_eq!((watch.lease("l", 7), watch.lease("l", 66_000_007)), (LeaseState::Held, LeaseState::Expired));
+        watch.on_accepted("l", &register.lock(), 7);
+        assert_eq!(
+            (watch.lease_state("l", 7), watch.lease_state("l", 66_000_007)),
+            (LeaseState::Held, LeaseState::Expired)
+        );
     }
 
     #[test]
@@ -508,12 +513,12 @@ mod tests {
             register.ask(&acquire(1));
             register.lock()
         };
-        let mut watch = Watch::default();
-        (0..=WATCHED_MAX as u64).for_each(|n| watch.saw(&format!("{n:06}"), &lock(n), n));
-        assert!(watch.watched.len() <= WATCHED_MAX / 2 + 1);
+        let mut watch = LeaseTimers::default();
+        (0..=LEASE_TIMERS_MAX as u64).for_each(|n| watch.on_accepted(&format!("{n:06}"), &lock(n), n));
+        assert!(watch.timers.len() <= LEASE_TIMERS_MAX / 2 + 1);
         assert_eq!(watch.takeable_us("000000"), None);
-        assert!(watch.takeable_us(&format!("{WATCHED_MAX:06}")).is_some());
-        let end_us = 66_000_000 + WATCHED_MAX as u64;
+        assert!(watch.takeable_us(&format!("{LEASE_TIMERS_MAX:06}")).is_some());
+        let end_us = 66_000_000 + LEASE_TIMERS_MAX as u64;
         assert_eq!(watch.all_expired("06553", end_us).count(), 7, "065530 to 065536");
         assert_eq!(watch.all_expired("065536", end_us - 1).count(), 0);
     }

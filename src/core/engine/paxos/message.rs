@@ -4,13 +4,13 @@
 use serde::{Deserialize, Serialize};
 
 use super::lock::{NAME_MAX, RequestId};
-use super::request::GUARD;
-use super::{Accepted, Answer, Ballot, Question, StoreId, Voters};
+use super::request::DOCUMENT_REGISTER_PREFIX;
+use super::{AcceptedValue, Answer, Ballot, Question, StoreId, Voters};
 use crate::clock::{Clock, Incarnation, NodeId};
 use crate::document::codec::DecodeError;
 
 /// The maximum length of a register's name, in bytes.
-pub const REGISTER_MAX: usize = GUARD.len() + NAME_MAX;
+pub const REGISTER_MAX: usize = DOCUMENT_REGISTER_PREFIX.len() + NAME_MAX;
 /// The maximum length of a register's value, in bytes.
 pub const VALUE_MAX: usize = 64 << 10;
 /// All rounds must be below this limit. At a million rounds a second, a cluster reaches this limit after a hundred
@@ -24,7 +24,7 @@ pub const LISTED_MAX: usize = 256;
 /// A message of the consensus protocol: a Paxos question or answer, or a step in changing the voters, voting on a
 /// conflict, freeing registers, or reading them for a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BallotMessage {
+pub enum ConsensusMessage {
     /// The voters, as the sender knows them.
     Voters(Voters),
     Question {
@@ -68,9 +68,9 @@ pub enum BallotMessage {
     /// Asks the receiver which of these registers are idle there, too.
     Idle {
         version: u64,
-        registers: Vec<Idle>,
+        registers: Vec<IdleRegister>,
     },
-    /// The answer to `Idle`: the registers that are idle at the sender, too.
+    /// The answer to `IdleRegister`: the registers that are idle at the sender, too.
     Agreed {
         version: u64,
         store: StoreId,
@@ -81,7 +81,7 @@ pub enum BallotMessage {
     /// Tells the receiver to free these registers. All voters agreed.
     Free {
         version: u64,
-        registers: Vec<Idle>,
+        registers: Vec<IdleRegister>,
     },
     /// Asks for the accepted values of the registers that follow the name `after`.
     Survey {
@@ -92,7 +92,7 @@ pub enum BallotMessage {
     Surveyed {
         survey: u64,
         store: StoreId,
-        registers: Vec<(String, Accepted)>,
+        registers: Vec<(String, AcceptedValue)>,
         /// The `after` of the next question. `None` if no registers are left.
         next: Option<String>,
     },
@@ -109,7 +109,7 @@ pub enum BallotMessage {
     },
 }
 
-impl BallotMessage {
+impl ConsensusMessage {
     /// The sender's store, if this message is an answer. `None` for all other messages.
     pub fn store(&self) -> Option<StoreId> {
         match self {
@@ -126,7 +126,7 @@ impl BallotMessage {
     pub fn check(&self) -> Result<(), DecodeError> {
         let name = |register: &String| (1..=REGISTER_MAX).contains(&register.len());
         let fits = match self {
-            Self::Voters(voters) => voters.fits(),
+            Self::Voters(voters) => voters.is_well_formed(),
             Self::Question { register, question, .. } => {
                 let value = match question {
                     Question::Prepare { .. } => 0,
@@ -146,7 +146,7 @@ impl BallotMessage {
                 after.iter().all(name)
             }
             Self::Surveyed { registers, next, .. } => {
-                let fits = |(register, Accepted { ballot, value }): &(String, Accepted)| {
+                let fits = |(register, AcceptedValue { ballot, value }): &(String, AcceptedValue)| {
                     name(register) && ballot.round < ROUND_MAX && value.len() <= VALUE_MAX
                 };
                 next.iter().all(name) && registers.iter().all(fits) && registers.len() <= LISTED_MAX
@@ -172,12 +172,12 @@ impl BallotMessage {
 }
 
 /// A voter's answer that may be sent only after the next commit is on the disk, with the node to send it to.
-pub type Due = (NodeId, BallotMessage);
+pub type DeferredAnswer = (NodeId, ConsensusMessage);
 
 /// Names a register that is unused (*idle*) at one voter, and could be freed. The voters exchange these entries, and
 /// free a register only if all of them agree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Idle {
+pub struct IdleRegister {
     pub register: String,
     /// True if the register has decided fields.
     pub(in crate::engine) is_decided: bool,
@@ -203,7 +203,7 @@ pub struct DurabilityEvidence {
 /// only in the documents, so a node may rebuild such a register from its document only if the node has all ops of
 /// `clock`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Freed {
+pub struct FreedClock {
     /// The version of the voters after the last recovery, or 0. A recovery starts the clock again, because some ops of
     /// the old clock may be lost with the old voters.
     pub since: u64,

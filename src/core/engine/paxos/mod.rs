@@ -3,13 +3,13 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`number`] | ballots, which identify attempts and put them in order |
+//! | [`ballot`] | ballots, which identify attempts and put them in order |
 //! | [`voters`] | the nodes that decide, and how that set changes |
 //! | [`acceptor`] | the promises and accepted values of one voter |
 //! | [`proposal`] | one attempt to change one register, from the first question to the decision |
 //! | [`request`] | the kinds of requests |
 //! | [`decision`] | a change of decided fields, as programs request it |
-//! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
+//! | [`lock`], [`fields`], [`register`] | locks; decided fields of a document; the register that holds both |
 //! | [`handover`] | the writes that a lock passes to its next holder |
 //! | [`message`] | messages between nodes |
 //!
@@ -18,16 +18,16 @@
 
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod acceptor;
+pub(crate) mod ballot;
 pub mod decision;
 pub(crate) mod fields;
-pub(crate) mod guard;
 pub(crate) mod handover;
 pub mod lock;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod message;
-pub(crate) mod number;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod proposal;
+pub(crate) mod register;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod request;
 pub(crate) mod voters;
@@ -35,15 +35,15 @@ pub(crate) mod voters;
 #[cfg(test)]
 pub(super) mod samples;
 
-pub use acceptor::{Accepted, Acceptor, Answer, Question};
+pub use acceptor::{AcceptedValue, Acceptor, Answer, Question};
+pub use ballot::Ballot;
 pub use decision::{Decision, DecisionError, Take};
-pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+pub use fields::{DecidedFields, EncodedFieldValue, FieldsChange, FieldsOutcome, FieldsVerdict};
 pub use folkmoot_base::lease::{Duty, Lease};
-pub use guard::Guard;
 pub use handover::{Handover, HandoverChange};
 pub use lock::{LeaseState, Lock};
-pub use message::{BallotMessage, Due, DurabilityEvidence, Freed};
-pub use number::Ballot;
-pub use proposal::{Applied, Change, Promise, Proposal, Step};
+pub use message::{ConsensusMessage, DeferredAnswer, DurabilityEvidence, FreedClock};
+pub use proposal::{ChangeResult, Promise, Proposal, ProposerStep, RegisterChange};
+pub use register::DocumentRegister;
 pub use request::{QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Registers};
 pub use voters::{StoreId, Voter, Voters};

@@ -5,21 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::acceptor::Value;
-use super::{Accepted, Answer, Ballot, Question, Voter, Voters};
+use super::acceptor::RegisterBytes;
+use super::{AcceptedValue, Answer, Ballot, Question, Voter, Voters};
 
 /// A change of a consensus register, as a function from its current value to the new one. If an attempt fails, a later
 /// ballot may apply the change again to another value.
-pub trait Change {
+pub trait RegisterChange {
     type Verdict;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<Self::Verdict>;
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Self::Verdict>;
 }
 
-/// The result of a [`Change`]: the value to write, if any, and the verdict for the caller.
+/// The result of a [`RegisterChange`]: the value to write, if any, and the verdict for the caller.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Applied<V> {
-    Write(Value, V),
+pub enum ChangeResult<V> {
+    Write(RegisterBytes, V),
     /// The register stays as it is: the request was a read, or it was refused.
     Keep(V),
 }
@@ -29,14 +29,14 @@ pub enum Applied<V> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Promise {
     pub ballot: Ballot,
-    pub value: Option<Value>,
+    pub value: Option<RegisterBytes>,
     /// The version of the voters that promised the ballot.
     pub version: u64,
 }
 
 /// What the proposer must do after a voter's answer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Step<V> {
+pub enum ProposerStep<V> {
     Wait,
     /// Send this to every voter.
     Ask(Question),
@@ -58,7 +58,7 @@ pub enum Step<V> {
 /// One attempt of a Paxos proposer to change a register, with one ballot. It collects the answers of the voters through
 /// the phases `Prepare` and `Accept`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Proposal<C: Change> {
+pub struct Proposal<C: RegisterChange> {
     pub change: C,
     ballot: Ballot,
     voters: Voters,
@@ -68,11 +68,11 @@ pub struct Proposal<C: Change> {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Phase<V> {
-    Preparing { answers: BTreeMap<Voter, Option<Accepted>> },
-    Accepting { value: Value, verdict: Option<V>, votes: BTreeSet<Voter> },
+    Preparing { answers: BTreeMap<Voter, Option<AcceptedValue>> },
+    Accepting { value: RegisterBytes, verdict: Option<V>, votes: BTreeSet<Voter> },
 }
 
-impl<C: Change> Proposal<C> {
+impl<C: RegisterChange> Proposal<C> {
     pub fn new(voters: Voters, ballot: Ballot, change: C) -> (Self, Question) {
         let phase = Phase::Preparing { answers: BTreeMap::new() };
         (Self { change, ballot, voters, phase, refused: BTreeMap::new() }, Question::Prepare { ballot })
@@ -86,9 +86,9 @@ impl<C: Change> Proposal<C> {
         }
         // A read also needs answers from a quorum, so the voters accept the same value once more.
         let (value, verdict) = match (change.apply(promise.value.as_deref()), promise.value) {
-            (Applied::Write(value, verdict), _) => (value, verdict),
-            (Applied::Keep(verdict), Some(value)) => (value, verdict),
-            (Applied::Keep(_), None) => return Err(change),
+            (ChangeResult::Write(value, verdict), _) => (value, verdict),
+            (ChangeResult::Keep(verdict), Some(value)) => (value, verdict),
+            (ChangeResult::Keep(_), None) => return Err(change),
         };
         let ballot = promise.ballot;
         let question = Question::Accept { ballot, value: value.clone(), promise: ballot.next() };
@@ -126,34 +126,38 @@ impl<C: Change> Proposal<C> {
 
     /// Handles one voter's answer to the question of this ballot. The caller must have authenticated `voter` through
     /// the connection.
-    pub fn on_answer(&mut self, voter: Voter, answer: Answer) -> Step<C::Verdict> {
-        if !self.voters.has(&voter) {
-            return Step::Wait;
+    pub fn on_answer(&mut self, voter: Voter, answer: Answer) -> ProposerStep<C::Verdict> {
+        if !self.voters.contains(&voter) {
+            return ProposerStep::Wait;
         }
         match (answer, &mut self.phase) {
             (Answer::Promised { accepted }, Phase::Preparing { answers }) => {
                 answers.insert(voter, accepted);
-                if self.voters.is_quorum(|voter| answers.contains_key(voter)) { self.promised() } else { Step::Wait }
+                if self.voters.is_quorum(|voter| answers.contains_key(voter)) {
+                    self.promised()
+                } else {
+                    ProposerStep::Wait
+                }
             }
             (Answer::Accepted, Phase::Accepting { value, verdict, votes }) => {
                 votes.insert(voter);
                 if !self.voters.is_quorum(|voter| votes.contains(voter)) {
-                    return Step::Wait;
+                    return ProposerStep::Wait;
                 }
-                let Some(verdict) = verdict.take() else { return Step::Wait };
+                let Some(verdict) = verdict.take() else { return ProposerStep::Wait };
                 let ballot = self.ballot.next();
                 let version = self.voters.version;
-                Step::Decided { verdict, promise: Promise { ballot, value: Some(value.clone()), version } }
+                ProposerStep::Decided { verdict, promise: Promise { ballot, value: Some(value.clone()), version } }
             }
             (Answer::Refused { promised }, _) => {
                 self.refused.insert(voter, promised);
                 let is_lost = !self.voters.is_quorum(|voter| !self.refused.contains_key(voter));
                 let latest = self.refused.values().max().copied().unwrap_or(promised);
-                if is_lost { Step::Lost { promised: latest } } else { Step::Wait }
+                if is_lost { ProposerStep::Lost { promised: latest } } else { ProposerStep::Wait }
             }
-            (Answer::Outdated { version }, _) => Step::Outdated { version },
+            (Answer::Outdated { version }, _) => ProposerStep::Outdated { version },
             // A late answer to the first question.
-            (Answer::Promised { .. } | Answer::Accepted, _) => Step::Wait,
+            (Answer::Promised { .. } | Answer::Accepted, _) => ProposerStep::Wait,
         }
     }
 
@@ -169,8 +173,8 @@ impl<C: Change> Proposal<C> {
     }
 
     /// Continues after a quorum promised this ballot.
-    fn promised(&mut self) -> Step<C::Verdict> {
-        let Phase::Preparing { answers } = &self.phase else { return Step::Wait };
+    fn promised(&mut self) -> ProposerStep<C::Verdict> {
+        let Phase::Preparing { answers } = &self.phase else { return ProposerStep::Wait };
         let latest = answers.values().flatten().max_by_key(|accepted| accepted.ballot).cloned();
         // A value that a quorum accepted in one ballot is decided. A value that only some voters accepted must be
         // accepted again.
@@ -178,16 +182,16 @@ impl<C: Change> Proposal<C> {
         let is_decided = self.voters.is_quorum(of_latest);
         let current = latest.map(|accepted| accepted.value);
         let (value, verdict) = match (self.change.apply(current.as_deref()), current) {
-            (Applied::Write(value, verdict), _) => (value, verdict),
-            (Applied::Keep(verdict), Some(value)) if !is_decided => (value, verdict),
-            (Applied::Keep(verdict), value) => {
+            (ChangeResult::Write(value, verdict), _) => (value, verdict),
+            (ChangeResult::Keep(verdict), Some(value)) if !is_decided => (value, verdict),
+            (ChangeResult::Keep(verdict), value) => {
                 let promise = Promise { ballot: self.ballot, value, version: self.voters.version };
-                return Step::Decided { verdict, promise };
+                return ProposerStep::Decided { verdict, promise };
             }
         };
         self.phase = Phase::Accepting { value, verdict: Some(verdict), votes: BTreeSet::new() };
         self.refused.clear();
-        self.question().map_or(Step::Wait, Step::Ask)
+        self.question().map_or(ProposerStep::Wait, ProposerStep::Ask)
     }
 }
 
@@ -201,14 +205,14 @@ mod tests {
     #[derive(Clone, Debug, PartialEq)]
     struct Append(Option<u8>);
 
-    impl Change for Append {
+    impl RegisterChange for Append {
         type Verdict = Vec<u8>;
 
-        fn apply(&self, current: Option<&[u8]>) -> Applied<Vec<u8>> {
+        fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Vec<u8>> {
             let mut value = current.unwrap_or_default().to_vec();
-            let Some(byte) = self.0 else { return Applied::Keep(value) };
+            let Some(byte) = self.0 else { return ChangeResult::Keep(value) };
             value.push(byte);
-            Applied::Write(value.clone(), value)
+            ChangeResult::Write(value.clone(), value)
         }
     }
 
@@ -225,32 +229,36 @@ mod tests {
         }
 
         /// Sends each question to these voters until the attempt ends.
-        fn run(&mut self, (mut proposal, mut question): (Proposal<Append>, Question), asked: &[u8]) -> Step<Vec<u8>> {
+        fn run(
+            &mut self,
+            (mut proposal, mut question): (Proposal<Append>, Question),
+            asked: &[u8],
+        ) -> ProposerStep<Vec<u8>> {
             loop {
-                let mut step = Step::Wait;
+                let mut step = ProposerStep::Wait;
                 for n in asked {
                     let answer = self.0.get_mut(&voter(*n)).unwrap().answer(1, "r", &question);
                     self.1 += 1;
                     let next = proposal.on_answer(voter(*n), answer);
-                    if next != Step::Wait {
+                    if next != ProposerStep::Wait {
                         step = next;
                         break;
                     }
                 }
                 match step {
-                    Step::Ask(next) => question = next,
+                    ProposerStep::Ask(next) => question = next,
                     step => return step,
                 }
             }
         }
 
-        fn propose(&mut self, round: u64, by: u8, change: Append, asked: &[u8]) -> Step<Vec<u8>> {
+        fn propose(&mut self, round: u64, by: u8, change: Append, asked: &[u8]) -> ProposerStep<Vec<u8>> {
             self.run(Proposal::new(self.voters(), ballot(round, by), change), asked)
         }
     }
 
-    fn decided(step: Step<Vec<u8>>) -> (Vec<u8>, Promise) {
-        let Step::Decided { verdict, promise } = step else { panic!("{step:?}") };
+    fn decided(step: ProposerStep<Vec<u8>>) -> (Vec<u8>, Promise) {
+        let ProposerStep::Decided { verdict, promise } = step else { panic!("{step:?}") };
         (verdict, promise)
     }
 
@@ -260,7 +268,7 @@ mod tests {
         assert_eq!(decided(cluster.propose(1, 1, Append(Some(1)), &[1, 2])).0, [1]);
         assert_eq!(decided(cluster.propose(2, 2, Append(Some(2)), &[2, 3])).0, [1, 2]);
         assert_eq!(decided(cluster.propose(3, 3, Append(None), &[1, 3])).0, [1, 2], "a read");
-        assert_eq!(cluster.propose(4, 1, Append(Some(9)), &[1]), Step::Wait, "one of three decides nothing");
+        assert_eq!(cluster.propose(4, 1, Append(Some(9)), &[1]), ProposerStep::Wait, "one of three decides nothing");
     }
 
     #[test]
@@ -269,7 +277,7 @@ mod tests {
         let (mut proposal, question) = Proposal::new(cluster.voters(), ballot(1, 1), Append(Some(1)));
         for n in [1, 2] {
             let answer = cluster.0.get_mut(&voter(n)).unwrap().answer(1, "r", &question);
-            if let Step::Ask(accept) = proposal.on_answer(voter(n), answer) {
+            if let ProposerStep::Ask(accept) = proposal.on_answer(voter(n), answer) {
                 // A single voter accepts the value, and the proposer dies.
                 cluster.0.get_mut(&voter(1)).unwrap().answer(1, "r", &accept);
             }
@@ -300,7 +308,7 @@ mod tests {
         decided(cluster.propose(9, 2, Append(Some(3)), &[2, 3]));
         let resumed = Proposal::resume(&cluster.voters(), promise.clone(), Append(Some(4))).unwrap();
         let lost = cluster.run(resumed, &[1, 2, 3]);
-        assert_eq!(lost, Step::Lost { promised: ballot(10, 2) });
+        assert_eq!(lost, ProposerStep::Lost { promised: ballot(10, 2) });
         let others = Voters { version: 2, ..cluster.voters() };
         assert!(Proposal::resume(&others, promise, Append(Some(4))).is_err(), "other voters gave the promise");
     }
@@ -310,15 +318,15 @@ mod tests {
         let voters = Cluster::new().voters();
         let (mut proposal, _) = Proposal::new(voters, ballot(1, 1), Append(Some(1)));
         let promised = || Answer::Promised { accepted: None };
-        assert_eq!(proposal.on_answer(voter(1), promised()), Step::Wait);
-        assert_eq!(proposal.on_answer(voter(1), promised()), Step::Wait, "the same voter again");
-        assert_eq!(proposal.on_answer(voter(4), promised()), Step::Wait, "no voter");
+        assert_eq!(proposal.on_answer(voter(1), promised()), ProposerStep::Wait);
+        assert_eq!(proposal.on_answer(voter(1), promised()), ProposerStep::Wait, "the same voter again");
+        assert_eq!(proposal.on_answer(voter(4), promised()), ProposerStep::Wait, "no voter");
         let rebuilt = Voter { store: StoreId([9; 16]), ..voter(2) };
-        assert_eq!(proposal.on_answer(rebuilt, promised()), Step::Wait, "a voter with another store");
-        assert!(matches!(proposal.on_answer(voter(2), promised()), Step::Ask(_)));
-        assert_eq!(proposal.on_answer(voter(3), Answer::Refused { promised: ballot(2, 2) }), Step::Wait);
+        assert_eq!(proposal.on_answer(rebuilt, promised()), ProposerStep::Wait, "a voter with another store");
+        assert!(matches!(proposal.on_answer(voter(2), promised()), ProposerStep::Ask(_)));
+        assert_eq!(proposal.on_answer(voter(3), Answer::Refused { promised: ballot(2, 2) }), ProposerStep::Wait);
         let lost = proposal.on_answer(voter(2), Answer::Refused { promised: ballot(3, 2) });
-        assert_eq!(lost, Step::Lost { promised: ballot(3, 2) });
+        assert_eq!(lost, ProposerStep::Lost { promised: ballot(3, 2) });
     }
 
     #[test]
@@ -326,7 +334,7 @@ mod tests {
         let (mut proposal, _) = Proposal::new(Cluster::new().voters(), ballot(1, 1), Append(Some(1)));
         let without = |gone: u8| move |other: &Voter| *other != voter(gone);
         assert!(!proposal.is_hopeless(without(3)), "nobody refused");
-        assert_eq!(proposal.on_answer(voter(2), Answer::Refused { promised: ballot(2, 2) }), Step::Wait);
+        assert_eq!(proposal.on_answer(voter(2), Answer::Refused { promised: ballot(2, 2) }), ProposerStep::Wait);
         assert!(!proposal.is_hopeless(|_| true), "voter 3 may still answer");
         assert!(proposal.is_hopeless(without(3)));
         proposal.on_answer(voter(3), Answer::Promised { accepted: None });

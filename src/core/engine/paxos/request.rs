@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::lock::{LockChange, LockVerdict};
-use super::{Accepted, Applied, Change, Fields, FieldsChange, FieldsVerdict, Guard, HandoverChange, Voter, Voters};
+use super::{
+    AcceptedValue, ChangeResult, DecidedFields, DocumentRegister, FieldsChange, FieldsVerdict, HandoverChange,
+    RegisterChange, Voter, Voters,
+};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
@@ -13,7 +16,7 @@ pub use folkmoot_base::lock::QuorumError;
 
 pub const VOTERS: &str = "voters";
 /// The prefix of the name of a document's register. The register holds the document's lock and its decided fields.
-pub const GUARD: &str = "guard/";
+pub const DOCUMENT_REGISTER_PREFIX: &str = "guard/";
 
 /// A change of one register, which a majority of the voters must decide.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -24,7 +27,7 @@ pub enum QuorumRequest {
     Fields(FieldsChange),
     Voters(VotersChange),
     /// Make the new voters accept the register unchanged.
-    Again,
+    Reaccept,
 }
 
 /// The reply to a request that a majority of the voters has answered.
@@ -34,7 +37,7 @@ pub enum QuorumReply {
     Fields(FieldsVerdict),
     /// The voters after this decision. Another node's change may have come first.
     Voters(Voters),
-    Again,
+    Reaccepted,
     /// All registers, as a majority has accepted them.
     Registers(Arc<Registers>),
     /// A newer version of this program wrote the register. This request did not change it.
@@ -54,10 +57,10 @@ pub enum VotersChange {
     Epoch { from: Voters, round: u64 },
 }
 
-impl Change for VotersChange {
+impl RegisterChange for VotersChange {
     type Verdict = Voters;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<Voters> {
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Voters> {
         let (Self::Begin { from, .. } | Self::Complete { from } | Self::Epoch { from, .. }) = self;
         // The register can be empty, because the founder of the cluster becomes the first voter without a ballot.
         let known: Option<Voters> = current.and_then(|value| decode_serde(value).ok());
@@ -70,8 +73,8 @@ impl Change for VotersChange {
             Self::Epoch { round, .. } => now.in_new_epoch(*round),
         };
         match next {
-            Some(next) => Applied::Write(encode_serde(&next), next),
-            None => Applied::Keep(now),
+            Some(next) => ChangeResult::Write(encode_serde(&next), next),
+            None => ChangeResult::Keep(now),
         }
     }
 }
@@ -86,50 +89,54 @@ pub struct PreparedRequest {
     /// All new tokens and versions must be above this number.
     pub floor: u64,
     /// The decided fields in the document. `None` if this node may lack the document.
-    pub published: Option<Fields>,
+    pub published: Option<DecidedFields>,
 }
 
-impl Change for PreparedRequest {
+impl RegisterChange for PreparedRequest {
     type Verdict = QuorumReply;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<QuorumReply> {
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<QuorumReply> {
         match &self.request {
             QuorumRequest::Lock(change) => {
-                self.of_guard(current, |guard| QuorumReply::Lock(change.apply(&mut guard.lock)))
+                self.apply_to_register(current, |guard| QuorumReply::Lock(change.apply(&mut guard.lock)))
             }
             QuorumRequest::Handover(change, handover) => {
-                self.of_guard(current, |guard| QuorumReply::Lock(handover.apply(change, guard)))
+                self.apply_to_register(current, |guard| QuorumReply::Lock(handover.apply(change, guard)))
             }
-            QuorumRequest::Fields(change) => self.of_guard(current, |guard| {
+            QuorumRequest::Fields(change) => self.apply_to_register(current, |guard| {
                 let before = guard.fields.version;
-                let outcome = guard.ask(change);
+                let outcome = guard.apply_fields_change(change);
                 if guard.fields.version != before {
                     guard.writer = Some(self.proposer);
                 }
-                QuorumReply::Fields(FieldsVerdict { outcome, guard: guard.clone() })
+                QuorumReply::Fields(FieldsVerdict { outcome, register: guard.clone() })
             }),
             QuorumRequest::Voters(change) => change.apply(current).map(QuorumReply::Voters),
-            QuorumRequest::Again => match current {
-                Some(value) => Applied::Write(value.to_vec(), QuorumReply::Again),
-                None => Applied::Keep(QuorumReply::Again),
+            QuorumRequest::Reaccept => match current {
+                Some(value) => ChangeResult::Write(value.to_vec(), QuorumReply::Reaccepted),
+                None => ChangeResult::Keep(QuorumReply::Reaccepted),
             },
         }
     }
 }
 
 impl PreparedRequest {
-    fn of_guard(&self, current: Option<&[u8]>, change: impl FnOnce(&mut Guard) -> QuorumReply) -> Applied<QuorumReply> {
+    fn apply_to_register(
+        &self,
+        current: Option<&[u8]>,
+        change: impl FnOnce(&mut DocumentRegister) -> QuorumReply,
+    ) -> ChangeResult<QuorumReply> {
         let before = match (current, &self.published) {
-            (Some(value), _) => Guard::decode(Some(value)),
-            (None, Some(published)) => Ok(Guard::freed(self.floor, published.clone())),
-            (None, None) => return Applied::Keep(QuorumReply::Behind),
+            (Some(value), _) => DocumentRegister::decode(Some(value)),
+            (None, Some(published)) => Ok(DocumentRegister::rebuild(self.floor, published.clone())),
+            (None, None) => return ChangeResult::Keep(QuorumReply::Behind),
         };
-        let Ok(before) = before else { return Applied::Keep(QuorumReply::Unreadable) };
+        let Ok(before) = before else { return ChangeResult::Keep(QuorumReply::Unreadable) };
         // A voter that missed the freeing still has the old value, with a lower token and version. So even a read must
         // store the rebuilt value. Otherwise a later read through that voter would go back.
         let rebuilt = (current.is_none() && self.floor > 0).then(|| before.encode());
         match (before.change(self.floor, change), rebuilt) {
-            (Applied::Keep(verdict), Some(value)) => Applied::Write(value, verdict),
+            (ChangeResult::Keep(verdict), Some(value)) => ChangeResult::Write(value, verdict),
             (applied, _) => applied,
         }
     }
@@ -141,20 +148,20 @@ impl QuorumRequest {
     }
 
     /// Records that voters were asked to accept this value.
-    pub(in crate::engine) fn note_proposed(&mut self, value: &[u8]) {
+    pub(in crate::engine) fn record_proposed(&mut self, value: &[u8]) {
         if let Self::Fields(change) = self
-            && let Ok(guard) = Guard::decode(Some(value))
+            && let Ok(guard) = DocumentRegister::decode(Some(value))
         {
             change.proposed = change.proposed.into_iter().chain([guard.fields.version]).min();
         }
     }
 }
 
-impl<V> Applied<V> {
-    fn map<T>(self, convert: impl FnOnce(V) -> T) -> Applied<T> {
+impl<V> ChangeResult<V> {
+    fn map<T>(self, convert: impl FnOnce(V) -> T) -> ChangeResult<T> {
         match self {
-            Self::Write(value, verdict) => Applied::Write(value, convert(verdict)),
-            Self::Keep(verdict) => Applied::Keep(convert(verdict)),
+            Self::Write(value, verdict) => ChangeResult::Write(value, convert(verdict)),
+            Self::Keep(verdict) => ChangeResult::Keep(convert(verdict)),
         }
     }
 }
@@ -168,7 +175,7 @@ pub type QuorumResult = Result<QuorumReply, QuorumError>;
 
 /// The value that was accepted for each consensus register, by the register's name. A checkpoint saves the locks and
 /// the decided fields in this form.
-pub type Registers = BTreeMap<String, Accepted>;
+pub type Registers = BTreeMap<String, AcceptedValue>;
 
 #[cfg(test)]
 mod tests {
@@ -179,14 +186,14 @@ mod tests {
     fn a_change_of_voters_needs_the_current_voters_and_is_idempotent() {
         let first = Voters::founded_by(voter(1));
         let begin = VotersChange::Begin { from: first.clone(), set: vec![voter(1), voter(2)] };
-        let Applied::Write(value, joint) = begin.apply(None) else { panic!("not begun") };
+        let ChangeResult::Write(value, joint) = begin.apply(None) else { panic!("not begun") };
         assert_eq!((joint.version, joint.next.as_ref().map(Vec::len)), (2, Some(2)));
-        assert_eq!(begin.apply(Some(&value)), Applied::Keep(joint.clone()), "asked again");
+        assert_eq!(begin.apply(Some(&value)), ChangeResult::Keep(joint.clone()), "asked again");
         let other = VotersChange::Begin { from: first.clone(), set: vec![voter(3)] };
-        assert_eq!(other.apply(Some(&value)), Applied::Keep(joint.clone()), "too late");
-        assert_eq!(VotersChange::Complete { from: first }.apply(Some(&value)), Applied::Keep(joint.clone()));
+        assert_eq!(other.apply(Some(&value)), ChangeResult::Keep(joint.clone()), "too late");
+        assert_eq!(VotersChange::Complete { from: first }.apply(Some(&value)), ChangeResult::Keep(joint.clone()));
         let complete = VotersChange::Complete { from: joint };
-        let Applied::Write(_, done) = complete.apply(Some(&value)) else { panic!("not done") };
+        let ChangeResult::Write(_, done) = complete.apply(Some(&value)) else { panic!("not done") };
         assert_eq!((done.version, done.set.len(), done.next), (3, 2, None));
     }
 
@@ -196,11 +203,13 @@ mod tests {
             request: QuorumRequest::Lock(LockChange::Read),
             proposer: NodeId([1; 32]),
             floor,
-            published: Some(Fields::default()),
+            published: Some(DecidedFields::default()),
         };
-        assert!(matches!(read(0).apply(None), Applied::Keep(_)), "nothing is freed before the first epoch");
-        let Applied::Write(value, _) = read(100).apply(None) else { panic!("an old copy could win the next read") };
-        assert_eq!(Guard::decode(Some(&value)).unwrap().lock.token, 100);
-        assert!(matches!(read(100).apply(Some(&value)), Applied::Keep(_)));
+        assert!(matches!(read(0).apply(None), ChangeResult::Keep(_)), "nothing is freed before the first epoch");
+        let ChangeResult::Write(value, _) = read(100).apply(None) else {
+            panic!("an old copy could win the next read")
+        };
+        assert_eq!(DocumentRegister::decode(Some(&value)).unwrap().lock.token, 100);
+        assert!(matches!(read(100).apply(Some(&value)), ChangeResult::Keep(_)));
     }
 }

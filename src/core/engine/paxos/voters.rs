@@ -133,17 +133,17 @@ impl Voters {
     }
 
     /// True if the voter is in the current set or in the next one.
-    pub fn has(&self, voter: &Voter) -> bool {
+    pub fn contains(&self, voter: &Voter) -> bool {
         self.set.contains(voter) || self.next.as_ref().is_some_and(|next| next.contains(voter))
     }
 
     /// The voters that have this node id, whatever their store id is.
-    pub fn at(&self, node: &NodeId) -> impl Iterator<Item = &Voter> {
+    pub fn with_node(&self, node: &NodeId) -> impl Iterator<Item = &Voter> {
         self.set.iter().chain(self.next.iter().flatten()).filter(move |voter| voter.node == *node)
     }
 
     /// True if these voters are well-formed. Use it to check voters from another node.
-    pub fn fits(&self) -> bool {
+    pub fn is_well_formed(&self) -> bool {
         let set = |set: &Vec<Voter>| {
             !set.is_empty() && set.len() <= VOTERS_MAX && set.windows(2).all(|pair| pair[0] < pair[1])
         };
@@ -220,8 +220,8 @@ mod tests {
     #[test]
     fn a_node_with_a_new_store_is_a_new_voter() {
         let rebuilt = Voter { store: StoreId([9; 16]), ..voter(1) };
-        assert!(!voters(&[1, 2, 3], None).has(&rebuilt));
-        assert_eq!(voters(&[1, 2, 3], None).at(&rebuilt.node).collect::<Vec<_>>(), [&voter(1)]);
+        assert!(!voters(&[1, 2, 3], None).contains(&rebuilt));
+        assert_eq!(voters(&[1, 2, 3], None).with_node(&rebuilt.node).collect::<Vec<_>>(), [&voter(1)]);
     }
 
     #[test]

@@ -7,17 +7,17 @@ use super::lend;
 use crate::clock::NodeId;
 use crate::document::DocumentView;
 use crate::document::address::split_name;
-use crate::engine::conflicts::{self, Conflicts, Documents};
-use crate::engine::indexes::Indexes;
+use crate::engine::conflicts::{self, Conflicts, DocumentReader};
+use crate::engine::indexes::SecondaryIndexes;
 use crate::engine::members::member::{self, Member};
 use crate::engine::members::{fence, forgetting};
-use crate::engine::schemas::{self, ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
+use crate::engine::schemas::{self, ADVISOR, ADVISOR_MODEL, POLICIES, RecheckScope, Schemas};
 use crate::engine::vms::{self, VmIndex};
 use crate::engine::{Event, Now, Replica};
 
 impl Replica {
     /// Reads documents as clients see them.
-    pub fn documents(&self) -> Documents<'_> {
+    pub fn documents(&self) -> DocumentReader<'_> {
         lend!(documents, self)
     }
 
@@ -42,7 +42,7 @@ impl Replica {
     }
 
     /// The indexes that the schemas declare.
-    pub fn indexes(&self) -> &Indexes {
+    pub fn indexes(&self) -> &SecondaryIndexes {
         &self.indexes
     }
 
@@ -59,32 +59,32 @@ impl Replica {
             let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
             names.iter().for_each(|name| drop(self.reread(name, now)));
         }
-        self.detect(now, Conflicts::detect_in_all);
+        self.detect_conflicts(now, Conflicts::detect_in_all);
         self.indexes.declare_all(&mut lend!(indexes, self));
     }
 
     /// Emits the names of the changed documents. Before that, the engine reads those that it uses itself.
     pub(super) fn emit_changes(&mut self, now: Now) {
         let mut changed: Vec<Arc<str>> = Vec::new();
-        for change in self.state.read_changes(&mut self.emitted).iter().filter(|change| change.is_news) {
+        for change in self.state.read_changes(&mut self.emitted).iter().filter(|change| change.notifies_watchers) {
             if changed.last().is_none_or(|last| !Arc::ptr_eq(last, &change.name)) {
                 changed.push(change.name.clone());
             }
         }
         self.conflicts.read_changes(&mut self.state);
-        if changed.is_empty() && !self.state.has_unsifted() {
+        if changed.is_empty() && !self.state.has_unchecked_leftovers() {
             return;
         }
-        let mut to_check = ToCheck::Nothing;
+        let mut to_check = RecheckScope::Nothing;
         for name in &changed {
-            to_check = to_check.and(self.reread(name, now));
+            to_check = to_check.union(self.reread(name, now));
             self.audit.record_document(name, &mut lend!(audit, self, now));
         }
-        self.detect(now, |conflicts, cx| {
+        self.detect_conflicts(now, |conflicts, cx| {
             match &to_check {
-                ToCheck::Nothing => {}
-                ToCheck::Collection(collection) => conflicts.queue_detection(Some(collection), cx),
-                ToCheck::Everything => conflicts.queue_detection(None, cx),
+                RecheckScope::Nothing => {}
+                RecheckScope::Collection(collection) => conflicts.queue_detection(Some(collection), cx),
+                RecheckScope::Everything => conflicts.queue_detection(None, cx),
             }
             conflicts.detect_in_changed(&changed, cx);
         });
@@ -97,7 +97,7 @@ impl Replica {
 
     /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
     /// again.
-    fn reread(&mut self, name: &Arc<str>, now: Now) -> ToCheck {
+    fn reread(&mut self, name: &Arc<str>, now: Now) -> RecheckScope {
         match split_name(name) {
             Some((member::COLLECTION, id)) => {
                 if id.starts_with(forgetting::MARKS) {
@@ -110,28 +110,28 @@ impl Replica {
                 if let Some((replica, fence)) = self.view(name).and_then(|view| fence::of_view(name, &view)) {
                     self.parked.on_fence(replica, fence, &mut lend!(data, self, now));
                 }
-                ToCheck::Nothing
+                RecheckScope::Nothing
             }
             Some((schemas::COLLECTION, collection)) => {
                 self.schemas.declare(collection, self.view(name));
                 self.indexes.declare(collection, &mut lend!(indexes, self));
-                ToCheck::Collection(collection.to_owned())
+                RecheckScope::Collection(collection.to_owned())
             }
             Some((vms::COLLECTION, _)) => {
-                if let Some(moved) = self.vms.reread(name, &self.state, &self.schemas) {
-                    self.audit.record_move(name, &moved, &mut lend!(audit, self, now));
+                if let Some(moved) = self.vms.update(name, &self.state, &self.schemas) {
+                    self.audit.record_vm_move(name, &moved, &mut lend!(audit, self, now));
                 }
-                ToCheck::Nothing
+                RecheckScope::Nothing
             }
             Some((POLICIES, policy)) => {
                 self.schemas.set_policy(policy, self.view(name));
-                ToCheck::Everything
+                RecheckScope::Everything
             }
             Some((ADVISOR, ADVISOR_MODEL)) => {
                 self.schemas.set_advisor(self.view(name));
-                ToCheck::Everything
+                RecheckScope::Everything
             }
-            _ => ToCheck::Nothing,
+            _ => RecheckScope::Nothing,
         }
     }
 
@@ -145,20 +145,24 @@ impl Replica {
 
     fn reread_member(&mut self, node: NodeId, name: &str, now: Now) {
         let member = self.view(name).map(|view| Member::from_view(&view));
-        let member = if self.members().is_forgotten(&node) { member.map(Member::forgotten) } else { member };
+        let member = if self.members().is_forgotten(&node) { member.map(Member::into_forgotten) } else { member };
         let before = self.membership.members().get(&node);
-        let is_voter = self.consensus.electorate().votes_here();
+        let is_voter = self.consensus.electorate().is_local_voter();
         self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));
         self.membership.set_member(node, member, self.state.document(name), &self.own.id.node, &self.config);
-        self.audit.hold_signed_head(&node, &mut lend!(audit, self, now));
+        self.audit.store_signed_head(&node, &mut lend!(audit, self, now));
     }
 
     /// Looks for conflicts, and passes on the findings.
-    pub(super) fn detect(&mut self, now: Now, look: impl FnOnce(&mut Conflicts, &mut conflicts::Context<'_>)) {
+    pub(super) fn detect_conflicts(
+        &mut self,
+        now: Now,
+        look: impl FnOnce(&mut Conflicts, &mut conflicts::DetectionContext<'_>),
+    ) {
         look(&mut self.conflicts, &mut lend!(conflicts, self, now));
         while let Some(finding) = self.conflicts.next_finding() {
             self.audit.record_finding(&finding, &mut lend!(audit, self, now));
-            self.cuts.note_finding(&finding);
+            self.partitions.record_finding(&finding);
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::lend;
 use crate::clock::Clock;
-use crate::engine::disk::persistence::{FlushInfo, Persistence, Waiting};
+use crate::engine::disk::persistence::{AfterCommit, FlushInfo, Persistence};
 use crate::engine::members::MembershipView;
 use crate::engine::members::link::report_durable;
 use crate::engine::rows::persist::WriteBatch;
@@ -18,14 +18,14 @@ impl Replica {
 
     /// Commits the batches of peers without the usual pause. Call this before you wait until they are durable.
     pub fn commit_now(&mut self, now: Now) {
-        self.out.commit.hurry();
-        self.settle(now);
+        self.out.commit.expedite();
+        self.finish_step(now);
     }
 
     /// Starts a flush as soon as possible. Pass the result to [`Persistence::is_flushed`] to learn when it is done.
     pub fn flush_store(&mut self, now: Now) -> u64 {
         let commit = self.disk.request_flush();
-        self.settle(now);
+        self.finish_step(now);
         commit
     }
 
@@ -37,14 +37,14 @@ impl Replica {
         }
         let floor = self.disk.durable().clone();
         self.collector.raise_to(&floor, &mut lend!(data, self, now));
-        self.settle(now);
+        self.finish_step(now);
         floor
     }
 
     /// Like [`Replica::flush_store`], and frees the log files that the node keeps for absent members.
     pub fn free_space(&mut self, now: Now) -> u64 {
         let commit = self.disk.request_space();
-        self.settle(now);
+        self.finish_step(now);
         commit
     }
 
@@ -54,7 +54,7 @@ impl Replica {
             return;
         }
         // A stored clock must cover only whole batches.
-        lend!(links, self, now).seal_group(None);
+        lend!(links, self, now).seal_open_batch(None);
         if !self.disk.can_commit(&lend!(disk, self, now)) {
             return;
         }
@@ -67,20 +67,20 @@ impl Replica {
         let answers = self.consensus.take_rows(&mut rows);
         let cluster = self.membership.chosen_cluster().is_some();
         let votes = self.consensus.written_votes();
-        let waiting = Waiting { cluster, audit: self.audit.head(), answers, votes };
+        let waiting = AfterCommit { cluster, audit: self.audit.head(), answers, votes };
         let membership = &self.membership;
         let config = &self.config;
         let own = &self.own;
         let electorate = self.consensus.electorate();
         let peers = &self.peers;
         let stable = |durable: &Clock, state: &State| {
-            MembershipView { membership, config, own, state, electorate, durable, peers }.stable()
+            MembershipView { membership, config, own, state, electorate, durable, peers }.stable_clock()
         };
         let info = FlushInfo { stable: &stable, acceptor: *electorate.store };
         self.disk.start_commit(rows, waiting, &info, &mut lend!(disk, self, now));
     }
 
-    pub(super) fn on_committed(&mut self, waiting: Waiting, now: Now) {
+    pub(super) fn on_committed(&mut self, waiting: AfterCommit, now: Now) {
         if let Some(index) = waiting.audit {
             self.audit.on_stored(index, &mut lend!(audit, self, now));
         }
@@ -99,7 +99,7 @@ impl Replica {
         }
         self.consensus.on_votes_stored(waiting.votes);
         report_durable(&mut lend!(members, self, now));
-        self.clock_reports.note_covered(self.disk.durable(), self.membership.members());
-        self.drive(now, |consensus, cx| consensus.handle_persisted(waiting.answers, cx));
+        self.clock_reports.apply_covered_reports(self.disk.durable(), self.membership.members());
+        self.with_consensus(now, |consensus, cx| consensus.handle_persisted(waiting.answers, cx));
     }
 }

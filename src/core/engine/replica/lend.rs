@@ -7,7 +7,7 @@
 /// `lend!(kind, owner)` is a view, and `lend!(kind, owner, now)` is the context of a part.
 macro_rules! lend {
     (documents, $r:ident) => {
-        $crate::engine::conflicts::Documents {
+        $crate::engine::conflicts::DocumentReader {
             config: &$r.config,
             state: &$r.state,
             schemas: &$r.schemas,
@@ -26,7 +26,7 @@ macro_rules! lend {
         }
     };
     (indexes, $r:ident) => {
-        $crate::engine::indexes::Context {
+        $crate::engine::indexes::IndexingContext {
             config: &$r.config,
             schemas: &$r.schemas,
             conflicts: &$r.conflicts,
@@ -34,10 +34,10 @@ macro_rules! lend {
         }
     };
     (base, $r:ident) => {
-        $crate::engine::wire::base::Context {
+        $crate::engine::wire::base::BaseHandshakeContext {
             config: &$r.config,
             state: &$r.state,
-            active_rows: $r.membership.members().active_rows(),
+            active_rows: $r.membership.members().active_clock_rows(),
             durable: $r.disk.durable(),
             freed: $r.consensus.freed_clock(),
         }
@@ -51,9 +51,9 @@ macro_rules! lend {
             schemas: &$r.schemas,
             state: &mut $r.state,
             hybrid: &mut $r.hybrid,
-            arrivals: &mut $r.arrivals,
+            arrivals: &mut $r.arrival_times,
             fences: &mut $r.fences,
-            group: &mut $r.group,
+            open_batch: &mut $r.group,
             peers: $crate::engine::context::ReadOnly::new(&mut $r.peers),
             out: &mut $r.out,
         }
@@ -67,13 +67,13 @@ macro_rules! lend {
             state: $crate::engine::context::ReadOnly::new(&mut $r.state),
             hybrid: &mut $r.hybrid,
             fences: &mut $r.fences,
-            group: $crate::engine::context::ReadOnly::new(&mut $r.group),
+            open_batch: $crate::engine::context::ReadOnly::new(&mut $r.group),
             peers: &mut $r.peers,
             out: &mut $r.out,
         }
     };
     (members, $r:ident, $now:expr) => {
-        $crate::engine::members::membership::Context {
+        $crate::engine::members::membership::MembershipContext {
             now: $now,
             config: &$r.config,
             own: &$r.own,
@@ -85,7 +85,7 @@ macro_rules! lend {
         }
     };
     (consensus, $r:ident, $now:expr) => {
-        $crate::engine::consensus::Context {
+        $crate::engine::consensus::ConsensusContext {
             now: $now,
             config: &$r.config,
             peers: &$r.peers,
@@ -96,7 +96,7 @@ macro_rules! lend {
         }
     };
     (conflicts, $r:ident, $now:expr) => {
-        $crate::engine::conflicts::Context {
+        $crate::engine::conflicts::DetectionContext {
             now: $now,
             config: &$r.config,
             schemas: &mut $r.schemas,
@@ -105,7 +105,7 @@ macro_rules! lend {
         }
     };
     (audit, $r:ident, $now:expr) => {
-        $crate::engine::audit::Context {
+        $crate::engine::audit::AuditContext {
             now: $now,
             documents: lend!(documents, $r),
             membership: &$r.membership,
@@ -113,7 +113,7 @@ macro_rules! lend {
         }
     };
     (cuts, $r:ident, $now:expr) => {
-        $crate::engine::partition::Context {
+        $crate::engine::partition::PartitionContext {
             now: $now,
             documents: lend!(documents, $r),
             membership: lend!(membership, $r),
@@ -121,7 +121,7 @@ macro_rules! lend {
         }
     };
     (disk, $r:ident, $now:expr) => {
-        $crate::engine::disk::persistence::Context {
+        $crate::engine::disk::persistence::PersistenceContext {
             now: $now,
             config: &$r.config,
             own: &$r.own,

@@ -9,23 +9,23 @@ use crate::clock::{Clock, NodeId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::consensus::Consensus;
-use crate::engine::gossip::live::Parked;
+use crate::engine::gossip::live::ParkedBatches;
 use crate::engine::members::MembershipView;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::message::{Beat, MemberAttributes, Message, Round};
-use crate::engine::partition::Cuts;
+use crate::engine::message::{BaseRound, HeartbeatKind, MemberAttributes, Message};
+use crate::engine::partition::PartitionTracker;
 use crate::engine::sync::Synchronizer;
-use crate::engine::sync::asked::check_own_replica;
-use crate::engine::sync::pull::Finished;
-use crate::engine::wire::base::Step;
+use crate::engine::sync::pull::FinishedPull;
+use crate::engine::sync::request_clock::detect_rollback;
+use crate::engine::wire::base::BaseHandshakeStep;
 use crate::engine::wire::messages::on_announce;
 use crate::engine::{Event, LinkId, Liveness, Mutant, Now, Output, Replica};
 
 /// The time for which a node without a link is remembered although it is not a member, in ms. The document of a new
 /// member may still be on its way.
-const STRANGER_MS: u64 = 60_000;
+const NON_MEMBER_MS: u64 = 60_000;
 
 impl Replica {
     /// The members that this node knows.
@@ -49,7 +49,7 @@ impl Replica {
     }
 
     /// The received batches that wait for earlier ones.
-    pub fn parked(&self) -> &Parked {
+    pub fn parked_batches(&self) -> &ParkedBatches {
         &self.parked
     }
 
@@ -59,8 +59,8 @@ impl Replica {
     }
 
     /// The tracker of the network partitions that this node has not reported yet.
-    pub fn cuts(&self) -> &Cuts {
-        &self.cuts
+    pub fn partitions(&self) -> &PartitionTracker {
+        &self.partitions
     }
 
     /// True if this node has the data of its cluster, but still lacks some of its recovered batches.
@@ -82,8 +82,8 @@ impl Replica {
     /// all these hosts. No peer may have a cluster, and no peer with a lower id may be ready to create one. `listed`
     /// contains the other hosts in the list. It is `None` while one of them is not connected. This function also
     /// informs the peers when this node's readiness changes.
-    pub fn founds_for(&mut self, listed: Option<&[NodeId]>, now: Now) -> bool {
-        self.membership.founds_for(listed, &mut lend!(members, self, now))
+    pub fn should_found_cluster(&mut self, listed: Option<&[NodeId]>, now: Now) -> bool {
+        self.membership.should_found_cluster(listed, &mut lend!(members, self, now))
     }
 
     /// Sets whether this node refuses writes. The other members then do not rely on what it wrote last.
@@ -99,30 +99,30 @@ impl Replica {
 
     /// Fetches the measurements of the hosts that do not send theirs to this node. [`Event::Reported`] follows each
     /// answer.
-    pub fn ask_for_host_metrics(&mut self, now: Now) {
-        self.membership.ask_for_host_metrics(&mut lend!(members, self, now));
+    pub fn request_host_metrics(&mut self, now: Now) {
+        self.membership.request_host_metrics(&mut lend!(members, self, now));
     }
 
-    /// Probes all links within two seconds. See [`MembershipView::synced_with_all`].
-    pub fn sweep_links(&mut self) {
-        self.membership.want_sweep();
+    /// Probes all links within two seconds. See [`MembershipView::synced_with_all_until`].
+    pub fn probe_all_links(&mut self) {
+        self.membership.probe_all_links();
     }
 
     /// Asks the quiet peers that may lack ops of `clock` for a report. [`Event::Reported`] follows each answer.
-    pub fn ask_for_reports(&mut self, clock: &Clock, now: Now) {
-        let lacking = self.membership.lacking(clock, &lend!(members, self, now));
-        self.send_heartbeats(&lacking, Beat::Probe, now);
+    pub fn request_durable_reports(&mut self, clock: &Clock, now: Now) {
+        let lacking = self.membership.quiet_peers_lacking(clock, &lend!(members, self, now));
+        self.send_heartbeats(&lacking, HeartbeatKind::Probe, now);
     }
 
-    /// Like [`Replica::ask_for_reports`]. In a large cluster, also asks the voters how many nodes have these ops.
-    pub fn ask_for_copies(&mut self, clock: &Clock, now: Now) {
-        self.ask_for_reports(clock, now);
-        self.membership.ask_for_copies(clock, &mut lend!(members, self, now));
+    /// Like [`Replica::request_durable_reports`]. In a large cluster, also asks the voters how many nodes have these ops.
+    pub fn request_copy_count(&mut self, clock: &Clock, now: Now) {
+        self.request_durable_reports(clock, now);
+        self.membership.request_copy_count(clock, &mut lend!(members, self, now));
     }
 
     /// Runs on every tick, as a separate step. Applies the quarantined batches of released replicas.
-    pub fn take_in_released(&mut self, now: Now) {
-        self.parked.take_in_released(&mut self.sync, &mut lend!(data, self, now));
+    pub fn apply_released_batches(&mut self, now: Now) {
+        self.parked.apply_released(&mut self.sync, &mut lend!(data, self, now));
     }
 
     /// Lets a test call the synchronizer of a running replica.
@@ -138,7 +138,7 @@ impl Replica {
     pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, protocol: u16, now: Now) {
         let peers_max = self.config.limits.peers;
         if self.peers.iter().len() >= peers_max {
-            self.forget_strangers(0, now);
+            self.forget_non_members(0, now);
         }
         let is_stranger = self.peers.get(&peer).is_none() && !self.members().is_present(&peer);
         if self.peers.iter().len() >= peers_max && is_stranger {
@@ -152,7 +152,7 @@ impl Replica {
         if self.peers.close(&peer, link, now) {
             self.sync.on_unlinked(peer, &mut lend!(links, self, now));
             self.update_liveness(now);
-            self.drive(now, Consensus::handle_peer_down);
+            self.with_consensus(now, Consensus::handle_peer_down);
         }
     }
 
@@ -162,7 +162,7 @@ impl Replica {
         let (message, mut slots) = wire.receive(bytes, &mut whole);
         let done = message.and_then(|message| self.route(peer, message, &mut slots, now));
         if let Some(wire) = self.peers.wire(&peer, link) {
-            wire.finish(slots, done.is_err());
+            wire.finish_receive(slots, done.is_err());
         }
         if let Err(error) = done {
             self.out.statistics.malformed += 1;
@@ -177,11 +177,11 @@ impl Replica {
         slots: &mut PeerSlots,
         now: Now,
     ) -> Result<(), DecodeError> {
-        self.peers.get_mut(&peer).into_iter().for_each(|record| record.on_heard(now));
+        self.peers.get_mut(&peer).into_iter().for_each(|record| record.on_message(now));
         match message {
             Message::Hello(hello) => {
                 if self.membership.on_hello(peer, hello, &mut lend!(members, self, now)) {
-                    self.drive(now, Consensus::check_rollback);
+                    self.with_consensus(now, Consensus::check_rollback);
                     self.search_base(peer, None, now);
                 }
             }
@@ -195,17 +195,17 @@ impl Replica {
             Message::Batch { batch, prompt } => {
                 self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(data, self, now))?;
                 if self.config.planted(Mutant::DetectedBeyondClock) {
-                    self.conflicts.detect_beyond(&self.parked.documents(), &lend!(conflicts, self, now));
+                    self.conflicts.plant_detection_beyond_clock(&self.parked.documents(), &lend!(conflicts, self, now));
                 }
             }
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters, has_data, times, attributes, pulse } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, attributes, status } => {
                 let cx = &mut lend!(members, self, now);
-                let must_answer = self.membership.on_pulse(peer, pulse, times.echo_ms, cx);
+                let must_answer = self.membership.on_heartbeat_status(peer, status, times.echo_ms, cx);
                 self.membership.on_attributes(peer, attributes, &mut lend!(members, self, now));
                 let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
                 self.on_report(peer, &report, now);
-                self.cuts.on_heard(peer, is_first, &lend!(cuts, self, now));
+                self.partitions.on_heartbeat(peer, is_first, &lend!(cuts, self, now));
                 if self.sync.on_digests(peer, digests, has_data, is_first, &mut lend!(links, self, now)) {
                     self.membership.on_synced(false);
                 }
@@ -214,19 +214,19 @@ impl Replica {
                     self.update_liveness(now);
                 }
                 if let Some(record) = self.peers.get_mut(&peer) {
-                    record.on_timestamps(times, pulse.beat, self.state.clock(), now);
-                    self.consensus.note_votes(peer, record, pulse.votes);
+                    record.on_timestamps(times, status.kind, self.state.clock(), now);
+                    self.consensus.record_vote_count(peer, record, status.votes);
                 }
-                self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
+                self.with_consensus(now, |consensus, _| consensus.handle_voters_version(peer, voters));
                 if must_answer {
-                    self.send_heartbeats(&[peer], Beat::Answer, now);
+                    self.send_heartbeats(&[peer], HeartbeatKind::Answer, now);
                 }
             }
             Message::Suspicion(members) => {
                 let suspects = self.membership.on_suspicion(&members, &mut lend!(members, self, now));
-                self.send_heartbeats(&suspects, Beat::Probe, now);
+                self.send_heartbeats(&suspects, HeartbeatKind::Probe, now);
             }
-            Message::AskHostMetrics => self.membership.on_ask_host_metrics(peer, &mut lend!(members, self, now)),
+            Message::AskHostMetrics => self.membership.on_host_metrics_request(peer, &mut lend!(members, self, now)),
             Message::HostMetrics { answers, hosts } => {
                 self.membership.on_host_metrics(peer, answers, hosts, &lend!(members, self, now));
                 if answers {
@@ -250,17 +250,17 @@ impl Replica {
                 }
             }
             Message::CountCopies(clock) => {
-                self.ask_for_reports(&clock, now);
+                self.request_durable_reports(&clock, now);
                 self.membership.on_count_copies(peer, clock, &mut lend!(members, self, now));
             }
             Message::Copies { copies, clock } => {
                 self.membership.on_copies(peer, copies, &clock, &mut lend!(members, self, now));
             }
             Message::Archive(message) => self.out.push(Output::Archive { peer, message: message.to_vec() }),
-            Message::Freed(freed) => self.drive(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
+            Message::Freed(freed) => self.with_consensus(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
             Message::Ballot(message) => {
                 message.check()?;
-                self.drive(now, |consensus, cx| consensus.handle_message(peer, message, cx));
+                self.with_consensus(now, |consensus, cx| consensus.handle_message(peer, message, cx));
             }
             Message::SyncRequest { .. }
             | Message::SyncStart { .. }
@@ -285,10 +285,10 @@ impl Replica {
 
     /// Starts the search for the base of a new link, or continues it with a round of the peer. The link is established
     /// once it has a base, unless it needs an inquiry.
-    pub(super) fn search_base(&mut self, peer: NodeId, theirs: Option<Round>, now: Now) {
+    pub(super) fn search_base(&mut self, peer: NodeId, theirs: Option<BaseRound>, now: Now) {
         let link = self.peers.link_mut(&peer).filter(|link| !link.established && link.inquiry.is_none());
         let Some(link) = link else { return };
-        let Step { rounds, base } = link.wire.search_base(theirs, &lend!(base, self));
+        let BaseHandshakeStep { rounds, base } = link.wire.negotiate_base(theirs, &lend!(base, self));
         for round in rounds {
             link.send(peer, &Message::Base(round), self.state.replica_table(), &mut self.out);
         }
@@ -305,15 +305,15 @@ impl Replica {
             let rows = self.fences.slots().chain(own).map(|slot| (slot, base.get(slot)));
             self.on_report(peer, &Vec::from_iter(rows.filter(|(_, seq)| *seq > 0)), now);
         }
-        self.send_heartbeats(&[peer], Beat::Probe, now);
+        self.send_heartbeats(&[peer], HeartbeatKind::Probe, now);
         self.update_liveness(now);
-        self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
+        self.with_consensus(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
     }
 
     fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {
-        report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(links, self, now)));
+        report.iter().for_each(|(slot, seq)| detect_rollback(peer, *slot, *seq, &mut lend!(links, self, now)));
         let Some(record) = self.peers.get_mut(&peer) else { return };
-        self.consensus.note_evidence(peer, record, report, self.state.replica_table());
+        self.consensus.record_evidence(peer, record, report, self.state.replica_table());
         // The peer reports each seq only once. But the limit rises with a release, or if another member has the ops.
         let earlier = record.link.as_mut().map(|link| std::mem::take(&mut link.beyond_fence)).unwrap_or_default();
         let mut beyond_fence = BTreeMap::new();
@@ -331,8 +331,8 @@ impl Replica {
         self.out.emit(Event::Reported { peer });
     }
 
-    fn on_session_finished(&mut self, finished: Finished, now: Now) {
-        if let Finished::CatchUp { has_data, event } = finished {
+    fn on_session_finished(&mut self, finished: FinishedPull, now: Now) {
+        if let FinishedPull::CatchUp { has_data, event } = finished {
             self.membership.on_synced(has_data);
             self.salvaged.retry();
             self.parked.unpark(&mut lend!(data, self, now));
@@ -343,38 +343,38 @@ impl Replica {
 
     pub(super) fn on_heartbeat_due(&mut self, now: Now) {
         // The own ops go along the old tree.
-        lend!(links, self, now).flush_group();
+        lend!(links, self, now).flush_open_batch();
         self.membership.update_links(|peer| self.sync.has_session(peer), &mut lend!(members, self, now));
         self.update_liveness(now);
         self.membership.count_absences(&lend!(members, self, now));
         let voters = self.consensus.version_to_report(self.disk.durable());
         let due = self.membership.due_heartbeats(voters, &mut lend!(members, self, now));
-        self.send_heartbeats(&due, Beat::Probe, now);
+        self.send_heartbeats(&due, HeartbeatKind::Probe, now);
         self.membership.report_losses(&mut lend!(members, self, now));
         self.clock_reports.answer_requests(self.consensus.electorate(), &mut lend!(links, self, now));
-        self.forget_strangers(STRANGER_MS, now);
+        self.forget_non_members(NON_MEMBER_MS, now);
         self.free_forgotten(now);
         self.membership.send_overview(&mut lend!(members, self, now));
         self.membership.finish_waking(&mut lend!(members, self, now));
-        self.sync.ask_for_missing(&mut lend!(links, self, now));
+        self.sync.pull_missing(&mut lend!(links, self, now));
         self.salvaged.retry();
         if self.cluster().is_some() {
             let is_up_to_date = self.membership().is_up_to_date(now);
-            self.drive(now, |consensus, cx| {
-                consensus.note_gone(is_up_to_date, cx);
+            self.with_consensus(now, |consensus, cx| {
+                consensus.record_down_voters(is_up_to_date, cx);
                 consensus.adjust_voters(cx);
             });
         }
     }
 
     /// `quiet` is the kind of the heartbeat on a quiet link.
-    fn send_heartbeats(&mut self, peers: &[NodeId], quiet: Beat, now: Now) {
+    fn send_heartbeats(&mut self, peers: &[NodeId], quiet: HeartbeatKind, now: Now) {
         for peer in peers {
             // The digests in a heartbeat cover all earlier ops. Later ops are sent as live batches.
-            lend!(links, self, now).flush_group();
+            lend!(links, self, now).flush_open_batch();
             let voters = self.consensus.version_to_report(self.disk.durable());
             let cx = &mut lend!(members, self, now);
-            let beat = self.membership.beat_for(peer, quiet, cx);
+            let beat = self.membership.heartbeat_kind_for(peer, quiet, cx);
             self.membership.send_heartbeat(*peer, beat, voters, cx);
             self.clock_reports.send_if_due(*peer, beat, self.consensus.electorate(), &mut lend!(links, self, now));
         }
@@ -382,7 +382,7 @@ impl Replica {
 
     fn update_liveness(&mut self, now: Now) {
         for peer in self.membership.update_liveness(&mut lend!(members, self, now)) {
-            self.cuts.on_lost(peer, &lend!(cuts, self, now));
+            self.partitions.on_lost(peer, &lend!(cuts, self, now));
         }
     }
 
@@ -390,16 +390,16 @@ impl Replica {
     fn free_forgotten(&mut self, now: Now) {
         let members = self.membership.members();
         let table = self.state.replica_table();
-        let forgotten = members.marks().by_node().len();
+        let forgotten = members.forgotten().by_node().len();
         if std::mem::replace(&mut self.freed_members, forgotten) != forgotten {
-            self.arrivals.end(|slot| members.is_forgotten(&table.id(slot).node));
+            self.arrival_times.compact_ended(|slot| members.is_forgotten(&table.id(slot).node));
             self.clock_reports.forget(|node| members.is_forgotten(node));
             self.audit.drop_forgotten(&mut lend!(audit, self, now));
         }
     }
 
-    fn forget_strangers(&mut self, silent_ms: u64, now: Now) {
-        let forgotten = self.peers.forget_strangers(self.membership.members(), silent_ms, now);
+    fn forget_non_members(&mut self, silent_ms: u64, now: Now) {
+        let forgotten = self.peers.forget_non_members(self.membership.members(), silent_ms, now);
         if !forgotten.is_empty() {
             self.clock_reports.forget(|node| forgotten.binary_search(node).is_ok());
         }

@@ -10,42 +10,42 @@
 //! |---|---|
 //! | `lend` | the context of each part |
 //! | `links` | links and their messages |
-//! | `writes`, `own` | the writes of clients; the writes that a node makes by itself |
+//! | `writes`, `housekeeping` | the writes of clients; the writes that a node makes by itself |
 //! | `changes` | what follows a change of documents |
-//! | `ballots` | requests to the voters, and votes on conflicts |
+//! | `consensus` | requests to the voters, and votes on conflicts |
 //! | `commits` | writes to the disk, and what waits for them |
 //! | `past`, `restore` | the archive, the audit and checkpoints; a start from a checkpoint |
 
-mod ballots;
 mod changes;
 mod commits;
+mod consensus;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod housekeeping;
 mod lend;
 mod links;
-#[allow(missing_docs, reason = "only our own crates use it")]
-pub mod own;
 mod past;
 pub(super) mod restore;
 mod writes;
 
 use std::sync::Arc;
 
-use super::arrivals::Arrivals;
+use super::arrivals::ArrivalTimes;
 use super::audit::Audit;
 use super::conflicts::Conflicts;
 use super::consensus::Consensus;
 use super::disk::persistence::Persistence;
-use super::disk::removal::Collector;
-use super::gossip::live::Parked;
-use super::gossip::salvaged::Salvaged;
-use super::indexes::Indexes;
-use super::keys::Keys;
+use super::disk::tombstones::TombstoneCollector;
+use super::gossip::live::ParkedBatches;
+use super::gossip::salvaged::SalvagedBatches;
+use super::indexes::SecondaryIndexes;
+use super::keys::NodeKeys;
 use super::limits::HEARTBEAT_MS;
 use super::members::fence::Fences;
 use super::members::gate::FEATURE_LEVEL;
 use super::members::peer::Peers;
 use super::members::{Membership, member};
-use super::outbox::{Outbox, Statistics};
-use super::partition::Cuts;
+use super::outbox::{Outbox, ReplicaStatistics};
+use super::partition::PartitionTracker;
 use super::past::ClockReports;
 use super::schemas::Schemas;
 use super::session::Sessions;
@@ -53,14 +53,14 @@ use super::state::State;
 use super::sync::Synchronizer;
 use super::vms::VmIndex;
 use super::write::LocalWrites;
-use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
+use super::{Config, Incident, Input, LoadedStore, Mutant, Now, Output};
 use crate::clock::{ClusterId, HybridClock, NodeId, ReplicaId, Slot};
 use crate::engine::checkpoint::ChangeLog;
-use crate::engine::conflicts::vote::Votes;
-use crate::engine::disk::salvage::Loss;
-use crate::engine::keys::Identity;
-use crate::engine::outgoing::Group;
-use crate::engine::write::inheritance::Inheritance;
+use crate::engine::conflicts::vote::ConflictVotes;
+use crate::engine::disk::salvage::StoreLoss;
+use crate::engine::keys::ReplicaIdentity;
+use crate::engine::outgoing::OpenBatch;
+use crate::engine::write::inheritance::ShareInheritance;
 
 pub(super) use lend::lend;
 
@@ -69,14 +69,14 @@ pub(super) use lend::lend;
 #[derive(Debug)]
 pub struct Replica {
     pub(super) config: Config,
-    own: Identity,
+    own: ReplicaIdentity,
     pub(crate) state: State,
     /// The position in the feed up to which the changes were emitted.
     emitted: u64,
     hybrid: HybridClock,
     /// The wall time of the previous start of this node, in ms. 0 if it is unknown.
     previous_start_ms: u64,
-    arrivals: Arrivals,
+    arrival_times: ArrivalTimes,
     pub(super) out: Outbox,
     pub(super) peers: Peers,
     pub(super) membership: Membership,
@@ -84,23 +84,23 @@ pub struct Replica {
     writes: LocalWrites,
     /// True during [`Replica::write_together`].
     is_writing_together: bool,
-    inheritance: Inheritance,
-    group: Group,
-    parked: Parked,
-    salvaged: Salvaged,
+    inheritance: ShareInheritance,
+    group: OpenBatch,
+    parked: ParkedBatches,
+    salvaged: SalvagedBatches,
     sync: Synchronizer,
     pub(super) consensus: Consensus,
-    pub(super) votes: Votes,
+    pub(super) votes: ConflictVotes,
     schemas: Schemas,
     conflicts: Conflicts,
-    indexes: Indexes,
+    indexes: SecondaryIndexes,
     vms: VmIndex,
     audit: Audit,
-    cuts: Cuts,
+    partitions: PartitionTracker,
     pub(super) change_log: ChangeLog,
     clock_reports: ClockReports,
     disk: Persistence,
-    collector: Collector,
+    collector: TombstoneCollector,
     /// The number of forgotten nodes at the last call of `free_forgotten`.
     freed_members: usize,
     heartbeat_due_us: u64,
@@ -110,9 +110,21 @@ pub struct Replica {
 
 impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
-    pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
+    pub fn new(config: Config, keys: Arc<dyn NodeKeys>, loaded: LoadedStore, now: Now) -> Self {
         let membership = Membership::load(loaded.cluster, loaded.data_flag, now);
-        let Loaded { mut state, log, salvaged, ledger, audit, ballots, quarantine, wrote, stopped, loss, .. } = loaded;
+        let LoadedStore {
+            mut state,
+            log,
+            salvaged,
+            ledger,
+            audit,
+            ballots,
+            quarantine,
+            own_incarnations: wrote,
+            stopped,
+            loss,
+            ..
+        } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);
         // The replica table grows by one entry at each start. No node starts 2^24 times.
@@ -124,37 +136,37 @@ impl Replica {
         }
         state.set_hooks(config.hooks.clone());
         let mut hybrid = HybridClock::new(config.max_clock_skew_ms);
-        let _ = hybrid.observe(state.latest(), now.wall_ms);
+        let _ = hybrid.observe(state.latest_stamp(), now.wall_ms);
         let replicas = state.replica_table().iter().map(|(of, id)| (*id, state.clock().get(of)));
-        let own = Identity { id, slot, keys, started_ms: now.wall_ms };
+        let own = ReplicaIdentity { id, slot, keys, started_ms: now.wall_ms };
         let mut replica = Self {
             emitted: 0,
             hybrid,
             previous_start_ms: previous_start_ms(&state, id.node),
-            arrivals: Arrivals::new(config.hooks.clone()),
+            arrival_times: ArrivalTimes::new(config.hooks.clone()),
             out: Outbox::new(&config.limits),
             peers: Peers::default(),
             membership,
             fences: Fences::load(quarantine, wrote, &own),
             writes: LocalWrites::new(),
             is_writing_together: false,
-            inheritance: Inheritance::new(stopped),
-            group: Group::new(slot),
-            parked: Parked::default(),
-            salvaged: Salvaged::new(salvaged),
+            inheritance: ShareInheritance::new(stopped),
+            group: OpenBatch::new(slot),
+            parked: ParkedBatches::default(),
+            salvaged: SalvagedBatches::new(salvaged),
             sync: Synchronizer::new(&config.incarnation, now),
             consensus: Consensus::load(ballots, config.disk_id, id, replicas),
-            votes: Votes::default(),
+            votes: ConflictVotes::default(),
             schemas: Schemas::default(),
             conflicts: Conflicts::new(ledger),
-            indexes: Indexes::default(),
+            indexes: SecondaryIndexes::default(),
             vms: VmIndex::default(),
             audit: Audit::load(own.keys.clone(), audit, &config.limits),
-            cuts: Cuts::default(),
+            partitions: PartitionTracker::default(),
             change_log: ChangeLog::new(&config.limits),
             clock_reports: ClockReports::default(),
             disk,
-            collector: Collector::default(),
+            collector: TombstoneCollector::default(),
             freed_members: 0,
             heartbeat_due_us: now.mono_us,
             collect_due_us: now.mono_us,
@@ -167,22 +179,22 @@ impl Replica {
         replica
     }
 
-    fn start(&mut self, loss: Option<Loss>, now: Now) {
-        self.arrivals.note_caught_up(self.state.clock(), now);
+    fn start(&mut self, loss: Option<StoreLoss>, now: Now) {
+        self.arrival_times.record_catch_up(self.state.clock(), now);
         self.reread_system_documents(now);
-        self.audit.wake(loss, self.salvaged.count(), &mut lend!(audit, self, now));
-        if let (None, Some(cluster)) = (self.membership.chosen_cluster(), self.config.found) {
-            self.membership.found(cluster, &self.config, &mut self.out);
-            self.consensus.found();
+        self.audit.start_recording(loss, self.salvaged.count(), &mut lend!(audit, self, now));
+        if let (None, Some(cluster)) = (self.membership.chosen_cluster(), self.config.cluster_to_create) {
+            self.membership.found_cluster(cluster, &self.config, &mut self.out);
+            self.consensus.become_first_voter();
         }
         // The only member of a cluster need not wait for its first tick.
         if self.membership().may_open_gate(now) {
             self.membership.open_gate(FEATURE_LEVEL, &self.config);
         }
-        self.consensus.watch_all_accepted(now);
-        self.membership.grow_tree(&mut lend!(members, self, now));
-        self.state.note_clock();
-        self.settle(now);
+        self.consensus.track_all_accepted(now);
+        self.membership.rebuild_tree_if_due(&mut lend!(members, self, now));
+        self.state.refresh_clock_caches();
+        self.finish_step(now);
     }
 
     /// Handles one input. Drain the outputs before you pass the next input.
@@ -210,14 +222,16 @@ impl Replica {
                 }
             }
             Input::Observed(events) => {
-                events.into_iter().for_each(|event| self.audit.record_event(event, &mut lend!(audit, self, now)));
+                events
+                    .into_iter()
+                    .for_each(|event| self.audit.record_routine_event(event, &mut lend!(audit, self, now)));
             }
-            Input::Checked(broken) => self.detect(now, |conflicts, cx| conflicts.on_checked(broken, cx)),
+            Input::Checked(broken) => self.detect_conflicts(now, |conflicts, cx| conflicts.on_checked(broken, cx)),
             Input::Tick => self.on_tick(now),
         }
         // Local writes skip this step. They move only one entry of the clock, so the next digest is still cheap.
-        self.state.note_clock();
-        self.settle(now);
+        self.state.refresh_clock_caches();
+        self.finish_step(now);
     }
 
     /// The outputs since the last call, in order.
@@ -259,7 +273,7 @@ impl Replica {
     }
 
     /// Statistics since the process started.
-    pub fn statistics(&self) -> Statistics {
+    pub fn statistics(&self) -> ReplicaStatistics {
         self.out.statistics
     }
 
@@ -276,20 +290,25 @@ impl Replica {
     }
 
     /// The ages of ops, as this node measures them.
-    pub fn arrivals(&self) -> &Arrivals {
-        &self.arrivals
+    pub fn arrival_times(&self) -> &ArrivalTimes {
+        &self.arrival_times
     }
 
     /// Makes and checks session tokens.
     pub fn sessions(&self) -> Sessions<'_> {
-        Sessions { membership: self.membership(), config: &self.config, state: &self.state, arrivals: &self.arrivals }
+        Sessions {
+            membership: self.membership(),
+            config: &self.config,
+            state: &self.state,
+            arrivals: &self.arrival_times,
+        }
     }
 
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
-    fn settle(&mut self, now: Now) {
+    fn finish_step(&mut self, now: Now) {
         // This runs after each write, and a context costs more than the check whether it is needed.
         if self.salvaged.is_due() {
-            self.salvaged.offer(&mut self.parked, &mut self.sync, &mut lend!(data, self, now));
+            self.salvaged.apply_ready(&mut self.parked, &mut self.sync, &mut lend!(data, self, now));
         }
         // The next write needs the schemas and the conflicts that follow from this one.
         self.emit_changes(now);
@@ -301,9 +320,9 @@ impl Replica {
         // The conflicts, the indexes and the change log have read at least as far.
         self.state.forget_changes(self.emitted);
         if self.group.is_due(&self.config.limits, now) {
-            lend!(links, self, now).seal_group(None);
+            lend!(links, self, now).seal_open_batch(None);
         }
-        if self.out.has_unrecorded() {
+        if self.out.has_unaudited_incidents() {
             self.audit.record_incidents(&mut lend!(audit, self, now));
         }
         self.persist_if_due(now);
@@ -312,20 +331,20 @@ impl Replica {
 
     fn on_tick(&mut self, now: Now) {
         if let Some(since_ms) = self.membership.on_tick(&mut lend!(members, self, now)) {
-            self.cuts.on_frozen(since_ms, &lend!(cuts, self, now));
+            self.partitions.on_frozen(since_ms, &lend!(cuts, self, now));
         }
-        self.take_in_released(now);
+        self.apply_released_batches(now);
         // Make these writes early, so that they do not depend on the results of the steps below.
-        self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
-        self.conflicts.note_escalations(now);
+        self.housekeeping_due(now).iter().for_each(|own| self.write_housekeeping(own, now));
+        self.conflicts.advance_escalation_scan(now);
         self.sync.on_tick(&mut lend!(links, self, now));
         if now.mono_us >= self.heartbeat_due_us {
             self.heartbeat_due_us = now.mono_us + HEARTBEAT_MS * 1_000;
             self.on_heartbeat_due(now);
         }
-        if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
+        if now.mono_us >= self.collect_due_us || self.config.hooks.takes_rare_path() {
             self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
-            let is_beyond_fence = self.fences.bars_write(0, &self.state).is_some();
+            let is_beyond_fence = self.fences.fence_barring_write(0, &self.state).is_some();
             self.membership.update_clocks(is_beyond_fence, &lend!(members, self, now));
             let room_bytes = self.writes.room_bytes(&self.state);
             self.collector.start(self.disk.durable(), room_bytes, &mut lend!(data, self, now));
@@ -334,12 +353,12 @@ impl Replica {
         }
         // A check must know of the siblings that the steps above have brought, because it records them.
         self.emit_changes(now);
-        self.detect(now, Conflicts::detect_in_waiting);
+        self.detect_conflicts(now, Conflicts::detect_in_waiting);
         self.indexes.index_backlog(&mut lend!(indexes, self));
-        self.detect(now, Conflicts::detect_across_if_due);
+        self.detect_conflicts(now, Conflicts::detect_across_if_due);
         self.audit.on_tick(&mut lend!(audit, self, now));
-        self.tick_ballots(now);
-        self.cuts.on_tick(&lend!(cuts, self, now));
+        self.tick_consensus(now);
+        self.partitions.on_tick(&lend!(cuts, self, now));
         self.disk.retry_failed(&mut lend!(disk, self, now));
     }
 
@@ -347,10 +366,10 @@ impl Replica {
         let has_work = self.indexes.has_backlog(&self.config.hooks)
             || self.fences.has_released()
             || self.sync.has_work()
-            || self.cuts.has_work()
+            || self.partitions.has_work()
             || self.collector.has_work(&self.state);
         let votes_us = if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) };
-        let conflicts_us = votes_us.min(self.conflicts.across_due_us()).min(self.conflicts.waiting_due_us(now));
+        let conflicts_us = votes_us.min(self.conflicts.rule_check_due_us()).min(self.conflicts.waiting_due_us(now));
         let timers_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
         let writes_us = self.group.due_us(&self.config.limits).min(self.out.commit.due_us());
         let at_us = conflicts_us.min(timers_us).min(writes_us).max(now.mono_us + 1);
@@ -364,6 +383,6 @@ impl Replica {
 /// Each start writes its replica into the member's document. A raised timestamp says nothing about the host's clock.
 fn previous_start_ms(state: &State, node: NodeId) -> u64 {
     let cells = state.document(&member::name(node)).into_iter().flat_map(|document| document.cells_of("replica"));
-    let stamps = cells.flat_map(|cell| cell.valued()).map(|entry| entry.at);
+    let stamps = cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.at);
     stamps.filter(|at| !at.is_raised()).map(|at| at.ms()).max().unwrap_or(0)
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use super::lend;
 use crate::clock::{HybridTime, NodeId};
 use crate::engine::audit::{Audit, ChainImportError};
-use crate::engine::checkpoint::{self, Baseline, CheckpointError, Mark};
+use crate::engine::checkpoint::{self, CheckpointError, CheckpointMark, ShippingBaseline};
 use crate::engine::message::Message;
 use crate::engine::past::ClockReports;
 use crate::engine::paxos::Registers;
 use crate::engine::{Deferred, Mutant, Now, Replica};
-use crate::history::archive::{Flaw, Live, Snapshot, Surroundings};
+use crate::history::archive::{ArchiveContext, ArchiveMutant, LiveStateInfo, LiveStateSnapshot};
 use crate::history::audit::Imported;
 
 impl Replica {
@@ -22,7 +22,7 @@ impl Replica {
 
     /// Imports the exported chain of another node.
     pub fn import_audit(&mut self, text: &str, now: Now) -> Result<Imported, ChainImportError> {
-        self.audit.import(text, &mut self.out).inspect(|_| self.settle(now))
+        self.audit.import(text, &mut self.out).inspect(|_| self.finish_step(now))
     }
 
     /// The times up to which this node has heard from the members.
@@ -31,53 +31,54 @@ impl Replica {
     }
 
     /// The other members that may still have unknown ops with stamps up to `at`.
-    pub fn unheard(&self, at: HybridTime) -> impl Iterator<Item = NodeId> {
-        self.clock_reports.unheard(at, self.members(), self.own.id.node)
+    pub fn members_with_unknown_ops(&self, at: HybridTime) -> impl Iterator<Item = NodeId> {
+        self.clock_reports.unreported_members(at, self.members(), self.own.id.node)
     }
 
     /// Asks the neighbours for a clock report that is later than `at`.
     pub fn request_clock_reports(&mut self, at: HybridTime, now: Now) {
         let _ = self.hybrid.observe(at, now.wall_ms);
-        self.out.commit.hurry();
-        let neighbours = Vec::from_iter(self.peers.neighbours());
-        self.clock_reports.ask(&neighbours, self.consensus.electorate(), &mut lend!(links, self, now));
-        self.settle(now);
+        self.out.commit.expedite();
+        let neighbours = Vec::from_iter(self.peers.established_ids());
+        self.clock_reports.request_reports(&neighbours, self.consensus.electorate(), &mut lend!(links, self, now));
+        self.finish_step(now);
     }
 
     /// Describes the committed state for the archive: its clock, its replicas, and the fields that have no history.
-    pub fn live(&self) -> Live {
+    pub fn live_state_info(&self) -> LiveStateInfo {
         let flaws = [
-            (Mutant::AnyBase, Flaw::AnyBase),
-            (Mutant::GapsIgnored, Flaw::GapsIgnored),
-            (Mutant::ReplacedAcrossCells, Flaw::ReplacedAcrossCells),
-            (Mutant::DiscardedReturn, Flaw::DiscardedReturn),
+            (Mutant::AnyBase, ArchiveMutant::AnyBase),
+            (Mutant::GapsIgnored, ArchiveMutant::GapsIgnored),
+            (Mutant::ReplacedAcrossCells, ArchiveMutant::ReplacedAcrossCells),
+            (Mutant::DiscardedReturn, ArchiveMutant::DiscardedReturn),
         ];
-        Live {
+        LiveStateInfo {
             replica_table: self.state.replica_table().clone(),
             clock: self.disk.durable().clone(),
             omitted: self.schemas.omitted_fields(),
-            flaw: flaws.into_iter().find(|(mutant, _)| self.config.planted(*mutant)).map(|(_, flaw)| flaw),
+            mutant: flaws.into_iter().find(|(mutant, _)| self.config.planted(*mutant)).map(|(_, flaw)| flaw),
         }
     }
 
     /// The state, the trusted peers and the time, for the upkeep of the archive.
-    pub fn surroundings(&self, now: Now) -> Surroundings {
+    pub fn archive_context(&self, now: Now) -> ArchiveContext {
         // A fenced replica is not trusted.
-        let is_fenced =
-            |id| self.state.replica_table().slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
+        let is_fenced = |id| {
+            self.state.replica_table().slot(&id).is_some_and(|slot| self.fences.barring_state(slot, u64::MAX).is_some())
+        };
         let trusted =
             self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
         let peers = trusted.map(|(node, _)| *node).collect();
         let repaired = self.out.statistics.entries_mended;
-        Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
+        ArchiveContext { live: self.live_state_info(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
     }
 
     /// The present state, as a base of the archive.
-    pub fn base_snapshot(&self) -> Deferred<Snapshot> {
-        let live = Live { clock: self.state.clock().clone(), ..self.live() };
+    pub fn base_snapshot(&self) -> Deferred<LiveStateSnapshot> {
+        let live = LiveStateInfo { clock: self.state.clock().clone(), ..self.live_state_info() };
         let documents = self.state.snapshot();
-        let latest = self.state.latest();
-        Deferred::new(move || Snapshot { live, documents: documents.finish(), latest })
+        let latest = self.state.latest_stamp();
+        Deferred::new(move || LiveStateSnapshot { live, documents: documents.finish(), latest })
     }
 
     /// Sends a message of the archive. Does nothing without an established link to the peer.
@@ -86,7 +87,7 @@ impl Replica {
     }
 
     /// True if more than reports have changed since `baseline`. Then moves `baseline` to the present.
-    pub fn has_news(&mut self, baseline: &mut Baseline) -> bool {
+    pub fn has_changed_since(&mut self, baseline: &mut ShippingBaseline) -> bool {
         baseline.advance(&mut self.change_log, &mut self.state, &self.schemas)
     }
 
@@ -100,11 +101,17 @@ impl Replica {
     /// the result of [`Replica::read_registers`], or `None` if no majority answered.
     pub fn checkpoint(
         &mut self,
-        since: Option<&Mark>,
+        since: Option<&CheckpointMark>,
         registers: Option<Arc<Registers>>,
         now: Now,
-    ) -> Result<Deferred<checkpoint::Snapshot>, CheckpointError> {
+    ) -> Result<Deferred<checkpoint::CheckpointSnapshot>, CheckpointError> {
         let token_max = self.consensus.token_max();
-        checkpoint::Snapshot::take(since, registers, token_max, &mut self.change_log, &mut lend!(data, self, now))
+        checkpoint::CheckpointSnapshot::take(
+            since,
+            registers,
+            token_max,
+            &mut self.change_log,
+            &mut lend!(data, self, now),
+        )
     }
 }

@@ -13,68 +13,76 @@ use serde_json::{Map, Value as Json};
 
 use super::lend;
 use crate::clock::{Incarnation, NodeId};
-use crate::crdt::quorum::Decided;
+use crate::crdt::quorum::DecidedEntry;
 use crate::crdt::{FieldKind, Value};
 use crate::document::decided::plan_decided;
 use crate::document::{Address, Edit, Write};
 use crate::engine::checkpoint::Checkpoint;
 use crate::engine::disk::replay::LoadedLog;
-use crate::engine::keys::{Ed25519, Keys};
-use crate::engine::members::eviction::departure;
+use crate::engine::keys::{Ed25519, NodeKeys};
+use crate::engine::members::eviction::departure_edit;
 use crate::engine::members::member;
-use crate::engine::paxos::request::GUARD;
-use crate::engine::paxos::{Accepted, Fields, Guard, Voters};
+use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
+use crate::engine::paxos::{AcceptedValue, DecidedFields, DocumentRegister, Voters};
 use crate::engine::write::WriteError;
-use crate::engine::{Awaited, Config, Loaded, Now, Replica};
+use crate::engine::{AwaitedDurability, Config, LoadedStore, Now, Replica};
 
 /// A read-only view of the documents in a checkpoint, as a node with the checkpoint's schemas and policies would show
 /// them.
 #[derive(Debug)]
-pub struct Contents(Replica);
+pub struct CheckpointContents(Replica);
 
-/// The first replica of a restored cluster. It stores nothing until [`Restoring::finish`]. Then one atomic write stores
+/// The first replica of a restored cluster. It stores nothing until [`RestoringReplica::finish`]. Then one atomic write stores
 /// everything, so a crash leaves either an empty store or the whole new cluster.
 #[derive(Debug)]
-pub struct Restoring {
+pub struct RestoringReplica {
     replica: Replica,
     now: Now,
 }
 
-fn replica_of(checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Replica {
-    let loaded =
-        Loaded { state: checkpoint.state, log: LoadedLog::restoring(&checkpoint.header.id), ..Loaded::default() };
+fn replica_of(checkpoint: Checkpoint, config: Config, keys: Arc<dyn NodeKeys>, now: Now) -> Replica {
+    let loaded = LoadedStore {
+        state: checkpoint.state,
+        log: LoadedLog::restoring(&checkpoint.header.id),
+        ..LoadedStore::default()
+    };
     let mut replica = Replica::new(config, keys, loaded, now);
     for (register, accepted) in checkpoint.registers.iter() {
         if let Some((name, fields)) = newer_fields(&replica, register, accepted) {
-            replica.publish(name, &fields, now);
+            replica.publish_decided(name, &fields, now);
         }
     }
-    replica.settle(now);
+    replica.finish_step(now);
     replica
 }
 
 /// The decided fields of a register, unless the document has a decision that the register lacks. Such a register is
 /// outdated, and its value may never have been decided.
-fn newer_fields<'a>(replica: &Replica, register: &'a str, accepted: &Accepted) -> Option<(&'a str, Fields)> {
-    let name = register.strip_prefix(GUARD)?;
-    let fields = Guard::decode(Some(&accepted.value)).ok()?.fields;
-    let published = Fields::published(replica.state.document(name)?, replica.state.replica_table());
+fn newer_fields<'a>(
+    replica: &Replica,
+    register: &'a str,
+    accepted: &AcceptedValue,
+) -> Option<(&'a str, DecidedFields)> {
+    let name = register.strip_prefix(DOCUMENT_REGISTER_PREFIX)?;
+    let fields = DocumentRegister::decode(Some(&accepted.value)).ok()?.fields;
+    let published = DecidedFields::from_document(replica.state.document(name)?, replica.state.replica_table());
     fields.includes(&published).then_some((name, fields))
 }
 
-impl Contents {
+impl CheckpointContents {
     /// Turns the saved state into the contents that a restore writes.
     pub fn of(checkpoint: Checkpoint) -> Self {
         let config = Config::detached(checkpoint.header.node.clone(), Incarnation([0; 16]));
         let now = Now { wall_ms: checkpoint.header.at_ms, mono_us: 0 };
-        Contents(replica_of(checkpoint, config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
+        CheckpointContents(replica_of(checkpoint, config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
     }
 
     /// The visible documents whose names start with `prefix`, in order of names.
     pub fn documents<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (String, Map<String, Json>)> + 'a {
-        let from = self.0.state.names_from(Bound::Included(prefix));
+        let from = self.0.state.documents_from(Bound::Included(prefix));
         let within = from.take_while(move |(name, _)| name.starts_with(prefix));
-        within.filter_map(|(name, document)| Some((name.to_string(), self.0.documents().show(name, document)?.fields)))
+        within
+            .filter_map(|(name, document)| Some((name.to_string(), self.0.documents().view_of(name, document)?.fields)))
     }
 
     /// The number of visible documents of each collection, in order.
@@ -83,19 +91,29 @@ impl Contents {
     }
 }
 
-impl Restoring {
+impl RestoringReplica {
     /// Creates the cluster `config.found` on an empty store. This node is its only member and its only voter.
-    pub fn new(mut checkpoint: Checkpoint, config: Config, keys: Arc<dyn Keys>, now: Now) -> Result<Self, WriteError> {
+    pub fn new(
+        mut checkpoint: Checkpoint,
+        config: Config,
+        keys: Arc<dyn NodeKeys>,
+        now: Now,
+    ) -> Result<Self, WriteError> {
         let header = checkpoint.header.clone();
         checkpoint.state.mark_all_dirty();
         let mut replica = replica_of(checkpoint, config, keys, now);
-        let voters = replica.drive(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
+        let voters =
+            replica.with_consensus(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
         replica.audit.record_restore(&header, &voters, &mut lend!(audit, replica, now));
         let lost: Vec<NodeId> = replica.members().present().filter(|node| *node != replica.id().node).collect();
         for node in lost {
-            replica.write(&[(member::address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
+            replica.write(
+                &[(member::address(node)?, Write::Edits(vec![departure_edit()]))],
+                AwaitedDurability::Here,
+                now,
+            )?;
         }
-        Ok(Restoring { replica, now })
+        Ok(RestoringReplica { replica, now })
     }
 
     /// Replaces the fields of each document of a collection with the result of `adjust`. This also changes decided
@@ -118,7 +136,7 @@ impl Restoring {
     /// Starts the write to the store. The cluster exists once [`Replica::cluster`] returns its id.
     pub fn finish(mut self) -> Replica {
         self.replica.disk.resume();
-        self.replica.settle(self.now);
+        self.replica.finish_step(self.now);
         self.replica
     }
 
@@ -132,17 +150,17 @@ impl Restoring {
             Some(value) => Edit::Set { field: field.to_owned(), value: value.clone() },
             None => Edit::Unset { field: field.to_owned() },
         };
-        self.replica.write(&[(address, Write::Edits(vec![edit]))], Awaited::Here, self.now).map(drop)
+        self.replica.write(&[(address, Write::Edits(vec![edit]))], AwaitedDurability::Here, self.now).map(drop)
     }
 
     fn set_decided(&mut self, address: &Address, field: &str, value: Option<&Json>) -> Result<(), WriteError> {
         let Replica { state, consensus, .. } = &self.replica;
         let value = value.map(Value::encode_json);
         // The floor is above all versions of the lost cluster, and below all versions that the new voters will decide.
-        let decided = Decided { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
+        let decided = DecidedEntry { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
         let plan = |document| plan_decided(document, state.replica_table(), field, &decided);
         let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
         let replica = &mut self.replica;
-        replica.writes.commit(&[(address, op)], Awaited::Here, &mut lend!(data, replica, self.now)).map(drop)
+        replica.writes.commit(&[(address, op)], AwaitedDurability::Here, &mut lend!(data, replica, self.now)).map(drop)
     }
 }

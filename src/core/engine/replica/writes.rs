@@ -5,20 +5,25 @@
 use super::lend;
 use crate::clock::{Clock, HybridTime};
 use crate::crdt::cell::is_removed_shares;
-use crate::crdt::counter::fold::Final;
+use crate::crdt::counter::fold::FinalShares;
 use crate::document::address::collection_of;
-use crate::document::draft::Drafts;
+use crate::document::draft::EditDrafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::folding::plan_folds;
 use crate::document::{Address, CellRef, Document, PlannedOp, Write};
-use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written, check_fences};
-use crate::engine::{Awaited, Now, Replica};
+use crate::engine::write::{PlannedWrite, WriteError, WriteSnapshot, Written, check_fences};
+use crate::engine::{AwaitedDurability, Now, Replica};
 
 impl Replica {
     /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
     /// call returns.
-    pub fn write(&mut self, writes: &[(Address, Write)], awaited: Awaited, now: Now) -> Result<Written, WriteError> {
-        self.write_drafted(writes, &Drafts::inline(), awaited, now)
+    pub fn write(
+        &mut self,
+        writes: &[(Address, Write)],
+        awaited: AwaitedDurability,
+        now: Now,
+    ) -> Result<Written, WriteError> {
+        self.write_drafted(writes, &EditDrafts::inline(), awaited, now)
     }
 
     /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with `PlanError::Undrafted` if a slow edit is
@@ -26,23 +31,23 @@ impl Replica {
     pub fn write_drafted(
         &mut self,
         writes: &[(Address, Write)],
-        drafts: &Drafts,
-        awaited: Awaited,
+        drafts: &EditDrafts,
+        awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
         let planned = self.writes.plan(writes, drafts, &lend!(data, self, now))?;
         self.commit_all(writes, planned, awaited, now)
     }
 
-    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Replica::is_current`] is true.
+    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Replica::is_plan_current`] is true.
     pub fn write_planned(
         &mut self,
         writes: &[(Address, Write)],
-        planned: Planned,
-        awaited: Awaited,
+        planned: PlannedWrite,
+        awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
-        let ops = planned.ops_from(self.own_seq() + 1);
+        let ops = planned.into_rebased_ops(self.own_seq() + 1);
         self.commit_all(writes, ops, awaited, now)
     }
 
@@ -52,7 +57,7 @@ impl Replica {
         self.is_writing_together = true;
         let result = write(self);
         self.is_writing_together = false;
-        self.settle(now);
+        self.finish_step(now);
         result
     }
 
@@ -60,7 +65,7 @@ impl Replica {
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
-        awaited: Awaited,
+        awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
         if planned.is_empty() {
@@ -68,7 +73,7 @@ impl Replica {
         }
         let seq =
             self.writes.commit_all(writes, planned, &mut self.inheritance, awaited, &mut lend!(data, self, now))?;
-        self.settle(now);
+        self.finish_step(now);
         Ok(Written { seq: Some(seq) })
     }
 
@@ -78,7 +83,7 @@ impl Replica {
     }
 
     /// True if the ops can be applied as planned, because their documents, schemas and policies have not changed.
-    pub fn is_current(&self, planned: &Planned) -> bool {
+    pub fn is_plan_current(&self, planned: &PlannedWrite) -> bool {
         planned.is_current(&self.state, &self.schemas)
     }
 
@@ -98,9 +103,9 @@ impl Replica {
     }
 
     /// Call this at a clean stop, before the last commit. From now on, writes to counters fail.
-    pub fn stop_counting(&mut self, now: Now) {
+    pub fn close_counters(&mut self, now: Now) {
         if self.inheritance.stop_counting(&mut lend!(data, self, now)) {
-            self.settle(now);
+            self.finish_step(now);
         }
     }
 
@@ -144,11 +149,12 @@ impl Replica {
         self.commit_any(&planned, now)
     }
 
-    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`Final`] explains the arguments.
+    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`FinalShares`] explains the arguments.
     pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
         let schema = self.schemas.of(collection_of(name)).0;
-        let marks = self.members().marks().by_node();
-        let plan = |document| plan_folds(document, schema, self.state.replica_table(), Final { marks, last, settled });
+        let marks = self.members().forgotten().by_node();
+        let plan =
+            |document| plan_folds(document, schema, self.state.replica_table(), FinalShares { marks, last, settled });
         self.state.document(name).map(plan).unwrap_or_default()
     }
 
@@ -163,17 +169,17 @@ impl Replica {
         for address in addresses {
             for ops in self.plan_folds(address.as_str(), last, settled) {
                 let planned = Vec::from_iter(ops.into_iter().map(|op| (address, op)));
-                self.writes.commit(&planned, Awaited::Here, &mut lend!(data, self, now))?;
+                self.writes.commit(&planned, AwaitedDurability::Here, &mut lend!(data, self, now))?;
             }
         }
-        self.settle(now);
+        self.finish_step(now);
         Ok(())
     }
 
     fn commit_any(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<(), WriteError> {
         if !planned.is_empty() {
-            self.writes.commit(planned, Awaited::Here, &mut lend!(data, self, now))?;
-            self.settle(now);
+            self.writes.commit(planned, AwaitedDurability::Here, &mut lend!(data, self, now))?;
+            self.finish_step(now);
         }
         Ok(())
     }

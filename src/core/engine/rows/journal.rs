@@ -12,16 +12,16 @@
 //! 8 end       wall clock in ms varint | checksum of the state u64
 //! ```
 
-use super::persist::Tree;
+use super::persist::StoreTree;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
-use crate::crdt::cell::entries_are_whole;
+use crate::crdt::cell::entries_are_well_formed;
 use crate::document::CellKey;
 use crate::document::batch::check_name;
-use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, FORMAT_VERSION};
 
 /// One change of the replica's durable data, as the write-ahead log records it.
 #[derive(Debug)]
-pub enum Change<'a> {
+pub enum JournalChange<'a> {
     /// A replica got the next slot.
     Replica(ReplicaId),
     /// A batch was applied. `previous` is the hash of the batch before it, which is needed to check the signature.
@@ -37,21 +37,21 @@ pub enum Change<'a> {
     /// These rows of the collection floor rose.
     Floor(Clock),
     /// A change of a row outside the state, for example a voter's promise.
-    Row { tree: Tree, key: &'a [u8], value: Option<&'a [u8]> },
+    Row { tree: StoreTree, key: &'a [u8], value: Option<&'a [u8]> },
     /// The last change of each record.
     End { at_ms: u64, checksum: u64 },
 }
 
-impl<'a> Change<'a> {
+impl<'a> JournalChange<'a> {
     /// Iterates over the changes of a record. Ends after the first error.
     pub fn read_all(record: &'a [u8]) -> impl Iterator<Item = Result<Self, DecodeError>> {
-        let mut reader = Reader::new(record);
+        let mut reader = ByteReader::new(record);
         std::iter::from_fn(move || {
-            (!reader.is_empty()).then(|| Self::read(&mut reader).inspect_err(|_| reader = Reader::new(&[])))
+            (!reader.is_empty()).then(|| Self::read(&mut reader).inspect_err(|_| reader = ByteReader::new(&[])))
         })
     }
 
-    fn read(r: &mut Reader<'a>) -> Result<Self, DecodeError> {
+    fn read(r: &mut ByteReader<'a>) -> Result<Self, DecodeError> {
         Ok(match r.u8()? {
             1 => Self::Replica(ReplicaId::from_bytes(&r.array()?)),
             2 => Self::Batch {
@@ -65,7 +65,7 @@ impl<'a> Change<'a> {
                 let dropped = r.slice()?;
                 let added = r.slice()?;
                 check_name(document)?;
-                if CellKey::decode(key).is_none() || !entries_are_whole(added) {
+                if CellKey::decode(key).is_none() || !entries_are_well_formed(added) {
                     return Err(DecodeError::Bounds("a cell"));
                 }
                 Self::Cell { document, key, dropped, added }
@@ -74,7 +74,7 @@ impl<'a> Change<'a> {
             5 => Self::Repaired,
             6 => Self::Floor(decode_clock(r.slice()?)?),
             7 => {
-                let tree = Tree::from_tag(r.u8()?).ok_or(DecodeError::Bounds("a tree"))?;
+                let tree = StoreTree::from_tag(r.u8()?).ok_or(DecodeError::Bounds("a tree"))?;
                 Self::Row { tree, key: r.slice()?, value: r.optional_slice()? }
             }
             8 => Self::End { at_ms: r.varint()?, checksum: r.u64()? },
@@ -82,7 +82,7 @@ impl<'a> Change<'a> {
         })
     }
 
-    pub(in crate::engine) fn write(&self, w: &mut Writer) {
+    pub(in crate::engine) fn write(&self, w: &mut ByteWriter) {
         match self {
             Self::Replica(id) => {
                 w.u8(1);
@@ -127,7 +127,7 @@ impl<'a> Change<'a> {
     }
 }
 
-fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
+fn read_dot(reader: &mut ByteReader<'_>) -> Result<Dot, DecodeError> {
     let slot = reader.varint()?;
     let seq = reader.varint()?;
     let fits = slot <= u64::from(Slot::MAX) && seq <= Dot::SEQ_MAX;
@@ -135,7 +135,7 @@ fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
 }
 
 fn encode_clock(clock: &Clock) -> Vec<u8> {
-    let mut writer = Writer::new();
+    let mut writer = ByteWriter::new();
     for (slot, seq) in clock.iter() {
         writer.varint(slot.0.into());
         writer.varint(seq);
@@ -144,7 +144,7 @@ fn encode_clock(clock: &Clock) -> Vec<u8> {
 }
 
 fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = ByteReader::new(bytes);
     let mut clock = Clock::new();
     while !reader.is_empty() {
         let dot = read_dot(&mut reader)?;
@@ -165,7 +165,7 @@ pub struct PortableBatch<'a> {
 
 impl<'a> PortableBatch<'a> {
     pub fn encode(&self) -> Vec<u8> {
-        let mut writer = Writer::new();
+        let mut writer = ByteWriter::new();
         writer.u8(FORMAT_VERSION);
         writer.varint(self.first);
         writer.varint(self.count as u64);
@@ -175,7 +175,7 @@ impl<'a> PortableBatch<'a> {
     }
 
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         reader.version(FORMAT_VERSION)?;
         Self::new(reader.varint()?, reader.varint()?, reader.array()?, reader.rest())
     }
@@ -200,7 +200,7 @@ impl<'a> PortableBatch<'a> {
 /// store. The default journal is stopped.
 #[derive(Debug, Default)]
 pub struct Journal {
-    record: Option<Writer>,
+    record: Option<ByteWriter>,
     bytes_max: usize,
 }
 
@@ -213,7 +213,7 @@ impl Journal {
         self.record.as_ref().map_or(0, |record| record.bytes.len())
     }
 
-    pub fn push(&mut self, change: &Change<'_>) {
+    pub fn push(&mut self, change: &JournalChange<'_>) {
         self.record.iter_mut().for_each(|record| change.write(record));
         if self.bytes() > self.bytes_max {
             self.stop();
@@ -225,9 +225,9 @@ impl Journal {
     }
 
     /// Begins a new record. Returns the previous one, or `None` if the journal had stopped.
-    pub fn restart(&mut self, bytes_max: usize) -> Option<Writer> {
+    pub fn restart(&mut self, bytes_max: usize) -> Option<ByteWriter> {
         self.bytes_max = bytes_max;
-        let empty = Writer { bytes: Vec::with_capacity(super::log::SECTOR_BYTES) };
+        let empty = ByteWriter { bytes: Vec::with_capacity(super::log::SECTOR_BYTES) };
         self.record.replace(empty)
     }
 }

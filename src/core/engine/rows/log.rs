@@ -1,6 +1,6 @@
 //! The files of the write-ahead log.
 //!
-//! A file contains a [`Header`], then records with consecutive numbers, then zeros. Each record fills whole sectors,
+//! A file contains a [`LogFileHeader`], then records with consecutive numbers, then zeros. Each record fills whole sectors,
 //! and each sector has a checksum:
 //!
 //! ```text
@@ -19,7 +19,7 @@ use std::borrow::Cow;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::clock::ClusterId;
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// The smallest unit that a disk writes.
 pub const SECTOR_BYTES: usize = 512;
@@ -32,7 +32,7 @@ const SEARCHED_SECTORS_MAX: usize = 16;
 /// replays the log of another store. Each flush saves the header of the next file in the store, which tells a start
 /// where the replay begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Header {
+pub struct LogFileHeader {
     /// A random id. A rebuilt store gets a new one.
     pub store: [u8; 16],
     /// The id under which this node voted at the time of the last flush.
@@ -42,9 +42,9 @@ pub struct Header {
     pub cluster: Option<ClusterId>,
 }
 
-impl Header {
+impl LogFileHeader {
     pub fn encode(&self) -> Vec<u8> {
-        let mut writer = Writer::new();
+        let mut writer = ByteWriter::new();
         writer.raw(&self.store);
         writer.raw(&self.acceptor);
         writer.u64(self.first);
@@ -53,7 +53,7 @@ impl Header {
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         let store = reader.array()?;
         let acceptor = reader.array()?;
         let first = reader.u64()?;
@@ -72,19 +72,19 @@ pub trait RecordCipher {
 
 /// A record to append to the log.
 #[derive(Debug)]
-pub struct Append {
-    pub file: Header,
+pub struct LogAppend {
+    pub file: LogFileHeader,
     pub number: u64,
     pub record: Vec<u8>,
 }
 
-impl Append {
+impl LogAppend {
     /// True if the record goes into a new file. The new file replaces any file with the same name.
     pub fn starts_file(&self) -> bool {
         self.number == self.file.first
     }
 
-    /// The length of [`Append::sectors`]. Encryption can add a sector.
+    /// The length of [`LogAppend::sectors`]. Encryption can add a sector.
     pub fn bytes(&self) -> usize {
         (self.record.len().div_ceil(DATA_BYTES) + usize::from(self.starts_file())) * SECTOR_BYTES
     }
@@ -94,7 +94,7 @@ impl Append {
         self.sectors_with(None)
     }
 
-    /// Like [`Append::sectors`], for a log that may be encrypted.
+    /// Like [`LogAppend::sectors`], for a log that may be encrypted.
     pub fn sectors_with(&self, cipher: Option<&dyn RecordCipher>) -> Vec<u8> {
         let mut sectors = Vec::with_capacity(self.bytes());
         let mut write = |number, record: &[u8]| match cipher {
@@ -135,7 +135,7 @@ struct Sector<'a> {
 
 impl<'a> Sector<'a> {
     fn read(bytes: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         if bytes.len() != SECTOR_BYTES || reader.u64().ok()? != xxh3_64(reader.rest()) {
             return None;
         }
@@ -190,7 +190,7 @@ pub(in crate::engine) fn corrected(file: &[u8]) -> Vec<u8> {
 }
 
 /// Corrects single flipped bits, and cuts the file at the first sector that is still broken or empty.
-pub fn intact_start(file: &[u8]) -> Vec<u8> {
+pub fn intact_prefix(file: &[u8]) -> Vec<u8> {
     let mut file = corrected(file);
     file.truncate(file.chunks(SECTOR_BYTES).map_while(Sector::read).count() * SECTOR_BYTES);
     file
@@ -199,8 +199,8 @@ pub fn intact_start(file: &[u8]) -> Vec<u8> {
 /// The result of reading one file of the write-ahead log: its header, its complete records, and any damage or torn
 /// write.
 #[derive(Debug, Default)]
-pub struct Contents<'a> {
-    pub header: Option<Header>,
+pub struct LogFileContents<'a> {
+    pub header: Option<LogFileHeader>,
     /// The complete records, in order. Without damage, their numbers are consecutive.
     pub records: Vec<Cow<'a, [u8]>>,
     /// The first damage.
@@ -211,13 +211,13 @@ pub struct Contents<'a> {
     pub torn: Cow<'a, [u8]>,
 }
 
-impl<'a> Contents<'a> {
+impl<'a> LogFileContents<'a> {
     /// Reads a file. `first` is the number in its name.
     pub fn read(first: u64, file: &'a [u8]) -> Self {
         Self::read_with(first, file, None)
     }
 
-    /// Like [`Contents::read`], for a log that may be encrypted.
+    /// Like [`LogFileContents::read`], for a log that may be encrypted.
     pub fn read_with(first: u64, file: &'a [u8], cipher: Option<&dyn RecordCipher>) -> Self {
         let mut contents = Self::default();
         let mut at = 0;
@@ -246,7 +246,7 @@ impl<'a> Contents<'a> {
             match (sector.index == 0).then(|| sector.record(&file[at..])) {
                 Some(header) if start == 0 && sector.number == HEADER_NUMBER => {
                     let header = contents.decrypt(cipher, first, HEADER_NUMBER, header);
-                    contents.header = header.and_then(|header| Header::decode(&header).ok());
+                    contents.header = header.and_then(|header| LogFileHeader::decode(&header).ok());
                 }
                 Some(record) if record.len() == sector.len && sector.number >= expected => {
                     at = at.max(start + sector.len.div_ceil(DATA_BYTES) * SECTOR_BYTES);
@@ -288,15 +288,16 @@ impl<'a> Contents<'a> {
 mod tests {
     use super::*;
 
-    const HEADER: Header = Header { store: [1; 16], acceptor: [2; 16], first: 7, cluster: Some(ClusterId([3; 16])) };
+    const HEADER: LogFileHeader =
+        LogFileHeader { store: [1; 16], acceptor: [2; 16], first: 7, cluster: Some(ClusterId([3; 16])) };
 
     /// A file whose records have these lengths. They contain zeros, which must not be taken for unwritten space.
     fn file(lengths: &[usize]) -> Vec<u8> {
-        let append = |(len, number): (&usize, u64)| Append { file: HEADER, number, record: vec![0; *len] };
+        let append = |(len, number): (&usize, u64)| LogAppend { file: HEADER, number, record: vec![0; *len] };
         lengths.iter().zip(HEADER.first..).map(append).flat_map(|append| append.sectors()).collect()
     }
 
-    fn lengths(contents: &Contents<'_>) -> Vec<usize> {
+    fn lengths(contents: &LogFileContents<'_>) -> Vec<usize> {
         contents.records.iter().map(|record| record.len()).collect()
     }
 
@@ -304,7 +305,7 @@ mod tests {
     fn records_of_any_length_are_read_back() {
         let written = [1, DATA_BYTES, DATA_BYTES + 1, 2 * DATA_BYTES, 100_000];
         let file = [file(&written), vec![0; 1_000]].concat();
-        let contents = Contents::read(7, &file);
+        let contents = LogFileContents::read(7, &file);
         assert_eq!(lengths(&contents), written);
         assert_eq!((contents.header, contents.damage, contents.stray_sectors), (Some(HEADER), None, 0));
     }
@@ -317,7 +318,7 @@ mod tests {
         file.resize(used + 64, 0);
         for bit in 0..file.len() * 8 {
             file[bit / 8] ^= 1 << (bit % 8);
-            let contents = Contents::read(7, &file);
+            let contents = LogFileContents::read(7, &file);
             assert_eq!(contents.damage.is_some(), bit / 8 < used, "bit {bit}");
             assert!(contents.stray_sectors > 0, "bit {bit}");
             file[bit / 8] ^= 1 << (bit % 8);
@@ -333,7 +334,7 @@ mod tests {
                 let mut torn = whole.clone();
                 let sectors = torn[start..].chunks_mut(SECTOR_BYTES).enumerate();
                 sectors.filter(|(n, _)| missing >> n & 1 == 1).for_each(|(_, sector)| sector.fill(filler));
-                let contents = Contents::read(7, &torn);
+                let contents = LogFileContents::read(7, &torn);
                 assert_eq!((&lengths(&contents)[..], contents.damage), (earlier, None), "{missing:b}");
             }
         }
@@ -344,7 +345,7 @@ mod tests {
         for lost in 0..4 {
             let mut file = file(&[10, 600, 20]);
             file[lost * SECTOR_BYTES..][..SECTOR_BYTES].fill(0);
-            let contents = Contents::read(7, &file);
+            let contents = LogFileContents::read(7, &file);
             assert!(contents.damage.is_some(), "sector {lost}");
             assert_eq!(lengths(&contents).last(), Some(&20), "later records can be recovered");
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::keys::page_key;
-use super::log::Append;
+use super::log::LogAppend;
 use crate::document::page::Page;
 
 /// A write that the replica asks its disk for: an append to the write-ahead log, or a flush to the store. At most one
@@ -13,7 +13,7 @@ use crate::document::page::Page;
 #[derive(Clone, Debug)]
 pub enum DiskWrite {
     /// Append a record to the log, and sync it.
-    Append(Arc<Append>),
+    Append(Arc<LogAppend>),
     /// Write rows to the store, and sync them. After a crash, a start must find all of them or none.
     Flush(Arc<Flush>),
 }
@@ -39,7 +39,7 @@ pub struct Flush {
 impl Flush {
     pub fn rows(&self) -> WriteBatch {
         let mut rows = self.rows.clone();
-        self.pages.iter().for_each(|(name, page)| rows.put(Tree::Cells, page_key(name, page.id), page.bytes()));
+        self.pages.iter().for_each(|(name, page)| rows.put(StoreTree::Cells, page_key(name, page.id), page.bytes()));
         rows
     }
 
@@ -58,10 +58,10 @@ pub enum RowRef<'a> {
 }
 
 impl<'a> RowRef<'a> {
-    pub fn tree(self) -> Tree {
+    pub fn tree(self) -> StoreTree {
         match self {
             Self::Write(write) => write.tree,
-            Self::Page(_) => Tree::Cells,
+            Self::Page(_) => StoreTree::Cells,
         }
     }
 
@@ -73,7 +73,7 @@ impl<'a> RowRef<'a> {
     }
 
     /// Compares the trees, and then the keys.
-    pub fn cmp_place(self, other: Self) -> Ordering {
+    pub fn cmp_by_key(self, other: Self) -> Ordering {
         match (self, other) {
             (Self::Write(a), Self::Write(b)) => (a.tree, &a.key).cmp(&(b.tree, &b.key)),
             // No name contains a zero byte, so this is the order of the keys.
@@ -102,7 +102,7 @@ impl<'a> RowRef<'a> {
 /// The trees of a store. Each is an ordered map from bytes to bytes. Its number is its *tag* on disk, so never change
 /// these numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Tree {
+pub enum StoreTree {
     /// The live state: pages of packed cells.
     Cells = 1,
     /// The records in which a store keeps many rows of `Cells` together. The engine never sees them.
@@ -119,13 +119,26 @@ pub enum Tree {
     Quarantine = 8,
 }
 
-impl Tree {
+impl StoreTree {
     /// The trees that the engine can write.
-    pub const ALL: [Tree; 7] =
-        [Tree::Cells, Tree::Meta, Tree::History, Tree::Audit, Tree::Checkpoints, Tree::Ballots, Tree::Quarantine];
+    pub const ALL: [StoreTree; 7] = [
+        StoreTree::Cells,
+        StoreTree::Meta,
+        StoreTree::History,
+        StoreTree::Audit,
+        StoreTree::Checkpoints,
+        StoreTree::Ballots,
+        StoreTree::Quarantine,
+    ];
     /// The trees to read at a start, in this order.
-    pub const LOADED: [Tree; 6] =
-        [Tree::Meta, Tree::Cells, Tree::History, Tree::Audit, Tree::Ballots, Tree::Quarantine];
+    pub const LOADED: [StoreTree; 6] = [
+        StoreTree::Meta,
+        StoreTree::Cells,
+        StoreTree::History,
+        StoreTree::Audit,
+        StoreTree::Ballots,
+        StoreTree::Quarantine,
+    ];
 
     pub fn from_tag(tag: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|tree| *tree as u8 == tag)
@@ -133,14 +146,14 @@ impl Tree {
 
     pub fn name(self) -> &'static str {
         match self {
-            Tree::Cells => "cells",
-            Tree::Runs => "runs",
-            Tree::Meta => "meta",
-            Tree::History => "history",
-            Tree::Audit => "audit",
-            Tree::Checkpoints => "checkpoints",
-            Tree::Ballots => "ballots",
-            Tree::Quarantine => "aside",
+            StoreTree::Cells => "cells",
+            StoreTree::Runs => "runs",
+            StoreTree::Meta => "meta",
+            StoreTree::History => "history",
+            StoreTree::Audit => "audit",
+            StoreTree::Checkpoints => "checkpoints",
+            StoreTree::Ballots => "ballots",
+            StoreTree::Quarantine => "aside",
         }
     }
 }
@@ -148,14 +161,14 @@ impl Tree {
 /// A write or a removal of one key in a tree of the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoreWrite {
-    pub tree: Tree,
+    pub tree: StoreTree,
     pub key: Vec<u8>,
     /// `None` removes the key.
     pub value: Option<Vec<u8>>,
 }
 
 impl StoreWrite {
-    pub fn apply_to(&self, rows: &mut BTreeMap<(Tree, Vec<u8>), Vec<u8>>) {
+    pub fn apply_to(&self, rows: &mut BTreeMap<(StoreTree, Vec<u8>), Vec<u8>>) {
         let key = (self.tree, self.key.clone());
         match &self.value {
             Some(value) => rows.insert(key, value.clone()),
@@ -171,11 +184,11 @@ pub struct WriteBatch {
 }
 
 impl WriteBatch {
-    pub fn put(&mut self, tree: Tree, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+    pub fn put(&mut self, tree: StoreTree, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.writes.push(StoreWrite { tree, key: key.into(), value: Some(value.into()) });
     }
 
-    pub fn remove(&mut self, tree: Tree, key: impl Into<Vec<u8>>) {
+    pub fn remove(&mut self, tree: StoreTree, key: impl Into<Vec<u8>>) {
         self.writes.push(StoreWrite { tree, key: key.into(), value: None });
     }
 

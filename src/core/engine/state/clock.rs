@@ -17,18 +17,18 @@ use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
 use crate::document::batch::Batch;
 use crate::engine::fingerprint;
 use crate::engine::message::ClockEntry;
-use crate::engine::rows::journal::{Change, PortableBatch};
+use crate::engine::rows::journal::{JournalChange, PortableBatch};
 
 /// The end of a replica's hash chain of signed batches: the seq of the last op, and the hash of the last batch.
-type Head = (u64, [u8; 32]);
+type BatchChainHead = (u64, [u8; 32]);
 
 /// The state's version vector, with the data that is kept for each replica in it: the end of the replica's chain of
 /// batches, its part of the clock's digest, and how recently its seq has changed.
 #[derive(Debug, Default)]
-pub(super) struct Rows {
+pub(super) struct StateClock {
     clock: Clock,
     /// By slot.
-    heads: Vec<Head>,
+    heads: Vec<BatchChainHead>,
     digests: ClockDigests,
     recency: Recency,
 }
@@ -38,7 +38,7 @@ pub(super) struct Rows {
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ClockDigests {
     replica_hashes: Vec<u64>,
-    /// The clock at the last call of [`State::note_clock`], and its digest.
+    /// The clock at the last call of [`State::refresh_clock_caches`], and its digest.
     clock: Clock,
     digest: u128,
 }
@@ -58,80 +58,80 @@ pub(in crate::engine) struct Recency {
 impl State {
     /// Covers all ops that were applied to the documents.
     pub fn clock(&self) -> &Clock {
-        &self.rows.clock
+        &self.clock.clock
     }
 
     /// Covers the ops of a replica up to `seq`. Call this after [`State::apply`] has had the last op of a batch.
     pub fn advance_clock(&mut self, slot: Slot, seq: u64) {
-        self.rows.clock.raise(slot, seq);
+        self.clock.clock.raise(slot, seq);
     }
 
     /// Covers the ops of a peer. Call this after [`State::join_document`] has had all cells of its snapshot. `heads`
     /// are the ends of the peer's chains, and no op of the peer is stamped after `latest`.
     pub(in crate::engine) fn join_clock(&mut self, theirs: &Clock, heads: &[ClockEntry], latest: HybridTime) {
-        for entry in heads.iter().filter(|entry| theirs.get(entry.slot) > self.rows.clock.get(entry.slot)) {
+        for entry in heads.iter().filter(|entry| theirs.get(entry.slot) > self.clock.clock.get(entry.slot)) {
             let last = Dot::new(entry.slot, theirs.get(entry.slot));
             let head = (entry.head_seq, entry.head);
-            self.rows.heads[entry.slot.index()] = head;
+            self.clock.heads[entry.slot.index()] = head;
             self.latest = self.latest.max(latest);
-            self.journal.push(&Change::Joined { last, head, latest });
+            self.journal.push(&JournalChange::Joined { last, head, latest });
         }
-        self.rows.clock.join(theirs);
+        self.clock.clock.join(theirs);
     }
 
     /// Sets a row as the disk has it. The slot must be in the replica table.
-    pub(super) fn restore_clock(&mut self, slot: Slot, seq: u64, head: Head) {
-        self.rows.clock.set(slot, seq);
-        self.rows.heads[slot.index()] = head;
+    pub(super) fn restore_clock(&mut self, slot: Slot, seq: u64, head: BatchChainHead) {
+        self.clock.clock.set(slot, seq);
+        self.clock.heads[slot.index()] = head;
     }
 
     /// The slot of a replica. A new replica gets the next slot. `None` if no slot is left.
     pub fn intern(&mut self, id: ReplicaId) -> Option<Slot> {
         let slot = self.replica_table.intern(id)?;
-        if self.rows.heads.len() == slot.index() {
-            self.rows.digests.replica_hashes.push(fingerprint::replica_hash(&id));
-            self.rows.heads.push((0, [0; 32]));
-            self.journal.push(&Change::Replica(id));
+        if self.clock.heads.len() == slot.index() {
+            self.clock.digests.replica_hashes.push(fingerprint::replica_hash(&id));
+            self.clock.heads.push((0, [0; 32]));
+            self.journal.push(&JournalChange::Replica(id));
         }
         Some(slot)
     }
 
     /// The seq and the hash at the end of a replica's chain of batches.
-    pub fn head(&self, slot: Slot) -> Head {
-        self.rows.heads.get(slot.index()).copied().unwrap_or_default()
+    pub fn head(&self, slot: Slot) -> BatchChainHead {
+        self.clock.heads.get(slot.index()).copied().unwrap_or_default()
     }
 
     /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
     pub(in crate::engine) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
-        let (_, previous) = std::mem::replace(&mut self.rows.heads[batch.replica.index()], (batch.last(), head));
+        let (_, previous) = std::mem::replace(&mut self.clock.heads[batch.replica.index()], (batch.last(), head));
         let replica = *self.replica_table.id(batch.replica);
         let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
-        self.journal.push(&Change::Batch { replica, previous, batch });
+        self.journal.push(&JournalChange::Batch { replica, previous, batch });
     }
 
     /// The digest of the clock. It is computed from replica ids, not from local slots.
     pub fn clock_digest(&self) -> u128 {
-        self.rows.digests.of(&self.rows.clock)
+        self.clock.digests.of(&self.clock.clock)
     }
 
     /// The number of replicas with an op in this state.
     pub fn writer_count(&self) -> usize {
-        let Rows { clock, digests, recency, .. } = &self.rows;
+        let StateClock { clock, digests, recency, .. } = &self.clock;
         let new = clock.differences(&digests.clock).filter(|(slot, ..)| recency.of(*slot) == 0);
         recency.ordered.len() + new.count()
     }
 
     pub(in crate::engine) fn clock_digests(&self) -> &ClockDigests {
-        &self.rows.digests
+        &self.clock.digests
     }
 
     pub(in crate::engine) fn recency(&self) -> &Recency {
-        &self.rows.recency
+        &self.clock.recency
     }
 
     /// Brings the digest and the recency up to date with the clock.
-    pub(in crate::engine) fn note_clock(&mut self) {
-        let Rows { clock, digests, recency, .. } = &mut self.rows;
+    pub(in crate::engine) fn refresh_clock_caches(&mut self) {
+        let StateClock { clock, digests, recency, .. } = &mut self.clock;
         let changed: SmallVec<[_; 4]> = clock.differences(&digests.clock).collect();
         for row @ (slot, new, old) in changed {
             digests.digest = digests.changed(digests.digest, row);
@@ -142,7 +142,7 @@ impl State {
 
     /// Like [`Recency::raise`], for a row of the store.
     pub(super) fn restore_recency(&mut self, slot: Slot, recency: u32) {
-        self.rows.recency.raise(slot, recency);
+        self.clock.recency.raise(slot, recency);
     }
 }
 

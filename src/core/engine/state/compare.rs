@@ -6,39 +6,39 @@
 //! states were compared:
 //!
 //! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the receiver has are dead.
-//!   [`State::strike`] drops them.
-//! - *In a repair*, [`State::repair_document`] adds the entries that only the sender has. With [`Repair::Take`],
-//!   [`State::strike`] also drops the entries that only the receiver has.
+//!   [`State::remove_dead_entries`] drops them.
+//! - *In a repair*, [`State::repair_document`] adds the entries that only the sender has. With [`RepairMode::Take`],
+//!   [`State::remove_dead_entries`] also drops the entries that only the receiver has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Named, State};
+use super::{NamedDocument, State};
 use crate::clock::{Clock, Dot, HybridTime};
 use crate::document::{CellRef, Document, EntryRef};
-use crate::engine::fingerprint::{self, Shards};
+use crate::engine::fingerprint::{self, ShardSet};
 use crate::engine::message::chunk::StagedCell;
-use crate::engine::rows::journal::Change;
+use crate::engine::rows::journal::JournalChange;
 
 /// The part of the state that two nodes compare entry by entry, in a catch-up or a repair. An entry belongs to it if
 /// `meet`, the minimum of the clocks of both nodes, covers the entry. If `shards` is set, its document must also be in
 /// one of these shards.
 #[derive(Clone, Debug)]
-pub struct Scope {
+pub struct ComparisonScope {
     /// The salt for the hashes of the entries. Each session has its own salt.
     pub salt: u64,
     pub meet: Clock,
     /// Tombstones above this clock are compared, too. `None`: no tombstones are compared.
     pub tombstones_above: Option<Clock>,
-    pub shards: Option<Shards>,
+    pub shards: Option<ShardSet>,
 }
 
 /// Says whose entries a repair keeps, when this node and a peer (the *sender*) have applied the same ops but hold
 /// different data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Repair {
+pub enum RepairMode {
     /// Keep the sender's entries. This node asked other nodes, and most of them agree with the sender.
     Take,
     /// Keep the entries of both sides, because nobody knows which side is right. If two different entries have the same
@@ -48,14 +48,14 @@ pub enum Repair {
 
 /// The numbers of entries that a repair added and dropped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repaired {
+pub struct RepairCounts {
     pub added: usize,
     pub dropped: usize,
 }
 
-impl Scope {
+impl ComparisonScope {
     /// Calls `each` for every entry in the scope, with its salted hash.
-    pub fn each_item<'a>(
+    pub fn for_each_entry<'a>(
         &self,
         documents: impl IntoIterator<Item = (&'a Arc<str>, &'a Document)>,
         state: &State,
@@ -63,13 +63,13 @@ impl Scope {
     ) {
         for (name, document) in documents {
             let document_hash = fingerprint::document_hash(name);
-            if !self.holds(document_hash) {
+            if !self.includes_hash(document_hash) {
                 continue;
             }
             for cell in document.cells() {
                 let cell_hash = fingerprint::cell_hash(document_hash, cell.key);
                 for entry in cell.entries().filter(|entry| self.meet.covers(entry.dot)) {
-                    if entry.value.is_none() && !self.holds_tombstone(entry.dot) {
+                    if entry.value.is_none() && !self.includes_tombstone(entry.dot) {
                         continue;
                     }
                     let hash = state.entry_hash(&entry, cell.key, cell_hash);
@@ -81,28 +81,28 @@ impl Scope {
     }
 
     /// The hashes of the entries of these documents that are in the scope.
-    pub fn items(&self, documents: &[Named], state: &State) -> Vec<u64> {
+    pub fn entry_hashes(&self, documents: &[NamedDocument], state: &State) -> Vec<u64> {
         let mut items = Vec::new();
         let documents = documents.iter().map(|(name, document)| (name, document));
-        self.each_item(documents, state, |_, _, _, item| items.push(item));
+        self.for_each_entry(documents, state, |_, _, _, item| items.push(item));
         items
     }
 
-    fn holds(&self, document_hash: u64) -> bool {
+    fn includes_hash(&self, document_hash: u64) -> bool {
         self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
     }
 
-    pub(in crate::engine) fn holds_document(&self, name: &str) -> bool {
-        self.shards.is_none() || self.holds(fingerprint::document_hash(name))
+    pub(in crate::engine) fn includes_document(&self, name: &str) -> bool {
+        self.shards.is_none() || self.includes_hash(fingerprint::document_hash(name))
     }
 
     /// Returns true if the comparison includes the tombstone with this dot.
-    fn holds_tombstone(&self, dot: Dot) -> bool {
+    fn includes_tombstone(&self, dot: Dot) -> bool {
         self.tombstones_above.as_ref().is_some_and(|floor| !floor.covers(dot))
     }
 
     /// Returns true if the document has not changed since the comparison began.
-    fn holds_all_of(&self, document: &Document) -> bool {
+    fn covers_all_entries(&self, document: &Document) -> bool {
         document.cells().flat_map(|cell| cell.entries()).all(|entry| self.meet.covers(entry.dot))
     }
 }
@@ -110,11 +110,16 @@ impl Scope {
 impl State {
     /// Drops the entries whose hashes are in `dead`, and returns how many were dropped. If `unchanged` is true, skips
     /// the documents that have changed since the comparison.
-    pub(in crate::engine) fn strike(&mut self, scope: &Scope, dead: &BTreeSet<u64>, unchanged: bool) -> usize {
+    pub(in crate::engine) fn remove_dead_entries(
+        &mut self,
+        scope: &ComparisonScope,
+        dead: &BTreeSet<u64>,
+        unchanged: bool,
+    ) -> usize {
         let mut doomed: Vec<(Arc<str>, Vec<u8>, Dot)> = Vec::new();
-        let documents = self.names_from(std::ops::Bound::Unbounded);
-        let documents = documents.filter(|(_, document)| !unchanged || scope.holds_all_of(document));
-        scope.each_item(documents, self, |name, cell, entry, item| {
+        let documents = self.documents_from(std::ops::Bound::Unbounded);
+        let documents = documents.filter(|(_, document)| !unchanged || scope.covers_all_entries(document));
+        scope.for_each_entry(documents, self, |name, cell, entry, item| {
             if dead.contains(&item) {
                 doomed.push((name.clone(), cell.key.to_vec(), entry.dot));
             }
@@ -129,7 +134,12 @@ impl State {
 
     /// Checks the entries that arrived by gossip during the session. Drops such an entry if the sender's clock covers
     /// it but the sender did not send it. The entry is dead at the sender, and its tombstone may already be deleted.
-    pub(in crate::engine) fn strike_since(&mut self, asked: &Clock, theirs: &Clock, sent: &BTreeSet<Dot>) -> usize {
+    pub(in crate::engine) fn remove_dead_entries_since(
+        &mut self,
+        asked: &Clock,
+        theirs: &Clock,
+        sent: &BTreeSet<Dot>,
+    ) -> usize {
         let mut doomed: Vec<(u32, Vec<u8>, Dot)> = Vec::new();
         for at in self.documents_between(asked, theirs) {
             for cell in self.stored(at).document.cells() {
@@ -150,10 +160,10 @@ impl State {
         &mut self,
         name: &str,
         theirs: &[StagedCell<'_>],
-        scope: &Scope,
-        repaired: &mut Repaired,
+        scope: &ComparisonScope,
+        repaired: &mut RepairCounts,
     ) {
-        if self.document(name).is_some_and(|document| !scope.holds_all_of(document)) {
+        if self.document(name).is_some_and(|document| !scope.covers_all_entries(document)) {
             return;
         }
         let at = self.find_or_create(name);
@@ -183,7 +193,7 @@ impl State {
 
     /// Marks the changes of cells since the last batch or catch-up as those of a repair.
     pub(in crate::engine) fn log_repair(&mut self) {
-        self.journal.push(&Change::Repaired);
+        self.journal.push(&JournalChange::Repaired);
     }
 
     fn remove_entry(&mut self, at: u32, key: &[u8], dot: Dot) {
@@ -216,5 +226,5 @@ pub(in crate::engine) fn rot(
     state.change_cell(at, &key, |_, new| {
         CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
     });
-    state.index_added();
+    state.index_added_dots();
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::State;
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::collaborative::generations;
-use crate::crdt::{FieldKind, based, creation, map};
+use crate::crdt::{FieldKind, ancestry, creation, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
@@ -40,7 +40,9 @@ impl NewSibling {
 
     /// True if the value is in this version of its document, and still competes with another one.
     pub fn competes_in(&self, document: &Document) -> bool {
-        document.cell(&self.key).is_some_and(|cell| competes(cell) && cell.valued().any(|entry| entry.dot == self.dot))
+        document
+            .cell(&self.key)
+            .is_some_and(|cell| competes(cell) && cell.live_entries().any(|entry| entry.dot == self.dot))
     }
 }
 
@@ -70,7 +72,7 @@ impl ConflictState {
 
 impl State {
     /// Counts the contested registers with siblings, and records the competing values.
-    pub(super) fn note_siblings(&mut self, at: u32, old: CellRef<'_>, new: CellRef<'_>, (had, has): (bool, bool)) {
+    pub(super) fn track_siblings(&mut self, at: u32, old: CellRef<'_>, new: CellRef<'_>, (had, has): (bool, bool)) {
         let Some(kind) = CellKey::decode(new.key).and_then(|key| register_kind(&key)) else { return };
         // A schema can declare any register as contested later.
         self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
@@ -86,29 +88,29 @@ impl State {
                 let key = new.key.into();
                 Some(NewSibling { document, key, dot: entry.dot, at: entry.at, value })
             });
-            self.feed.entry(&stored.name, at).competition.get_or_insert_default().siblings.extend(siblings);
+            self.feed.entry(&stored.name, at).concurrent_values.get_or_insert_default().siblings.extend(siblings);
         }
     }
 
     /// Updates which registers have values of several types. `gained` says that the cell got its first value. A cell
     /// that loses its last value matters only if some register already has several types.
-    pub(super) fn note_kinds(&mut self, at: u32, key: &[u8], gained: bool) {
+    pub(super) fn track_mixed_types(&mut self, at: u32, key: &[u8], gained: bool) {
         if (gained || self.stored[at as usize].conflict.is(MIXED))
             && let Some(cell) = CellKey::decode(key).filter(|_| key != EXISTENCE_KEY)
         {
-            self.note_kind_relation(at, cell.field, None);
+            self.track_kind_relation(at, cell.field, None);
             if cell.tag == FieldKind::Map.tag()
                 && let Some((_, key)) = map::decode_key(cell.sub)
             {
-                self.note_kind_relation(at, cell.field, Some(key));
+                self.track_kind_relation(at, cell.field, Some(key));
             }
         }
         if self.mixed.contains_key(&self.stored[at as usize].name) {
-            self.changed(at).competition.get_or_insert_default().has_mixed_types = true;
+            self.feed_entry(at).concurrent_values.get_or_insert_default().has_mixed_types = true;
         }
     }
 
-    fn note_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
+    fn track_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
         let stored = &self.stored[at as usize];
         let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
         if !stored.conflict.is(MIXED) && kind_relation == KindRelation::None {
@@ -157,13 +159,13 @@ impl State {
     }
 
     /// Notes the field if a change of this cell may have overruled an edit of a text: see [`generations`].
-    pub(super) fn note_generations(&mut self, at: u32, key: &[u8], is_removal: bool) {
+    pub(super) fn track_overruled_edits(&mut self, at: u32, key: &[u8], is_removal: bool) {
         let stored = &self.stored[at as usize];
         let is_generation = key.last() == generations::GENERATIONS.last() || key.last() == generations::TIES.last();
         // An older value of another type can be the generation, too.
         if is_generation || stored.conflict.is(MIXED) && is_removal {
             let field = CellKey::decode(key).map(|key| Box::from(key.field));
-            self.changed(at).competition.get_or_insert_default().edited_fields.extend(field);
+            self.feed_entry(at).concurrent_values.get_or_insert_default().edited_fields.extend(field);
         }
     }
 
@@ -172,7 +174,7 @@ impl State {
         let conflict = self.stored[at as usize].conflict;
         if (conflict.contested > 0 || conflict.is(CHECKED)) && !conflict.is(STALE) {
             self.stored[at as usize].conflict.flags |= STALE;
-            self.changed(at).is_stale = true;
+            self.feed_entry(at).is_stale = true;
         }
     }
 
@@ -190,15 +192,15 @@ impl State {
     pub(in crate::engine) fn finish_replay(&mut self) {
         let mut feed = std::mem::take(&mut self.feed);
         for change in feed.read(&mut 0) {
-            change.is_news = false;
+            change.notifies_watchers = false;
             if std::mem::take(&mut change.is_stale) {
                 self.set_checked(&change.name, false);
             }
-            let Some(competition) = &mut change.competition else { continue };
+            let Some(competition) = &mut change.concurrent_values else { continue };
             competition.siblings.retain(|sibling| {
                 let cell = self.document(&sibling.document).and_then(|document| document.cell(&sibling.key));
                 cell.is_some_and(|cell| {
-                    cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == sibling.dot)
+                    cell.live_entries().count() > 1 && cell.live_entries().any(|entry| entry.dot == sibling.dot)
                 })
             });
         }
@@ -217,7 +219,7 @@ impl State {
     pub(in crate::engine) fn is_checked(&self, name: &str, document: &Document) -> bool {
         let stored = self.find(name).map(|at| &self.stored[at as usize]);
         stored.is_some_and(|stored| {
-            stored.conflict.is(CHECKED) && !stored.conflict.is(STALE) && stored.document.is_same(document)
+            stored.conflict.is(CHECKED) && !stored.conflict.is(STALE) && stored.document.ptr_eq(document)
         })
     }
 
@@ -229,13 +231,13 @@ impl State {
 
 /// True if all entries with a value have the same bytes.
 fn is_unanimous(cell: CellRef<'_>) -> bool {
-    let mut values = cell.entries().filter_map(|entry| entry.value).map(creation::bare);
+    let mut values = cell.entries().filter_map(|entry| entry.value).map(creation::strip_creation_ids);
     values.next().is_none_or(|first| values.all(|value| value == first))
 }
 
 /// True if the cell has different values. Plain puts often write equal ones, and then nothing is overruled.
 fn competes(cell: CellRef<'_>) -> bool {
-    let mut values = cell.entries().filter_map(|entry| entry.value).map(based::value);
+    let mut values = cell.entries().filter_map(|entry| entry.value).map(ancestry::strip_ancestry);
     values.next().is_some_and(|first| values.any(|value| value != first))
 }
 

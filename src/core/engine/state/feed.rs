@@ -14,12 +14,12 @@ const CAPACITY_KEPT: usize = 1_024;
 /// An entry of the change feed, which names a document and says in which ways it has changed. Consecutive changes of
 /// the same document share an entry.
 #[derive(Debug)]
-pub(in crate::engine) struct Changed {
+pub(in crate::engine) struct FeedEntry {
     pub name: Arc<str>,
-    /// See [`State::numbered`](super::State::numbered).
+    /// See [`State::visible_by_number`](super::State::visible_by_number).
     pub number: u32,
     /// True if watchers must be told of the change.
-    pub is_news: bool,
+    pub notifies_watchers: bool,
     /// Readers may see other values, because a cell or the resolution of a conflict has changed.
     pub has_new_values: bool,
     /// True if the result of the document's last check for conflicts no longer holds.
@@ -28,13 +28,13 @@ pub(in crate::engine) struct Changed {
     pub is_gone: bool,
     /// Set if the document's pages have changed. It holds the position of the feed after their previous change, or 0.
     pub pages_since: Option<u64>,
-    pub competition: Option<Box<Competition>>,
+    pub concurrent_values: Option<Box<ConcurrentValues>>,
 }
 
 /// The part of a feed entry that conflict detection reads: the concurrent values that a change has left in the
 /// document. They may have to be recorded in the ledger of overruled values.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Competition {
+pub(in crate::engine) struct ConcurrentValues {
     /// The entries that became siblings. An entry may be listed more than once.
     pub siblings: Vec<NewSibling>,
     /// The fields in which an edit of a text may have lost against a removal.
@@ -45,30 +45,30 @@ pub(in crate::engine) struct Competition {
 
 /// The queue of changed documents. Each reader consumes it from a position of its own.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Feed {
-    changes: Vec<Changed>,
+pub(in crate::engine) struct ChangeFeed {
+    changes: Vec<FeedEntry>,
     /// The position before the first entry of `changes`.
     start: u64,
     /// The furthest position that any reader has reached. The entries before it are never extended, because that reader
     /// would miss the addition.
     read: u64,
-    /// The number of changes that [`Feed::retain`] has looked at, and kept.
+    /// The number of changes that [`ChangeFeed::retain`] has looked at, and kept.
     retained: usize,
 }
 
-impl Feed {
+impl ChangeFeed {
     /// The position after the last change.
     pub fn end(&self) -> u64 {
         self.start + self.changes.len() as u64
     }
 
     /// The changes after a reader's position.
-    pub fn after(&self, position: u64) -> &[Changed] {
+    pub fn after(&self, position: u64) -> &[FeedEntry] {
         &self.changes[position.saturating_sub(self.start) as usize..]
     }
 
     /// Returns the changes after a reader's position, and moves the position to the end.
-    pub(super) fn read(&mut self, position: &mut u64) -> &mut [Changed] {
+    pub(super) fn read(&mut self, position: &mut u64) -> &mut [FeedEntry] {
         self.read = self.end();
         let from = std::mem::replace(position, self.read).saturating_sub(self.start);
         &mut self.changes[from as usize..]
@@ -85,7 +85,7 @@ impl Feed {
     }
 
     /// Drops the new changes that no reader will need. Call this only before the feed has readers.
-    pub(super) fn retain(&mut self, is_needed: impl Fn(&Changed) -> bool) {
+    pub(super) fn retain(&mut self, is_needed: impl Fn(&FeedEntry) -> bool) {
         let end = self.end();
         self.changes.extract_if(self.retained.., |change| !is_needed(change)).for_each(drop);
         self.retained = self.changes.len();
@@ -94,18 +94,18 @@ impl Feed {
     }
 
     /// The entry for a change of this document.
-    pub(super) fn entry(&mut self, name: &Arc<str>, number: u32) -> &mut Changed {
+    pub(super) fn entry(&mut self, name: &Arc<str>, number: u32) -> &mut FeedEntry {
         let is_open = self.read < self.end() && self.changes.last().is_some_and(|last| Arc::ptr_eq(&last.name, name));
         if !is_open {
-            self.changes.push(Changed {
+            self.changes.push(FeedEntry {
                 name: name.clone(),
                 number,
-                is_news: false,
+                notifies_watchers: false,
                 has_new_values: false,
                 is_stale: false,
                 is_gone: false,
                 pages_since: None,
-                competition: None,
+                concurrent_values: None,
             });
         }
         let last = self.changes.len() - 1;
@@ -117,13 +117,13 @@ impl Feed {
 mod tests {
     use super::*;
 
-    fn names(changes: &[Changed]) -> Vec<&str> {
+    fn names(changes: &[FeedEntry]) -> Vec<&str> {
         changes.iter().map(|change| &*change.name).collect()
     }
 
     #[test]
     fn each_reader_gets_each_change_whatever_the_others_have_read() {
-        let mut feed = Feed::default();
+        let mut feed = ChangeFeed::default();
         let [a, b] = ["c/a", "c/b"].map(Arc::<str>::from);
         let mut quick = 0;
         let mut slow = 0;

@@ -8,7 +8,7 @@ use super::State;
 use crate::clock::{Clock, Dot, Slot};
 use crate::document::EntryRef;
 use crate::engine::Mutant;
-use crate::engine::rows::journal::Change;
+use crate::engine::rows::journal::JournalChange;
 
 impl State {
     /// Raises the floor to cover `stable` and drops the tombstones that the new floor covers.
@@ -19,12 +19,12 @@ impl State {
         let raised: Clock = stable.above(&self.floor).collect();
         let tombstones = raised.iter().flat_map(|(slot, seq)| self.tombstones_up_to(slot, seq));
         let documents: BTreeSet<u32> = tombstones.map(|(_, at)| at).collect();
-        self.journal.push(&Change::Floor(raised));
+        self.journal.push(&JournalChange::Floor(raised));
         self.floor.join(stable);
         let floor = self.floor.clone();
         let mut position = self.feed.end();
         self.feed.read(&mut position);
-        let unsifted_before = self.leftovers.unsifted.len();
+        let unsifted_before = self.leftovers.unchecked.len();
         for at in documents {
             let document = self.stored[at as usize].document.clone();
             for cell in document.cells() {
@@ -38,8 +38,11 @@ impl State {
             self.release_if_empty(at);
         }
         // Dropping tombstones changes nothing that a reader could see.
-        self.feed.read(&mut position).iter_mut().for_each(|it| (it.is_news, it.has_new_values) = (false, false));
-        self.leftovers.unsifted.truncate(unsifted_before);
+        self.feed
+            .read(&mut position)
+            .iter_mut()
+            .for_each(|it| (it.notifies_watchers, it.has_new_values) = (false, false));
+        self.leftovers.unchecked.truncate(unsifted_before);
     }
 
     /// Like [`State::raise_floor`], but stops below `goal` after about `most` documents.

@@ -4,7 +4,7 @@
 //! its block is compacted, so look into the document to see whether a dot is still live. A catch-up walks the index
 //! from the peer's clock upwards, so its cost depends on the difference and not on the size of the state.
 //!
-//! The runs are in blocks. No change touches more than two of them, and a [`Walk`] shares them with the index.
+//! The runs are in blocks. No change touches more than two of them, and a [`DotIndexWalk`] shares them with the index.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const SLACK: usize = 1_024;
 /// whether its entry still exists.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed(4))]
-struct Run {
+struct DotRun {
     /// The high 40 bits hold the first seq. The next 8 bits hold the number of further seqs. The low 16 bits say which
     /// seqs are live.
     seqs: u64,
     document: u32,
 }
 
-impl Run {
+impl DotRun {
     const SEQS_MAX: u64 = 16;
 
     fn new(seq: u64, document: u32, is_live: bool) -> Self {
@@ -58,18 +58,18 @@ impl Run {
     }
 }
 
-/// A part of one replica's runs, sorted by seq. It is the unit that a [`Walk`] shares with the index, and that a change
+/// A part of one replica's runs, sorted by seq. It is the unit that a [`DotIndexWalk`] shares with the index, and that a change
 /// copies.
 #[derive(Clone, Debug)]
-struct Block {
+struct DotRunBlock {
     /// The last seq of the last run. With this copy, a search reads only one block.
     last: u64,
     /// Never empty.
-    runs: Arc<Vec<Run>>,
+    runs: Arc<Vec<DotRun>>,
 }
 
-impl Block {
-    fn of(runs: Vec<Run>) -> Option<Self> {
+impl DotRunBlock {
+    fn of(runs: Vec<DotRun>) -> Option<Self> {
         Some(Self { last: runs.last()?.last(), runs: Arc::new(runs) })
     }
 }
@@ -77,7 +77,7 @@ impl Block {
 /// The part of the index for one replica: which document each of its ops wrote to, sorted by seq.
 #[derive(Clone, Debug, Default)]
 struct Postings {
-    blocks: Vec<Block>,
+    blocks: Vec<DotRunBlock>,
     runs: usize,
     dead_runs: usize,
     /// The number of this replica's entries in the state.
@@ -99,13 +99,13 @@ impl Postings {
                 return;
             }
             if runs.len() < BLOCK_RUNS {
-                runs.push(Run::new(seq, document, true));
+                runs.push(DotRun::new(seq, document, true));
                 self.runs = self.runs + 1;
                 block.last = seq;
                 return;
             }
         }
-        self.blocks.extend(Block::of(vec![Run::new(seq, document, true)]));
+        self.blocks.extend(DotRunBlock::of(vec![DotRun::new(seq, document, true)]));
         self.runs += 1;
     }
 
@@ -119,7 +119,7 @@ impl Postings {
         let Some((block, at)) = self.seek(seq) else { return self.push(seq, document) };
         let runs = Arc::make_mut(&mut self.blocks[block].runs);
         let run = runs[at];
-        let new = Run::new(seq, document, true);
+        let new = DotRun::new(seq, document, true);
         if seq < run.first() {
             runs.insert(at, new);
             self.runs += 1;
@@ -127,7 +127,7 @@ impl Postings {
             runs[at].seqs = run.seqs | run.bit_of(seq);
             self.dead_runs -= usize::from(run.is_dead());
         } else {
-            let old = |seq| Run::new(seq, run.document, run.seqs & run.bit_of(seq) != 0);
+            let old = |seq| DotRun::new(seq, run.document, run.seqs & run.bit_of(seq) != 0);
             let parts =
                 Vec::from_iter((run.first()..=run.last()).map(|part| if part == seq { new } else { old(part) }));
             self.runs += parts.len() - 1;
@@ -136,7 +136,7 @@ impl Postings {
             runs.splice(at..=at, parts);
         }
         if runs.len() > 2 * BLOCK_RUNS {
-            let halves = Vec::from_iter(runs.chunks(BLOCK_RUNS).filter_map(|runs| Block::of(runs.to_vec())));
+            let halves = Vec::from_iter(runs.chunks(BLOCK_RUNS).filter_map(|runs| DotRunBlock::of(runs.to_vec())));
             self.blocks.splice(block..=block, halves);
         }
     }
@@ -171,7 +171,7 @@ impl Postings {
         kept.shrink_to_fit();
         let first = before.unwrap_or(at);
         self.next_block = first + usize::from(!kept.is_empty());
-        self.blocks.splice(first..=at, Block::of(kept));
+        self.blocks.splice(first..=at, DotRunBlock::of(kept));
     }
 }
 
@@ -210,7 +210,7 @@ impl DotIndex {
     }
 
     /// The number of live entries of the replica.
-    pub fn live(&self, slot: Slot) -> usize {
+    pub fn live_count(&self, slot: Slot) -> usize {
         self.postings.get(slot.index()).map_or(0, |postings| postings.live)
     }
 
@@ -220,12 +220,12 @@ impl DotIndex {
     }
 
     /// Like [`DotIndex::documents_between`], but in no order and with duplicates. The walk does not see later changes.
-    pub fn walk(&self, low: &Clock, high: &Clock) -> Walk {
+    pub fn walk(&self, low: &Clock, high: &Clock) -> DotIndexWalk {
         let mut parts = Vec::new();
         for (slot, high) in high.above(low) {
             let Some(postings) = self.postings.get(slot.index()) else { continue };
             let Some((first, mut start)) = postings.seek(low.get(slot) + 1) else { continue };
-            for Block { last, runs } in &postings.blocks[first..] {
+            for DotRunBlock { last, runs } in &postings.blocks[first..] {
                 let end = if *last <= high { runs.len() } else { runs.partition_point(|run| run.first() <= high) };
                 parts.push((runs.clone(), std::mem::take(&mut start)..end));
                 if *last >= high {
@@ -233,7 +233,7 @@ impl DotIndex {
                 }
             }
         }
-        Walk(parts)
+        DotIndexWalk(parts)
     }
 
     fn slot_mut(&mut self, slot: Slot) -> &mut Postings {
@@ -247,9 +247,9 @@ impl DotIndex {
 /// An iterator over the numbers of the documents that may hold a dot between two version vectors. It reads a snapshot
 /// of the index's blocks, and returns a document once for each of its runs.
 #[derive(Debug)]
-pub struct Walk(Vec<(Arc<Vec<Run>>, Range<usize>)>);
+pub struct DotIndexWalk(Vec<(Arc<Vec<DotRun>>, Range<usize>)>);
 
-impl Iterator for Walk {
+impl Iterator for DotIndexWalk {
     type Item = u32;
 
     fn next(&mut self) -> Option<u32> {
@@ -291,7 +291,7 @@ mod tests {
         assert!(index.documents_between(&clock(4), &clock(Dot::SEQ_MAX)).is_empty());
     }
 
-    fn runs_of(index: &DotIndex) -> Vec<Run> {
+    fn runs_of(index: &DotIndex) -> Vec<DotRun> {
         index.postings.iter().flat_map(|postings| &postings.blocks).flat_map(|block| block.runs.to_vec()).collect()
     }
 

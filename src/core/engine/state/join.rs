@@ -8,7 +8,7 @@ use crate::clock::{Clock, Dot};
 use crate::document::CellRef;
 use crate::engine::Mutant;
 use crate::engine::message::chunk::{StagedCell, StagedEntry};
-use crate::engine::rows::journal::Change;
+use crate::engine::rows::journal::JournalChange;
 
 impl State {
     /// Joins a peer's cells of one document. Call this for all documents of a session in one step, and then merge the
@@ -54,7 +54,7 @@ impl State {
         let by_dot = |packed| CellRef { key, packed }.entries().map(|entry| (entry.dot, entry));
         let mut dropped = Vec::new();
         let mut added = Vec::with_capacity(new.len());
-        for pair in paired(by_dot(old), by_dot(new)) {
+        for pair in zip_by_dot(by_dot(old), by_dot(new)) {
             match pair {
                 (Some(old), None) => dropped.extend(old.dot.0.to_le_bytes()),
                 (None, Some(new)) => new.encode_into(&mut added),
@@ -62,11 +62,11 @@ impl State {
             }
         }
         let document = &self.stored[at as usize].name;
-        self.journal.push(&Change::Cell { document, key, dropped: &dropped, added: &added });
+        self.journal.push(&JournalChange::Cell { document, key, dropped: &dropped, added: &added });
     }
 
     /// Like [`State::finish_join`], but the added dots may be old. A repair restores such dots.
-    pub(in crate::engine) fn index_added(&mut self) {
+    pub(in crate::engine) fn index_added_dots(&mut self) {
         self.added.sort_unstable();
         for (dot, at) in std::mem::take(&mut self.added) {
             self.index.insert(dot, at);
@@ -78,7 +78,7 @@ impl State {
 fn join_cell(own: CellRef<'_>, theirs: &[StagedEntry<'_>], clock: &Clock, their_clock: &Clock, packed: &mut Vec<u8>) {
     packed.clear();
     let mine = own.entries().map(|entry| (entry.dot, entry));
-    for pair in paired(mine, theirs.iter().map(|theirs| (theirs.entry.dot, theirs))) {
+    for pair in zip_by_dot(mine, theirs.iter().map(|theirs| (theirs.entry.dot, theirs))) {
         match pair {
             (Some(mine), Some(_)) => mine.encode_into(packed),
             (Some(mine), None) if !their_clock.covers(mine.dot) => mine.encode_into(packed),
@@ -92,7 +92,7 @@ fn join_cell(own: CellRef<'_>, theirs: &[StagedEntry<'_>], clock: &Clock, their_
 
 /// Pairs each item of `a` with the item of `b` that has the same dot. Both lists must be sorted by dot. The result is
 /// sorted too.
-pub(super) fn paired<A, B>(
+pub(super) fn zip_by_dot<A, B>(
     a: impl Iterator<Item = (Dot, A)>,
     b: impl Iterator<Item = (Dot, B)>,
 ) -> impl Iterator<Item = (Option<A>, Option<B>)> {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{State, Stored};
+use super::{State, StoredDocument};
 use crate::crdt::cell::is_removed_shares;
 use crate::crdt::creation::Creations;
 use crate::document::decided::is_decided;
@@ -20,7 +20,7 @@ use crate::document::{CellRef, Document, leftovers};
 /// The time since which a document has had leftovers on this node. *Leftovers* are the hidden cells of edits that were
 /// concurrent with the document's deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deleted {
+pub enum LeftoversSince {
     /// The leftovers were already in the store when the node started.
     BeforeStart,
     /// A time of the monotonic clock, in ms.
@@ -32,14 +32,14 @@ pub enum Deleted {
 #[derive(Debug, Default)]
 pub struct Leftovers {
     /// `None` if the document has only records of removed increments.
-    documents: BTreeMap<Arc<str>, Option<Deleted>>,
-    pub(super) unsifted: Vec<Arc<str>>,
+    documents: BTreeMap<Arc<str>, Option<LeftoversSince>>,
+    pub(super) unchecked: Vec<Arc<str>>,
     changes: u64,
 }
 
 impl Leftovers {
     /// `None` if the document has no leftovers.
-    pub fn since(&self, name: &str) -> Option<Deleted> {
+    pub fn since(&self, name: &str) -> Option<LeftoversSince> {
         self.documents.get(name).copied().flatten()
     }
 
@@ -50,18 +50,18 @@ impl Leftovers {
 
     /// False if the document has no leftovers, even after the changes that are not sifted yet.
     pub fn may_be_in(&self, name: &str) -> bool {
-        !self.unsifted.is_empty() || self.since(name).is_some()
+        !self.unchecked.is_empty() || self.since(name).is_some()
     }
 
     /// True if this change of a cell can give its document leftovers (edits that were made for a deleted document of
     /// the same name), or take them away.
-    pub(super) fn may_change(&self, stored: &Stored, old: CellRef<'_>, new: CellRef<'_>) -> bool {
+    pub(super) fn may_change(&self, stored: &StoredDocument, old: CellRef<'_>, new: CellRef<'_>) -> bool {
         if new.key == EXISTENCE_KEY {
             return old.has_value() && Creations::of(old) != Creations::of(new);
         }
         // The document has changed already, so it no longer tells whether an old decision was lost.
-        let was_lost = || is_decided(old) || leftovers::are_in(&stored.document, old);
-        leftovers::are_in(&stored.document, new) || self.has(&stored.name) && was_lost()
+        let was_lost = || is_decided(old) || leftovers::are_in_cell(&stored.document, old);
+        leftovers::are_in_cell(&stored.document, new) || self.has(&stored.name) && was_lost()
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -80,21 +80,21 @@ impl State {
         names.filter_map(|(name, _)| Some((name, self.document(name)?)))
     }
 
-    pub(super) fn queue_for_sifting(&mut self, at: u32) {
+    pub(super) fn queue_leftover_check(&mut self, at: u32) {
         let name = &self.stored[at as usize].name;
-        if self.leftovers.unsifted.last().is_none_or(|last| !Arc::ptr_eq(last, name)) {
-            self.leftovers.unsifted.push(name.clone());
+        if self.leftovers.unchecked.last().is_none_or(|last| !Arc::ptr_eq(last, name)) {
+            self.leftovers.unchecked.push(name.clone());
         }
     }
 
-    pub(in crate::engine) fn has_unsifted(&self) -> bool {
-        !self.leftovers.unsifted.is_empty()
+    pub(in crate::engine) fn has_unchecked_leftovers(&self) -> bool {
+        !self.leftovers.unchecked.is_empty()
     }
 
     /// Looks at the queued documents. Returns those that have leftovers.
-    pub(in crate::engine) fn sift_leftovers(&mut self, now: Deleted) -> Vec<Arc<str>> {
+    pub(in crate::engine) fn check_leftovers(&mut self, now: LeftoversSince) -> Vec<Arc<str>> {
         let mut deleted = Vec::new();
-        for name in std::mem::take(&mut self.leftovers.unsifted) {
+        for name in std::mem::take(&mut self.leftovers.unchecked) {
             let has_records = |document: &Document| document.live_cells().any(|cell| is_removed_shares(cell.key));
             let document = self.document(&name);
             let has_leftovers = document.is_some_and(|document| leftovers::of(document).next().is_some());

@@ -32,41 +32,41 @@ use std::sync::Arc;
 
 use conflicts::ConflictState;
 use index::DotIndex;
-use join::paired;
+use join::zip_by_dot;
 use rows::DirtyRows;
-use table::{Names, Table};
+use table::{DocumentNameIndex, DocumentTable};
 
-use super::fingerprint::{self, Fingerprint, Shards};
+use super::fingerprint::{self, Fingerprint, ShardSet};
 use super::hooks::{Hooks, Mutant};
 use super::message::Digests;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::cell::{apply_op, is_removed_shares};
 use crate::crdt::creation;
 use crate::document::batch::OpRef;
-use crate::document::codec::Writer;
+use crate::document::codec::ByteWriter;
 use crate::document::kinds::possible_kind_conflicts;
-use crate::document::packed::{CellPosition, Touched};
+use crate::document::packed::{CellPosition, TouchedPages};
 use crate::document::page::packed_len;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::rows::journal::Journal;
 
 pub(super) use conflicts::NewSibling;
-pub(super) use feed::{Changed, Feed};
-pub(super) use index::Walk;
-pub use leftovers::{Deleted, Leftovers};
+pub(super) use feed::{ChangeFeed, FeedEntry};
+pub(super) use index::DotIndexWalk;
+pub use leftovers::{Leftovers, LeftoversSince};
 pub(super) use rows::ReplicaMark;
-pub(super) use snapshot::{Listing, Named};
+pub(super) use snapshot::{DocumentCursor, NamedDocument};
 
 /// The memory of a document without its cells and its name. Its reference counts take 32 bytes, the maps of names about
 /// 56, and the index of dots 12.
-const DOCUMENT_BYTES: usize = size_of::<Stored>() + 100;
+const DOCUMENT_BYTES: usize = size_of::<StoredDocument>() + 100;
 /// The list of added dots keeps this capacity. A start or a catch-up can add millions.
 const ADDED_KEPT: usize = 1_024;
 
 /// A document as the state holds it, with its name and the facts that the state caches about it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stored {
+pub(super) struct StoredDocument {
     pub name: Arc<str>,
     hash: u64,
     pub document: Document,
@@ -80,11 +80,11 @@ pub(super) struct Stored {
     changed_at: u64,
 }
 
-const _: () = assert!(size_of::<Stored>() <= 64);
+const _: () = assert!(size_of::<StoredDocument>() <= 64);
 
 /// The size of the state, as numbers of visible documents, cells, entries and tombstones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct StateCounts {
     pub documents: usize,
     pub cells: usize,
     pub entries: usize,
@@ -96,12 +96,12 @@ pub struct Counts {
 #[derive(Debug, Default)]
 pub struct State {
     replica_table: ReplicaTable,
-    rows: clock::Rows,
+    clock: clock::StateClock,
     floor: Clock,
     latest: HybridTime,
-    stored: Table,
+    stored: DocumentTable,
     free: Vec<u32>,
-    by_name: Names,
+    by_name: DocumentNameIndex,
     /// The names of all documents except those in `deleted`.
     ordered: BTreeMap<Arc<str>, u32>,
     /// The names of the deleted and the expired documents. While a member is away, they can far outnumber the others.
@@ -114,7 +114,7 @@ pub struct State {
     /// A sum like `fingerprint`, but over the tombstones. Nodes with the same data may have different sums. On one
     /// node, the sums in memory and on disk must be equal.
     tombstone_digest: u128,
-    counts: Counts,
+    counts: StateCounts,
     /// The size of all cells and names.
     content_bytes: usize,
     visible: BTreeMap<Box<str>, usize>,
@@ -123,7 +123,7 @@ pub struct State {
     leftovers: Leftovers,
     dirty: DirtyRows,
     journal: Journal,
-    feed: Feed,
+    feed: ChangeFeed,
     /// How often a cell has lost a value without getting a new one.
     values_removed: u64,
     added: Vec<(Dot, u32)>,
@@ -149,7 +149,7 @@ impl State {
     }
 
     /// The latest stamp of all ops that the clock covers, including replaced ones.
-    pub(super) fn latest(&self) -> HybridTime {
+    pub(super) fn latest_stamp(&self) -> HybridTime {
         self.latest
     }
 
@@ -159,7 +159,7 @@ impl State {
     }
 
     /// See [`Journal::restart`].
-    pub(super) fn restart_journal(&mut self, bytes_max: usize) -> Option<Writer> {
+    pub(super) fn restart_journal(&mut self, bytes_max: usize) -> Option<ByteWriter> {
         self.journal.restart(bytes_max)
     }
 
@@ -192,7 +192,10 @@ impl State {
     }
 
     /// The documents with names at or after `from`, in order. Includes hidden documents.
-    pub fn names_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
+    pub fn documents_from<'a>(
+        &'a self,
+        from: Bound<&str>,
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
         let [mut others, mut deleted] =
             [&self.ordered, &self.deleted].map(|names| names.range::<str, _>((from, Bound::Unbounded)).peekable());
         std::iter::from_fn(move || {
@@ -205,7 +208,7 @@ impl State {
     /// The documents of one collection, in order of names. Includes hidden documents.
     pub fn collection<'a>(&'a self, collection: &str) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
         let prefix = format!("{collection}/");
-        self.names_from(Bound::Included(&prefix)).take_while(move |(name, _)| name.starts_with(&prefix))
+        self.documents_from(Bound::Included(&prefix)).take_while(move |(name, _)| name.starts_with(&prefix))
     }
 
     /// The number of visible documents of each collection, in order.
@@ -213,8 +216,8 @@ impl State {
         self.visible.iter().filter(|(_, count)| **count > 0).map(|(name, count)| (&**name, *count))
     }
 
-    pub fn counts(&self) -> Counts {
-        Counts { documents: self.visible.values().sum(), ..self.counts }
+    pub fn counts(&self) -> StateCounts {
+        StateCounts { documents: self.visible.values().sum(), ..self.counts }
     }
 
     /// The digest of the state: equal clocks must mean equal digests.
@@ -229,12 +232,12 @@ impl State {
     }
 
     /// The changes that some reader may not have seen yet.
-    pub(super) fn feed(&self) -> &Feed {
+    pub(super) fn feed(&self) -> &ChangeFeed {
         &self.feed
     }
 
     /// Returns the changes after a reader's position, and moves the position to the end of the feed.
-    pub(super) fn read_changes(&mut self, position: &mut u64) -> &mut [Changed] {
+    pub(super) fn read_changes(&mut self, position: &mut u64) -> &mut [FeedEntry] {
         self.feed.read(position)
     }
 
@@ -256,7 +259,9 @@ impl State {
         let detectors = self.hooks.planted(Mutant::ApplyResolves);
         self.edit_cell(at, op.key, |old, packed| {
             apply_op(old, &op.supersedes, new, packed);
-            if detectors && let Some(latest) = (CellRef { key: op.key, packed }).valued().max_by_key(|entry| entry.at) {
+            if detectors
+                && let Some(latest) = (CellRef { key: op.key, packed }).live_entries().max_by_key(|entry| entry.at)
+            {
                 let mut kept = Vec::new();
                 latest.encode_into(&mut kept);
                 *packed = kept;
@@ -267,7 +272,7 @@ impl State {
 
     /// True if a value or a tombstone of this replica is left.
     pub fn has_entries_of(&self, slot: Slot) -> bool {
-        self.index.live(slot) > 0
+        self.index.live_count(slot) > 0
     }
 
     /// True if the replica has written ops, but none of its entries is left.
@@ -287,13 +292,13 @@ impl State {
     }
 
     /// Like [`State::documents_between`], but for work in slices.
-    pub(super) fn walk(&self, low: &Clock, high: &Clock) -> Walk {
+    pub(super) fn walk(&self, low: &Clock, high: &Clock) -> DotIndexWalk {
         self.index.walk(low, high)
     }
 
     /// The shards of documents that may hold a dot above `clock`. Returns all shards if the answer would take more than
     /// `most` visits.
-    pub fn shards_above(&self, clock: &Clock, most: usize) -> Shards {
+    pub fn shards_above(&self, clock: &Clock, most: usize) -> ShardSet {
         let mut walk = self.index.walk(clock, self.clock());
         let shards = walk.by_ref().take(most).map(|at| fingerprint::shard_of(self.stored[at as usize].hash)).collect();
         if walk.next().is_none() { shards } else { (0..fingerprint::SHARDS).collect() }
@@ -305,37 +310,37 @@ impl State {
     }
 
     /// The document with the number `at`, and its name.
-    pub(super) fn stored(&self, at: u32) -> &Stored {
+    pub(super) fn stored(&self, at: u32) -> &StoredDocument {
         &self.stored[at as usize]
     }
 
     /// Takes a document from the store, and derives all other data from its cells. The name must be new. No search
     /// finds the document before [`State::finish_load`], which lists all names at once.
-    pub(super) fn adopt(&mut self, name: Arc<str>, document: Document) {
+    pub(super) fn load_document(&mut self, name: Arc<str>, document: Document) {
         let at = self.stored.grow();
         let hash = fingerprint::document_hash(&name);
         self.content_bytes += name.len();
-        self.stored[at as usize] = Stored { name, hash, ..Stored::default() };
+        self.stored[at as usize] = StoredDocument { name, hash, ..StoredDocument::default() };
         let empty = Document::default();
         let mut has_hidden = false;
         for cell in document.cells() {
-            self.account(at, cell.key, empty.entries_of(cell.key), cell.packed);
-            has_hidden |= is_removed_shares(cell.key) || crate::document::leftovers::are_in(&document, cell);
+            self.update_derived(at, cell.key, empty.entries_of(cell.key), cell.packed);
+            has_hidden |= is_removed_shares(cell.key) || crate::document::leftovers::are_in_cell(&document, cell);
         }
         let mixed = possible_kind_conflicts(&document);
         self.stored[at as usize].document = document;
-        self.note_visibility(at, EXISTENCE_KEY);
+        self.update_visibility(at, EXISTENCE_KEY);
         if has_hidden || !self.stored[at as usize].visible {
-            self.queue_for_sifting(at);
+            self.queue_leftover_check(at);
         }
-        mixed.iter().for_each(|key| self.note_kinds(at, key, true));
+        mixed.iter().for_each(|key| self.track_mixed_types(at, key, true));
     }
 
     /// Makes the next flush write the whole state. A state that did not come from the store needs this.
     pub(super) fn mark_all_dirty(&mut self) {
         self.dirty = DirtyRows::default();
         for (stored, at) in self.stored.iter().zip(0..) {
-            stored.document.pages().iter().for_each(|page| self.dirty.page(at, page.id));
+            stored.document.pages().iter().for_each(|page| self.dirty.mark_page_dirty(at, page.id));
         }
     }
 
@@ -350,13 +355,13 @@ impl State {
         old.extend_from_slice(document.entries_at(position, key));
         change(&old, &mut new);
         if old != new {
-            let gained = self.account(at, key, &old, &new);
+            let gained = self.update_derived(at, key, &old, &new);
             self.put_cell(at, position, key, &new);
-            self.note_kinds(at, key, gained);
-            self.note_generations(at, key, new.len() < old.len());
+            self.track_mixed_types(at, key, gained);
+            self.track_overruled_edits(at, key, new.len() < old.len());
             if self.leftovers.may_change(self.stored(at), CellRef { key, packed: &old }, CellRef { key, packed: &new })
             {
-                self.queue_for_sifting(at);
+                self.queue_leftover_check(at);
             }
             self.queue_for_detection(at);
         }
@@ -367,31 +372,31 @@ impl State {
     fn put_cell(&mut self, at: u32, position: CellPosition, key: &[u8], packed: &[u8]) {
         let stored = &mut self.stored[at as usize];
         match stored.document.put_at(position, key, packed) {
-            Touched::Page(id) => self.dirty.page(at, id),
-            Touched::Split(low, high) => {
-                self.dirty.page(at, low);
-                self.dirty.page(at, high);
+            TouchedPages::Page(id) => self.dirty.mark_page_dirty(at, id),
+            TouchedPages::Split(low, high) => {
+                self.dirty.mark_page_dirty(at, low);
+                self.dirty.mark_page_dirty(at, high);
             }
-            Touched::Gone(id) => self.dirty.gone(&stored.name, id),
-            Touched::Nothing => {}
+            TouchedPages::Gone(id) => self.dirty.mark_page_removed(&stored.name, id),
+            TouchedPages::Nothing => {}
         }
-        let is_news = self.note_change(at, key);
+        let is_news = self.on_cell_changed(at, key);
         let stored = &mut self.stored[at as usize];
         let change = self.feed.entry(&stored.name, at);
-        change.is_news = change.is_news || is_news;
+        change.notifies_watchers = change.notifies_watchers || is_news;
         change.has_new_values = true;
         change.pages_since.get_or_insert(stored.changed_at);
         stored.changed_at = self.feed.end();
     }
 
     /// The entry of the feed for a change of the document with this number.
-    fn changed(&mut self, at: u32) -> &mut Changed {
+    fn feed_entry(&mut self, at: u32) -> &mut FeedEntry {
         self.feed.entry(&self.stored[at as usize].name, at)
     }
 
     /// Updates fingerprint, index and counts when the entries of a cell change from `old` to `new`. Both are in order
     /// of dots. Returns whether the cell gained its first value.
-    fn account(&mut self, at: u32, key: &[u8], old: &[u8], new: &[u8]) -> bool {
+    fn update_derived(&mut self, at: u32, key: &[u8], old: &[u8], new: &[u8]) -> bool {
         let cell_hash = fingerprint::cell_hash(self.stored[at as usize].hash, key);
         let old = CellRef { key, packed: old };
         let new = CellRef { key, packed: new };
@@ -399,15 +404,16 @@ impl State {
         let mut had = 0u32;
         let mut has = 0u32;
         let mut has_new_value = false;
-        for pair in paired(old.entries().map(|entry| (entry.dot, entry)), new.entries().map(|entry| (entry.dot, entry)))
+        for pair in
+            zip_by_dot(old.entries().map(|entry| (entry.dot, entry)), new.entries().map(|entry| (entry.dot, entry)))
         {
             had += u32::from(pair.0.is_some_and(|entry| entry.value.is_some()));
             has += u32::from(pair.1.is_some_and(|entry| entry.value.is_some()));
             match pair {
-                (Some(gone), None) => self.account_entry(at, (key, cell_hash), &gone, false),
+                (Some(gone), None) => self.update_derived_for_entry(at, (key, cell_hash), &gone, false),
                 (None, Some(new)) => {
                     has_new_value |= new.value.is_some();
-                    self.account_entry(at, (key, cell_hash), &new, true);
+                    self.update_derived_for_entry(at, (key, cell_hash), &new, true);
                 }
                 _ => {}
             }
@@ -417,13 +423,19 @@ impl State {
         let bytes = |cell: CellRef<'_>| if cell.packed.is_empty() { 0 } else { packed_len(&cell) };
         self.content_bytes = self.content_bytes + bytes(new) - bytes(old);
         if had > 1 || has > 1 {
-            self.note_siblings(at, old, new, (had > 1, has > 1));
+            self.track_siblings(at, old, new, (had > 1, has > 1));
         }
         had == 0 && has > 0
     }
 
     /// Adds one entry to fingerprint, index and counts, or takes it out of them.
-    fn account_entry(&mut self, at: u32, (key, cell_hash): (&[u8], u64), entry: &EntryRef<'_>, is_new: bool) {
+    fn update_derived_for_entry(
+        &mut self,
+        at: u32,
+        (key, cell_hash): (&[u8], u64),
+        entry: &EntryRef<'_>,
+        is_new: bool,
+    ) {
         let hash = self.entry_hash(entry, key, cell_hash);
         let hash = if is_new { hash } else { hash.wrapping_neg() };
         let tombstones = usize::from(entry.value.is_none());
@@ -447,7 +459,7 @@ impl State {
 
     pub(super) fn entry_hash(&self, entry: &EntryRef<'_>, key: &[u8], cell_hash: u64) -> u128 {
         let replica = self.clock_digests().replica_hash(entry.dot.slot());
-        let value = creation::plain(key, entry.value.unwrap_or_default());
+        let value = creation::value_for_digest(key, entry.value.unwrap_or_default());
         fingerprint::entry_hash(replica, entry.dot.seq(), cell_hash, entry.at, value)
     }
 
@@ -476,7 +488,7 @@ impl State {
         let hash = fingerprint::document_hash(name);
         let name: Arc<str> = name.into();
         let at = self.free.pop().unwrap_or_else(|| self.stored.grow());
-        self.stored[at as usize] = Stored { name: name.clone(), hash, ..Stored::default() };
+        self.stored[at as usize] = StoredDocument { name: name.clone(), hash, ..StoredDocument::default() };
         self.by_name.insert(at, &self.stored);
         self.content_bytes += name.len();
         self.ordered.insert(name, at);

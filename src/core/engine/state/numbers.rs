@@ -12,7 +12,7 @@ use crate::document::Document;
 
 impl State {
     /// The document with this number, if readers see it.
-    pub fn numbered(&self, number: u32) -> Option<(&Arc<str>, &Document)> {
+    pub fn visible_by_number(&self, number: u32) -> Option<(&Arc<str>, &Document)> {
         let stored = self.stored.get(number as usize).filter(|stored| stored.visible)?;
         Some((&stored.name, &stored.document))
     }
@@ -20,7 +20,7 @@ impl State {
     /// Loads the names and the first pages of these documents into the CPU's cache. The cache misses of this loop
     /// overlap. Without it, the copy of each document would wait for its own misses.
     pub fn prefetch(&self, numbers: &[u32]) {
-        for (name, document) in numbers.iter().filter_map(|number| self.numbered(*number)) {
+        for (name, document) in numbers.iter().filter_map(|number| self.visible_by_number(*number)) {
             let page = document.pages().first().and_then(|page| page.bytes().first());
             black_box((name.bytes().next(), page.copied()));
         }
@@ -28,7 +28,7 @@ impl State {
 
     /// The names that start with `prefix` and come after `after`, in order, with their numbers. Leaves out deleted
     /// documents, but not those whose creation is missing. The iterator reads no document, so it is fast.
-    pub fn numbers<'a>(
+    pub fn numbers_with_prefix<'a>(
         &'a self,
         prefix: &str,
         after: Option<&str>,
@@ -42,9 +42,9 @@ impl State {
     }
 
     /// Notes that readers may see other values of a document, although no cell has changed.
-    pub(in crate::engine) fn touch_named(&mut self, name: &str) {
+    pub(in crate::engine) fn mark_values_changed(&mut self, name: &str) {
         if let Some(number) = self.find(name) {
-            self.changed(number).has_new_values = true;
+            self.feed_entry(number).has_new_values = true;
         }
     }
 }

@@ -3,34 +3,36 @@
 
 use super::State;
 use crate::clock::{Dot, ReplicaId};
-use crate::document::batch::{Batch, FullIds, chain};
+use crate::document::batch::{Batch, FullIds, chain_hash};
 use crate::document::codec::DecodeError;
 use crate::document::{CellRef, EntryRef};
-use crate::engine::rows::journal::{Change, PortableBatch};
+use crate::engine::rows::journal::{JournalChange, PortableBatch};
 
 const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
 
 impl State {
     /// Repeats a change from the log. The caller handles the rows that are not part of the state.
-    pub(in crate::engine) fn replay(&mut self, change: &Change<'_>) -> Result<(), DecodeError> {
-        if !matches!(change, Change::Cell { .. }) {
-            self.index_added();
+    pub(in crate::engine) fn replay(&mut self, change: &JournalChange<'_>) -> Result<(), DecodeError> {
+        if !matches!(change, JournalChange::Cell { .. }) {
+            self.index_added_dots();
         }
         match *change {
-            Change::Replica(id) => _ = self.intern(id),
-            Change::Batch { replica, previous, batch } => self.replay_batch(&replica, &previous, batch)?,
-            Change::Cell { document, key, dropped, added } => self.replay_cell(document, key, dropped, added)?,
-            Change::Joined { last, head, latest } => {
+            JournalChange::Replica(id) => _ = self.intern(id),
+            JournalChange::Batch { replica, previous, batch } => self.replay_batch(&replica, &previous, batch)?,
+            JournalChange::Cell { document, key, dropped, added } => self.replay_cell(document, key, dropped, added)?,
+            JournalChange::Joined { last, head, latest } => {
                 if last.slot().index() >= self.replica_table.len() {
                     return Err(UNKNOWN_REPLICA);
                 }
                 self.latest = self.latest.max(latest);
                 self.restore_clock(last.slot(), last.seq(), head);
             }
-            Change::Floor(ref floor) => self.raise_floor(floor),
+            JournalChange::Floor(ref floor) => self.raise_floor(floor),
             // A long log would otherwise leave an entry for each of its writes. See `finish_replay`.
-            Change::End { .. } => self.feed.retain(|change| change.is_stale || change.competition.is_some()),
-            Change::Repaired | Change::Row { .. } => {}
+            JournalChange::End { .. } => {
+                self.feed.retain(|change| change.is_stale || change.concurrent_values.is_some())
+            }
+            JournalChange::Repaired | JournalChange::Row { .. } => {}
         }
         Ok(())
     }
@@ -50,7 +52,7 @@ impl State {
         for (op, seq) in batch.read_ops(FullIds { replica_table: &self.replica_table })?.iter().zip(first..) {
             self.apply(Dot::new(replica, seq), op);
         }
-        self.restore_clock(replica, batch.last(), (batch.last(), chain(previous, id, first, count, ops)));
+        self.restore_clock(replica, batch.last(), (batch.last(), chain_hash(previous, id, first, count, ops)));
         Ok(())
     }
 

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::State;
-use super::table::Names;
+use super::table::DocumentNameIndex;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::engine::rows::keys::{page_key, replica_key};
-use crate::engine::rows::persist::{Flush, Tree};
+use crate::engine::rows::persist::{Flush, StoreTree};
 
 /// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
 const FLUSH_PAGES: usize = 16_384;
@@ -41,7 +41,7 @@ pub(in crate::engine) struct ReplicaMark {
 }
 
 impl DirtyRows {
-    pub fn page(&mut self, document: u32, page: u32) {
+    pub fn mark_page_dirty(&mut self, document: u32, page: u32) {
         if self.pages.last() == Some(&(document, page)) {
             return;
         }
@@ -60,7 +60,7 @@ impl DirtyRows {
         self.pages.dedup();
     }
 
-    pub fn gone(&mut self, name: &Arc<str>, page: u32) {
+    pub fn mark_page_removed(&mut self, name: &Arc<str>, page: u32) {
         self.gone.push(page_key(name, page));
     }
 }
@@ -72,7 +72,7 @@ impl State {
         let rows = &mut flush.rows;
         self.dirty.distinct_pages = 0;
         for key in std::mem::take(&mut self.dirty.gone) {
-            rows.remove(Tree::Cells, key);
+            rows.remove(StoreTree::Cells, key);
         }
         self.dirty.remove_duplicates();
         flush.pages.reserve_exact(self.dirty.pages.len());
@@ -84,9 +84,9 @@ impl State {
                 flush.pages.push((stored.name.clone(), page.clone()));
             }
         }
-        self.note_clock();
+        self.refresh_clock_caches();
         for (key, row) in self.meta_rows_since(&self.dirty.written) {
-            flush.rows.put(Tree::Meta, key, row);
+            flush.rows.put(StoreTree::Meta, key, row);
         }
         self.dirty.written = self.replica_mark();
     }
@@ -112,7 +112,7 @@ impl State {
     }
 
     /// Takes one of the [`State::meta_rows`] other than the digest. Call [`State::finish_load`] at the end.
-    pub(in crate::engine) fn load_row(&mut self, key: &[u8], reader: &mut Reader<'_>) -> Result<(), DecodeError> {
+    pub(in crate::engine) fn load_row(&mut self, key: &[u8], reader: &mut ByteReader<'_>) -> Result<(), DecodeError> {
         if key == b"latest" {
             self.latest = HybridTime(reader.u64()?);
             return Ok(());
@@ -135,11 +135,11 @@ impl State {
 
     /// Call this when the state has all rows of its store.
     pub(in crate::engine) fn finish_load(&mut self) {
-        self.by_name = Names::of(&self.stored);
+        self.by_name = DocumentNameIndex::of(&self.stored);
         let listed = self.stored.iter().zip(0..).filter(|(stored, _)| !stored.is_deleted);
         self.ordered = listed.map(|(stored, at)| (stored.name.clone(), at)).collect();
         self.finish_join();
-        self.note_clock();
+        self.refresh_clock_caches();
         self.dirty.written = self.replica_mark();
     }
 
@@ -149,7 +149,7 @@ impl State {
     }
 
     fn replica_row(&self, slot: Slot) -> Vec<u8> {
-        let mut writer = Writer::new();
+        let mut writer = ByteWriter::new();
         let (head_seq, head) = self.head(slot);
         writer.raw(&self.replica_table.id(slot).to_bytes());
         writer.u64(self.clock().get(slot));

@@ -1,4 +1,4 @@
-//! The two tables that hold the documents in memory. [`Table`] finds a document by its number, and [`Names`] finds the
+//! The two tables that hold the documents in memory. [`DocumentTable`] finds a document by its number, and [`DocumentNameIndex`] finds the
 //! number by the document's name. Both grow in small segments, so that no write has to move all documents.
 
 use std::ops::{Index, IndexMut};
@@ -6,48 +6,48 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 
-use super::Stored;
-use crate::engine::work::{Budget, count_visits};
+use super::StoredDocument;
+use crate::engine::work::{WorkBudget, count_visits};
 
 /// The number of documents in a leaf. With its reference counts, a leaf fills one allocation of 2 KiB. The first write
 /// to a leaf after a snapshot copies the leaf, so it must be small.
-const LEAF: usize = (2_048 - 2 * size_of::<usize>()) / size_of::<Stored>();
+const LEAF: usize = (2_048 - 2 * size_of::<usize>()) / size_of::<StoredDocument>();
 /// The number of leaves in a branch. A branch fills one allocation of 2 KiB, too.
 const BRANCH: usize = 2_048 / size_of::<usize>() - 2;
 /// The average number of names in a segment. No segment has much more than twice as many.
 const SEGMENT_NAMES: usize = 256;
 
-type Leaf = [Stored; LEAF];
+type Leaf = [StoredDocument; LEAF];
 type Branch = [Arc<Leaf>; BRANCH];
 
 /// All documents, indexed by their numbers, in a copy-on-write tree of two levels. A snapshot of it is cheap: a copy
 /// costs one pointer for each branch, which has 8,000 documents. Copies share their branches and leaves until they
 /// change them.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Table {
+pub(super) struct DocumentTable {
     branches: Vec<Arc<Branch>>,
     len: usize,
 }
 
-impl Table {
+impl DocumentTable {
     pub fn len(&self) -> usize {
         self.len
     }
 
     #[inline]
-    pub fn get(&self, at: usize) -> Option<&Stored> {
+    pub fn get(&self, at: usize) -> Option<&StoredDocument> {
         (at < self.len).then(|| &self[at])
     }
 
     /// Also returns the free places. Their documents are empty.
-    pub fn iter(&self) -> impl Iterator<Item = &Stored> {
+    pub fn iter(&self) -> impl Iterator<Item = &StoredDocument> {
         (0..self.len).map(|at| &self[at])
     }
 
     /// Adds a free place at the end, and returns its number.
     pub fn grow(&mut self) -> u32 {
         if self.len == self.branches.len() * BRANCH * LEAF {
-            let free = Arc::new(std::array::from_fn(|_| Stored::default()));
+            let free = Arc::new(std::array::from_fn(|_| StoredDocument::default()));
             self.branches.push(Arc::new(std::array::from_fn(|_| Arc::clone(&free))));
         }
         self.len += 1;
@@ -56,8 +56,8 @@ impl Table {
 
     /// Frees a snapshot within a budget, by dropping branches from the end until the table is empty. This takes time,
     /// because the snapshot is the last owner of each leaf that the state has changed since.
-    pub fn release(&mut self, budget: &mut Budget) {
-        while budget.is_left()
+    pub fn release(&mut self, budget: &mut WorkBudget) {
+        while budget.has_remaining()
             && let Some(branch) = self.branches.pop()
         {
             let leaves = Arc::into_inner(branch).into_iter().flatten();
@@ -67,20 +67,20 @@ impl Table {
     }
 }
 
-impl Index<usize> for Table {
-    type Output = Stored;
+impl Index<usize> for DocumentTable {
+    type Output = StoredDocument;
 
     #[inline]
-    fn index(&self, at: usize) -> &Stored {
+    fn index(&self, at: usize) -> &StoredDocument {
         count_visits(1);
         &self.branches[at / LEAF / BRANCH][at / LEAF % BRANCH][at % LEAF]
     }
 }
 
-impl IndexMut<usize> for Table {
+impl IndexMut<usize> for DocumentTable {
     /// Mutable access takes two atomic operations, so check first whether anything must change.
     #[inline]
-    fn index_mut(&mut self, at: usize) -> &mut Stored {
+    fn index_mut(&mut self, at: usize) -> &mut StoredDocument {
         count_visits(1);
         let branch = Arc::make_mut(&mut self.branches[at / LEAF / BRANCH]);
         &mut Arc::make_mut(&mut branch[at / LEAF % BRANCH])[at % LEAF]
@@ -90,20 +90,20 @@ impl IndexMut<usize> for Table {
 /// Finds the number of a document by the hash of its name. It grows by splitting one segment after the other (Litwin,
 /// "Linear Hashing", VLDB 1980).
 #[derive(Debug)]
-pub(super) struct Names {
+pub(super) struct DocumentNameIndex {
     segments: Vec<HashTable<u32>>,
     len: usize,
 }
 
-impl Default for Names {
+impl Default for DocumentNameIndex {
     fn default() -> Self {
         Self { segments: vec![HashTable::new()], len: 0 }
     }
 }
 
-impl Names {
+impl DocumentNameIndex {
     /// Lists a table without free places. Unlike one insertion after the other, this never splits a segment.
-    pub fn of(table: &Table) -> Self {
+    pub fn of(table: &DocumentTable) -> Self {
         let segments = vec![HashTable::new(); table.len().div_ceil(SEGMENT_NAMES).max(1)];
         let mut names = Self { segments, len: table.len() };
         // A segment that grows reads the hash of each of its documents again.
@@ -119,12 +119,12 @@ impl Names {
     }
 
     #[inline]
-    pub fn find(&self, hash: u64, name: &str, table: &Table) -> Option<u32> {
+    pub fn find(&self, hash: u64, name: &str, table: &DocumentTable) -> Option<u32> {
         self.segments[self.segment_of(hash)].find(hash, |at| &*table[*at as usize].name == name).copied()
     }
 
     /// Adds the document `at`, whose name must be new.
-    pub fn insert(&mut self, at: u32, table: &Table) {
+    pub fn insert(&mut self, at: u32, table: &DocumentTable) {
         self.put(at, table);
         self.len += 1;
         if self.len > self.segments.len() * SEGMENT_NAMES {
@@ -144,7 +144,7 @@ impl Names {
         true
     }
 
-    fn put(&mut self, at: u32, table: &Table) {
+    fn put(&mut self, at: u32, table: &DocumentTable) {
         let hash_of = |at: &u32| table[*at as usize].hash;
         let hash = hash_of(&at);
         let segment = self.segment_of(hash);
@@ -167,16 +167,17 @@ mod tests {
 
     #[test]
     fn names_that_were_listed_at_once_are_found_after_later_splits() {
-        let add = |table: &mut Table| {
+        let add = |table: &mut DocumentTable| {
             let name = format!("notes/{}", table.len());
             let at = table.grow();
-            table[at as usize] = Stored { hash: document_hash(&name), name: name.into(), ..Stored::default() };
+            table[at as usize] =
+                StoredDocument { hash: document_hash(&name), name: name.into(), ..StoredDocument::default() };
             at
         };
         for loaded in [0, 1, SEGMENT_NAMES, 2 * SEGMENT_NAMES + 1, 5 * SEGMENT_NAMES] {
-            let mut table = Table::default();
+            let mut table = DocumentTable::default();
             (0..loaded).for_each(|_| _ = add(&mut table));
-            let mut names = Names::of(&table);
+            let mut names = DocumentNameIndex::of(&table);
             for _ in 0..3 * SEGMENT_NAMES {
                 let at = add(&mut table);
                 names.insert(at, &table);

@@ -13,7 +13,7 @@ use crate::document::{Document, exists};
 
 impl State {
     /// The documents with an expiry mark, in the order of their names.
-    pub fn marked_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
+    pub fn expiring_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
         let names = self.marked.range::<str, _>((from, Bound::Unbounded));
         names.filter_map(|name| Some((name, self.document(name)?)))
     }
@@ -25,7 +25,7 @@ impl State {
         prefix: &str,
         after: Option<&str>,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
-        self.numbers(prefix, after).filter_map(|(_, number)| self.numbered(number))
+        self.numbers_with_prefix(prefix, after).filter_map(|(_, number)| self.visible_by_number(number))
     }
 
     /// Like [`State::visible`], for a whole collection.
@@ -35,19 +35,19 @@ impl State {
 
     /// Call this after the cell `key` has changed. Returns false if readers see no change. So watches report the
     /// deletion of a document only once.
-    pub(super) fn note_change(&mut self, at: u32, key: &[u8]) -> bool {
+    pub(super) fn on_cell_changed(&mut self, at: u32, key: &[u8]) -> bool {
         let was_visible = self.stored[at as usize].visible;
         let is_record = is_removed_shares(key);
-        self.note_visibility(at, key);
+        self.update_visibility(at, key);
         let stored = &self.stored[at as usize];
         let is_news = was_visible != stored.visible || was_visible && !is_record;
         if !stored.visible || is_record || !was_visible && self.leftovers.has(&stored.name) {
-            self.queue_for_sifting(at);
+            self.queue_leftover_check(at);
         }
         is_news
     }
 
-    pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) {
+    pub(super) fn update_visibility(&mut self, at: u32, key: &[u8]) {
         if !self.stored[at as usize].is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {
             return;
         }

@@ -14,19 +14,19 @@
 
 use std::collections::BTreeMap;
 
-use super::asked::{asked_clock, check_asked_clock};
 use super::puller::Puller;
+use super::request_clock::{check_request_clock, clock_for_request};
 use crate::clock::{Clock, NodeId};
 use crate::engine::context::LinkContext;
-use crate::engine::fingerprint::{SHARDS, Shards};
-use crate::engine::message::{AskedClock, Digests, Message};
-use crate::engine::state::compare::Repair;
+use crate::engine::fingerprint::{SHARDS, ShardSet};
+use crate::engine::message::{Digests, Message, RequestClock};
+use crate::engine::state::compare::RepairMode;
 use crate::engine::{Incident, Mutant, Now};
 
 /// The maximum number of peers to ask when a digest differs.
 const ASKED_MAX: usize = 8;
 /// Answers that take longer than this are ignored.
-const PATIENCE_MS: u64 = 1_000;
+const TIMEOUT_MS: u64 = 1_000;
 /// The pause after the first repair. It doubles with each further repair, until a check finds no difference.
 const PAUSE_MS: u64 = 200;
 /// The maximum pause between two repairs.
@@ -38,19 +38,19 @@ const PAUSE_MS_MAX: u64 = 60_000;
 pub struct ShardDigests {
     pub clock: Clock,
     pub floor: Clock,
-    pub touched: Shards,
+    pub touched: ShardSet,
     pub shard_digests: Vec<u32>,
 }
 
 /// Runs the periodic self-check of this node: it compares the digests of its shards with those of peers, and requests a
 /// repair if the states have silently diverged.
 #[derive(Debug)]
-pub struct Checker {
+pub struct SelfChecker {
     due_ms: u64,
     /// The peer that was asked last. The next round asks the peer with the next higher id.
     last: Option<NodeId>,
     next_session: u64,
-    round: Option<Round>,
+    round: Option<SelfCheckRound>,
     /// The number of consecutive rounds that started a repair on this node.
     repairs: u32,
     not_before_ms: u64,
@@ -60,29 +60,29 @@ pub struct Checker {
 
 /// One round of the self-check: the peers that were asked for the digests of their shards, and their answers so far.
 #[derive(Debug, Default)]
-struct Round {
+struct SelfCheckRound {
     since_ms: u64,
     everyone: bool,
     asked: BTreeMap<NodeId, u64>,
-    answers: BTreeMap<NodeId, Answer>,
+    answers: BTreeMap<NodeId, ShardComparison>,
 }
 
 /// One peer's shard digests in a round of the self-check, together with this node's digests at the moment of the
 /// answer, and the shards for which the two can be compared.
 #[derive(Debug)]
-struct Answer {
-    comparable: Shards,
+struct ShardComparison {
+    comparable: ShardSet,
     theirs: Vec<u32>,
     ours: Vec<u32>,
 }
 
-impl Answer {
+impl ShardComparison {
     fn differs(&self) -> impl Iterator<Item = usize> + '_ {
         self.comparable.iter().filter(|shard| self.theirs[*shard] != self.ours[*shard])
     }
 }
 
-impl Checker {
+impl SelfChecker {
     pub fn new(now: Now) -> Self {
         Self {
             due_ms: now.mono_ms(),
@@ -96,11 +96,11 @@ impl Checker {
     }
 }
 
-impl Checker {
+impl SelfChecker {
     /// Begins or ends a round if it is time.
     pub(super) fn check_if_due(&mut self, puller: &mut Puller, cx: &mut LinkContext<'_>) {
         match &self.round {
-            Some(round) if cx.now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(puller, cx),
+            Some(round) if cx.now.mono_ms() >= round.since_ms + TIMEOUT_MS => self.evaluate_round(puller, cx),
             // A node without the data has nothing to check, and needs its link for the catch-up.
             None if !cx.membership.has_data() && puller.is_running() => {}
             None if cx.now.mono_ms() >= self.due_ms => {
@@ -108,7 +108,7 @@ impl Checker {
                 if self.confirmed.take() == Some(cx.state.digests()) && self.repairs == 0 {
                     return;
                 }
-                let peers: Vec<NodeId> = cx.peers.neighbours().collect();
+                let peers: Vec<NodeId> = cx.peers.established_ids().collect();
                 let next = peers.iter().find(|peer| self.last.is_none_or(|last| **peer > last));
                 if let Some(peer) = next.or(peers.first()).copied() {
                     self.last = Some(peer);
@@ -122,7 +122,7 @@ impl Checker {
     /// Handles a peer that has the same clock but a different state.
     pub(super) fn on_diverged(&mut self, peer: NodeId, puller: &Puller, cx: &mut LinkContext<'_>) {
         cx.out.raise(Incident::Diverged { peer: peer.into() }, cx.now);
-        self.ask_everyone(puller, cx);
+        self.begin_full_round(puller, cx);
     }
 
     /// Starts the next check at once, to find out if a repair helped.
@@ -130,22 +130,22 @@ impl Checker {
         self.due_ms = now.mono_ms();
     }
 
-    fn ask_everyone(&mut self, puller: &Puller, cx: &mut LinkContext<'_>) {
+    fn begin_full_round(&mut self, puller: &Puller, cx: &mut LinkContext<'_>) {
         let asks_already = self.round.as_ref().is_some_and(|round| round.everyone);
         if !asks_already && !puller.is_repairing() && cx.now.mono_ms() >= self.not_before_ms {
-            let peers = cx.peers.neighbours().take(ASKED_MAX).collect();
+            let peers = cx.peers.established_ids().take(ASKED_MAX).collect();
             self.begin_round(peers, true, cx);
         }
     }
 
     fn begin_round(&mut self, peers: Vec<NodeId>, everyone: bool, cx: &mut LinkContext<'_>) {
-        cx.flush_group();
-        let mut round = Round { since_ms: cx.now.mono_ms(), everyone, ..Round::default() };
+        cx.flush_open_batch();
+        let mut round = SelfCheckRound { since_ms: cx.now.mono_ms(), everyone, ..SelfCheckRound::default() };
         for peer in peers {
             self.next_session += 1;
             let session = self.next_session;
             round.asked.insert(peer, session);
-            let clock = asked_clock(everyone, cx);
+            let clock = clock_for_request(everyone, cx);
             cx.send(peer, &Message::Check { session, clock });
         }
         cx.out.statistics.checks += 1;
@@ -164,7 +164,7 @@ impl Checker {
         if !expected {
             return;
         }
-        cx.flush_group();
+        cx.flush_open_batch();
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs.clock);
         // If the meet does not cover both floors, one side may have deleted tombstones above the meet. Without them,
@@ -173,12 +173,12 @@ impl Checker {
             let touched = touched_above(&meet, cx);
             (0..SHARDS).filter(|shard| !touched.contains(*shard) && !theirs.touched.contains(*shard)).collect()
         } else {
-            Shards::none()
+            ShardSet::none()
         };
         let mut sums = vec![0; SHARDS];
         let untouched = (0..SHARDS).filter(|shard| !theirs.touched.contains(*shard));
         untouched.zip(theirs.shard_digests).for_each(|(shard, sum)| sums[shard] = sum);
-        let answer = Answer { comparable, theirs: sums, ours: cx.state.shard_digests() };
+        let answer = ShardComparison { comparable, theirs: sums, ours: cx.state.shard_digests() };
         let Some(round) = &mut self.round else { return };
         round.answers.insert(peer, answer);
         if round.answers.len() == round.asked.len() {
@@ -200,28 +200,29 @@ impl Checker {
         if differing.is_empty() {
             self.repairs = 0;
         } else if !round.everyone {
-            self.ask_everyone(puller, cx);
+            self.begin_full_round(puller, cx);
         } else if let Some((peer, shards, how)) = self.verdict(&round, cx)
             && !cx.config.planted(Mutant::NeverMended)
         {
             let pause_ms = (PAUSE_MS << self.repairs.min(16)).min(PAUSE_MS_MAX);
             self.repairs += 1;
             self.not_before_ms = cx.now.mono_ms() + pause_ms;
-            puller.want_repair(peer, shards, how, cx);
+            puller.queue_repair(peer, shards, how, cx);
         }
     }
 
     /// The peer to take entries from, and the shards to repair. `None` if this node agrees with the majority
     /// everywhere.
-    fn verdict(&self, round: &Round, cx: &LinkContext<'_>) -> Option<(NodeId, Shards, Repair)> {
+    fn verdict(&self, round: &SelfCheckRound, cx: &LinkContext<'_>) -> Option<(NodeId, ShardSet, RepairMode)> {
         let now = cx.state.shard_digests();
         let (mut wrong, mut unknown): (BTreeMap<NodeId, Vec<usize>>, BTreeMap<NodeId, Vec<usize>>) = Default::default();
-        let mut shards: Vec<usize> = round.answers.values().flat_map(Answer::differs).collect();
+        let mut shards: Vec<usize> = round.answers.values().flat_map(ShardComparison::differs).collect();
         shards.sort_unstable();
         shards.dedup();
         for shard in shards {
             // Ignore a peer's digest if the shard has changed on this node since the digest arrived.
-            let counts = |answer: &Answer| answer.comparable.contains(shard) && answer.ours[shard] == now[shard];
+            let counts =
+                |answer: &ShardComparison| answer.comparable.contains(shard) && answer.ours[shard] == now[shard];
             let votes: Vec<(NodeId, u32)> = round
                 .answers
                 .iter()
@@ -241,13 +242,13 @@ impl Checker {
         }
         let most = |of: BTreeMap<NodeId, Vec<usize>>| of.into_iter().max_by_key(|(_, shards)| shards.len());
         let plan = |how| move |(peer, shards): (NodeId, Vec<usize>)| (peer, shards.into_iter().collect(), how);
-        most(wrong).map(plan(Repair::Take)).or_else(|| most(unknown).map(plan(Repair::Union)))
+        most(wrong).map(plan(RepairMode::Take)).or_else(|| most(unknown).map(plan(RepairMode::Union)))
     }
 }
 
-pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut LinkContext<'_>) {
-    cx.flush_group();
-    check_asked_clock(peer, clock, cx);
+pub(super) fn on_check(peer: NodeId, session: u64, clock: &RequestClock, cx: &mut LinkContext<'_>) {
+    cx.flush_open_batch();
+    check_request_clock(peer, clock, cx);
     let mut meet = clock.clock.clone();
     meet.meet(cx.state.clock());
     let touched = touched_above(&meet, cx);
@@ -258,9 +259,9 @@ pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut 
     cx.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
 }
 
-fn touched_above(meet: &Clock, cx: &LinkContext<'_>) -> Shards {
+fn touched_above(meet: &Clock, cx: &LinkContext<'_>) -> ShardSet {
     if cx.config.planted(Mutant::TouchedCompared) {
-        return Shards::none();
+        return ShardSet::none();
     }
     // A visit reads only a hash here. At this limit, hardly a shard is left to compare.
     cx.state.shards_above(meet, cx.config.limits.visited_at_once.saturating_mul(4))

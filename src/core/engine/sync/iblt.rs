@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::engine::message::SYMBOLS_MAX;
-use crate::engine::work::{Budget, count_visits};
+use crate::engine::work::{WorkBudget, count_visits};
 
 /// The first block has `BLOCK_MIN` symbols. No block has more than `BLOCK_MAX` symbols.
 const BLOCK_MIN: usize = 4;
@@ -25,7 +25,7 @@ const BLOCK_MAX: usize = 4096;
 const ITEMS_PER_COST: usize = 8;
 
 /// Returns the length of the next block. `have` is the number of symbols in all earlier blocks.
-pub fn next_block(have: usize) -> usize {
+pub fn next_block_len(have: usize) -> usize {
     (have / 2).clamp(BLOCK_MIN, BLOCK_MAX).min(SYMBOLS_MAX.saturating_sub(have))
 }
 
@@ -117,18 +117,18 @@ impl Encoder {
     }
 
     /// The number of symbols made so far.
-    pub fn made(&self) -> usize {
+    pub fn symbols_encoded(&self) -> usize {
         self.made
     }
 
     /// Does a slice of the work of the next [`Encoder::block`], which must have the same `count`. Returns true if no
     /// work is left.
-    pub(super) fn prepare(&mut self, count: usize, budget: &mut Budget) -> bool {
+    pub(super) fn prepare(&mut self, count: usize, budget: &mut WorkBudget) -> bool {
         let start = self.made as u64;
         let end = (self.made + count) as u64;
         let (symbols, done) = &mut self.begun;
         symbols.resize(count, Symbol::default());
-        while budget.is_left()
+        while budget.has_remaining()
             && let Some(group) = self.groups.get_mut(*done)
         {
             count_visits(group.len());
@@ -146,7 +146,7 @@ impl Encoder {
 
     /// Returns the next `count` symbols. Each call goes through all items, so prefer a few large blocks.
     pub fn block(&mut self, count: usize) -> Vec<Symbol> {
-        self.prepare(count, &mut Budget::unlimited());
+        self.prepare(count, &mut WorkBudget::unlimited());
         self.made += count;
         std::mem::take(&mut self.begun).0
     }
@@ -154,7 +154,7 @@ impl Encoder {
 
 /// The difference of two sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Difference {
+pub struct SetDifference {
     /// The items that only the sender of the symbols has.
     pub theirs: Vec<u64>,
     /// The items that only this side has, in ascending order.
@@ -184,12 +184,12 @@ impl Decoder {
     }
 
     /// The number of symbols received so far.
-    pub fn taken(&self) -> usize {
+    pub fn symbols_received(&self) -> usize {
         self.symbols.len()
     }
 
     /// Receives the next symbols of the other side. Returns `Some` once the whole difference is known.
-    pub fn take(&mut self, block: &[Symbol]) -> Result<Option<Difference>, Undecodable> {
+    pub fn receive(&mut self, block: &[Symbol]) -> Result<Option<SetDifference>, Undecodable> {
         if self.symbols.len() + block.len() > SYMBOLS_MAX {
             return Err(Undecodable);
         }
@@ -240,15 +240,15 @@ impl Decoder {
         Ok(())
     }
 
-    fn difference(&self) -> Difference {
+    fn difference(&self) -> SetDifference {
         let of = |side: i64| self.found.iter().filter(|(_, found)| found.0 == side).map(|(item, _)| *item).collect();
-        Difference { theirs: of(1), ours: of(-1) }
+        SetDifference { theirs: of(1), ours: of(-1) }
     }
 }
 
 /// Encodes a block of symbols. `start` is the index of the first symbol, and `items` is the size of the set. Each
 /// symbol takes 12 bytes and a varint. The varint is the symbol's count minus the expected count.
-pub fn write_symbols(w: &mut Writer, symbols: &[Symbol], start: usize, items: usize) {
+pub fn write_symbols(w: &mut ByteWriter, symbols: &[Symbol], start: usize, items: usize) {
     for (at, symbol) in symbols.iter().enumerate() {
         let off = symbol.count.wrapping_sub(expected(start + at, items));
         w.signed(off);
@@ -258,7 +258,7 @@ pub fn write_symbols(w: &mut Writer, symbols: &[Symbol], start: usize, items: us
 }
 
 /// Reads symbols to the end of the input.
-pub fn read_symbols(r: &mut Reader<'_>, start: usize, items: usize) -> Result<Vec<Symbol>, DecodeError> {
+pub fn read_symbols(r: &mut ByteReader<'_>, start: usize, items: usize) -> Result<Vec<Symbol>, DecodeError> {
     let mut symbols = Vec::new();
     while !r.is_empty() {
         if symbols.len() == BLOCK_MAX {
@@ -287,19 +287,19 @@ mod tests {
     }
 
     /// Compares two sets. Returns their difference, and the size of the encoded symbols in bytes.
-    fn compare(theirs: &[u64], ours: &[u64]) -> (Difference, usize) {
+    fn compare(theirs: &[u64], ours: &[u64]) -> (SetDifference, usize) {
         let mut encoder = Encoder::new(theirs.iter().copied());
         let mut decoder = Decoder::new(ours.iter().copied());
         let mut bytes = 0;
         loop {
-            let start = encoder.made();
-            let block = encoder.block(next_block(start));
-            let mut w = Writer::new();
+            let start = encoder.symbols_encoded();
+            let block = encoder.block(next_block_len(start));
+            let mut w = ByteWriter::new();
             write_symbols(&mut w, &block, start, theirs.len());
             bytes += w.bytes.len();
-            let read = read_symbols(&mut Reader::new(&w.bytes), start, theirs.len()).unwrap();
+            let read = read_symbols(&mut ByteReader::new(&w.bytes), start, theirs.len()).unwrap();
             assert_eq!(read, block);
-            if let Some(difference) = decoder.take(&read).unwrap() {
+            if let Some(difference) = decoder.receive(&read).unwrap() {
                 return (difference, bytes);
             }
         }
@@ -326,15 +326,15 @@ mod tests {
             let mut decoder = Decoder::new((0..ours).map(hash));
             let symbol = |(items, checks, count): (u64, u32, i8)| Symbol { items, checks, count: count.into() };
             let noise: Vec<Symbol> = noise.into_iter().map(symbol).collect();
-            let _ = decoder.take(&noise);
+            let _ = decoder.receive(&noise);
             // Each symbol contains a single valid item, but the item does not belong in this symbol.
             let single = |n| Symbol { items: hash(n), checks: check_of(hash(n)), count: 1 };
-            let _ = decoder.take(&(0..50).map(|n| single(n % 5)).collect::<Vec<_>>());
+            let _ = decoder.receive(&(0..50).map(|n| single(n % 5)).collect::<Vec<_>>());
         }
 
         #[test]
         fn no_bytes_make_the_reader_panic(noise: Vec<u8>, start: u32, items: u32) {
-            let _ = read_symbols(&mut Reader::new(&noise), start as usize, items as usize);
+            let _ = read_symbols(&mut ByteReader::new(&noise), start as usize, items as usize);
         }
     }
 
@@ -352,12 +352,12 @@ mod tests {
         let mut decoder = Decoder::new([]);
         let ended = loop {
             let block = encoder.block(BLOCK_MAX);
-            match decoder.take(&block) {
+            match decoder.receive(&block) {
                 Ok(None) => {}
                 other => break other,
             }
         };
-        assert_eq!((ended, decoder.taken()), (Err(Undecodable), SYMBOLS_MAX));
+        assert_eq!((ended, decoder.symbols_received()), (Err(Undecodable), SYMBOLS_MAX));
     }
 
     #[test]

@@ -16,12 +16,12 @@ use super::puller::Puller;
 use super::reuse::KEPT_MS;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::Now;
 use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::{StagedEntry, write_cell};
-use crate::engine::message::{Message, Piece};
+use crate::engine::message::{Message, PieceHeader};
 
 /// Up to this size, the ids and the headers of pieces are not worth their bytes.
 const WHOLE_BYTES: usize = 4 << 10;
@@ -51,7 +51,7 @@ impl LargeCell {
         entries.sort_by_key(|(id, entry)| (*id, entry.dot.seq()));
         let mut ids: Vec<ReplicaId> = entries.iter().map(|(id, _)| *id).collect();
         ids.dedup();
-        let mut w = Writer::new();
+        let mut w = ByteWriter::new();
         w.varint(ids.len() as u64);
         ids.iter().for_each(|id| w.raw(&id.to_bytes()));
         let renamed = entries.iter().map(|(id, entry)| {
@@ -66,10 +66,13 @@ impl LargeCell {
         self.bytes.len() - self.offset
     }
 
-    pub fn next_piece(&mut self, bytes_max: usize) -> (Piece, Vec<u8>) {
+    pub fn next_piece(&mut self, bytes_max: usize) -> (PieceHeader, Vec<u8>) {
         let offset = self.offset;
         self.offset += bytes_max.min(self.left_bytes());
-        (Piece { cell: self.hash, offset, is_last: self.left_bytes() == 0 }, self.bytes[offset..self.offset].to_vec())
+        (
+            PieceHeader { cell: self.hash, offset, is_last: self.left_bytes() == 0 },
+            self.bytes[offset..self.offset].to_vec(),
+        )
     }
 
     /// The receiver has the first `have` bytes of the cell with this hash.
@@ -83,13 +86,13 @@ impl LargeCell {
 /// The large cells of which the receiver of a catch-up has only the first pieces. They are kept when a session breaks
 /// off, so that a later session can continue them.
 #[derive(Debug, Default)]
-pub(super) struct Unfinished {
+pub(super) struct PartialCells {
     /// The hash and the bytes of each cell. The first cell got the latest piece.
     cells: VecDeque<(u128, Vec<u8>)>,
     touched_ms: u64,
 }
 
-impl Unfinished {
+impl PartialCells {
     pub fn bytes(&self) -> usize {
         self.cells.iter().map(|(_, bytes)| bytes.len()).sum()
     }
@@ -120,7 +123,7 @@ impl Puller {
         peer: NodeId,
         session: u64,
         position: (u32, u64),
-        piece: Piece,
+        piece: PieceHeader,
         body: &[u8],
         cx: &mut LinkContext<'_>,
     ) -> Result<(), DecodeError> {
@@ -152,7 +155,7 @@ impl Puller {
         if xxh3_128(bytes) != hash {
             return Err(DecodeError::Bounds("the hash of a cell"));
         }
-        let mut r = Reader::new(bytes);
+        let mut r = ByteReader::new(bytes);
         let mut slots = Vec::new();
         for _ in 0..r.count(ReplicaId::LEN)? {
             let id = ReplicaId::from_bytes(&r.array()?);

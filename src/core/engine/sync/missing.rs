@@ -21,19 +21,19 @@ impl Puller {
         let Some(record) = cx.peers.get_mut(&peer) else { return };
         let Some(link) = record.link.as_mut().filter(|open| open.id == link) else { return };
         link.backlog_until_ms = cx.now.mono_ms() + BUSY_MS;
-        record.on_heard(cx.now);
+        record.on_message(cx.now);
         if record.established().is_none() {
             return;
         }
         // If a link suddenly gets slower, heartbeats wait behind the data that is already in the network.
-        if cx.now.mono_ms() > record.detector.last_heard_ms() + HEARTBEAT_MS {
-            record.detector.heartbeat(cx.now.mono_ms());
+        if cx.now.mono_ms() > record.detector.last_heartbeat_ms() + HEARTBEAT_MS {
+            record.detector.on_heartbeat(cx.now.mono_ms());
         }
-        self.wait_for_backlog(peer, cx.membership.has_data(), cx.now);
+        self.extend_timeout_for_backlog(peer, cx.membership.has_data(), cx.now);
     }
 
     /// Pulls ops that a peer reported a second ago, unless they are on their way.
-    pub(super) fn ask_for_missing(&mut self, cx: &mut LinkContext<'_>) {
+    pub(super) fn pull_missing(&mut self, cx: &mut LinkContext<'_>) {
         if cx.config.planted(Mutant::NeverAskedAgain) {
             return;
         }
@@ -59,7 +59,7 @@ impl Puller {
             }
         }
         for peer in wanted {
-            self.want_pull(peer, cx);
+            self.queue_pull(peer, cx);
         }
     }
 }

@@ -4,23 +4,23 @@
 //! |---|---|
 //! | `synchronizer` | owns the parts below, and routes their messages |
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
-//! | [`missing`], [`puller`], [`pace`] | when a catch-up runs, with which peer, and how fast |
+//! | [`missing`], [`puller`], [`flow_control`] | when a catch-up runs, with which peer, and how fast |
 //! | [`source`], [`chunk`](super::message::chunk), [`staged`] | its cells: at the sender, on the link, and at the receiver |
-//! | [`asked`] | the clock in a request, and the search for forks |
+//! | [`request_clock`] | the clock in a request, and the search for forks |
 //! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
 //! | [`reconcile`], [`compare`](super::state::compare), [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
-pub(crate) mod asked;
 pub(crate) mod check;
+pub(crate) mod flow_control;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod iblt;
 pub(crate) mod large;
 pub(crate) mod missing;
-pub(crate) mod pace;
 pub(crate) mod pull;
 pub(crate) mod puller;
 pub(crate) mod reconcile;
+pub(crate) mod request_clock;
 pub(crate) mod reuse;
 pub(crate) mod serve;
 pub(crate) mod source;

@@ -11,28 +11,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::asked::{asked_clock, check_own_replica, check_twin};
-use super::pace::Arrived;
+use super::flow_control::ThroughputMeter;
 use super::puller::Puller;
 use super::reconcile::Reconciliation;
-use super::reuse::Reuse;
-use super::staged::Staged;
+use super::request_clock::{clock_for_request, detect_cloned_node, detect_rollback};
+use super::reuse::ReuseProgress;
+use super::staged::StagingBuffer;
 use crate::clock::{Clock, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::context::{DataContext, LinkContext};
-use crate::engine::fingerprint::Shards;
+use crate::engine::fingerprint::ShardSet;
 use crate::engine::message::chunk::read_cells;
-use crate::engine::message::{ClockEntry, Goal, Message, Mode};
-use crate::engine::state::compare::{Repair, Scope};
+use crate::engine::message::{ClockEntry, Message, SyncGoal, SyncMode};
+use crate::engine::state::compare::{ComparisonScope, RepairMode};
 use crate::engine::{Event, LinkId, Mutant, Now};
 
 /// Why this node pulls from a peer: to catch up on ops that it has missed, or to repair shards in which the self-check
 /// has found a divergence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::engine) enum Aim {
+pub(in crate::engine) enum PullPurpose {
     CatchUp,
-    Repair(Shards, Repair),
+    Repair(ShardSet, RepairMode),
 }
 
 /// The receiver's state of one anti-entropy session, which is a catch-up or a repair: the peer, the phase, and the
@@ -40,7 +40,7 @@ pub(in crate::engine) enum Aim {
 #[derive(Debug)]
 pub(in crate::engine) struct Pull {
     pub peer: NodeId,
-    pub aim: Aim,
+    pub purpose: PullPurpose,
     /// The peer's process. If that process ends, its snapshot is lost and the session cannot be resumed.
     replica: Option<ReplicaId>,
     /// `None` while the link is down and the session waits for it.
@@ -49,19 +49,19 @@ pub(in crate::engine) struct Pull {
     has_data: bool,
     pub session: u64,
     /// This node's clock when it requested the session.
-    pub asked: Clock,
-    pub start: Option<Start>,
+    pub request_clock: Clock,
+    pub start: Option<SenderSnapshotInfo>,
     /// The latest stamp of all ops in the sender's snapshot.
     pub latest: HybridTime,
-    pub phase: Phase,
+    pub phase: PullPhase,
     /// True if the request said that this node has kept cells from an interrupted catch-up.
     has_kept: bool,
     /// The scope of the comparison, and the hashes of the entries that only this side has.
-    pub compared: Option<(Scope, BTreeSet<u64>)>,
+    pub compared: Option<(ComparisonScope, BTreeSet<u64>)>,
     /// The cells that this session has brought.
-    pub staged: Staged,
+    pub staged: StagingBuffer,
     /// The cells of earlier sessions that are also in this snapshot.
-    pub reused: Staged,
+    pub reused: StagingBuffer,
     /// The size of the pieces of the next cell.
     begun_bytes: usize,
     /// The number of chunks that have arrived.
@@ -75,18 +75,18 @@ pub(in crate::engine) struct Pull {
 /// The phases of an anti-entropy session at the receiver, in their order. Most sessions skip the two comparisons, and
 /// go straight from the request to receiving cells.
 #[derive(Debug)]
-pub(in crate::engine) enum Phase {
+pub(in crate::engine) enum PullPhase {
     Asked,
     /// The two states are compared.
     Reconciling(Reconciliation),
     /// The kept cells are compared with the snapshot.
-    Reusing(Reuse),
-    Receiving(Arrived),
+    Reusing(ReuseProgress),
+    Receiving(ThroughputMeter),
 }
 
-impl Phase {
+impl PullPhase {
     pub fn receiving(now: Now) -> Self {
-        Self::Receiving(Arrived { since_ms: now.mono_ms(), bytes: 0 })
+        Self::Receiving(ThroughputMeter { since_ms: now.mono_ms(), bytes: 0 })
     }
 }
 
@@ -94,7 +94,7 @@ impl Phase {
 /// chains, and its collection floor (the clock up to which it may have deleted tombstones). The receiver merges them
 /// into its own when the catch-up ends.
 #[derive(Debug)]
-pub(in crate::engine) struct Start {
+pub(in crate::engine) struct SenderSnapshotInfo {
     /// The sender sends every cell that it has.
     pub complete: bool,
     pub clock: Clock,
@@ -105,7 +105,7 @@ pub(in crate::engine) struct Start {
 /// The result of a catch-up or a repair that has ended and was applied to the state. The replica reacts to it, and only
 /// then starts the next session.
 #[derive(Debug)]
-pub(in crate::engine) enum Finished {
+pub(in crate::engine) enum FinishedPull {
     CatchUp {
         /// The peer had the data of the cluster.
         has_data: bool,
@@ -114,9 +114,9 @@ pub(in crate::engine) enum Finished {
     Repair,
 }
 
-impl Aim {
+impl PullPurpose {
     /// The shards to repair.
-    fn shards(&self) -> Option<&Shards> {
+    fn shards(&self) -> Option<&ShardSet> {
         if let Self::Repair(shards, _) = self { Some(shards) } else { None }
     }
 }
@@ -124,7 +124,7 @@ impl Aim {
 impl Pull {
     /// True if the session can continue after its link broke. A repair or an unfinished comparison must start again.
     fn resumable(&self) -> bool {
-        self.aim == Aim::CatchUp && matches!(self.phase, Phase::Receiving(_))
+        self.purpose == PullPurpose::CatchUp && matches!(self.phase, PullPhase::Receiving(_))
     }
 
     pub fn bytes(&self) -> usize {
@@ -133,7 +133,7 @@ impl Pull {
 
     /// Counts a chunk of this size. Returns false, and changes nothing, unless the session waits for this chunk.
     pub fn accept_chunk(&mut self, index: u32, bytes: usize) -> bool {
-        let (Phase::Receiving(arrived), true) = (&mut self.phase, self.chunks == index) else { return false };
+        let (PullPhase::Receiving(arrived), true) = (&mut self.phase, self.chunks == index) else { return false };
         arrived.bytes += bytes as u64;
         true
     }
@@ -141,7 +141,7 @@ impl Pull {
     /// Moves to the next phase once the sender knows which cells belong to the session: to the comparison of the kept
     /// cells if there are any, or else to receiving.
     pub fn expect_cells(&mut self, now: Now) {
-        self.phase = if self.has_kept { Phase::Reusing(Reuse::new()) } else { Phase::receiving(now) };
+        self.phase = if self.has_kept { PullPhase::Reusing(ReuseProgress::new()) } else { PullPhase::receiving(now) };
     }
 }
 
@@ -151,23 +151,31 @@ impl Puller {
         if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
             return;
         }
-        while let Some((peer, aim)) = self.next(cx) {
+        while let Some((peer, aim)) = self.take_next_session(cx) {
             let established = cx.peers.get(&peer).and_then(|peer| Some((peer.established()?.id, peer.replica)));
             let Some((link, replica)) = established else { continue };
-            cx.flush_group();
+            cx.flush_open_batch();
             let is_same = |pull: &Pull| pull.peer == peer && pull.replica == replica && pull.resumable();
-            let (goal, pull) = match self.current.take_if(|pull| aim == Aim::CatchUp && is_same(pull)) {
+            let (goal, pull) = match self.current.take_if(|pull| aim == PullPurpose::CatchUp && is_same(pull)) {
                 Some(pull) => (
-                    Goal::Resume { chunk: pull.chunks },
-                    Pull { link: Some(link), touched_ms: cx.now.mono_ms(), phase: Phase::receiving(cx.now), ..pull },
+                    SyncGoal::Resume { chunk: pull.chunks },
+                    Pull {
+                        link: Some(link),
+                        touched_ms: cx.now.mono_ms(),
+                        phase: PullPhase::receiving(cx.now),
+                        ..pull
+                    },
                 ),
                 None => {
                     self.abandon_pull(cx);
-                    let catch_up = Goal::CatchUp { kept_until: self.kept.cells.last().cloned() };
-                    (aim.shards().cloned().map_or(catch_up, Goal::Repair), self.new_pull(peer, aim, replica, link, cx))
+                    let catch_up = SyncGoal::CatchUp { kept_until: self.kept.cells.last().cloned() };
+                    (
+                        aim.shards().cloned().map_or(catch_up, SyncGoal::Repair),
+                        self.new_pull(peer, aim, replica, link, cx),
+                    )
                 }
             };
-            let message = Message::SyncRequest { session: pull.session, goal, clock: asked_clock(false, cx) };
+            let message = Message::SyncRequest { session: pull.session, goal, clock: clock_for_request(false, cx) };
             self.current = Some(pull);
             cx.out.statistics.pulls += 1;
             cx.send(peer, &message);
@@ -178,7 +186,7 @@ impl Puller {
     fn new_pull(
         &mut self,
         peer: NodeId,
-        aim: Aim,
+        aim: PullPurpose,
         replica: Option<ReplicaId>,
         link: LinkId,
         cx: &LinkContext<'_>,
@@ -186,19 +194,19 @@ impl Puller {
         self.next_session = self.next_session.wrapping_add(1);
         Pull {
             peer,
-            has_kept: aim == Aim::CatchUp && self.kept.cells.len() > 0,
-            aim,
+            has_kept: aim == PullPurpose::CatchUp && self.kept.cells.len() > 0,
+            purpose: aim,
             replica,
             link: Some(link),
             has_data: cx.peers.established(&peer).is_some_and(|link| link.has_data),
             session: self.next_session,
-            asked: cx.state.clock().clone(),
+            request_clock: cx.state.clock().clone(),
             start: None,
             latest: HybridTime(0),
-            phase: Phase::Asked,
+            phase: PullPhase::Asked,
             compared: None,
-            staged: Staged::default(),
-            reused: Staged::default(),
+            staged: StagingBuffer::default(),
+            reused: StagingBuffer::default(),
             begun_bytes: 0,
             chunks: 0,
             left_bytes: None,
@@ -216,32 +224,32 @@ impl Puller {
         &mut self,
         peer: NodeId,
         session: u64,
-        mode: Mode,
+        mode: SyncMode,
         entries: &[ClockEntry],
         floor: Clock,
         cx: &mut LinkContext<'_>,
     ) {
         for entry in entries {
-            check_own_replica(peer, entry.slot, entry.seq, cx);
+            detect_rollback(peer, entry.slot, entry.seq, cx);
         }
         let present = cx.config.planted(Mutant::DifferenceFromPresent).then(|| cx.state.clock().clone());
         let whole = cx.config.planted(Mutant::PartialTakenForWhole);
         let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.start.is_none()) else { return };
         // An op that has arrived since the request must not count as one that the sender has removed.
-        let mut clock = present.unwrap_or_else(|| pull.asked.clone());
+        let mut clock = present.unwrap_or_else(|| pull.request_clock.clone());
         entries.iter().for_each(|entry| clock.set(entry.slot, entry.seq));
-        let complete = mode == Mode::Complete || whole;
+        let complete = mode == SyncMode::Complete || whole;
         pull.touched_ms = cx.now.mono_ms();
-        if mode == Mode::Compare {
-            let mut meet = pull.asked.clone();
+        if mode == SyncMode::Compare {
+            let mut meet = pull.request_clock.clone();
             meet.meet(&clock);
-            let shards = pull.aim.shards().cloned();
+            let shards = pull.purpose.shards().cloned();
             let tombstones_above = shards.is_none().then(|| floor.clone());
-            let scope = Scope { salt: session, meet, tombstones_above, shards };
+            let scope = ComparisonScope { salt: session, meet, tombstones_above, shards };
             pull.compared = Some((scope, BTreeSet::new()));
         }
-        pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
-        cx.out.statistics.pulls_full += u64::from(mode != Mode::Incremental || whole);
+        pull.start = Some(SenderSnapshotInfo { complete, clock, heads: entries.to_vec(), floor });
+        cx.out.statistics.pulls_full += u64::from(mode != SyncMode::Incremental || whole);
         if self.current.as_ref().is_some_and(|pull| is_barred(pull, cx)) {
             self.abandon_pull(cx);
             self.start_pull(cx);
@@ -249,7 +257,7 @@ impl Puller {
         }
         let Some(pull) = &mut self.current else { return };
         match &pull.compared {
-            Some(_) => pull.phase = Phase::Reconciling(Reconciliation::new(&cx.state)),
+            Some(_) => pull.phase = PullPhase::Reconciling(Reconciliation::new(&cx.state)),
             None => pull.expect_cells(cx.now),
         }
         self.reconcile(cx);
@@ -308,10 +316,10 @@ impl Puller {
             return self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), cx);
         }
         if bytes + self.kept.cells.bytes() > staged_bytes_max {
-            self.kept.cells = Staged::default();
+            self.kept.cells = StagingBuffer::default();
         }
         self.kept.symbols = 0;
-        if self.gives_way(cx.now) {
+        if self.should_switch_peer(cx.now) {
             self.abandon_pull(cx);
             return self.start_pull(cx);
         }
@@ -320,7 +328,7 @@ impl Puller {
     }
 
     /// Ends the session if its last chunk has just arrived.
-    pub(super) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<Finished> {
+    pub(super) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<FinishedPull> {
         let pull = self.current.as_mut().filter(|_| std::mem::take(&mut self.has_new_chunk))?;
         if cx.config.planted(Mutant::PagesBeforeClock)
             && let Some(start) = &pull.start
@@ -332,19 +340,19 @@ impl Puller {
     }
 
     /// Joins everything in one atomic step: first the staged cells, then the clock, then the floor.
-    fn finish_pull(&mut self, pull: Pull, cx: &mut DataContext<'_>) -> Option<Finished> {
+    fn finish_pull(&mut self, pull: Pull, cx: &mut DataContext<'_>) -> Option<FinishedPull> {
         self.on_finished(pull.peer, cx.now.mono_ms() < pull.started_ms + cx.config.limits.session_stall_ms);
-        if let Aim::Repair(_, how) = pull.aim {
+        if let PullPurpose::Repair(_, how) = pull.purpose {
             return self.finish_repair(pull, how, cx);
         }
         // The sender may have been fenced since the session began.
-        if is_barred(&pull, &cx.links()) {
+        if is_barred(&pull, &cx.link_context()) {
             cx.out.statistics.pulls_broken += 1;
-            self.start_pull(&mut cx.links());
+            self.start_pull(&mut cx.link_context());
             return None;
         }
         let start = pull.start.as_ref()?;
-        cx.links().flush_group();
+        cx.link_context().flush_open_batch();
         let staged = pull.staged.merge(pull.reused);
         let mut cells = staged.len();
         let bytes = staged.bytes();
@@ -352,18 +360,18 @@ impl Puller {
         if start.complete || compared {
             self.lost_symbols = 0;
         }
-        look_for_twins(&staged, start, &mut cx.links());
+        detect_clones_in_staged(&staged, start, &mut cx.link_context());
         let sent = staged.cells().take_while(|_| compared).flat_map(|(_, cell)| cell.entries);
         let sent = sent.map(|staged| staged.entry.dot).collect();
         join_staged(staged, start, cx);
         if let Some((scope, dead)) = &pull.compared
             && !cx.config.planted(Mutant::ReconcileForgets)
         {
-            cells += cx.state.strike(scope, dead, false);
-            cells += cx.state.strike_since(&pull.asked, &start.clock, &sent);
+            cells += cx.state.remove_dead_entries(scope, dead, false);
+            cells += cx.state.remove_dead_entries_since(&pull.request_clock, &start.clock, &sent);
         }
         cx.state.join_clock(&start.clock, &start.heads, pull.latest);
-        cx.arrivals.note_caught_up(cx.state.clock(), cx.now);
+        cx.arrivals.record_catch_up(cx.state.clock(), cx.now);
         if cx.config.planted(Mutant::ClockNotOfSnapshot)
             && let Some(peer) = cx.peers.get(&pull.peer)
         {
@@ -373,23 +381,23 @@ impl Puller {
             cx.state.raise_floor(&start.floor);
         }
         cx.fences.forget_covered(cx.state.clock(), cx.out);
-        cx.out.commit.touch();
+        cx.out.commit.request();
         cx.out.statistics.cells_pulled += cells as u64;
         cx.out.statistics.bytes_pulled += bytes as u64;
         let complete = start.complete || compared;
         let took_ms = cx.now.mono_ms().saturating_sub(pull.started_ms);
         let event = Event::CaughtUp { peer: pull.peer, cells, bytes, complete, took_ms };
-        Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() })
+        Some(FinishedPull::CatchUp { has_data: pull.has_data, event: event.into() })
     }
 }
 
 /// True if the sender's state contains batches that are quarantined here. A state cannot be joined in part.
 fn is_barred(pull: &Pull, cx: &LinkContext<'_>) -> bool {
-    pull.start.as_ref().is_some_and(|start| cx.fences.is_held_back(&pull.peer, &start.clock, &cx.state))
+    pull.start.as_ref().is_some_and(|start| cx.fences.has_ops_beyond_fence(&pull.peer, &start.clock, &cx.state))
 }
 
 /// Looks for ops that another process wrote with the identity of this node.
-fn look_for_twins(staged: &Staged, start: &Start, cx: &mut LinkContext<'_>) {
+fn detect_clones_in_staged(staged: &StagingBuffer, start: &SenderSnapshotInfo, cx: &mut LinkContext<'_>) {
     let node = cx.own.id.node;
     let own = cx.own.slot;
     let clock = cx.state.clock();
@@ -402,10 +410,10 @@ fn look_for_twins(staged: &Staged, start: &Start, cx: &mut LinkContext<'_>) {
         let at = latest.entry(entry.dot.slot()).or_default();
         *at = entry.at.ms().max(*at);
     }
-    latest.into_iter().for_each(|(replica, at_ms)| check_twin(replica, at_ms, cx));
+    latest.into_iter().for_each(|(replica, at_ms)| detect_cloned_node(replica, at_ms, cx));
 }
 
-fn join_staged(staged: Staged, start: &Start, cx: &mut DataContext<'_>) {
+fn join_staged(staged: StagingBuffer, start: &SenderSnapshotInfo, cx: &mut DataContext<'_>) {
     let mut last = String::new();
     staged.consume(|document, cells| {
         join_unmentioned(&last, Some(document), start, cx);
@@ -418,11 +426,11 @@ fn join_staged(staged: Staged, start: &Start, cx: &mut DataContext<'_>) {
 
 /// Handles the local documents whose names lie between `after` and `before`. The peer did not send them. In a
 /// complete catch-up, this means that the peer has no cells of them. So each is joined with an empty document.
-fn join_unmentioned(after: &str, before: Option<&str>, start: &Start, cx: &mut DataContext<'_>) {
+fn join_unmentioned(after: &str, before: Option<&str>, start: &SenderSnapshotInfo, cx: &mut DataContext<'_>) {
     if !start.complete {
         return;
     }
-    let between = cx.state.names_from(Bound::Excluded(after)).map(|(name, _)| name.clone());
+    let between = cx.state.documents_from(Bound::Excluded(after)).map(|(name, _)| name.clone());
     let names: Vec<_> = between.take_while(|name| before.is_none_or(|before| &**name < before)).collect();
     for name in names {
         cx.state.join_document(&name, &[], &start.clock, true);

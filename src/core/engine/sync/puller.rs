@@ -3,16 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::large::Unfinished;
-use super::pace::Progress;
-use super::pull::{Aim, Phase, Pull};
-use super::reuse::{Kept, Reuse};
+use super::flow_control::CatchUpProgress;
+use super::large::PartialCells;
+use super::pull::{Pull, PullPhase, PullPurpose};
+use super::reuse::{KeptCells, ReuseProgress};
 use crate::clock::{Incarnation, NodeId};
 use crate::engine::context::LinkContext;
-use crate::engine::fingerprint::Shards;
+use crate::engine::fingerprint::ShardSet;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::Message;
-use crate::engine::state::compare::Repair;
+use crate::engine::state::compare::RepairMode;
 use crate::engine::{Limits, Mutant, Now};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.
@@ -39,12 +39,12 @@ pub struct Puller {
     /// The number of stalled sessions of each peer, since its link came up or a session with it was fast.
     stalls: BTreeMap<NodeId, u32>,
     /// The next repair.
-    repair: Option<(NodeId, Shards, Repair)>,
+    repair: Option<(NodeId, ShardSet, RepairMode)>,
     pub(super) current: Option<Pull>,
     /// True from the arrival of a chunk until [`Puller::finish_if_complete`] has looked at it.
     pub(super) has_new_chunk: bool,
-    pub(super) kept: Kept,
-    pub(super) unfinished: Unfinished,
+    pub(super) kept: KeptCells,
+    pub(super) unfinished: PartialCells,
     /// The number of symbols that were wasted on comparisons of states that broke off. It is reset when a catch-up that
     /// covers the whole state ends.
     pub(super) lost_symbols: usize,
@@ -67,8 +67,8 @@ impl Puller {
             repair: None,
             current: None,
             has_new_chunk: false,
-            kept: Kept::default(),
-            unfinished: Unfinished::default(),
+            kept: KeptCells::default(),
+            unfinished: PartialCells::default(),
             lost_symbols: 0,
             slow: BTreeMap::new(),
             next_session: u64::from_le_bytes(*seed),
@@ -89,17 +89,17 @@ impl Puller {
     }
 
     /// `None` if no catch-up is running, and none has broken off.
-    pub fn progress(&self, now: Now) -> Option<Progress> {
+    pub fn progress(&self, now: Now) -> Option<CatchUpProgress> {
         let kept = self.kept.cells.bytes() as u64;
-        let waiting = Progress { peer: None, received_bytes: kept, left_bytes: None, left_ms: None };
+        let waiting = CatchUpProgress { peer: None, received_bytes: kept, left_bytes: None, left_ms: None };
         let Some(pull) = &self.current else { return (kept > 0).then_some(waiting) };
         let peer = pull.link.map(|_| pull.peer);
-        let Phase::Receiving(arrived) = pull.phase else {
-            return Some(Progress { peer, received_bytes: kept + pull.reused.bytes() as u64, ..waiting });
+        let PullPhase::Receiving(arrived) = pull.phase else {
+            return Some(CatchUpProgress { peer, received_bytes: kept + pull.reused.bytes() as u64, ..waiting });
         };
         let ms = |bytes: u64| bytes.saturating_mul(1_000).checked_div(arrived.bytes_per_s(now.mono_ms()));
         let left_ms = peer.and(pull.left_bytes).and_then(ms);
-        Some(Progress { peer, received_bytes: pull.bytes() as u64, left_bytes: pull.left_bytes, left_ms })
+        Some(CatchUpProgress { peer, received_bytes: pull.bytes() as u64, left_bytes: pull.left_bytes, left_ms })
     }
 
     /// The estimated size of a catch-up that has exceeded [`Limits::staged_bytes`], until a later one succeeds.
@@ -113,8 +113,9 @@ impl Puller {
     }
 
     /// Call this when a chunk has arrived. Returns true if the session must give way to a peer that may be faster.
-    pub(super) fn gives_way(&mut self, now: Now) -> bool {
-        let Some(Pull { peer, aim: Aim::CatchUp, phase: Phase::Receiving(arrived), .. }) = self.current else {
+    pub(super) fn should_switch_peer(&mut self, now: Now) -> bool {
+        let Some(Pull { peer, purpose: PullPurpose::CatchUp, phase: PullPhase::Receiving(arrived), .. }) = self.current
+        else {
             return false;
         };
         let trial_ms = TRIAL_MS << self.slow.len().min(16);
@@ -131,7 +132,7 @@ impl Puller {
     }
 
     /// The link of `peer` is busy. The answer may wait behind other data, or a large cell may be on its way.
-    pub(super) fn wait_for_backlog(&mut self, peer: NodeId, has_data: bool, now: Now) {
+    pub(super) fn extend_timeout_for_backlog(&mut self, peer: NodeId, has_data: bool, now: Now) {
         let Some(pull) = self.current.as_mut().filter(|pull| pull.peer == peer) else { return };
         // A member does not queue behind the batches of one peer while it needs something from another.
         if pull.start.is_some() || !has_data || self.wanted.iter().all(|other| *other == peer) {
@@ -161,29 +162,33 @@ impl Puller {
     }
 
     /// The next session to start. A repair comes first, because there is at most one, and it is small.
-    pub(super) fn next(&mut self, cx: &LinkContext<'_>) -> Option<(NodeId, Aim)> {
+    pub(super) fn take_next_session(&mut self, cx: &LinkContext<'_>) -> Option<(NodeId, PullPurpose)> {
         if let Some((peer, shards, how)) = self.repair.take() {
-            return Some((peer, Aim::Repair(shards, how)));
+            return Some((peer, PullPurpose::Repair(shards, how)));
         }
         // If many nodes have missed the ops of many others, each should fetch different ones, and then pass them on.
         let rank = |id: &NodeId| {
             let ahead = |peer: &Peer| peer.durable.above(cx.state.clock()).count();
-            (self.bytes_per_s(id), cx.peers.get(id).map(ahead), cx.peers.established(id).map(|link| link.probing.turn))
+            (
+                self.bytes_per_s(id),
+                cx.peers.get(id).map(ahead),
+                cx.peers.established(id).map(|link| link.probing.position),
+            )
         };
         let best = self.wanted.iter().copied().max_by_key(rank)?;
-        self.wanted.take(&best).map(|peer| (peer, Aim::CatchUp))
+        self.wanted.take(&best).map(|peer| (peer, PullPurpose::CatchUp))
     }
 
     /// True if a repair is waiting or running.
     pub(super) fn is_repairing(&self) -> bool {
         self.repair.is_some()
-            || self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp && pull.link.is_some())
+            || self.current.as_ref().is_some_and(|pull| pull.purpose != PullPurpose::CatchUp && pull.link.is_some())
     }
 }
 
 impl Puller {
     /// Catches up with `peer` as soon as no other session runs.
-    pub(super) fn want_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
+    pub(super) fn queue_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
         // If the link of an earlier request went down, that request gets no answer. So it does not count here.
         let asked = |pull: &Pull| pull.peer == peer && pull.start.is_none() && pull.link.is_some();
         let asked_already = self.current.as_ref().is_some_and(asked);
@@ -194,7 +199,7 @@ impl Puller {
     }
 
     /// Repairs some shards from the state of `peer`, as soon as no other session runs.
-    pub(super) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, cx: &mut LinkContext<'_>) {
+    pub(super) fn queue_repair(&mut self, peer: NodeId, shards: ShardSet, how: RepairMode, cx: &mut LinkContext<'_>) {
         self.repair = Some((peer, shards, how));
         self.start_pull(cx);
     }
@@ -206,22 +211,22 @@ impl Puller {
             cx.out.statistics.pulls_broken += 1;
             cx.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
-        if let (Aim::CatchUp, Phase::Reconciling(own)) = (&pull.aim, &pull.phase) {
-            self.lost_symbols += own.decoder.taken();
+        if let (PullPurpose::CatchUp, PullPhase::Reconciling(own)) = (&pull.purpose, &pull.phase) {
+            self.lost_symbols += own.decoder.symbols_received();
         }
-        if let Phase::Reusing(Reuse::Sorting { .. }) = pull.phase {
+        if let PullPhase::Reusing(ReuseProgress::Sorting { .. }) = pull.phase {
             pull.reused.append(std::mem::take(&mut self.kept.cells));
         }
-        if pull.aim == Aim::CatchUp && !cx.config.planted(Mutant::ProgressDropped) {
-            self.kept.offer(pull.staged.merge(pull.reused), cx.now);
+        if pull.purpose == PullPurpose::CatchUp && !cx.config.planted(Mutant::ProgressDropped) {
+            self.kept.replace_if_better(pull.staged.merge(pull.reused), cx.now);
         }
     }
 
     /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
     pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, cx: &mut LinkContext<'_>) {
         self.abandon_pull(cx);
-        self.kept = Kept::default();
-        self.unfinished = Unfinished::default();
+        self.kept = KeptCells::default();
+        self.unfinished = PartialCells::default();
         self.wanted.insert(peer);
         self.too_large_bytes = Some(bytes);
         self.paused_until_ms = cx.now.mono_ms() + TOO_LARGE_PAUSE_MS;
@@ -231,7 +236,7 @@ impl Puller {
     /// started, the peer is busy, so this node asks again later.
     pub(super) fn on_sync_gone(&mut self, peer: NodeId, session: u64, cx: &mut LinkContext<'_>) {
         if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
-            let is_repair = self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp);
+            let is_repair = self.current.as_ref().is_some_and(|pull| pull.purpose != PullPurpose::CatchUp);
             self.abandon_pull(cx);
             if is_repair {
                 // The next self-check finds the remaining differences.
@@ -260,7 +265,8 @@ impl Puller {
     pub(super) fn check_pulls(&mut self, cx: &mut LinkContext<'_>) {
         if let Some(pull) = &self.current {
             let Limits { session_stall_ms, session_resume_ms, .. } = cx.config.limits;
-            let round_trip_ms = cx.peers.established(&pull.peer).map_or(0, |link| link.probing.expected_ms());
+            let round_trip_ms =
+                cx.peers.established(&pull.peer).map_or(0, |link| link.probing.expected_round_trip_ms());
             let stall_ms = session_stall_ms * self.stall_factor(&pull.peer) + 3 * round_trip_ms;
             let patience_ms = if pull.link.is_some() { stall_ms } else { session_resume_ms };
             if cx.now.mono_ms() >= pull.touched_ms + patience_ms {
@@ -268,7 +274,7 @@ impl Puller {
                     let stalls = self.stalls.entry(pull.peer).or_insert(0);
                     *stalls = (*stalls + 1).min(STALLS_MAX);
                 }
-                if pull.aim == Aim::CatchUp {
+                if pull.purpose == PullPurpose::CatchUp {
                     // Ask the other peers first. Otherwise a peer that never answers could block all catch-ups.
                     self.wanted.remove(&pull.peer);
                     self.retries_ms.insert(pull.peer, cx.now.mono_ms() + RETRY_MS);

@@ -7,17 +7,17 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::iblt::{Decoder, Difference, Symbol, next_block};
-use super::pull::{Phase, Pull};
+use super::iblt::{Decoder, SetDifference, Symbol, next_block_len};
+use super::pull::{Pull, PullPhase};
 use super::puller::Puller;
-use super::staged::Staged;
+use super::staged::StagingBuffer;
 use crate::clock::{Clock, HybridTime};
 use crate::document::EntryRef;
 use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::StagedCell;
-use crate::engine::message::{Compared, Message};
+use crate::engine::message::{ComparedSet, Message};
 use crate::engine::state::State;
-use crate::engine::work::{Budget, count_visits};
+use crate::engine::work::{WorkBudget, count_visits};
 use crate::engine::{Mutant, Now, fingerprint};
 
 /// Kept cells are freed after this time, in ms.
@@ -32,8 +32,8 @@ const BLOCK_COST_MIN: usize = 128;
 /// The cells that this node had received when a catch-up broke off. They are kept for a while, so that the next session
 /// need not transfer them again.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
-    pub cells: Staged,
+pub(super) struct KeptCells {
+    pub cells: StagingBuffer,
     since_ms: u64,
     /// The symbols of all comparisons since the last chunk. A link may break each time before a comparison pays off.
     pub symbols: usize,
@@ -43,7 +43,7 @@ pub(super) struct Kept {
 /// the new sender's snapshot, and then moves the equal ones into the new session. The work is spread over several steps
 /// of the replica.
 #[derive(Debug)]
-pub(in crate::engine) enum Reuse {
+pub(in crate::engine) enum ReuseProgress {
     Comparing {
         decoder: Decoder,
         /// The number of blocks of kept cells that the decoder has.
@@ -54,29 +54,29 @@ pub(in crate::engine) enum Reuse {
     /// The equal cells move from the kept cells into the session.
     Sorting {
         /// `None` if no cell counts as equal.
-        difference: Option<Difference>,
+        difference: Option<SetDifference>,
         /// The peer lacks these cells. A session with another peer will need them.
-        lacked: Staged,
+        lacked: StagingBuffer,
     },
 }
 
-impl Reuse {
+impl ReuseProgress {
     pub fn new() -> Self {
         Self::Comparing { decoder: Decoder::new([]), hashed: 0, waiting: None }
     }
 
-    fn sorting(difference: Option<Difference>) -> Self {
-        Self::Sorting { difference, lacked: Staged::default() }
+    fn sorting(difference: Option<SetDifference>) -> Self {
+        Self::Sorting { difference, lacked: StagingBuffer::default() }
     }
 
     /// True if the next symbols must begin at this index.
-    pub fn awaits(&self, start: usize) -> bool {
-        matches!(self, Self::Comparing { decoder, waiting: None, .. } if decoder.taken() == start)
+    pub fn expects_symbols_at(&self, start: usize) -> bool {
+        matches!(self, Self::Comparing { decoder, waiting: None, .. } if decoder.symbols_received() == start)
     }
 }
 
-impl Kept {
-    pub fn offer(&mut self, cells: Staged, now: Now) {
+impl KeptCells {
+    pub fn replace_if_better(&mut self, cells: StagingBuffer, now: Now) {
         let is_old = now.mono_ms() >= self.since_ms + PROTECTED_MS;
         if cells.len() > 0 && (is_old || cells.bytes() >= self.cells.bytes()) {
             self.cells = cells;
@@ -86,7 +86,7 @@ impl Kept {
 
     pub fn expire(&mut self, now: Now) {
         if now.mono_ms() >= self.since_ms + KEPT_MS {
-            self.cells = Staged::default();
+            self.cells = StagingBuffer::default();
         }
     }
 
@@ -99,7 +99,7 @@ impl Kept {
 }
 
 /// The hash of a cell in one session. An entry that `asked` covers travels as a dot, so only its dot counts.
-pub(super) fn cell_item<'a>(
+pub(super) fn salted_cell_hash<'a>(
     state: &State,
     (session, asked): (u64, &Clock),
     document: &str,
@@ -119,16 +119,16 @@ pub(super) fn cell_item<'a>(
 }
 
 fn staged_item(state: &State, of: (u64, &Clock), document: &str, cell: &StagedCell<'_>) -> u64 {
-    cell_item(state, of, document, cell.key, cell.entries.iter().map(|staged| staged.entry))
+    salted_cell_hash(state, of, document, cell.key, cell.entries.iter().map(|staged| staged.entry))
 }
 
 impl Puller {
     /// Takes the next symbols of the sender's cells. `items` is the number of these cells.
     pub(super) fn compare_kept(&mut self, block: Vec<Symbol>, items: usize, cx: &mut LinkContext<'_>) {
-        let Some(Pull { phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
+        let Some(Pull { phase: PullPhase::Reusing(reuse), .. }) = &mut self.current else { return };
         if !self.kept.is_worth_comparing(items) {
-            *reuse = Reuse::sorting(None);
-        } else if let Reuse::Comparing { waiting, .. } = reuse {
+            *reuse = ReuseProgress::sorting(None);
+        } else if let ReuseProgress::Comparing { waiting, .. } = reuse {
             self.kept.symbols += block.len();
             *waiting = Some(block);
         }
@@ -137,25 +137,29 @@ impl Puller {
 
     /// True if [`Puller::reuse_kept`] has work to do.
     pub(super) fn is_reusing(&self) -> bool {
-        let Some(Pull { phase: Phase::Reusing(reuse), link: Some(_), .. }) = &self.current else { return false };
-        !matches!(reuse, Reuse::Comparing { waiting: None, .. })
+        let Some(Pull { phase: PullPhase::Reusing(reuse), link: Some(_), .. }) = &self.current else { return false };
+        !matches!(reuse, ReuseProgress::Comparing { waiting: None, .. })
     }
 
     /// Does one slice of the work on the kept cells.
     pub(super) fn reuse_kept(&mut self, cx: &mut LinkContext<'_>) {
         // This work is not the fault of the peer.
         self.current.iter_mut().for_each(|pull| pull.touched_ms = cx.now.mono_ms());
-        let budget = &mut Budget::of_step(&cx.config.limits);
+        let budget = &mut WorkBudget::of_step(&cx.config.limits);
         self.decode_kept(budget, cx);
         self.sort_kept(budget, cx);
     }
 
     /// Hashes the kept cells, and subtracts them from the waiting symbols.
-    fn decode_kept(&mut self, budget: &mut Budget, cx: &mut LinkContext<'_>) {
-        let Some(Pull { peer, session, asked, phase: Phase::Reusing(reuse), .. }) = &mut self.current else { return };
-        let Reuse::Comparing { decoder, hashed, waiting } = reuse else { return };
+    fn decode_kept(&mut self, budget: &mut WorkBudget, cx: &mut LinkContext<'_>) {
+        let Some(Pull { peer, session, request_clock: asked, phase: PullPhase::Reusing(reuse), .. }) =
+            &mut self.current
+        else {
+            return;
+        };
+        let ReuseProgress::Comparing { decoder, hashed, waiting } = reuse else { return };
         while let Some(cells) = self.kept.cells.block(*hashed) {
-            if !budget.is_left() {
+            if !budget.has_remaining() {
                 return;
             }
             let before = decoder.own.len();
@@ -164,16 +168,19 @@ impl Puller {
             *hashed += 1;
         }
         let Some(block) = waiting.take_if(|block| decoder.own.prepare(block.len(), budget)) else { return };
-        match (decoder.take(&block), decoder.taken()) {
-            (Ok(None), have) if next_block(have) > 0 => cx.send(*peer, &Message::SyncMore { session: *session, have }),
-            (difference, _) => *reuse = Reuse::sorting(difference.ok().flatten()),
+        match (decoder.receive(&block), decoder.symbols_received()) {
+            (Ok(None), have) if next_block_len(have) > 0 => {
+                cx.send(*peer, &Message::SyncMore { session: *session, have })
+            }
+            (difference, _) => *reuse = ReuseProgress::sorting(difference.ok().flatten()),
         }
     }
 
     /// Moves the equal cells into the session, and then asks for the others.
-    fn sort_kept(&mut self, budget: &mut Budget, cx: &mut LinkContext<'_>) {
+    fn sort_kept(&mut self, budget: &mut WorkBudget, cx: &mut LinkContext<'_>) {
         let (Some(pull), kept) = (&mut self.current, &mut self.kept.cells) else { return };
-        let (Phase::Reusing(Reuse::Sorting { difference, lacked }), Some(start)) = (&mut pull.phase, &pull.start)
+        let (PullPhase::Reusing(ReuseProgress::Sorting { difference, lacked }), Some(start)) =
+            (&mut pull.phase, &pull.start)
         else {
             return;
         };
@@ -182,12 +189,12 @@ impl Puller {
         let keeps_surplus = cx.config.planted(Mutant::SurplusKept);
         let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock().covers(dot);
         while kept.len() > 0 {
-            if !budget.is_left() {
+            if !budget.has_remaining() {
                 return;
             }
             let before = kept.len();
             kept.consume_block(|document, cell| {
-                let item = || staged_item(&cx.state, (session, &pull.asked), document, cell);
+                let item = || staged_item(&cx.state, (session, &pull.request_clock), document, cell);
                 if difference.as_ref().is_some_and(|it| keeps_surplus || it.ours.binary_search(&item()).is_err()) {
                     pull.reused.push(document, cell);
                 } else if cell.entries.iter().any(|staged| is_elsewhere(staged.entry.dot)) {
@@ -200,9 +207,9 @@ impl Puller {
         *kept = std::mem::take(lacked);
         let whole = difference.is_none();
         let wanted = difference.take().unwrap_or_default().theirs;
-        pull.phase = Phase::receiving(cx.now);
+        pull.phase = PullPhase::receiving(cx.now);
         cx.out.statistics.bytes_reused += pull.reused.bytes() as u64;
-        cx.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });
+        cx.send(peer, &Message::SyncFound { session, of: ComparedSet::Kept, whole, wanted });
     }
 }
 
@@ -229,7 +236,7 @@ mod tests {
             match step % 3 {
                 0 => _ = world.deliver(0, 1),
                 1 => _ = world.deliver(1, 0),
-                _ => world.pass(1),
+                _ => world.advance_time(1),
             }
         }
         panic!("the catch-up never gets there");
@@ -244,12 +251,12 @@ mod tests {
         world.join_as("n1");
         let holds = |puller: &Puller, has: &dyn Fn(&Pull) -> bool| puller.current.as_ref().is_some_and(has);
         break_off_when(&mut world, |it| holds(it, &|pull| pull.staged.len() > 1_000));
-        let is_half_sorted = |pull: &Pull| matches!(pull.phase, Phase::Reusing(_)) && pull.reused.len() > 400;
+        let is_half_sorted = |pull: &Pull| matches!(pull.phase, PullPhase::Reusing(_)) && pull.reused.len() > 400;
         break_off_when(&mut world, |it| holds(it, &is_half_sorted));
         break_off_when(&mut world, |it| holds(it, &|pull| pull.start.is_none() && pull.link.is_some()));
         // The sender has changed a few cells of its own member at its start.
         assert!(puller(&world).kept.cells.len() > 980, "{} cells", puller(&world).kept.cells.len());
         world.run(20_000);
-        assert!(world.agree() && world.replica(1).statistics().bytes_reused > 0);
+        assert!(world.has_converged() && world.replica(1).statistics().bytes_reused > 0);
     }
 }

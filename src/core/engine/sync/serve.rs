@@ -3,47 +3,47 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::asked::{check_asked_clock, clock_beyond};
+use super::flow_control::ChunkWindow;
 use super::iblt::{self, Encoder};
-use super::pace::ChunkWindow;
-use super::source::{Chunk, Group, Items, Source};
+use super::request_clock::{check_request_clock, differing_clock_entries};
+use super::source::{Chunk, ChunkSource, ComparedItems, SortedDocuments};
 use crate::clock::{Clock, NodeId};
-use crate::document::codec::Writer;
+use crate::document::codec::ByteWriter;
 use crate::engine::context::LinkContext;
 use crate::engine::message::chunk::CellName;
-use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
+use crate::engine::message::{ComparedSet, Message, RequestClock, SyncGoal, SyncMode};
 use crate::engine::outgoing::send_live;
-use crate::engine::state::Listing;
-use crate::engine::state::compare::Scope;
-use crate::engine::work::Budget;
+use crate::engine::state::DocumentCursor;
+use crate::engine::state::compare::ComparisonScope;
+use crate::engine::work::WorkBudget;
 use crate::engine::{Limits, Mutant, Now};
 
 /// The catch-ups and repairs in which this node is the sender. There is at most one for each peer, and at most
 /// `Limits::serves` in total.
 #[derive(Debug, Default)]
-pub struct Server {
-    serves: BTreeMap<NodeId, Serve>,
+pub struct SyncServer {
+    sessions: BTreeMap<NodeId, ServeSession>,
     /// For each peer, the start of its current rate limit period, and the number of comparisons since then. Peers
     /// without a recent comparison are not listed.
     compared: BTreeMap<NodeId, (u64, u32)>,
     /// The rest of the snapshots of ended sessions. It is freed in slices.
-    dropped: Vec<Group>,
+    dropped: Vec<SortedDocuments>,
 }
 
 /// The sender's state of one catch-up or repair: the rest of its snapshot, any comparison in progress, and the chunks
 /// in flight.
 #[derive(Debug)]
-struct Serve {
+struct ServeSession {
     session: u64,
-    source: Source,
+    source: ChunkSource,
     /// The session sends nothing until this work is done.
-    work: Option<Work>,
+    work: Option<ServeWork>,
     /// Set during a comparison. No cells are sent before it ends.
-    comparing: Option<Comparing>,
+    comparing: Option<SenderReconciliation>,
     /// The last cell that the receiver has kept, until the comparison of these cells begins.
     kept_until: Option<CellName>,
     /// Chunks that the receiver has not acknowledged. The first of them has the number `acked`.
-    unacked: VecDeque<Unacked>,
+    unacked: VecDeque<UnackedChunk>,
     acked: u32,
     window: ChunkWindow,
     finished: bool,
@@ -55,7 +55,7 @@ struct Serve {
 /// A chunk that was sent but not acknowledged yet. It is kept so that it can be sent again if the session resumes on a
 /// new link.
 #[derive(Clone, Debug)]
-struct Unacked {
+struct UnackedChunk {
     chunk: Chunk,
     sent_ms: u64,
 }
@@ -63,34 +63,34 @@ struct Unacked {
 /// The preparation that the sender of a catch-up must finish before it can send symbols or cells. Each kind reads the
 /// whole snapshot, so it is spread over several steps of the replica.
 #[derive(Debug)]
-enum Work {
+enum ServeWork {
     /// Moves the snapshot into the source.
-    List(Listing),
+    List(DocumentCursor),
     /// Hashes the items of the comparison.
     Hash,
     /// Makes the next block of symbols.
     Encode,
     /// Applies the result of a comparison. The set has the hashes that the receiver lacks.
-    Choose(Items, BTreeSet<u64>),
+    Choose(ComparedItems, BTreeSet<u64>),
 }
 
 /// The sender's side of a set reconciliation in progress: the kind of items that are compared, and the encoder of their
 /// symbols.
 #[derive(Debug)]
-struct Comparing {
-    items: Items,
+struct SenderReconciliation {
+    items: ComparedItems,
     encoder: Encoder,
 }
 
-impl Comparing {
-    fn new(items: Items) -> Self {
+impl SenderReconciliation {
+    fn new(items: ComparedItems) -> Self {
         Self { items, encoder: Encoder::default() }
     }
 
-    fn of(&self) -> Compared {
+    fn of(&self) -> ComparedSet {
         match self.items {
-            Items::Entries(_) => Compared::States,
-            Items::Kept { .. } => Compared::Kept,
+            ComparedItems::Entries(_) => ComparedSet::States,
+            ComparedItems::Kept { .. } => ComparedSet::Kept,
         }
     }
 }
@@ -107,29 +107,29 @@ const COMPARISONS_MAX: usize = 2;
 const COMPARISONS_PER_PERIOD: u32 = 26;
 const COMPARISON_PERIOD_MS: u64 = 10_000;
 
-impl Server {
+impl SyncServer {
     pub fn len(&self) -> usize {
-        self.serves.len()
+        self.sessions.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.serves.is_empty()
+        self.sessions.is_empty()
     }
 
     /// The session of a comparison in progress.
     #[cfg(test)]
     pub(in crate::engine) fn comparing(&self) -> Option<u64> {
-        self.serves.values().find(|serve| serve.comparing.is_some()).map(|serve| serve.session)
+        self.sessions.values().find(|serve| serve.comparing.is_some()).map(|serve| serve.session)
     }
 
     /// False if `peer` has no session, or if its session waits for a link.
     pub(super) fn is_serving(&self, peer: &NodeId) -> bool {
-        self.serves.get(peer).is_some_and(|serve| serve.unlinked_ms.is_none())
+        self.sessions.get(peer).is_some_and(|serve| serve.unlinked_ms.is_none())
     }
 
     /// The link of `peer` broke, or was replaced.
     pub(super) fn on_unlinked(&mut self, peer: &NodeId, now: Now) {
-        if let Some(serve) = self.serves.get_mut(peer) {
+        if let Some(serve) = self.sessions.get_mut(peer) {
             serve.unlinked_ms.get_or_insert(now.mono_ms());
         }
     }
@@ -139,28 +139,28 @@ impl Server {
         self.end_if(|of, serve| (*of, serve.session) == (peer, session));
     }
 
-    fn end_if(&mut self, mut is_ended: impl FnMut(&NodeId, &Serve) -> bool) {
-        for (_, serve) in self.serves.extract_if(.., |peer, serve| is_ended(peer, serve)) {
+    fn end_if(&mut self, mut is_ended: impl FnMut(&NodeId, &ServeSession) -> bool) {
+        for (_, serve) in self.sessions.extract_if(.., |peer, serve| is_ended(peer, serve)) {
             // One group is freed now, so a small snapshot needs no tick.
             self.dropped.extend(serve.source.into_groups().skip(1));
         }
     }
 
-    /// True if [`Server::work`] has work to do.
+    /// True if [`SyncServer::work`] has work to do.
     pub(super) fn has_work(&self) -> bool {
-        !self.dropped.is_empty() || self.serves.values().any(Serve::has_work)
+        !self.dropped.is_empty() || self.sessions.values().any(ServeSession::has_work)
     }
 
     /// Does one slice of the work of all sessions. Each session finishes its work before the next one gets any of the
     /// budget.
     pub(super) fn work(&mut self, cx: &mut LinkContext<'_>) {
-        let budget = &mut Budget::of_step(&cx.config.limits);
-        while budget.is_left()
+        let budget = &mut WorkBudget::of_step(&cx.config.limits);
+        while budget.has_remaining()
             && let Some(group) = self.dropped.pop()
         {
             budget.spend(group.cost());
         }
-        for (peer, serve) in self.serves.iter_mut().filter(|(_, serve)| serve.has_work()) {
+        for (peer, serve) in self.sessions.iter_mut().filter(|(_, serve)| serve.has_work()) {
             serve.advance(*peer, budget, cx);
         }
     }
@@ -174,20 +174,20 @@ impl Server {
     }
 }
 
-impl Serve {
+impl ServeSession {
     /// Without a link, the work waits until the receiver resumes the session.
     fn has_work(&self) -> bool {
         self.work.is_some() && self.unlinked_ms.is_none()
     }
 
-    /// Like [`Serve::advance`], with the budget of a whole step.
+    /// Like [`ServeSession::advance`], with the budget of a whole step.
     fn step(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
-        self.advance(peer, &mut Budget::of_step(&cx.config.limits), cx);
+        self.advance(peer, &mut WorkBudget::of_step(&cx.config.limits), cx);
     }
 
     /// Works until the budget ends. When the work is done, sends the symbols or the chunks that are due.
-    fn advance(&mut self, peer: NodeId, budget: &mut Budget, cx: &mut LinkContext<'_>) {
-        while budget.is_left()
+    fn advance(&mut self, peer: NodeId, budget: &mut WorkBudget, cx: &mut LinkContext<'_>) {
+        while budget.has_remaining()
             && let Some(work) = self.work.take()
         {
             self.work = self.work_on(work, peer, budget, cx);
@@ -197,55 +197,67 @@ impl Serve {
             let chunk = self.source.next_chunk(self.window.chunk_bytes(&limits), cx.state.replica_table());
             self.finished = chunk.left_bytes == 0;
             let index = self.acked + self.unacked.len() as u32;
-            self.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
+            self.unacked.push_back(UnackedChunk { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
             cx.send(peer, &chunk.message(self.session, index));
         }
     }
 
     /// Returns the work that is left.
-    fn work_on(&mut self, work: Work, peer: NodeId, budget: &mut Budget, cx: &mut LinkContext<'_>) -> Option<Work> {
+    fn work_on(
+        &mut self,
+        work: ServeWork,
+        peer: NodeId,
+        budget: &mut WorkBudget,
+        cx: &mut LinkContext<'_>,
+    ) -> Option<ServeWork> {
         match work {
-            Work::List(mut listing) => {
+            ServeWork::List(mut listing) => {
                 let mut documents = listing.next_group(budget);
-                if let Some(Comparing { items: Items::Entries(scope), .. }) = &self.comparing {
-                    documents.retain(|(name, _)| scope.holds_document(name));
+                if let Some(SenderReconciliation { items: ComparedItems::Entries(scope), .. }) = &self.comparing {
+                    documents.retain(|(name, _)| scope.includes_document(name));
                 }
                 self.source.add(documents);
-                if listing.is_done() { self.begin_comparison() } else { Some(Work::List(listing)) }
+                if listing.is_done() { self.begin_comparison() } else { Some(ServeWork::List(listing)) }
             }
-            Work::Hash => {
-                let Comparing { items, encoder } = self.comparing.as_mut()?;
-                Some(if self.source.hash(items, encoder, &cx.state, budget) { Work::Encode } else { Work::Hash })
+            ServeWork::Hash => {
+                let SenderReconciliation { items, encoder } = self.comparing.as_mut()?;
+                Some(if self.source.continue_hashing(items, encoder, &cx.state, budget) {
+                    ServeWork::Encode
+                } else {
+                    ServeWork::Hash
+                })
             }
-            Work::Encode => {
+            ServeWork::Encode => {
                 let comparing = self.comparing.as_mut()?;
                 let of = comparing.of();
                 let encoder = &mut comparing.encoder;
-                let start = encoder.made();
+                let start = encoder.symbols_encoded();
                 let items = encoder.len();
-                let mut w = Writer::new();
-                if !encoder.prepare(iblt::next_block(start), budget) {
-                    return Some(Work::Encode);
+                let mut w = ByteWriter::new();
+                if !encoder.prepare(iblt::next_block_len(start), budget) {
+                    return Some(ServeWork::Encode);
                 }
-                iblt::write_symbols(&mut w, &encoder.block(iblt::next_block(start)), start, items);
+                iblt::write_symbols(&mut w, &encoder.block(iblt::next_block_len(start)), start, items);
                 cx.send(peer, &Message::SyncSymbols { session: self.session, of, start, items, body: &w.bytes });
                 None
             }
-            Work::Choose(items, wanted) => match self.source.choose(&items, &wanted, &cx.state, budget) {
-                true => self.begin_comparison(),
-                false => Some(Work::Choose(items, wanted)),
-            },
+            ServeWork::Choose(items, wanted) => {
+                match self.source.continue_filtering(&items, &wanted, &cx.state, budget) {
+                    true => self.begin_comparison(),
+                    false => Some(ServeWork::Choose(items, wanted)),
+                }
+            }
         }
     }
 
     /// Returns the first work of the next comparison. `None` if no comparison is left.
-    fn begin_comparison(&mut self) -> Option<Work> {
+    fn begin_comparison(&mut self) -> Option<ServeWork> {
         if self.comparing.is_none() {
             let until = self.kept_until.take()?;
-            self.comparing = Some(Comparing::new(Items::Kept { session: self.session, until }));
+            self.comparing = Some(SenderReconciliation::new(ComparedItems::Kept { session: self.session, until }));
         }
         self.source.begin_pass();
-        Some(Work::Hash)
+        Some(ServeWork::Hash)
     }
 
     fn may_send(&self, limits: &Limits) -> bool {
@@ -257,11 +269,11 @@ impl Serve {
     }
 }
 
-impl Server {
+impl SyncServer {
     /// If `COMPARISONS_MAX` is reached, ends the comparisons of disconnected peers. When such a peer reconnects, it
     /// must ask for a new session.
     fn drop_lost_comparisons(&mut self) {
-        let comparing = self.serves.values().filter(|serve| serve.comparing.is_some()).count();
+        let comparing = self.sessions.values().filter(|serve| serve.comparing.is_some()).count();
         if comparing >= COMPARISONS_MAX {
             self.end_if(|_, serve| serve.comparing.is_some() && serve.unlinked_ms.is_some());
         }
@@ -271,20 +283,20 @@ impl Server {
         &mut self,
         peer: NodeId,
         session: u64,
-        goal: Goal,
-        clock: &AskedClock,
+        goal: SyncGoal,
+        clock: &RequestClock,
         cx: &mut LinkContext<'_>,
     ) {
-        cx.flush_group();
-        check_asked_clock(peer, clock, cx);
+        cx.flush_open_batch();
+        check_request_clock(peer, clock, cx);
         let (kept_until, repair) = match goal {
-            Goal::Resume { chunk } => return self.resume_serve(peer, session, chunk, cx),
-            Goal::CatchUp { kept_until } => (kept_until, None),
-            Goal::Repair(shards) => (None, Some(shards)),
+            SyncGoal::Resume { chunk } => return self.resume_serve(peer, session, chunk, cx),
+            SyncGoal::CatchUp { kept_until } => (kept_until, None),
+            SyncGoal::Repair(shards) => (None, Some(shards)),
         };
         // Do not answer a repeated request. The second answer would come from another snapshot. The receiver would
         // combine the chunks of the second answer with the clock of the first.
-        if self.serves.get(&peer).is_some_and(|serve| serve.session == session) {
+        if self.sessions.get(&peer).is_some_and(|serve| serve.session == session) {
             return;
         }
         let theirs = clock.clock.clone();
@@ -293,28 +305,28 @@ impl Server {
             return;
         };
         cx.out.statistics.serves += 1;
-        for batch in cx.group.recent_after(theirs.get(cx.own.slot), cx.own) {
+        for batch in cx.open_batch.recent_after(theirs.get(cx.own.slot), cx.own) {
             send_live(batch, false, &[peer], &cx.state, cx.peers, cx.config, cx.out);
         }
         let mut meet = cx.state.clock().clone();
         meet.meet(&theirs);
         let tombstones_above = repair.is_none().then(|| cx.state.floor().clone());
-        let scope = Scope { salt: session, meet, tombstones_above, shards: repair };
+        let scope = ComparisonScope { salt: session, meet, tombstones_above, shards: repair };
         // A comparison decides later which cells of the snapshot are sent.
-        let listing = if mode == Mode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
-        let comparing = (mode == Mode::Compare).then(|| Comparing::new(Items::Entries(scope)));
+        let listing = if mode == SyncMode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
+        let comparing = (mode == SyncMode::Compare).then(|| SenderReconciliation::new(ComparedItems::Entries(scope)));
         let start = Message::SyncStart {
             session,
             mode,
-            clock: clock_beyond(&theirs, cx),
+            clock: differing_clock_entries(&theirs, cx),
             floor: cx.state.floor().clone(),
-            latest: cx.state.latest(),
+            latest: cx.state.latest_stamp(),
         };
         cx.send(peer, &start);
-        let mut serve = Serve {
+        let mut serve = ServeSession {
             session,
-            source: Source::new(theirs, mode != Mode::Incremental),
-            work: Some(Work::List(listing)),
+            source: ChunkSource::new(theirs, mode != SyncMode::Incremental),
+            work: Some(ServeWork::List(listing)),
             comparing,
             kept_until,
             unacked: VecDeque::new(),
@@ -326,41 +338,47 @@ impl Server {
         };
         serve.step(peer, cx);
         self.end_if(|other, _| *other == peer);
-        self.serves.insert(peer, serve);
+        self.sessions.insert(peer, serve);
     }
 
     /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
-    fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, cx: &mut LinkContext<'_>) -> Option<Mode> {
+    fn mode_for(
+        &mut self,
+        peer: NodeId,
+        theirs: &Clock,
+        is_repair: bool,
+        cx: &mut LinkContext<'_>,
+    ) -> Option<SyncMode> {
         if cx.fences.would_leak_to(theirs, &cx.state) {
             return None;
         }
         // Rule R3: tombstones below the floor may be gone, so the states must be compared.
         let below = !theirs.covers_all(cx.state.floor()) && !cx.config.planted(Mutant::FloorIgnored);
         let serves_max = cx.config.limits.serves;
-        let is_free = |server: &Server| server.serves.keys().filter(|other| **other != peer).count() < serves_max;
+        let is_free = |server: &SyncServer| server.sessions.keys().filter(|other| **other != peer).count() < serves_max;
         if !is_repair && (!below || theirs.is_empty()) {
             // A newcomer has nothing to compare.
-            let mode = if below { Mode::Complete } else { Mode::Incremental };
+            let mode = if below { SyncMode::Complete } else { SyncMode::Incremental };
             return is_free(self).then_some(mode);
         }
         self.drop_lost_comparisons();
-        let compares = |(other, serve): &(&NodeId, &Serve)| **other != peer && serve.comparing.is_some();
+        let compares = |(other, serve): &(&NodeId, &ServeSession)| **other != peer && serve.comparing.is_some();
         let granted = is_free(self)
-            && self.serves.iter().filter(compares).count() < COMPARISONS_MAX
+            && self.sessions.iter().filter(compares).count() < COMPARISONS_MAX
             && self.grants_comparison(peer, cx.now.mono_ms());
-        granted.then_some(Mode::Compare)
+        granted.then_some(SyncMode::Compare)
     }
 
-    fn serve_mut(&mut self, peer: NodeId, session: u64, now: Now) -> Option<&mut Serve> {
-        let serve = self.serves.get_mut(&peer).filter(|serve| serve.session == session)?;
+    fn serve_mut(&mut self, peer: NodeId, session: u64, now: Now) -> Option<&mut ServeSession> {
+        let serve = self.sessions.get_mut(&peer).filter(|serve| serve.session == session)?;
         serve.touched_ms = now.mono_ms();
         Some(serve)
     }
 
     pub(super) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, cx: &mut LinkContext<'_>) {
         let Some(serve) = self.serve_mut(peer, session, cx.now).filter(|serve| serve.work.is_none()) else { return };
-        if serve.comparing.as_ref().is_some_and(|comparing| comparing.encoder.made() == have) {
-            serve.work = Some(Work::Encode);
+        if serve.comparing.as_ref().is_some_and(|comparing| comparing.encoder.symbols_encoded() == have) {
+            serve.work = Some(ServeWork::Encode);
             serve.step(peer, cx);
         }
     }
@@ -369,30 +387,32 @@ impl Server {
     pub(super) fn on_sync_found(
         &mut self,
         peer: NodeId,
-        (session, of): (u64, Compared),
+        (session, of): (u64, ComparedSet),
         whole: bool,
         wanted: &[u64],
         cx: &mut LinkContext<'_>,
     ) {
-        let waits = |serve: &&mut Serve| serve.session == session && serve.work.is_none();
-        let Some(serve) = self.serves.get_mut(&peer).filter(waits) else { return };
-        let Some(Comparing { items, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else { return };
+        let waits = |serve: &&mut ServeSession| serve.session == session && serve.work.is_none();
+        let Some(serve) = self.sessions.get_mut(&peer).filter(waits) else { return };
+        let Some(SenderReconciliation { items, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else {
+            return;
+        };
         serve.touched_ms = cx.now.mono_ms();
-        let is_repair = matches!(&items, Items::Entries(scope) if scope.shards.is_some());
+        let is_repair = matches!(&items, ComparedItems::Entries(scope) if scope.shards.is_some());
         serve.work = if whole && !is_repair {
             serve.begin_comparison()
-        } else if is_repair || of == Compared::Kept {
-            serve.source.begin_choosing(&items);
-            Some(Work::Choose(items, wanted.iter().copied().collect()))
+        } else if is_repair || of == ComparedSet::Kept {
+            serve.source.begin_filtering_wanted(&items);
+            Some(ServeWork::Choose(items, wanted.iter().copied().collect()))
         } else {
-            serve.source.begin_choosing_new();
-            Some(Work::Choose(items, BTreeSet::new()))
+            serve.source.begin_filtering_new();
+            Some(ServeWork::Choose(items, BTreeSet::new()))
         };
         serve.step(peer, cx);
     }
 
     fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, cx: &mut LinkContext<'_>) {
-        let resumable = self.serves.get_mut(&peer).filter(|serve| {
+        let resumable = self.sessions.get_mut(&peer).filter(|serve| {
             serve.session == session
                 && serve.comparing.is_none()
                 && chunk >= serve.acked
@@ -408,7 +428,7 @@ impl Server {
         serve.unacked.drain(..taken);
         serve.acked = chunk;
         let again: Vec<_> = serve.unacked.iter().cloned().zip(chunk..).collect();
-        for (Unacked { chunk, .. }, index) in again {
+        for (UnackedChunk { chunk, .. }, index) in again {
             cx.send(peer, &chunk.message(session, index));
         }
         serve.step(peer, cx);
@@ -418,13 +438,13 @@ impl Server {
         let limits = cx.config.limits;
         let Some(serve) = self.serve_mut(peer, session, cx.now) else { return };
         while serve.acked < next
-            && let Some(Unacked { chunk, sent_ms }) = serve.unacked.pop_front()
+            && let Some(UnackedChunk { chunk, sent_ms }) = serve.unacked.pop_front()
         {
             serve.window.on_ack(chunk.body.len(), cx.now.mono_ms().saturating_sub(sent_ms), &limits);
             serve.acked += 1;
         }
         if serve.finished && serve.unacked.is_empty() {
-            self.serves.remove(&peer);
+            self.sessions.remove(&peer);
         } else {
             serve.step(peer, cx);
         }
@@ -437,9 +457,10 @@ impl Server {
     }
 
     /// Ends sessions whose receiver was silent for too long.
-    pub(super) fn expire_serves(&mut self, cx: &mut LinkContext<'_>) {
+    pub(super) fn expire_sessions(&mut self, cx: &mut LinkContext<'_>) {
         let resume_ms = cx.config.limits.session_resume_ms;
-        let end_ms = |serve: &Serve| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
+        let end_ms =
+            |serve: &ServeSession| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
         self.end_if(|peer, serve| {
             let is_ended = cx.now.mono_ms() >= end_ms(serve);
             if is_ended && serve.unlinked_ms.is_none() {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use super::iblt::Encoder;
 use super::large::LargeCell;
-use super::reuse::cell_item;
+use super::reuse::salted_cell_hash;
 use crate::clock::{Clock, ReplicaTable};
 use crate::document::CellRef;
 use crate::engine::message::chunk::{CellName, ChunkWriter};
-use crate::engine::message::{Message, Piece};
-use crate::engine::state::compare::Scope;
-use crate::engine::state::{Named, State};
-use crate::engine::work::{Budget, cost_of, count_visits};
+use crate::engine::message::{Message, PieceHeader};
+use crate::engine::state::compare::ComparisonScope;
+use crate::engine::state::{NamedDocument, State};
+use crate::engine::work::{WorkBudget, cost_of, count_visits};
 
 /// The part of the sender's snapshot that a catch-up has not sent yet. It shares its pages with the state, until a
 /// write changes them.
@@ -22,16 +22,16 @@ use crate::engine::work::{Budget, cost_of, count_visits};
 /// A single step of the replica is too short to sort or read a whole snapshot. So the documents are in sorted groups,
 /// and the chunks merge the groups. A *pass* visits one group after the other, in as many steps as it needs.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct ChunkSource {
     /// The group with the first name is on top. No group is empty.
-    groups: BinaryHeap<Group>,
+    groups: BinaryHeap<SortedDocuments>,
     /// The groups that the current pass has not visited yet.
-    unvisited: Vec<Group>,
+    unvisited: Vec<SortedDocuments>,
     /// The next chunk starts in the first document, at this key.
     from: Vec<u8>,
     /// The pieces of this cell come before the documents.
     large: Option<LargeCell>,
-    choice: Choice,
+    filter: CellFilter,
     /// The size of the documents in memory: of all, and of those that are done.
     total_bytes: usize,
     done_bytes: usize,
@@ -43,9 +43,9 @@ pub(super) struct Source {
 /// A sorted run of documents from the sender's snapshot, small enough to process in one step. Groups are ordered by
 /// their first names, so that a heap can merge them.
 #[derive(Debug)]
-pub(super) struct Group(VecDeque<Named>);
+pub(super) struct SortedDocuments(VecDeque<NamedDocument>);
 
-impl Group {
+impl SortedDocuments {
     fn bytes(&self) -> usize {
         self.0.iter().map(|(_, document)| document.bytes()).sum()
     }
@@ -56,33 +56,33 @@ impl Group {
     }
 }
 
-impl Ord for Group {
+impl Ord for SortedDocuments {
     fn cmp(&self, other: &Self) -> Ordering {
         let [ours, theirs] = [self, other].map(|group| group.0.front().map(|(name, _)| name));
         theirs.cmp(&ours)
     }
 }
 
-impl PartialOrd for Group {
+impl PartialOrd for SortedDocuments {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Group {
+impl PartialEq for SortedDocuments {
     fn eq(&self, other: &Self) -> bool {
         self.cmp(other).is_eq()
     }
 }
 
-impl Eq for Group {}
+impl Eq for SortedDocuments {}
 
 /// The items that a set reconciliation in a catch-up compares: the entries of the two states, or the cells that the
 /// receiver has kept from an interrupted session.
 #[derive(Debug)]
-pub(super) enum Items {
+pub(super) enum ComparedItems {
     /// The entries of the two states.
-    Entries(Scope),
+    Entries(ComparisonScope),
     /// The chosen cells up to the last one that the receiver has kept. Their hashes depend on the session.
     Kept { session: u64, until: CellName },
 }
@@ -91,7 +91,7 @@ pub(super) enum Items {
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     pub body: Vec<u8>,
-    piece: Option<Piece>,
+    piece: Option<PieceHeader>,
     /// The estimated size of all later chunks. It is 0 only for the last chunk.
     pub left_bytes: u64,
 }
@@ -110,7 +110,7 @@ impl Chunk {
 /// The filter that selects which cells of the sender's snapshot a catch-up sends. It follows from the receiver's clock,
 /// and from the cells that the receiver has asked for after a comparison.
 #[derive(Debug)]
-struct Choice {
+struct CellFilter {
     /// The receiver's clock. If it covers an entry, only the dot of this entry is sent.
     clock: Clock,
     /// If false, only the cells with an entry that the clock does not cover.
@@ -120,9 +120,9 @@ struct Choice {
     wanted: BTreeSet<(Arc<str>, Vec<u8>)>,
 }
 
-impl Choice {
+impl CellFilter {
     fn has(&self, name: &Arc<str>, cell: CellRef<'_>) -> bool {
-        match self.until.reaches(name, cell.key) {
+        match self.until.is_at_or_after(name, cell.key) {
             true => self.wanted.contains(&(name.clone(), cell.key.to_vec())),
             false => self.is_lacked(cell),
         }
@@ -133,24 +133,34 @@ impl Choice {
     }
 
     /// Calls `each` with the document, the key and the hash of every item in the group.
-    fn each_item(&self, group: &Group, items: &Items, state: &State, mut each: impl FnMut(&Arc<str>, &[u8], u64)) {
+    fn each_item(
+        &self,
+        group: &SortedDocuments,
+        items: &ComparedItems,
+        state: &State,
+        mut each: impl FnMut(&Arc<str>, &[u8], u64),
+    ) {
         let documents = group.0.iter().map(|(name, document)| (name, document));
         match items {
-            Items::Entries(scope) => {
-                scope.each_item(documents, state, |name, cell, _, item| each(name, cell.key, item))
+            ComparedItems::Entries(scope) => {
+                scope.for_each_entry(documents, state, |name, cell, _, item| each(name, cell.key, item))
             }
-            Items::Kept { session, until } => {
+            ComparedItems::Kept { session, until } => {
                 let cells = documents.flat_map(|(name, document)| document.cells().map(move |cell| (name, cell)));
-                let cells = cells.take_while(|(name, cell)| until.reaches(name, cell.key));
+                let cells = cells.take_while(|(name, cell)| until.is_at_or_after(name, cell.key));
                 for (name, cell) in cells.filter(|(_, cell)| self.is_lacked(*cell)) {
-                    each(name, cell.key, cell_item(state, (*session, &self.clock), name, cell.key, cell.entries()));
+                    each(
+                        name,
+                        cell.key,
+                        salted_cell_hash(state, (*session, &self.clock), name, cell.key, cell.entries()),
+                    );
                 }
             }
         }
     }
 }
 
-impl Source {
+impl ChunkSource {
     /// `clock` is the receiver's clock. `is_all`: also send the cells that it covers.
     pub fn new(clock: Clock, is_all: bool) -> Self {
         Self {
@@ -158,7 +168,7 @@ impl Source {
             unvisited: Vec::new(),
             from: Vec::new(),
             large: None,
-            choice: Choice { clock, is_all, until: CellName::default(), wanted: BTreeSet::new() },
+            filter: CellFilter { clock, is_all, until: CellName::default(), wanted: BTreeSet::new() },
             total_bytes: 0,
             done_bytes: 0,
             begun_bytes: 0,
@@ -167,52 +177,58 @@ impl Source {
     }
 
     /// Adds documents of the snapshot, in any order.
-    pub fn add(&mut self, mut documents: Vec<Named>) {
+    pub fn add(&mut self, mut documents: Vec<NamedDocument>) {
         documents.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        self.put(Group(documents.into()));
+        self.put(SortedDocuments(documents.into()));
     }
 
-    fn put(&mut self, group: Group) {
+    fn put(&mut self, group: SortedDocuments) {
         self.total_bytes += group.bytes();
         self.groups.extend((!group.0.is_empty()).then_some(group));
     }
 
     /// The documents that were not sent.
-    pub fn into_groups(self) -> impl Iterator<Item = Group> {
+    pub fn into_groups(self) -> impl Iterator<Item = SortedDocuments> {
         self.groups.into_iter().chain(self.unvisited)
     }
 
-    /// Begins a pass. Call [`Source::hash`] or [`Source::choose`] until it returns true.
+    /// Begins a pass. Call [`ChunkSource::continue_hashing`] or [`ChunkSource::continue_filtering`] until it returns true.
     pub fn begin_pass(&mut self) {
         self.unvisited.extend(self.groups.drain());
         self.total_bytes = 0;
     }
 
     /// Begins a pass that leaves out the cells that the receiver's clock covers.
-    pub fn begin_choosing_new(&mut self) {
-        self.choice.is_all = false;
+    pub fn begin_filtering_new(&mut self) {
+        self.filter.is_all = false;
         self.begin_pass();
     }
 
     /// Begins a pass that keeps, of the cells with these items, only those that the receiver asks for.
-    pub fn begin_choosing(&mut self, items: &Items) {
+    pub fn begin_filtering_wanted(&mut self, items: &ComparedItems) {
         match items {
-            Items::Kept { until, .. } => self.choice.until = until.clone(),
-            Items::Entries(_) => {
+            ComparedItems::Kept { until, .. } => self.filter.until = until.clone(),
+            ComparedItems::Entries(_) => {
                 let last = self.groups.iter().filter_map(|group| group.0.back()).max_by_key(|(name, _)| name);
                 if let Some((name, document)) = last {
                     let key = document.cells().last().map(|cell| cell.key.to_vec()).unwrap_or_default();
-                    self.choice.until = CellName { document: name.to_string(), key };
+                    self.filter.until = CellName { document: name.to_string(), key };
                 }
                 // The receiver lacks these entries although its clock covers them. An empty clock sends them in full.
-                self.choice.clock = Clock::new();
+                self.filter.clock = Clock::new();
             }
         }
         self.begin_pass();
     }
 
     /// Continues a pass that adds all items to the encoder.
-    pub fn hash(&mut self, items: &Items, encoder: &mut Encoder, state: &State, budget: &mut Budget) -> bool {
+    pub fn continue_hashing(
+        &mut self,
+        items: &ComparedItems,
+        encoder: &mut Encoder,
+        state: &State,
+        budget: &mut WorkBudget,
+    ) -> bool {
         self.visit(budget, |choice, group| {
             let mut hashes = Vec::new();
             choice.each_item(group, items, state, |_, _, item| hashes.push(item));
@@ -221,7 +237,13 @@ impl Source {
     }
 
     /// Continues a pass that drops the documents without a chosen cell. `wanted`: the hashes that the receiver lacks.
-    pub fn choose(&mut self, items: &Items, wanted: &BTreeSet<u64>, state: &State, budget: &mut Budget) -> bool {
+    pub fn continue_filtering(
+        &mut self,
+        items: &ComparedItems,
+        wanted: &BTreeSet<u64>,
+        state: &State,
+        budget: &mut WorkBudget,
+    ) -> bool {
         self.visit(budget, |choice, group| {
             let mut cells = Vec::new();
             if !wanted.is_empty() {
@@ -235,12 +257,12 @@ impl Source {
     }
 
     /// Returns true if the pass has ended.
-    fn visit(&mut self, budget: &mut Budget, mut each: impl FnMut(&mut Choice, &mut Group)) -> bool {
-        while budget.is_left()
+    fn visit(&mut self, budget: &mut WorkBudget, mut each: impl FnMut(&mut CellFilter, &mut SortedDocuments)) -> bool {
+        while budget.has_remaining()
             && let Some(mut group) = self.unvisited.pop()
         {
             budget.spend(group.cost());
-            each(&mut self.choice, &mut group);
+            each(&mut self.filter, &mut group);
             self.put(group);
         }
         self.unvisited.is_empty()
@@ -267,7 +289,7 @@ impl Source {
 
     /// Encodes cells until they fill a chunk, or until one of them becomes `self.large`.
     fn next_cells(&mut self, chunk_bytes: usize, replicas: &ReplicaTable) -> Vec<u8> {
-        let clock = &self.choice.clock;
+        let clock = &self.filter.clock;
         let mut chunk = ChunkWriter::new(clock);
         'chunk: while let Some(mut group) = self.groups.peek_mut() {
             let (name, document) = &group.0[0];
@@ -278,7 +300,7 @@ impl Source {
                     break 'chunk;
                 }
                 self.begun_bytes += cell.key.len() + cell.packed.len();
-                if !self.choice.has(name, cell) {
+                if !self.filter.has(name, cell) {
                     continue;
                 }
                 if LargeCell::is_needed(cell, clock, chunk_bytes) {

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use crate::document::batch::OwnSlots;
-use crate::document::codec::Writer;
+use crate::document::codec::ByteWriter;
 use crate::engine::message::chunk::{CellName, StagedCell, for_each_document, read_cells, write_cell};
 
 /// A block ends with the first document that reaches this size. The tests need several blocks.
@@ -16,7 +16,7 @@ const BLOCK_BYTES: usize = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 ///
 /// They can be as large as the whole state. Each method that consumes them frees one block after the other.
 #[derive(Debug, Default)]
-pub struct Staged {
+pub struct StagingBuffer {
     /// Each block is a [`chunk`](crate::engine::message::chunk). No document continues in the next block.
     blocks: VecDeque<Vec<u8>>,
     last: CellName,
@@ -24,7 +24,7 @@ pub struct Staged {
     bytes: usize,
 }
 
-impl Staged {
+impl StagingBuffer {
     /// The number of cells.
     pub fn len(&self) -> usize {
         self.len
@@ -40,10 +40,10 @@ impl Staged {
 
     /// Appends a cell. Returns false, and changes nothing, unless the cell comes after the last one.
     pub fn push(&mut self, document: &str, cell: &StagedCell<'_>) -> bool {
-        if self.last.reaches(document, cell.key) {
+        if self.last.is_at_or_after(document, cell.key) {
             return false;
         }
-        let mut w = Writer { bytes: self.blocks.pop_back().unwrap_or_default() };
+        let mut w = ByteWriter { bytes: self.blocks.pop_back().unwrap_or_default() };
         if w.bytes.len() >= BLOCK_BYTES && self.last.document != document {
             // The copy has no spare capacity.
             self.blocks.push_back(w.bytes.clone());
@@ -149,8 +149,8 @@ mod tests {
     /// The length of the value for each document and field.
     type Model = BTreeMap<(u8, u8), usize>;
 
-    fn staged(model: &Model) -> Staged {
-        let mut staged = Staged::default();
+    fn staged(model: &Model) -> StagingBuffer {
+        let mut staged = StagingBuffer::default();
         for ((document, field), length) in model {
             let value = vec![0; *length];
             let entry = EntryRef { dot: Dot::new(Slot(0), 1), at: HybridTime(9), value: Some(&value) };
@@ -169,7 +169,7 @@ mod tests {
         fn consumed_blocks_and_the_rest_are_the_whole(model in any_model(), blocks in 0..5) {
             let whole = staged(&model);
             let mut rest = staged(&model);
-            let mut first = Staged::default();
+            let mut first = StagingBuffer::default();
             (0..blocks).for_each(|_| rest.consume_block(|document, cell| assert!(first.push(document, cell))));
             first.append(rest);
             prop_assert!(first.blocks == whole.blocks && first.last() == whole.last());

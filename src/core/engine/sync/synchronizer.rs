@@ -1,10 +1,10 @@
 //! The entry point through which the replica uses anti-entropy. [`Synchronizer`] owns the receiving side, the sending
 //! side and the self-check, and routes messages and ticks to them.
 
-use super::check::{self, Checker, ShardDigests};
-use super::pull::Finished;
+use super::check::{self, SelfChecker, ShardDigests};
+use super::pull::FinishedPull;
 use super::puller::Puller;
-use super::serve::Server;
+use super::serve::SyncServer;
 use crate::clock::{Incarnation, NodeId};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
@@ -17,13 +17,13 @@ use crate::engine::{LinkId, Now};
 #[derive(Debug)]
 pub struct Synchronizer {
     puller: Puller,
-    server: Server,
-    checker: Checker,
+    server: SyncServer,
+    checker: SelfChecker,
 }
 
 impl Synchronizer {
     pub(in crate::engine) fn new(incarnation: &Incarnation, now: Now) -> Self {
-        Self { puller: Puller::new(incarnation), server: Server::default(), checker: Checker::new(now) }
+        Self { puller: Puller::new(incarnation), server: SyncServer::default(), checker: SelfChecker::new(now) }
     }
 
     /// The state of this node's catch-ups.
@@ -32,7 +32,7 @@ impl Synchronizer {
     }
 
     /// The sessions that this node is serving.
-    pub fn server(&self) -> &Server {
+    pub fn server(&self) -> &SyncServer {
         &self.server
     }
 
@@ -91,9 +91,9 @@ impl Synchronizer {
 
     /// Joins the cells of a session whose last chunk has arrived. No other method changes the documents. After a
     /// result, call [`Self::start_next`].
-    pub(in crate::engine) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<Finished> {
+    pub(in crate::engine) fn finish_if_complete(&mut self, cx: &mut DataContext<'_>) -> Option<FinishedPull> {
         let finished = self.puller.finish_if_complete(cx)?;
-        if let Finished::Repair = finished {
+        if let FinishedPull::Repair = finished {
             self.checker.check_again(cx.now);
         }
         Some(finished)
@@ -105,8 +105,8 @@ impl Synchronizer {
     }
 
     /// Catches up with `peer` as soon as no other session runs.
-    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
-        self.puller.want_pull(peer, cx);
+    pub(in crate::engine) fn queue_pull(&mut self, peer: NodeId, cx: &mut LinkContext<'_>) {
+        self.puller.queue_pull(peer, cx);
     }
 
     /// Compares the digests in a heartbeat with the own ones. `is_first`: it is the first heartbeat of its link.
@@ -129,14 +129,14 @@ impl Synchronizer {
         // Catch up at once on the first contact. A node without the data needs a catch-up even if it lacks no op.
         let needs_data = has_data && !cx.membership.has_data() && !self.puller.is_running();
         if is_first && ours != theirs || needs_data {
-            self.puller.want_pull(peer, cx);
+            self.puller.queue_pull(peer, cx);
         }
         ours.clock == theirs.clock
     }
 
     /// Call this once for each round of heartbeats.
-    pub(in crate::engine) fn ask_for_missing(&mut self, cx: &mut LinkContext<'_>) {
-        self.puller.ask_for_missing(cx);
+    pub(in crate::engine) fn pull_missing(&mut self, cx: &mut LinkContext<'_>) {
+        self.puller.pull_missing(cx);
     }
 
     pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut LinkContext<'_>) {
@@ -162,7 +162,7 @@ impl Synchronizer {
         }
         self.server.work(cx);
         self.puller.check_pulls(cx);
-        self.server.expire_serves(cx);
+        self.server.expire_sessions(cx);
         self.checker.check_if_due(&mut self.puller, cx);
     }
 }

@@ -3,13 +3,13 @@
 use serde_json::json;
 
 use super::puller::Puller;
-use super::serve::Server;
+use super::serve::SyncServer;
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
 use crate::document::{EntryRef, Write};
 use crate::engine::context::LinkContext;
 use crate::engine::fixture::Fixture;
-use crate::engine::message::{Compared, Goal, Mode};
+use crate::engine::message::{ComparedSet, SyncGoal, SyncMode};
 use crate::engine::replica::lend;
 use crate::engine::state::State;
 use crate::engine::state::compare::rot;
@@ -24,7 +24,7 @@ fn lose(state: &mut State, document: &str, field: &str) {
 /// Simulates damaged memory: a cell of `document` gets the value of the same cell in `other`.
 fn alter(state: &mut State, document: &str, field: &str, other: &str) {
     let cell = state.document(other).unwrap().cells_of(field).next().unwrap();
-    let value = cell.valued().next().unwrap().value.unwrap().to_vec();
+    let value = cell.live_entries().next().unwrap().value.unwrap().to_vec();
     rot(state, document, field, |entry, packed| EntryRef { value: Some(&value), ..entry }.encode_into(packed));
 }
 
@@ -46,12 +46,12 @@ fn a_lost_entry_is_detected_within_a_heartbeat_and_restored_from_the_majority() 
     let mut world = world_of(3);
     lose(&mut world.nodes[1].replica.state, "vms/7", "state");
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4}));
-    world.pass(400);
+    world.advance_time(400);
     world.drain_wires();
     let is_raised = |incident: &&Incident| matches!(incident, Incident::Diverged { .. });
     assert!(incidents(&world, 1).iter().any(is_raised), "found within one heartbeat");
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4, "state": 7}));
     let by_any =
         |incident: &&Incident| matches!(incident, Incident::Mended { added: 1, dropped: 0, by_majority: true, .. });
@@ -70,7 +70,7 @@ fn an_altered_value_is_replaced_by_the_value_of_the_majority() {
     alter(&mut world.nodes[2].replica.state, "vms/9", "state", "vms/8");
     assert_eq!(world.get(2, "vms/9"), json!({"cpu": 4, "state": 8}));
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     assert_eq!(world.get(2, "vms/9"), json!({"cpu": 4, "state": 9}));
 }
 
@@ -80,7 +80,7 @@ fn two_nodes_without_a_majority_keep_all_entries() {
     lose(&mut world.nodes[0].replica.state, "vms/1", "state");
     lose(&mut world.nodes[1].replica.state, "vms/2", "cpu");
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     for node in 0..2 {
         assert_eq!(world.get(node, "vms/1"), json!({"cpu": 4, "state": 1}));
         assert_eq!(world.get(node, "vms/2"), json!({"cpu": 4, "state": 2}));
@@ -97,7 +97,7 @@ fn a_busy_cluster_checks_itself_although_its_clocks_never_agree() {
     for step in 0..400 {
         // There is always a write in progress when a heartbeat is sent.
         world.incr(step % 3, "vms/busy", 1);
-        world.pass(100);
+        world.advance_time(100);
         for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 1), (0, 2), (2, 0)] {
             while world.wires.get(&(from, to)).is_some_and(|wire| wire.len() > 1) {
                 world.deliver(from, to);
@@ -134,11 +134,11 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
     let before = world.sent_bytes;
     world.heal();
     world.drain_wires();
-    world.pass(1);
+    world.advance_time(1);
     world.drain_wires();
     let sent = world.sent_bytes - before;
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     for n in 0..10 {
         assert_eq!(world.get(2, &format!("vms/{n}")), json!(null));
     }
@@ -158,9 +158,9 @@ fn linked() -> (Fixture, [NodeId; 2]) {
 }
 
 /// Asks `peer` for a catch-up, and lets it begin.
-fn started(peer: NodeId, mode: Mode, cx: &mut LinkContext<'_>) -> (Puller, u64) {
+fn started(peer: NodeId, mode: SyncMode, cx: &mut LinkContext<'_>) -> (Puller, u64) {
     let mut puller = Puller::new(&cx.config.incarnation);
-    puller.want_pull(peer, cx);
+    puller.queue_pull(peer, cx);
     let session = puller.current.as_ref().unwrap().session;
     puller.on_sync_start(peer, session, mode, &[], Default::default(), cx);
     (puller, session)
@@ -170,11 +170,11 @@ fn started(peer: NodeId, mode: Mode, cx: &mut LinkContext<'_>) -> (Puller, u64) 
 fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
     let (mut node, [peer, _]) = linked();
     let cx = &mut lend!(links, node, node.now);
-    let (mut puller, session) = started(peer, Mode::Compare, cx);
-    let refused = puller.on_sync_symbols(peer, (session, Compared::States), 0, 0, &[], cx);
+    let (mut puller, session) = started(peer, SyncMode::Compare, cx);
+    let refused = puller.on_sync_symbols(peer, (session, ComparedSet::States), 0, 0, &[], cx);
     assert_eq!(refused, Err(DecodeError::Bounds("the symbols of a block")));
 
-    let (mut puller, session) = started(peer, Mode::Incremental, cx);
+    let (mut puller, session) = started(peer, SyncMode::Incremental, cx);
     let refused = puller.on_sync_chunk(peer, session, (0, 1), &[], &Default::default(), cx);
     assert_eq!(refused, Err(DecodeError::Bounds("the cells of a chunk")));
     let last = puller.on_sync_chunk(peer, session, (0, 0), &[], &Default::default(), cx);
@@ -186,10 +186,10 @@ fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
 #[test]
 fn repeated_comparisons_of_one_peer_are_rate_limited() {
     let (mut node, [peer, _]) = linked();
-    let mut server = Server::default();
+    let mut server = SyncServer::default();
     let cx = &mut lend!(links, node, node.now);
     let is_served = |session: &u64| {
-        server.on_sync_request(peer, *session, Goal::Repair((0..10).collect()), &Default::default(), cx);
+        server.on_sync_request(peer, *session, SyncGoal::Repair((0..10).collect()), &Default::default(), cx);
         server.comparing() == Some(*session)
     };
     let served = (1..=60).filter(is_served).count();
@@ -202,9 +202,9 @@ fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
     let stalls = a.min(b);
     let other = a.max(b);
     let cx = &mut lend!(links, node, node.now);
-    let (mut puller, _) = started(stalls, Mode::Incremental, cx);
-    puller.want_pull(stalls, cx);
-    puller.want_pull(other, cx);
+    let (mut puller, _) = started(stalls, SyncMode::Incremental, cx);
+    puller.queue_pull(stalls, cx);
+    puller.queue_pull(other, cx);
     cx.now.mono_us += cx.config.limits.session_stall_ms * 1_000;
     puller.check_pulls(cx);
     assert_eq!(puller.current(), Some((other, 0)));
@@ -215,7 +215,7 @@ fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
     let (mut node, [slow, other]) = linked();
     let mut puller = Puller::new(&node.config.incarnation);
     let cx = &mut lend!(links, node, node.now);
-    puller.want_pull(slow, cx);
+    puller.queue_pull(slow, cx);
     // The first session stalls, the second one starts, and it outlives the first time limit.
     let running = [(); 4].map(|()| {
         cx.now.mono_us += cx.config.limits.session_stall_ms * 1_000;
@@ -223,7 +223,7 @@ fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
         puller.current().is_some()
     });
     assert_eq!(running, [false, true, true, true]);
-    puller.want_pull(other, cx);
+    puller.queue_pull(other, cx);
     puller.check_pulls(cx);
     assert_eq!(puller.current(), Some((other, 0)));
 }
@@ -243,7 +243,7 @@ fn the_ops_that_an_ephemeral_node_wrote_without_a_link_arrive_as_batches() {
     }
     world.heal();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     // Only the ops of batches get into the history.
     assert_eq!(applied(&world) - before.1, seq(&world) - before.0);
 }

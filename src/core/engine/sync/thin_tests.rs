@@ -62,13 +62,13 @@ fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
     world.partition(&[0], &[1, 2]);
     let peer = world.id(1);
     let now = world.now;
-    world.nodes[2].replica.with_sync(now, |sync, cx| sync.want_pull(peer, cx));
+    world.nodes[2].replica.with_sync(now, |sync, cx| sync.queue_pull(peer, cx));
     world.settle();
     assert!(world.replica(2).sync().puller().current().is_none());
     assert_eq!(world.get(2, "things/000"), json!(null));
     world.heal();
     world.settle();
-    assert!(world.agree() && world.replica(2).statistics().bytes_reused > BYTES * 4 / 10);
+    assert!(world.has_converged() && world.replica(2).statistics().bytes_reused > BYTES * 4 / 10);
 }
 
 /// Links node 2 to node 0 or 1. The link breaks before it has brought more than `bytes` to node 2.
@@ -142,7 +142,7 @@ fn congest(world: &mut TestCluster, ms: u64) {
         world.input(2, Input::Backlog { peer, link: data[0].0 });
         while [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0)].into_iter().any(|(from, to)| world.deliver(from, to)) {}
         (0..3).for_each(|node| world.sync(node));
-        world.pass(200);
+        world.advance_time(200);
         data.extend(world.wires.remove(&(0, 2)).unwrap_or_default());
         world.wires.insert((0, 2), data);
     }
@@ -165,11 +165,11 @@ fn ops_that_wait_for_a_busy_link_are_not_pulled() {
     world.settle();
     let pulls = world.replica(2).statistics().pulls;
     world.put(0, "things/late", json!({"text": ""}));
-    world.pass(10);
+    world.advance_time(10);
     congest(&mut world, 10_000);
     assert_eq!(world.replica(2).statistics().pulls, pulls);
     // The batch never comes, and the link is not busy any more.
     world.wires.entry((0, 2)).or_default().retain(|(_, bytes)| Message::kind(bytes) != "batch");
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
 }

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::base::Search;
+use super::base::BaseHandshake;
 use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::message::Message;
-use crate::engine::message::references::References;
+use crate::engine::message::references::DeltaReferences;
 use crate::engine::outbox::Outbox;
 use crate::engine::state::State;
 use crate::engine::{LinkId, Output};
@@ -21,10 +21,10 @@ const ROW_BYTES_MAX: usize = 58;
 
 /// The state that encodes and decodes the messages of one link.
 #[derive(Debug, Default)]
-pub struct Wire {
-    pub(super) search: Search,
-    pub(super) sent: References,
-    pub(super) received: References,
+pub struct LinkCodec {
+    pub(super) handshake: BaseHandshake,
+    pub(super) sent: DeltaReferences,
+    pub(super) received: DeltaReferences,
     /// A bit for each of our slots that the peer knows.
     announced: Vec<u64>,
     slots: PeerSlots,
@@ -34,8 +34,8 @@ pub struct Wire {
     pub(in crate::engine) is_broken: bool,
 }
 
-impl Wire {
-    /// Decodes a message. Pass the returned slots to [`Wire::finish`] when the message is handled.
+impl LinkCodec {
+    /// Decodes a message. Pass the returned slots to [`LinkCodec::finish_receive`] when the message is handled.
     pub fn receive<'a>(
         &mut self,
         bytes: &'a [u8],
@@ -45,7 +45,7 @@ impl Wire {
         (self.decode(bytes, &slots, whole), slots)
     }
 
-    pub fn finish(&mut self, slots: PeerSlots, is_malformed: bool) {
+    pub fn finish_receive(&mut self, slots: PeerSlots, is_malformed: bool) {
         self.slots = slots;
         self.is_broken = is_malformed;
     }

@@ -22,7 +22,7 @@ fn aged(starts: u128) -> TestCluster {
     }
     // Each link carries each kind of message once.
     world.run(70_000);
-    assert!(world.agree());
+    assert!(world.has_converged());
     world
 }
 
@@ -52,7 +52,7 @@ fn an_old_cluster_sends_about_as_much_as_a_young_one() {
             }
         });
         let restart = bytes_of(world, |world| restart(world, 2));
-        assert!(world.agree());
+        assert!(world.has_converged());
         [idle, writes, restart]
     });
     println!("bytes of an idle minute, of 100 writes, and of a restart: young {young:?}, old {old:?}");
@@ -68,7 +68,7 @@ fn a_member_with_an_old_disk_pays_only_for_the_starts_that_it_lacks() {
         world.restart(2, Some(disk));
         world.run(1_000);
     });
-    assert!(world.agree() && bytes < 30_000, "{bytes} B");
+    assert!(world.has_converged() && bytes < 30_000, "{bytes} B");
     assert_eq!(&world.replica(0).peers().get(&world.id(2)).unwrap().durable, world.replica(0).disk().durable());
 }
 

@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use crate::document::{Address, Edit, Write};
 use crate::engine::partition::observations;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Awaited, Input, Limits};
+use crate::engine::{AwaitedDurability, Input, Limits};
 
 thread_local! {
     pub(super) static VISITS: Cell<usize> = const { Cell::new(0) };
@@ -40,7 +40,8 @@ impl Meter {
     fn step<T>(&mut self, node: usize, step: impl FnOnce(&mut TestCluster) -> T) -> T {
         let pulled = |world: &TestCluster| world.replica(node).statistics().cells_pulled;
         let records = |world: &TestCluster| {
-            world.replica(node).statistics().conflicts_detected + world.replica(node).conflicts().ledger().overruled()
+            world.replica(node).statistics().conflicts_detected
+                + world.replica(node).conflicts().ledger().overruled_count()
         };
         let visits = VISITS.get();
         let before = pulled(&self.world);
@@ -66,7 +67,7 @@ impl Meter {
         let writes = Vec::from_iter(names.map(|name| (Address::parse(&name).unwrap(), write.clone())));
         for writes in writes.chunks(10) {
             self.step(node, |world| {
-                world.nodes[node].replica.write(writes, Awaited::Here, world.now).unwrap();
+                world.nodes[node].replica.write(writes, AwaitedDurability::Here, world.now).unwrap();
                 world.carry_out(node);
             });
         }
@@ -77,7 +78,9 @@ impl Meter {
         let fields = [("definition".to_owned(), definition)].into_iter().collect();
         self.write_on(0, [name.to_owned()].into_iter(), &Write::Put(fields));
         assert!(self.world.replica(0).conflicts().is_behind(), "{name} affects no document");
-        self.run_until(1, |world| world.agree() && world.nodes.iter().all(|it| !it.replica.conflicts().is_behind()));
+        self.run_until(1, |world| {
+            world.has_converged() && world.nodes.iter().all(|it| !it.replica.conflicts().is_behind())
+        });
     }
 
     /// Delivers at most one message on each wire. If there is none, each node gets a tick.
@@ -115,7 +118,7 @@ fn set(value: usize) -> Write {
 }
 
 fn is_clean(world: &TestCluster) -> bool {
-    world.agree() && world.nodes.iter().all(|node| node.replica.state().counts().tombstones == 0)
+    world.has_converged() && world.nodes.iter().all(|node| node.replica.state().counts().tombstones == 0)
 }
 
 fn is_half_way(world: &TestCluster) -> bool {
@@ -145,7 +148,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.write(0..size, &set(1));
     let full = full.finish();
     let base = base.finish().documents;
-    assert!(base.len() == before.len() && base.iter().zip(&before).all(|(a, b)| a.0 == b.0 && a.1.is_same(&b.1)));
+    assert!(base.len() == before.len() && base.iter().zip(&before).all(|(a, b)| a.0 == b.0 && a.1.ptr_eq(&b.1)));
     assert!(base.is_sorted_by_key(|(name, _)| name) && full.header.changed == base.len() as u64);
     meter.end_part("writes beside snapshots");
     let changes = meter.step(0, |world| take(world, Some(&full.mark()))).unwrap();
@@ -162,7 +165,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.world.partition(&[0], &[1]);
     meter.world.restart(0, None);
     meter.world.heal();
-    meter.run_until(1, TestCluster::agree);
+    meter.run_until(1, TestCluster::has_converged);
     assert!(meter.world.replica(1).statistics().bytes_reused > 0);
     meter.end_part("rest of a join");
 
@@ -173,7 +176,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.world.nodes[0].replica.state.raise_floor(&clock);
     let compared = meter.world.replica(1).statistics().compared;
     meter.world.heal();
-    meter.run_until(1, TestCluster::agree);
+    meter.run_until(1, TestCluster::has_converged);
     assert!(meter.world.replica(1).statistics().compared > compared && meter.world.get(1, &name(1)).is_null());
     meter.end_part("return below the floor");
 
@@ -183,27 +186,30 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.write(2..size - 10, &set(2));
     meter.write_on(1, (12..size - 10).map(name), &set(3));
     meter.world.heal();
-    meter.run_until(1, TestCluster::agree);
+    meter.run_until(1, TestCluster::has_converged);
     meter.end_part("return after many changes");
 
     let changed = size as u64 - 22;
     let report = |world: &TestCluster| {
         observations(world.replica(0).documents()).into_iter().map(|(_, report)| report).find(|it| it.both > 0)
     };
-    meter.run_until(10, |world| report(world).is_some() && world.nodes.iter().all(|it| !it.replica.cuts().has_work()));
+    meter.run_until(10, |world| {
+        report(world).is_some() && world.nodes.iter().all(|it| !it.replica.partitions().has_work())
+    });
     let report = report(&meter.world).unwrap();
     assert_eq!((report.here + report.there, report.both, report.conflicts), (2 * changed + 10, changed, changed));
     meter.end_part("report of a partition");
 
     meter.define("policies/p", json!({ "rules": [{ "name": "r", "resolver": "priority", "order": [2] }] }));
-    let by_policy = meter.world.replica(1).conflicts().within().filter(|conflict| conflict.policy.is_some()).count();
+    let by_policy =
+        meter.world.replica(1).conflicts().in_single_documents().filter(|conflict| conflict.policy.is_some()).count();
     assert_eq!(by_policy as u64, changed);
     meter.end_part("new policy");
     meter.define("schemas/things", json!({ "fields": { "w": { "type": "lww", "default": 1 } } }));
     meter.end_part("new default");
     let rule = json!({ "name": "r", "resolver": "manual", "escalate": { "to": "freeze", "after_ms": 3_600_000 } });
     meter.define("policies/p", json!({ "rules": [rule] }));
-    assert!(meter.world.replica(0).conflicts().within().all(|conflict| conflict.escalate.is_some()));
+    assert!(meter.world.replica(0).conflicts().in_single_documents().all(|conflict| conflict.escalate.is_some()));
     (0..50).for_each(|_| meter.advance(100));
     meter.end_part("conflicts that wait for their escalation");
     meter.define("schemas/things", json!({ "rules": [{ "name": "unique", "exclusive": "v" }] }));
@@ -214,7 +220,7 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     // The time of the test hardly moves. So one batch, and one lazy commit of the peer, would hold all deletions.
     for first in (2..size / 2).step_by(50) {
         meter.write(first..(first + 50).min(size / 2), &Write::Delete);
-        meter.run_until(1, TestCluster::agree);
+        meter.run_until(1, TestCluster::has_converged);
         meter.step(1, |world| {
             world.nodes[1].replica.commit_now(world.now);
             world.carry_out(1);
@@ -256,13 +262,13 @@ fn heal(size: usize) -> usize {
     (0..2).for_each(|node| meter.write_on(node, (0..size).map(name), &set(node)));
     meter.end_part("partition");
     meter.world.heal();
-    meter.run_until(1, TestCluster::agree);
+    meter.run_until(1, TestCluster::has_converged);
     // The other node has the same work, so only one does it.
     for _ in 0..size / 50 {
         meter.step(0, |world| world.input(0, Input::Tick));
     }
     let conflicts = meter.world.replica(0).conflicts();
-    assert_eq!((conflicts.undecided_len(), conflicts.ledger().overruled()), (size, size as u64));
+    assert_eq!((conflicts.undecided_len(), conflicts.ledger().overruled_count()), (size, size as u64));
     assert!(meter.most_records <= 2 * limits.checked_at_once as u64, "{} records in one step", meter.most_records);
     meter.most
 }

@@ -5,7 +5,7 @@
 use super::WriteError;
 use crate::crdt::cell::is_removed_shares;
 use crate::crdt::creation;
-use crate::document::collections::{self, MAILBOXES, Property};
+use crate::document::collections::{self, CollectionProperty, MAILBOXES};
 use crate::document::{Address, PlannedOp};
 use crate::engine::state::State;
 
@@ -37,12 +37,12 @@ fn is_essential(address: &Address, state: &State) -> bool {
     match address.collection() {
         // A receiver that cannot acknowledge would get the same messages again.
         MAILBOXES if address.id().starts_with("acknowledged/") => true,
-        collection if Property::Bulk.holds_for(collection) => state.is_visible(address.as_str()),
+        collection if CollectionProperty::Bulk.holds_for(collection) => state.is_visible(address.as_str()),
         collection => collections::find(collection).is_some(),
     }
 }
 
 fn size(key: &[u8], value: &[u8]) -> usize {
     // The ids of an edit do not count, so that it can replace a value of the same size.
-    key.len() + creation::split(key, value).1.len().max(VALUE_BYTES_MIN)
+    key.len() + creation::split_creation_ids(key, value).1.len().max(VALUE_BYTES_MIN)
 }

@@ -25,7 +25,7 @@ use crate::engine::members::MembershipView;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult};
 use crate::engine::rows::keys::STOPPED;
-use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 use crate::engine::{Mutant, Now};
 
 const HEIR: &str = "heir";
@@ -50,9 +50,9 @@ pub(in crate::engine) struct StoppedReplicas {
 /// Lets this replica take over the counter shares (partial counts) of its node's earlier replicas, so that a counter
 /// does not gain a share with each restart.
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Inheritance {
+pub(in crate::engine) struct ShareInheritance {
     stopped: StoppedReplicas,
-    claim: Claim,
+    claim: InheritanceClaim,
     retry_ms: u64,
     has_counted: bool,
     has_stopped: bool,
@@ -62,7 +62,7 @@ pub(in crate::engine) struct Inheritance {
 /// The progress of this replica's request to a quorum for the sole right to take over the counter shares of its stopped
 /// predecessors.
 #[derive(Debug, Default, PartialEq)]
-enum Claim {
+enum InheritanceClaim {
     #[default]
     Open,
     Asked(QuorumRequestId),
@@ -70,14 +70,14 @@ enum Claim {
     Answered,
 }
 
-impl Inheritance {
+impl ShareInheritance {
     pub fn new(stopped: StoppedReplicas) -> Self {
         Self { stopped, ..Self::default() }
     }
 
     pub fn take_rows(&mut self, rows: &mut WriteBatch) {
         if std::mem::take(&mut self.is_unsaved) {
-            rows.put(Tree::Quarantine, STOPPED, encode_serde(&self.stopped));
+            rows.put(StoreTree::Quarantine, STOPPED, encode_serde(&self.stopped));
         }
     }
 
@@ -85,7 +85,7 @@ impl Inheritance {
     /// it has asked for a commit.
     pub fn stop_counting(&mut self, cx: &mut DataContext<'_>) -> bool {
         self.has_stopped = true;
-        let has_changed = self.has_counted || self.claim == Claim::Answered;
+        let has_changed = self.has_counted || self.claim == InheritanceClaim::Answered;
         if has_changed {
             self.save(cx);
         }
@@ -93,19 +93,20 @@ impl Inheritance {
     }
 
     fn save(&mut self, cx: &mut DataContext<'_>) {
-        let Inheritance { stopped: StoppedReplicas { slots, .. }, has_counted, is_unsaved, .. } = self;
+        let ShareInheritance { stopped: StoppedReplicas { slots, .. }, has_counted, is_unsaved, .. } = self;
         slots.retain(|slot| cx.state.has_entries_of(Slot(*slot)));
         slots.extend(has_counted.then_some(cx.own.slot.0));
         if slots.len() > REPLICAS_MAX {
             slots.pop_first();
         }
         *is_unsaved = true;
-        cx.out.commit.touch();
+        cx.out.commit.request();
     }
 
-    /// The claim that is due. Ask a quorum for this change of the own member document, and call [`Self::on_asked`].
+    /// The claim that is due. Ask a quorum for this change of the own member document, and call [`Self::on_claim_proposed`].
     pub fn claim_if_due(&mut self, membership: MembershipView<'_>, now: Now) -> Option<FieldsChange> {
-        let is_open = self.claim == Claim::Open && !self.has_stopped && self.stopped.slots.len() >= CLAIMED_MIN;
+        let is_open =
+            self.claim == InheritanceClaim::Open && !self.has_stopped && self.stopped.slots.len() >= CLAIMED_MIN;
         if !is_open || now.mono_ms() < self.retry_ms || !membership.has_caught_up() || !membership.has_quorum() {
             return None;
         }
@@ -118,25 +119,25 @@ impl Inheritance {
         })
     }
 
-    pub fn on_asked(&mut self, id: QuorumRequestId) {
-        self.claim = Claim::Asked(id);
+    pub fn on_claim_proposed(&mut self, id: QuorumRequestId) {
+        self.claim = InheritanceClaim::Asked(id);
     }
 
     /// Returns true if this is the answer to the claim. `recovery`: see `Consensus::last_recovery`.
     pub fn on_answer(&mut self, id: QuorumRequestId, answer: &QuorumResult, recovery: u64) -> bool {
-        let Inheritance { stopped, claim, has_stopped, .. } = self;
-        if *claim != Claim::Asked(id) {
+        let ShareInheritance { stopped, claim, has_stopped, .. } = self;
+        if *claim != InheritanceClaim::Asked(id) {
             return false;
         }
-        *claim = Claim::Open;
+        *claim = InheritanceClaim::Open;
         // A stopped replica is in the list already. It must not get into a second one with another heir.
         if let (Ok(QuorumReply::Fields(verdict)), false) = (answer, *has_stopped) {
             if verdict.outcome != FieldsOutcome::Done || stopped.recovery != recovery {
                 stopped.slots.clear();
             }
-            stopped.heir = verdict.guard.fields.get(HEIR).map(<[u8]>::to_vec);
+            stopped.heir = verdict.register.fields.get(HEIR).map(<[u8]>::to_vec);
             stopped.recovery = recovery;
-            *claim = Claim::Answered;
+            *claim = InheritanceClaim::Answered;
         }
         true
     }
@@ -158,8 +159,8 @@ impl Inheritance {
         if cx.config.planted(Mutant::CrashedShareInherited) {
             self.save(cx);
         }
-        let Inheritance { stopped, claim, .. } = &*self;
-        if *claim != Claim::Answered && !cx.config.planted(Mutant::SharesUnclaimed) {
+        let ShareInheritance { stopped, claim, .. } = &*self;
+        if *claim != InheritanceClaim::Answered && !cx.config.planted(Mutant::SharesUnclaimed) {
             return Ok(());
         }
         let is_inherited = |dot: &Dot| stopped.slots.contains(&dot.slot().0);
@@ -169,7 +170,8 @@ impl Inheritance {
         for (address, op) in planned.iter_mut().rev().filter(|(_, op)| is_share(op)) {
             let Some(document) = cx.state.document(address.as_str()) else { continue };
             let place = (document as _, cx.state.replica_table(), cx.own.id);
-            cx.out.statistics.shares_inherited += counter::take_over(op, place, is_inherited, &mut replaced);
+            cx.out.statistics.shares_inherited +=
+                counter::merge_inherited_shares(op, place, is_inherited, &mut replaced);
         }
         Ok(())
     }
@@ -179,7 +181,7 @@ impl Inheritance {
 mod tests {
     use super::*;
     use crate::document::{Edit, Write};
-    use crate::engine::Awaited;
+    use crate::engine::AwaitedDurability;
     use crate::engine::test_cluster::TestCluster;
 
     const NAME: &str = "hits/all";
@@ -187,7 +189,7 @@ mod tests {
     fn count_and_stop(world: &mut TestCluster) {
         world.run(1_000);
         world.incr(3, NAME, 1);
-        world.nodes[3].replica.stop_counting(world.now);
+        world.nodes[3].replica.close_counters(world.now);
         world.run(500);
     }
 
@@ -202,7 +204,10 @@ mod tests {
         assert!(cell.entries().count() <= CLAIMED_MIN);
         assert_eq!(world.get(0, NAME)["n"], 30);
         let late = [(Address::parse(NAME).unwrap(), Write::Edits(vec![Edit::Incr { field: "n".into(), by: 1 }]))];
-        assert!(matches!(world.nodes[3].replica.write(&late, Awaited::Here, world.now), Err(WriteError::Stopping)));
+        assert!(matches!(
+            world.nodes[3].replica.write(&late, AwaitedDurability::Here, world.now),
+            Err(WriteError::Stopping)
+        ));
     }
 
     #[test]

@@ -7,9 +7,9 @@
 
 use std::sync::{Arc, Weak};
 
-use super::ranges::{Ranges, Span};
-use super::segment::{Segment, Summary};
-use super::view::{Live, View};
+use super::ranges::{OpRange, OpRanges};
+use super::segment::{Segment, SegmentSummary};
+use super::view::{ArchiveView, LiveStateInfo};
 use crate::clock::{Clock, ReplicaId};
 
 /// A base holds the whole state, and a busy cluster has a new gap every few seconds. So the bases that close gaps may
@@ -26,14 +26,14 @@ pub(super) struct BaseClocks(Vec<(Weak<Segment>, Result<Clock, ReplicaId>)>);
 
 impl BaseClocks {
     /// `None` if the base has ops of an unknown replica, or cannot be read now.
-    pub fn learn(&mut self, base: &Arc<Segment>, live: &Live) -> Option<&Clock> {
+    pub fn get_or_load(&mut self, base: &Arc<Segment>, live: &LiveStateInfo) -> Option<&Clock> {
         let is_known = |replica: &ReplicaId| live.replica_table.slot(replica).is_some();
         if self.get(base).is_none_or(|clock| clock.as_ref().is_err_and(is_known)) {
-            let covered = base.whole_summary().ok()?.covered;
+            let covered = base.read_full_summary().ok()?.covered;
             let clock = match covered.spans().iter().find(|span| span.first > 1 || !is_known(&span.replica)) {
                 Some(span) => Err(span.replica),
                 None => {
-                    let rows = covered.clock(&live.replica_table);
+                    let rows = covered.to_clock(&live.replica_table);
                     let mut shared = live.clock.clone();
                     rows.differences(&live.clock).for_each(|(slot, seq, _)| shared.set(slot, seq));
                     Ok(shared)
@@ -50,20 +50,21 @@ impl BaseClocks {
     }
 }
 
-impl View {
+impl ArchiveView {
     /// The live clock.
-    pub(super) fn wanted(&self) -> Ranges {
-        Ranges::of_clock(&self.live.clock, self.replica_table())
+    pub(super) fn live_ops(&self) -> OpRanges {
+        OpRanges::from_clock(&self.live.clock, self.replica_table())
     }
 
     /// The part of `ops` that the live clock covers.
-    pub(super) fn wanted_of(&self, ops: &Ranges) -> Ranges {
-        self.part_of(ops, &self.live.clock)
+    pub(super) fn live_part_of(&self, ops: &OpRanges) -> OpRanges {
+        self.covered_part_of(ops, &self.live.clock)
     }
 
     /// The part of `ops` that `clock` covers.
-    pub(super) fn part_of(&self, ops: &Ranges, clock: &Clock) -> Ranges {
-        let part = |span: &Span| Span::new(span.replica, span.first, span.last.min(self.seq(&span.replica, clock)));
+    pub(super) fn covered_part_of(&self, ops: &OpRanges, clock: &Clock) -> OpRanges {
+        let part =
+            |span: &OpRange| OpRange::new(span.replica, span.first, span.last.min(self.seq(&span.replica, clock)));
         Vec::from_iter(ops.spans().iter().map(part)).into()
     }
 
@@ -72,24 +73,27 @@ impl View {
     }
 
     /// True if the base contains all of `ops`. `None` stands for the empty state.
-    pub(super) fn contains(&self, base: Option<&Arc<Segment>>, ops: &Ranges) -> bool {
+    pub(super) fn base_contains(&self, base: Option<&Arc<Segment>>, ops: &OpRanges) -> bool {
         let clock = self.clock_of(base);
         ops.spans().iter().all(|span| span.last <= self.seq(&span.replica, &clock))
     }
 
     /// The whole summary of one of this view's bases.
-    pub(super) fn summary_of(&self, base: &Arc<Segment>) -> Summary {
-        Summary { covered: Ranges::of_clock(&self.clock_of(Some(base)), self.replica_table()), ..base.summary.clone() }
+    pub(super) fn summary_of(&self, base: &Arc<Segment>) -> SegmentSummary {
+        SegmentSummary {
+            covered: OpRanges::from_clock(&self.clock_of(Some(base)), self.replica_table()),
+            ..base.summary.clone()
+        }
     }
 
     /// True if the segments with ops have everything that a base covers.
     pub(super) fn has_ops_of(&self, base: &Arc<Segment>) -> bool {
-        let span = |(slot, seq)| Span::new(*self.replica_table().id(slot), 1, seq);
+        let span = |(slot, seq)| OpRange::new(*self.replica_table().id(slot), 1, seq);
         self.clock_of(Some(base)).iter().all(|row| self.kept.contains(span(row)))
     }
 
     /// The least time between two bases that only close gaps, in milliseconds.
-    pub(super) fn spacing_ms(&self) -> u64 {
+    pub(super) fn base_spacing_ms(&self) -> u64 {
         let bytes = self.bases.last().map_or(0, |base| base.source.bytes() as u64);
         (bytes.saturating_sub(FREE_BASE_BYTES) / BASE_BYTES_PER_MS).min(SPACING_MS_MAX)
     }
@@ -100,20 +104,21 @@ impl View {
     }
 
     /// The ops that a read from this start lacks.
-    pub(super) fn gaps(&self, base: Option<&Arc<Segment>>) -> Ranges {
+    pub(super) fn gaps(&self, base: Option<&Arc<Segment>>) -> OpRanges {
         self.oldest_gaps(base, usize::MAX)
     }
 
     /// True if a read from this start lacks no op.
-    pub(super) fn is_whole(&self, base: Option<&Arc<Segment>>) -> bool {
+    pub(super) fn has_no_gaps(&self, base: Option<&Arc<Segment>>) -> bool {
         self.oldest_gaps(base, 1).is_empty()
     }
 
-    /// Like [`View::gaps`], for the first replicas that have a gap.
-    pub(super) fn oldest_gaps(&self, base: Option<&Arc<Segment>>, replicas: usize) -> Ranges {
+    /// Like [`ArchiveView::gaps`], for the first replicas that have a gap.
+    pub(super) fn oldest_gaps(&self, base: Option<&Arc<Segment>>, replicas: usize) -> OpRanges {
         let start = self.clock_of(base);
         let later = self.live.clock.above(&start);
-        let spans = later.map(|(slot, seq)| Span::new(*self.replica_table().id(slot), start.get(slot) + 1, seq));
-        Ranges::from(Vec::from_iter(spans.filter(|span| !self.kept.contains(*span)).take(replicas))).without(&self.kept)
+        let spans = later.map(|(slot, seq)| OpRange::new(*self.replica_table().id(slot), start.get(slot) + 1, seq));
+        OpRanges::from(Vec::from_iter(spans.filter(|span| !self.kept.contains(*span)).take(replicas)))
+            .difference(&self.kept)
     }
 }

@@ -6,7 +6,7 @@
 //! fetches the segments for each query.
 //!
 //! Ops that reached all peers by a catch-up are only in their writer's archive. So a node that leaves waits until a
-//! peer has fetched them: see [`Exchange::hand_over`].
+//! peer has fetched them: see [`HistoryExchange::hand_over`].
 //!
 //! A node has one request at a time, and gets the reply in parts.
 
@@ -16,15 +16,15 @@ use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::files::{ArchiveError, Draft, Result};
+use super::files::{ArchiveError, Result, UnfinishedSegment};
 use super::merge::{Selection, covered_by, rewrite, verify};
-use super::ranges::Ranges;
-use super::segment::{Kind, Segment, Source, Summary, decode};
+use super::ranges::OpRanges;
+use super::segment::{Segment, SegmentKind, SegmentSource, SegmentSummary, decode};
 use super::store::Archive;
-use super::upkeep::Surroundings;
-use super::view::{View, exact_from};
+use super::upkeep::ArchiveContext;
+use super::view::{ArchiveView, exact_from};
 use crate::clock::{HybridTime, NodeId};
-use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, encode_serde};
 
 /// The first part takes a second at 128 kbit/s. Parts grow while they arrive quickly, because a part that misses the
 /// time limit ends its download.
@@ -56,8 +56,8 @@ const PORTION_REPLICAS: usize = 4_096;
 
 /// A message between the archives of two nodes. A reply comes in parts, and the receiver asks for each further part.
 #[derive(Debug, Serialize, Deserialize)]
-enum Message {
-    Ask(Request),
+enum ArchiveMessage {
+    Ask(ArchiveRequest),
     /// Asks for the part of the reply that starts at this offset.
     More(usize),
     /// The length of the whole reply, the offset of this part, and its bytes.
@@ -67,20 +67,20 @@ enum Message {
 
 /// What a node can ask of the archive of a peer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-enum Request {
+enum ArchiveRequest {
     /// The ops that the peer has, and the summaries of its bases. Both name only ops within these ranges.
-    Catalog(Ranges),
+    Catalog(OpRanges),
     /// A segment with some of these ops.
-    Ops(Ranges),
+    Ops(OpRanges),
     /// The base of this time that covers these ops.
-    Base(HybridTime, Ranges),
+    Base(HybridTime, OpRanges),
     /// All segments, reduced to these documents.
     Query(Selection),
 }
 
-/// What the caller must do for the [`Exchange`] of history: send a message to a peer, or deliver the result of a query.
+/// What the caller must do for the [`HistoryExchange`] of history: send a message to a peer, or deliver the result of a query.
 #[derive(Debug)]
-pub enum Output {
+pub enum ExchangeOutput {
     /// Send a message to the archive of another node.
     Send {
         /// The receiver.
@@ -88,17 +88,17 @@ pub enum Output {
         /// The encoded message.
         message: Vec<u8>,
     },
-    /// The result of the oldest open [`Exchange::query`].
-    Answer(Result<Box<View>>),
+    /// The result of the oldest open [`HistoryExchange::query`].
+    Answer(Result<Box<ArchiveView>>),
 }
 
 /// The request that this node has open at a peer, with the part of the reply that has arrived.
 #[derive(Debug)]
 struct Download {
     peer: NodeId,
-    request: Request,
+    request: ArchiveRequest,
     bytes: Vec<u8>,
-    base: Option<Draft>,
+    base: Option<UnfinishedSegment>,
     received: usize,
     /// How often the next part was asked for again.
     repeats: u64,
@@ -107,14 +107,16 @@ struct Download {
 
 impl Download {
     /// A client waits for a query, so another peer must answer it.
-    fn can_wait(&self) -> bool {
-        self.received >= RESUMED_BYTES_MIN && self.repeats < REPEATS_MAX && !matches!(self.request, Request::Query(_))
+    fn can_resume(&self) -> bool {
+        self.received >= RESUMED_BYTES_MIN
+            && self.repeats < REPEATS_MAX
+            && !matches!(self.request, ArchiveRequest::Query(_))
     }
 
     /// Returns the number of bytes so far.
     fn add(&mut self, archive: &Archive, part: &[u8], reply_bytes: usize) -> Result<usize> {
-        if let Request::Base(..) = self.request {
-            let draft = self.base.take().map_or_else(|| archive.draft(), Ok)?;
+        if let ArchiveRequest::Base(..) = self.request {
+            let draft = self.base.take().map_or_else(|| archive.create_segment(), Ok)?;
             let draft = self.base.insert(draft);
             return draft.append(part).map(|()| draft.len);
         }
@@ -127,8 +129,8 @@ impl Download {
 }
 
 #[derive(Debug)]
-enum Body {
-    Built(Source),
+enum ReplyBody {
+    Built(SegmentSource),
     Base(Arc<Segment>),
 }
 
@@ -136,47 +138,47 @@ enum Body {
 #[derive(Debug)]
 struct Reply {
     id: u64,
-    body: Body,
+    body: ReplyBody,
     part_bytes: usize,
     deadline_ms: u64,
 }
 
 /// Fetches missing history from peers, and answers their requests.
 #[derive(Debug, Default)]
-pub struct Exchange {
+pub struct HistoryExchange {
     /// The time limit for each message. It is also the longest pause between rounds, before its doublings.
-    patience_ms: u64,
+    timeout_ms: u64,
     /// The id of the current request.
     id: u64,
     download: Option<Download>,
     /// The peers that this round has not asked yet.
     round: Vec<NodeId>,
     /// The ops that were missing at the start of the last round.
-    asked_for: Ranges,
+    requested_ops: OpRanges,
     /// See [`DOUBLINGS_MAX`].
-    doublings: u32,
+    backoff_doublings: u32,
     /// The peers at the start of the last round. A peer that has lost its link or has not answered is removed.
     known_peers: Vec<NodeId>,
     pause_ms: u64,
     /// The start of the last round. `None` if the next one is due at once.
-    asked_ms: Option<u64>,
+    round_started_ms: Option<u64>,
     queries: VecDeque<(Selection, HybridTime)>,
     /// The best reply to the current query so far: its history reaches furthest back.
-    best: Option<Box<View>>,
+    best: Option<Box<ArchiveView>>,
     replies: BTreeMap<NodeId, Reply>,
     /// The id of the requests of a handover, and the ops that no peer has confirmed yet.
-    handover: Option<(u64, Ranges)>,
-    outputs: Vec<Output>,
+    handover: Option<(u64, OpRanges)>,
+    outputs: Vec<ExchangeOutput>,
 }
 
-impl Exchange {
+impl HistoryExchange {
     /// `seed` must differ between the starts of a node.
     pub fn new(patience_ms: u64, seed: u64) -> Self {
-        Self { patience_ms, id: seed, ..Self::default() }
+        Self { timeout_ms: patience_ms, id: seed, ..Self::default() }
     }
 
     /// Removes and returns what the caller must do.
-    pub fn take_outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<ExchangeOutput> {
         std::mem::take(&mut self.outputs)
     }
 
@@ -194,99 +196,101 @@ impl Exchange {
     }
 
     /// Ends a long pause between rounds. Call this if a reader finds the history incomplete.
-    pub fn hurry(&mut self) {
-        self.doublings = 0;
+    pub fn reset_backoff(&mut self) {
+        self.backoff_doublings = 0;
     }
 
     /// Asks these peers which ops of the node `own` they have, which also wakes them to fetch the rest. Repeat the call
     /// until it returns true.
-    pub fn hand_over(&mut self, archive: &Archive, own: NodeId, heirs: &[NodeId], now: &Surroundings) -> bool {
+    pub fn hand_over(&mut self, archive: &Archive, own: NodeId, heirs: &[NodeId], now: &ArchiveContext) -> bool {
         let of_own = || {
-            let kept = archive.outline(now.live.clone()).kept;
+            let kept = archive.coverage_view(now.live.clone()).kept;
             Vec::from_iter(kept.spans().iter().copied().filter(|span| span.replica.node == own)).into()
         };
         // The other requests count upwards.
         let (id, ops) = self.handover.get_or_insert_with(|| (self.id.wrapping_sub(1 << 32), of_own())).clone();
         for heir in heirs.iter().filter(|_| !ops.is_empty()) {
-            self.send(*heir, id, &Message::Ask(Request::Catalog(ops.clone())));
+            self.send(*heir, id, &ArchiveMessage::Ask(ArchiveRequest::Catalog(ops.clone())));
         }
         ops.is_empty()
     }
 
     /// Handles the timeouts and the work that is due.
-    pub fn tick(&mut self, archive: &Archive, now: &Surroundings) {
+    pub fn tick(&mut self, archive: &Archive, now: &ArchiveContext) {
         // A reply waits for its link only while there is room for others.
-        let grace_ms = if self.replies.len() < REPLIES_MAX { REPEATS_MAX * self.patience_ms } else { 0 };
+        let grace_ms = if self.replies.len() < REPLIES_MAX { REPEATS_MAX * self.timeout_ms } else { 0 };
         self.replies.retain(|_, reply| now.mono_ms < reply.deadline_ms + grace_ms);
         let is_lost = |download: &mut Download| {
-            now.mono_ms >= download.deadline_ms || !now.peers.contains(&download.peer) && !download.can_wait()
+            now.mono_ms >= download.deadline_ms || !now.peers.contains(&download.peer) && !download.can_resume()
         };
         match self.download.take_if(is_lost) {
-            Some(download) if download.can_wait() => {
-                self.send(download.peer, self.id, &Message::More(download.received));
-                let deadline_ms = now.mono_ms + self.patience_ms;
+            Some(download) if download.can_resume() => {
+                self.send(download.peer, self.id, &ArchiveMessage::More(download.received));
+                let deadline_ms = now.mono_ms + self.timeout_ms;
                 let repeats = download.repeats + 1;
                 self.download = Some(Download { deadline_ms, repeats, ..download });
             }
             Some(download) => {
                 self.known_peers.retain(|peer| *peer != download.peer);
-                self.ask_next_peer(now);
+                self.request_from_next_peer(now);
             }
             None => {}
         }
         if self.download.is_none() && (!self.queries.is_empty() || self.is_round_due(archive, now)) {
             self.round.clone_from(&now.peers);
             self.round.rotate_left(self.id as usize % now.peers.len().max(1));
-            if self.queries.is_empty() && self.pause_ms == self.patience_ms {
+            if self.queries.is_empty() && self.pause_ms == self.timeout_ms {
                 self.round.truncate(RETRY_PEERS_MAX);
             }
-            self.ask_next_peer(now);
+            self.request_from_next_peer(now);
         }
     }
 
-    fn is_round_due(&mut self, archive: &Archive, now: &Surroundings) -> bool {
-        if !archive.keeps_history() || now.peers.is_empty() || archive.is_given_up.load(Ordering::Relaxed) {
+    fn is_round_due(&mut self, archive: &Archive, now: &ArchiveContext) -> bool {
+        if !archive.keeps_history() || now.peers.is_empty() || archive.is_dropped_for_space.load(Ordering::Relaxed) {
             return false;
         }
-        let view = archive.outline(now.live.clone());
-        let missing = view.to_ask(PROBED_REPLICAS);
-        if !self.asked_for.covers(&missing) {
-            self.pause_ms = self.patience_ms / 32;
-            self.asked_ms = None;
-            self.doublings = 0;
+        let view = archive.coverage_view(now.live.clone());
+        let missing = view.ops_to_request(PROBED_REPLICAS);
+        if !self.requested_ops.covers(&missing) {
+            self.pause_ms = self.timeout_ms / 32;
+            self.round_started_ms = None;
+            self.backoff_doublings = 0;
         }
         let linked = BTreeSet::from_iter(&now.peers);
         self.known_peers.retain(|peer| linked.contains(peer));
         if self.known_peers.len() < now.peers.len() {
-            self.hurry();
+            self.reset_backoff();
         }
-        let has_paused =
-            self.asked_ms.is_none_or(|asked_ms| now.mono_ms >= asked_ms + (self.pause_ms << self.doublings));
+        let has_paused = self
+            .round_started_ms
+            .is_none_or(|asked_ms| now.mono_ms >= asked_ms + (self.pause_ms << self.backoff_doublings));
         let is_due = !missing.is_empty() && has_paused;
         if is_due {
-            self.doublings = DOUBLINGS_MAX.min(self.doublings + u32::from(self.pause_ms == self.patience_ms));
-            self.pause_ms = self.patience_ms.min(2 * self.pause_ms);
+            self.backoff_doublings =
+                DOUBLINGS_MAX.min(self.backoff_doublings + u32::from(self.pause_ms == self.timeout_ms));
+            self.pause_ms = self.timeout_ms.min(2 * self.pause_ms);
             self.known_peers.clone_from(&now.peers);
-            self.asked_for = missing;
-            self.asked_ms = Some(now.mono_ms);
+            self.requested_ops = missing;
+            self.round_started_ms = Some(now.mono_ms);
         }
         is_due
     }
 
-    fn ask_next_peer(&mut self, now: &Surroundings) {
-        let Some(peer) = self.round.pop() else { return self.answer() };
-        let query = self.queries.front().map(|(selection, _)| Request::Query(selection.clone()));
-        self.ask(peer, query.unwrap_or_else(|| Request::Catalog(self.asked_for.clone())), now);
+    fn request_from_next_peer(&mut self, now: &ArchiveContext) {
+        let Some(peer) = self.round.pop() else { return self.finish_query() };
+        let query = self.queries.front().map(|(selection, _)| ArchiveRequest::Query(selection.clone()));
+        self.send_request(peer, query.unwrap_or_else(|| ArchiveRequest::Catalog(self.requested_ops.clone())), now);
     }
 
-    fn answer(&mut self) {
+    fn finish_query(&mut self) {
         let view = self.best.take().ok_or(ArchiveError::Unavailable);
-        self.outputs.extend(self.queries.pop_front().map(|_| Output::Answer(view)));
+        self.outputs.extend(self.queries.pop_front().map(|_| ExchangeOutput::Answer(view)));
     }
 
-    fn ask(&mut self, peer: NodeId, request: Request, now: &Surroundings) {
+    fn send_request(&mut self, peer: NodeId, request: ArchiveRequest, now: &ArchiveContext) {
         self.id = self.id.wrapping_add(1);
-        self.send(peer, self.id, &Message::Ask(request.clone()));
+        self.send(peer, self.id, &ArchiveMessage::Ask(request.clone()));
         self.download = Some(Download {
             peer,
             request,
@@ -294,73 +298,77 @@ impl Exchange {
             base: None,
             received: 0,
             repeats: 0,
-            deadline_ms: now.mono_ms + self.patience_ms,
+            deadline_ms: now.mono_ms + self.timeout_ms,
         });
     }
 
-    fn send(&mut self, peer: NodeId, id: u64, message: &Message) {
-        self.outputs.push(Output::Send { peer, message: encode_serde(&(id, message)) });
+    fn send(&mut self, peer: NodeId, id: u64, message: &ArchiveMessage) {
+        self.outputs.push(ExchangeOutput::Send { peer, message: encode_serde(&(id, message)) });
     }
 
     /// Ignores a message that is invalid or no longer expected.
-    pub fn handle(&mut self, archive: &Archive, peer: NodeId, message: &[u8], now: &Surroundings) {
-        let Ok((id, message)) = decode::<(u64, Message)>(message) else { return };
-        if let (Some((_, ops)), Message::Part(_, _, catalog)) =
+    pub fn handle_message(&mut self, archive: &Archive, peer: NodeId, message: &[u8], now: &ArchiveContext) {
+        let Ok((id, message)) = decode::<(u64, ArchiveMessage)>(message) else { return };
+        if let (Some((_, ops)), ArchiveMessage::Part(_, _, catalog)) =
             (self.handover.as_mut().filter(|it| it.0 == id), &message)
         {
-            let (kept, bases): (Ranges, Vec<Summary>) = decode(catalog).unwrap_or_default();
-            *ops = bases.iter().fold(ops.without(&kept), |rest, base| rest.without(&base.covered));
+            let (kept, bases): (OpRanges, Vec<SegmentSummary>) = decode(catalog).unwrap_or_default();
+            *ops = bases.iter().fold(ops.difference(&kept), |rest, base| rest.difference(&base.covered));
             return;
         }
-        let deadline_ms = now.mono_ms + self.patience_ms;
+        let deadline_ms = now.mono_ms + self.timeout_ms;
         match message {
-            Message::Ask(request) => {
+            ArchiveMessage::Ask(request) => {
                 self.replies.remove(&peer);
                 match (self.replies.len() < REPLIES_MAX).then(|| serve(archive, &request, now)) {
                     Some(Ok(body)) => {
                         self.send_part(peer, Reply { id, body, part_bytes: PART_BYTES_MIN, deadline_ms }, 0)
                     }
-                    _ => self.send(peer, id, &Message::Refused),
+                    _ => self.send(peer, id, &ArchiveMessage::Refused),
                 }
             }
-            Message::More(offset) => match self.replies.remove(&peer).filter(|reply| reply.id == id) {
+            ArchiveMessage::More(offset) => match self.replies.remove(&peer).filter(|reply| reply.id == id) {
                 Some(reply) => {
-                    let was_quick = deadline_ms < reply.deadline_ms + self.patience_ms / 10;
+                    let was_quick = deadline_ms < reply.deadline_ms + self.timeout_ms / 10;
                     let wanted = if was_quick { 2 * reply.part_bytes } else { reply.part_bytes / 2 };
                     let part_bytes = wanted.clamp(PART_BYTES_MIN, PART_BYTES_MAX);
                     self.send_part(peer, Reply { deadline_ms, part_bytes, ..reply }, offset);
                 }
-                None => self.send(peer, id, &Message::Refused),
+                None => self.send(peer, id, &ArchiveMessage::Refused),
             },
-            Message::Part(_, offset, _) if self.download.as_ref().is_some_and(|it| it.received != offset) => {}
+            ArchiveMessage::Part(_, offset, _) if self.download.as_ref().is_some_and(|it| it.received != offset) => {}
             reply => match (self.download.take_if(|download| (download.peer, self.id) == (peer, id)), reply) {
                 (None, _) => {}
-                (Some(mut download), Message::Part(len, _, part)) => {
+                (Some(mut download), ArchiveMessage::Part(len, _, part)) => {
                     let added = download.add(archive, &part, len);
                     if let Ok(received) = added
                         && received < len
                         && part.len() >= PART_BYTES_MIN
                     {
-                        self.send(peer, id, &Message::More(received));
+                        self.send(peer, id, &ArchiveMessage::More(received));
                         self.download = Some(Download { deadline_ms, received, repeats: 0, ..download });
                     } else if let Err(error) = added.and_then(|_| self.on_reply(archive, download, now)) {
                         tracing::warn!(peer = %peer.short(), %error, "cannot use the history that a peer sent");
-                        self.ask_next_peer(now);
+                        self.request_from_next_peer(now);
                     }
                 }
-                (Some(_), _) => self.ask_next_peer(now),
+                (Some(_), _) => self.request_from_next_peer(now),
             },
         }
     }
 
     fn send_part(&mut self, peer: NodeId, reply: Reply, offset: usize) {
         let source = match &reply.body {
-            Body::Built(source) => source,
-            Body::Base(base) => &base.source,
+            ReplyBody::Built(source) => source,
+            ReplyBody::Base(base) => &base.source,
         };
         let rest = source.bytes().saturating_sub(offset);
         let part = source.read(offset, rest.min(reply.part_bytes));
-        self.send(peer, reply.id, &part.map_or(Message::Refused, |part| Message::Part(source.bytes(), offset, part)));
+        self.send(
+            peer,
+            reply.id,
+            &part.map_or(ArchiveMessage::Refused, |part| ArchiveMessage::Part(source.bytes(), offset, part)),
+        );
         if rest > reply.part_bytes {
             self.replies.insert(peer, reply);
         }
@@ -370,56 +378,61 @@ impl Exchange {
         &mut self,
         archive: &Archive,
         Download { peer, request, bytes, base, .. }: Download,
-        now: &Surroundings,
+        now: &ArchiveContext,
     ) -> Result<()> {
-        let view = archive.outline(now.live.clone());
+        let view = archive.coverage_view(now.live.clone());
         match request {
-            Request::Catalog(asked) => {
-                let (kept, bases): (Ranges, Vec<Summary>) = decode(&bytes)?;
+            ArchiveRequest::Catalog(asked) => {
+                let (kept, bases): (OpRanges, Vec<SegmentSummary>) = decode(&bytes)?;
                 // Expired ops are worth fetching again only if they make the answers exact.
-                let asked = asked.without(&view.kept);
+                let asked = asked.difference(&view.kept);
                 let takes_all = view.retains_beginning() || view.is_inexact() && kept.covers(&asked);
                 let missing = if takes_all { asked } else { view.gaps_of_bases() };
-                match bases.into_iter().find(|base| view.needs(base)) {
+                match bases.into_iter().find(|base| view.needs_base(base)) {
                     _ if missing.is_empty() && !view.is_inexact() => {}
-                    _ if missing.overlaps(&kept) => self.ask(peer, Request::Ops(missing.within(&kept)), now),
-                    Some(base) => self.ask(peer, Request::Base(base.at, base.covered), now),
-                    None => self.ask_next_peer(now),
+                    _ if missing.overlaps(&kept) => {
+                        self.send_request(peer, ArchiveRequest::Ops(missing.intersection(&kept)), now)
+                    }
+                    Some(base) => self.send_request(peer, ArchiveRequest::Base(base.at, base.covered), now),
+                    None => self.request_from_next_peer(now),
                 }
             }
-            Request::Ops(_) | Request::Base(..) => {
-                let segment = base.map_or_else(|| archive.draft(), Ok)?.finish(&bytes)?;
-                let summary = &segment.whole_summary().inspect_err(|_| segment.retire())?;
+            ArchiveRequest::Ops(_) | ArchiveRequest::Base(..) => {
+                let segment = base.map_or_else(|| archive.create_segment(), Ok)?.finish(&bytes)?;
+                let summary = &segment.read_full_summary().inspect_err(|_| segment.retire())?;
                 let is_wanted = match (&request, summary.kind) {
-                    (Request::Ops(asked), Kind::Ops) => !summary.covered.is_empty() && asked.covers(&summary.covered),
-                    (_, kind) => kind == Kind::Base && view.needs(summary),
+                    (ArchiveRequest::Ops(asked), SegmentKind::Ops) => {
+                        !summary.covered.is_empty() && asked.covers(&summary.covered)
+                    }
+                    (_, kind) => kind == SegmentKind::Base && view.needs_base(summary),
                 };
                 if !is_wanted {
                     // This is no damage: both archives can change between a request and its reply.
                     segment.retire();
-                    self.ask_next_peer(now);
+                    self.request_from_next_peer(now);
                     return Ok(());
                 }
                 verify(&segment, &summary.covered).inspect_err(|_| segment.retire())?;
                 archive.insert(&[], segment);
-                let missing = archive.outline(now.live.clone()).to_ask(PORTION_REPLICAS);
+                let missing = archive.coverage_view(now.live.clone()).ops_to_request(PORTION_REPLICAS);
                 if !missing.is_empty() {
-                    self.ask(peer, Request::Catalog(missing), now);
+                    self.send_request(peer, ArchiveRequest::Catalog(missing), now);
                 }
             }
-            Request::Query(_) => {
-                let mut reader = Reader::new(&bytes);
+            ArchiveRequest::Query(_) => {
+                let mut reader = ByteReader::new(&bytes);
                 let mut segments = archive.view(now.live.clone())?.all;
                 while !reader.is_empty() {
-                    segments.push(received(reader.slice()?)?);
+                    segments.push(open_received_segment(reader.slice()?)?);
                 }
-                let view = Box::new(View::new(view.live, &segments, &Ranges::default(), &mut Default::default()));
-                let start = |view: &View| view.complete_from().unwrap_or(HybridTime::MAX);
+                let view =
+                    Box::new(ArchiveView::new(view.live, &segments, &OpRanges::default(), &mut Default::default()));
+                let start = |view: &ArchiveView| view.complete_from().unwrap_or(HybridTime::MAX);
                 if self.queries.front().is_some_and(|(_, from)| start(&view) <= *from) {
                     self.round.clear();
                 }
                 self.best = self.best.take().filter(|best| start(best) < start(&view)).or(Some(view));
-                self.ask_next_peer(now);
+                self.request_from_next_peer(now);
                 self.tick(archive, now);
             }
         }
@@ -427,20 +440,20 @@ impl Exchange {
     }
 }
 
-fn received(bytes: &[u8]) -> Result<Arc<Segment>> {
-    let segment = Segment::open(Source::Memory(bytes.to_vec()))?;
-    verify(&segment, &segment.whole_summary()?.covered).map(|()| segment)
+fn open_received_segment(bytes: &[u8]) -> Result<Arc<Segment>> {
+    let segment = Segment::open(SegmentSource::Memory(bytes.to_vec()))?;
+    verify(&segment, &segment.read_full_summary()?.covered).map(|()| segment)
 }
 
-impl View {
+impl ArchiveView {
     /// The missing ops that could improve an answer. Those before the oldest base come from at most `replicas`.
-    fn to_ask(&self, replicas: usize) -> Ranges {
+    fn ops_to_request(&self, replicas: usize) -> OpRanges {
         let replicas = if self.retains_beginning() || self.is_inexact() { replicas } else { 0 };
-        Ranges::union([&self.gaps_of_bases(), &self.oldest_gaps(None, replicas)])
+        OpRanges::union([&self.gaps_of_bases(), &self.oldest_gaps(None, replicas)])
     }
 
-    fn gaps_of_bases(&self) -> Ranges {
-        Ranges::union(&Vec::from_iter(self.bases.iter().map(|base| self.gaps(Some(base)))))
+    fn gaps_of_bases(&self) -> OpRanges {
+        OpRanges::union(&Vec::from_iter(self.bases.iter().map(|base| self.gaps(Some(base)))))
     }
 
     /// True if a read within the retention can start from the empty state.
@@ -454,13 +467,13 @@ impl View {
     }
 
     /// True if a peer's base helps: without it, every read at the time of the base lacks ops that the base covers.
-    fn needs(&self, base: &Summary) -> bool {
-        let mut own = self.starts().filter(|own| exact_from(*own) <= base.exact_from);
-        let lacked = base.covered.without(&self.kept);
+    fn needs_base(&self, base: &SegmentSummary) -> bool {
+        let mut own = self.start_points().filter(|own| exact_from(*own) <= base.exact_from);
+        let lacked = base.covered.difference(&self.kept);
         base.at >= self.retained_from()
             && !self.has_base_near(base.at)
-            && self.wanted_of(&base.covered).covers(&base.covered)
-            && own.all(|own| !self.contains(own, &lacked))
+            && self.live_part_of(&base.covered).covers(&base.covered)
+            && own.all(|own| !self.base_contains(own, &lacked))
     }
 
     /// The bases that a peer without history needs. Each names every incarnation that the cluster has seen, so this
@@ -470,7 +483,7 @@ impl View {
         let is_spare = move |at: usize| {
             let earlier = at.checked_sub(1).filter(|_| at + 1 < self.bases.len()).map(|at| &self.bases[at]);
             let is_enough = |earlier: &Arc<Segment>| {
-                earlier.summary.exact_from <= self.bases[at].summary.exact_from && self.is_whole(Some(earlier))
+                earlier.summary.exact_from <= self.bases[at].summary.exact_from && self.has_no_gaps(Some(earlier))
             };
             has_all_fields && earlier.is_some_and(is_enough)
         };
@@ -482,22 +495,28 @@ impl View {
     fn has_base_near(&self, at: HybridTime) -> bool {
         let later = self.bases.partition_point(|own| own.summary.at < at);
         let next = self.bases.get(later).or(self.bases.last());
-        later > 0 && next.is_some_and(|own| own.summary.at.ms().abs_diff(at.ms()) < self.spacing_ms())
+        later > 0 && next.is_some_and(|own| own.summary.at.ms().abs_diff(at.ms()) < self.base_spacing_ms())
     }
 }
 
-fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Body> {
+fn serve(archive: &Archive, request: &ArchiveRequest, now: &ArchiveContext) -> Result<ReplyBody> {
     let live = now.live.clone();
-    let view = if let Request::Catalog(_) = request { archive.outline(live) } else { archive.view(live)? };
+    let view =
+        if let ArchiveRequest::Catalog(_) = request { archive.coverage_view(live) } else { archive.view(live)? };
     let bytes = match request {
-        Request::Catalog(asked) => {
+        ArchiveRequest::Catalog(asked) => {
             let bases = view.bases.iter().map(|base| {
-                let Summary { kind, at, exact_from, .. } = base.summary;
-                Summary { kind, at, exact_from, ..Summary::of_ops(view.part_of(asked, &view.clock_of(Some(base)))) }
+                let SegmentSummary { kind, at, exact_from, .. } = base.summary;
+                SegmentSummary {
+                    kind,
+                    at,
+                    exact_from,
+                    ..SegmentSummary::of_ops(view.covered_part_of(asked, &view.clock_of(Some(base))))
+                }
             });
-            Ok(encode_serde(&(asked.within(&view.kept), Vec::from_iter(bases))))
+            Ok(encode_serde(&(asked.intersection(&view.kept), Vec::from_iter(bases))))
         }
-        Request::Ops(wanted) => {
+        ArchiveRequest::Ops(wanted) => {
             let mut segments = Vec::new();
             let mut bytes = 0;
             // Send the newest ops first, because most reads need them.
@@ -505,23 +524,34 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
                 segments.extend((bytes < OPS_BYTES).then(|| ops.clone()));
                 bytes = bytes.saturating_add(ops.index.raw_bytes());
             }
-            rewrite(&segments, &Selection::default(), Summary::of_ops(covered_by(&segments).within(wanted)))
+            rewrite(
+                &segments,
+                &Selection::default(),
+                SegmentSummary::of_ops(covered_by(&segments).intersection(wanted)),
+            )
         }
-        Request::Base(at, covered) => {
-            let base = view.bases.iter().find(|base| base.summary.at == *at && view.contains(Some(base), covered));
+        ArchiveRequest::Base(at, covered) => {
+            let base = view.bases.iter().find(|base| base.summary.at == *at && view.base_contains(Some(base), covered));
             let base = base.ok_or(ArchiveError::Unavailable)?;
             // Otherwise this node would never notice the damage, and would send the base again and again.
-            base.index.blocks.iter().try_for_each(|block| base.block(block).map(drop))?;
-            return Ok(Body::Base(base.clone()));
+            base.index.blocks.iter().try_for_each(|block| base.read_block(block).map(drop))?;
+            return Ok(ReplyBody::Base(base.clone()));
         }
-        Request::Query(_) if !archive.keeps_history() => Err(ArchiveError::Unavailable),
-        Request::Query(selection) => {
-            let mut reply = Writer::new();
+        ArchiveRequest::Query(_) if !archive.keeps_history() => Err(ArchiveError::Unavailable),
+        ArchiveRequest::Query(selection) => {
+            let mut reply = ByteWriter::new();
             let ops = view.ops.iter().map(|ops| (ops, ops.summary.clone()));
             let bases = view.bases_to_send().map(|base| (base, view.summary_of(base)));
             // The peer needs only the time of the horizon.
             let horizon = view.horizon.iter().map(|horizon| {
-                (horizon, Summary { kind: Kind::Horizon, at: horizon.summary.at, ..Summary::of_ops(Ranges::default()) })
+                (
+                    horizon,
+                    SegmentSummary {
+                        kind: SegmentKind::Horizon,
+                        at: horizon.summary.at,
+                        ..SegmentSummary::of_ops(OpRanges::default())
+                    },
+                )
             });
             for (segment, summary) in ops.chain(bases).chain(horizon) {
                 reply.slice(&rewrite(std::slice::from_ref(segment), selection, summary)?);
@@ -532,7 +562,7 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
             Ok(reply.bytes)
         }
     };
-    Ok(Body::Built(Source::Memory(bytes?)))
+    Ok(ReplyBody::Built(SegmentSource::Memory(bytes?)))
 }
 
 #[cfg(test)]

@@ -4,17 +4,17 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::segment::{Segment, Source};
+use super::segment::{Segment, SegmentSource};
 use crate::document::codec::DecodeError;
 
 /// The storage of the archive of past ops: a set of files that are written once and never changed. Each has a number as
 /// its name.
-pub trait Files: fmt::Debug + Send + Sync {
+pub trait ArchiveFiles: fmt::Debug + Send + Sync {
     /// The name and the length of each file.
     fn list(&self) -> Result<Vec<(u64, usize)>>;
     /// Returns `len` bytes of a file, from `offset`.
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>>;
-    /// Adds bytes to an unfinished file. [`Files::write`] finishes it, and [`Files::delete`] discards it.
+    /// Adds bytes to an unfinished file. [`ArchiveFiles::write`] finishes it, and [`ArchiveFiles::delete`] discards it.
     fn append(&self, name: u64, bytes: &[u8]) -> Result<()>;
     /// Writes a file, or its last bytes. After a crash, the file is complete or absent.
     fn write(&self, name: u64, bytes: &[u8]) -> Result<()>;
@@ -72,13 +72,13 @@ pub struct MemoryFiles {
     unfinished: Mutex<BTreeMap<u64, Vec<u8>>>,
 }
 
-impl Files for MemoryFiles {
+impl ArchiveFiles for MemoryFiles {
     fn list(&self) -> Result<Vec<(u64, usize)>> {
         Ok(locked(&self.finished).iter().map(|(name, bytes)| (*name, bytes.len())).collect())
     }
 
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>> {
-        part(locked(&self.finished).get(&name).map_or(&[], Vec::as_slice), offset, len)
+        copy_range(locked(&self.finished).get(&name).map_or(&[], Vec::as_slice), offset, len)
     }
 
     fn append(&self, name: u64, bytes: &[u8]) -> Result<()> {
@@ -102,15 +102,15 @@ impl Files for MemoryFiles {
 /// The file of a segment while it is being written. It is written in pieces, because a segment can be as large as the
 /// state. Dropping an unfinished draft deletes its file.
 #[derive(Debug)]
-pub(super) struct Draft {
-    files: Arc<dyn Files>,
+pub(super) struct UnfinishedSegment {
+    files: Arc<dyn ArchiveFiles>,
     name: u64,
     pub len: usize,
     is_finished: bool,
 }
 
-impl Draft {
-    pub fn new(files: Arc<dyn Files>, name: u64) -> Self {
+impl UnfinishedSegment {
+    pub fn new(files: Arc<dyn ArchiveFiles>, name: u64) -> Self {
         Self { files, name, len: 0, is_finished: false }
     }
 
@@ -121,14 +121,17 @@ impl Draft {
 
     pub fn finish(mut self, rest: &[u8]) -> Result<Arc<Segment>> {
         self.files.write(self.name, rest)?;
-        let segment =
-            Segment::open(Source::File { files: self.files.clone(), name: self.name, len: self.len + rest.len() })?;
+        let segment = Segment::open(SegmentSource::File {
+            files: self.files.clone(),
+            name: self.name,
+            len: self.len + rest.len(),
+        })?;
         self.is_finished = true;
         Ok(segment)
     }
 }
 
-impl Drop for Draft {
+impl Drop for UnfinishedSegment {
     fn drop(&mut self) {
         if !self.is_finished {
             self.files.delete(self.name);
@@ -136,7 +139,7 @@ impl Drop for Draft {
     }
 }
 
-pub(super) fn part(bytes: &[u8], offset: usize, len: usize) -> Result<Vec<u8>> {
+pub(super) fn copy_range(bytes: &[u8], offset: usize, len: usize) -> Result<Vec<u8>> {
     Ok(bytes.get(offset..).and_then(|rest| rest.get(..len)).ok_or(DecodeError::Truncated)?.to_vec())
 }
 

@@ -7,16 +7,16 @@ use std::sync::Arc;
 pub use folkmoot_base::selection::Selection;
 
 use super::files::Result;
-use super::pace::Pace;
-use super::ranges::{Ranges, Span};
-use super::segment::{Kind, PastOp, Segment, SegmentWriter, Summary};
+use super::ranges::{OpRange, OpRanges};
+use super::segment::{PastOp, Segment, SegmentKind, SegmentSummary, SegmentWriter};
+use super::throttle::ArchiveThrottle;
 use crate::clock::{Clock, ReplicaTable, Slot};
 use crate::document::CellKey;
 use crate::document::batch::check_name;
-use crate::document::codec::{DecodeError, Reader};
+use crate::document::codec::{ByteReader, DecodeError};
 
-/// The read position of a [`Merge`] in one of its segments: the current block, and the current document in it.
-struct Cursor {
+/// The read position of a [`SegmentMerger`] in one of its segments: the current block, and the current document in it.
+struct SegmentCursor {
     segment: Arc<Segment>,
     slots: Vec<Slot>,
     next_block: usize,
@@ -27,17 +27,17 @@ struct Cursor {
     ops: Range<usize>,
 }
 
-impl Cursor {
+impl SegmentCursor {
     fn advance(&mut self, selection: &Selection) -> Result<()> {
         self.document.clear();
         loop {
             if self.ops.end == self.block.len() {
                 let Some(block) = self.segment.index.blocks.get(self.next_block) else { return Ok(()) };
-                self.block = self.segment.block(block)?;
+                self.block = self.segment.read_block(block)?;
                 self.next_block = self.next_block + 1;
                 self.ops = 0..0;
             }
-            let mut reader = Reader::new(&self.block[self.ops.end..]);
+            let mut reader = ByteReader::new(&self.block[self.ops.end..]);
             let name = reader.str()?;
             let ops = reader.slice()?;
             // An empty name would end this cursor, and hide the rest of the segment from `verify`.
@@ -56,8 +56,8 @@ impl Cursor {
 
 /// Iterates over the selected documents of several segments in the order of their names, and gathers the ops of each
 /// document from all segments.
-pub struct Merge {
-    cursors: Vec<Cursor>,
+pub struct SegmentMerger {
+    cursors: Vec<SegmentCursor>,
     selection: Selection,
     /// Ops that this clock covers are taken only from bases.
     base: Clock,
@@ -65,10 +65,10 @@ pub struct Merge {
     document: String,
 }
 
-impl Merge {
+impl SegmentMerger {
     /// The ops get the slots of `table`. Replicas that are not in the table get a slot that no clock covers.
     pub fn new(segments: &[Arc<Segment>], table: &ReplicaTable, selection: &Selection, base: Clock) -> Self {
-        let cursor = |segment: &Arc<Segment>| Cursor {
+        let cursor = |segment: &Arc<Segment>| SegmentCursor {
             segment: segment.clone(),
             slots: segment.index.replicas.iter().map(|id| table.slot(id).unwrap_or(Slot(Slot::MAX))).collect(),
             next_block: segment.index.blocks.partition_point(|block| selection.starts_after(&block.last_document)),
@@ -94,21 +94,21 @@ impl Merge {
         self.document.clone_from(first);
         let mut ops = Vec::with_capacity(32);
         for cursor in self.cursors.iter().filter(|cursor| cursor.document == self.document) {
-            let mut reader = Reader::new(&cursor.block[cursor.ops.clone()]);
+            let mut reader = ByteReader::new(&cursor.block[cursor.ops.clone()]);
             while !reader.is_empty() {
                 let op = PastOp::read(&mut reader, &cursor.slots)?;
-                if cursor.segment.summary.kind == Kind::Base || !self.base.covers(op.entry.dot) {
+                if cursor.segment.summary.kind == SegmentKind::Base || !self.base.covers(op.entry.dot) {
                     ops.push(op);
                 }
             }
         }
-        sort(&mut ops);
+        sort_and_dedup(&mut ops);
         Ok(Some((&self.document, ops)))
     }
 }
 
 /// Sorts by cell and dot. Of two ops with the same dot, the first one stays.
-pub fn sort(ops: &mut Vec<PastOp<'_>>) {
+pub fn sort_and_dedup(ops: &mut Vec<PastOp<'_>>) {
     ops.sort_by_key(|op| (op.key, op.entry.dot));
     ops.dedup_by_key(|op| op.entry.dot);
 }
@@ -120,50 +120,50 @@ fn replicas_of(segments: &[Arc<Segment>]) -> ReplicaTable {
 }
 
 /// Builds one segment from the selected documents of several. It gets only the ops that `summary` covers.
-pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, summary: Summary) -> Result<Vec<u8>> {
-    rewrite_at(&mut Pace::default(), segments, selection, summary)
+pub fn rewrite(segments: &[Arc<Segment>], selection: &Selection, summary: SegmentSummary) -> Result<Vec<u8>> {
+    rewrite_throttled(&mut ArchiveThrottle::default(), segments, selection, summary)
 }
 
-fn rewrite_at(
-    pace: &mut Pace<'_>,
+fn rewrite_throttled(
+    pace: &mut ArchiveThrottle<'_>,
     segments: &[Arc<Segment>],
     selection: &Selection,
-    mut summary: Summary,
+    mut summary: SegmentSummary,
 ) -> Result<Vec<u8>> {
     segments.iter().for_each(|segment| summary.omitted.extend(&segment.summary.omitted));
     let takes_all = segments.iter().all(|segment| summary.covered.covers(&segment.summary.covered));
     let table = replicas_of(segments);
-    let mut merge = Merge::new(segments, &table, selection, Clock::new());
+    let mut merge = SegmentMerger::new(segments, &table, selection, Clock::new());
     let mut writer = SegmentWriter::new(&table);
     while let Some((document, mut ops)) = merge.next_document()? {
         ops.retain(|op| takes_all || is_in(&summary.covered, op, &table));
         writer.push(document, &ops);
-        pace.count(ops.iter().map(PastOp::bytes).sum());
+        pace.record_work(ops.iter().map(PastOp::bytes).sum());
     }
     Ok(writer.finish(&summary))
 }
 
 /// Builds one segment with all ops of several.
-pub(super) fn combine(segments: &[Arc<Segment>], pace: &mut Pace<'_>) -> Result<Vec<u8>> {
-    rewrite_at(pace, segments, &Selection::default(), Summary::of_ops(covered_by(segments)))
+pub(super) fn combine(segments: &[Arc<Segment>], pace: &mut ArchiveThrottle<'_>) -> Result<Vec<u8>> {
+    rewrite_throttled(pace, segments, &Selection::default(), SegmentSummary::of_ops(covered_by(segments)))
 }
 
-pub fn covered_by(segments: &[Arc<Segment>]) -> Ranges {
-    Ranges::union(segments.iter().map(|segment| &segment.summary.covered))
+pub fn covered_by(segments: &[Arc<Segment>]) -> OpRanges {
+    OpRanges::union(segments.iter().map(|segment| &segment.summary.covered))
 }
 
-fn is_in(ranges: &Ranges, op: &PastOp<'_>, table: &ReplicaTable) -> bool {
+fn is_in(ranges: &OpRanges, op: &PastOp<'_>, table: &ReplicaTable) -> bool {
     let dot = op.entry.dot;
-    ranges.contains(Span::new(*table.id(dot.slot()), dot.seq(), dot.seq()))
+    ranges.contains(OpRange::new(*table.id(dot.slot()), dot.seq(), dot.seq()))
 }
 
 /// Checks every op of a segment that came from a peer. `covered` is from its whole summary.
-pub fn verify(segment: &Arc<Segment>, covered: &Ranges) -> Result<()> {
+pub fn verify(segment: &Arc<Segment>, covered: &OpRanges) -> Result<()> {
     let segments = std::slice::from_ref(segment);
     let table = replicas_of(segments);
     let mut previous = String::new();
     let is_valid = |op: &PastOp<'_>| CellKey::decode(op.key).is_some() && is_in(covered, op, &table);
-    let mut merge = Merge::new(segments, &table, &Selection::default(), Clock::new());
+    let mut merge = SegmentMerger::new(segments, &table, &Selection::default(), Clock::new());
     while let Some((document, ops)) = merge.next_document()? {
         check_name(document)?;
         if *document <= *previous || !ops.iter().all(is_valid) {

@@ -16,7 +16,7 @@
 //! | [`view`], [`base`] | reading the past; making a base |
 //! | [`timeline`] | reading all versions of a busy document |
 //! | [`upkeep`] | when to merge segments, make a base, or delete old history |
-//! | [`pace`] | pauses in long work |
+//! | [`throttle`] | pauses in long work |
 //! | [`exchange`] | fetching missing ops from peers |
 
 mod base;
@@ -24,22 +24,22 @@ mod coverage;
 mod exchange;
 mod files;
 mod merge;
-mod pace;
 mod ranges;
 mod segment;
 mod store;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod timeline;
 mod upkeep;
 mod view;
 
-pub use base::Snapshot;
-pub use exchange::{Exchange, Output};
-pub use files::{ArchiveError, Files, MemoryFiles};
+pub use base::LiveStateSnapshot;
+pub use exchange::{ExchangeOutput, HistoryExchange};
+pub use files::{ArchiveError, ArchiveFiles, MemoryFiles};
 pub use merge::Selection;
-pub use segment::Omitted;
-pub use store::{Archive, Damage};
-pub use timeline::Timeline;
-pub use upkeep::{Cut, Retention, Space, Surroundings, Upkeep};
-pub use view::{Changed, Flaw, Live, Past, View};
+pub use segment::OmittedFields;
+pub use store::{Archive, ArchiveDamage};
+pub use timeline::DocumentTimeline;
+pub use upkeep::{ArchiveContext, ArchiveSpace, ArchiveUpkeep, EarlyTruncation, Retention};
+pub use view::{ArchiveMutant, ArchiveView, ArchivedChange, LiveStateInfo, PastState};

@@ -7,7 +7,7 @@ use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable};
 
 /// The ops `first..=last` of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Span {
+pub struct OpRange {
     pub replica: ReplicaId,
     pub first: u64,
     pub last: u64,
@@ -15,19 +15,19 @@ pub struct Span {
     pub next_after: HybridTime,
 }
 
-impl Span {
+impl OpRange {
     pub fn new(replica: ReplicaId, first: u64, last: u64) -> Self {
         Self { replica, first, last, next_after: HybridTime(0) }
     }
 }
 
-/// A set of ops that can have gaps, stored as sorted [`Span`]s that neither overlap nor touch.
+/// A set of ops that can have gaps, stored as sorted [`OpRange`]s that neither overlap nor touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Vec<Span>")]
-pub struct Ranges(Vec<Span>);
+#[serde(from = "Vec<OpRange>")]
+pub struct OpRanges(Vec<OpRange>);
 
-impl From<Vec<Span>> for Ranges {
-    fn from(mut spans: Vec<Span>) -> Self {
+impl From<Vec<OpRange>> for OpRanges {
+    fn from(mut spans: Vec<OpRange>) -> Self {
         spans.retain(|span| 0 < span.first && span.first <= span.last && span.last <= Dot::SEQ_MAX);
         spans.sort_unstable();
         spans.dedup_by(|next, span| {
@@ -43,13 +43,13 @@ impl From<Vec<Span>> for Ranges {
     }
 }
 
-impl Ranges {
-    pub fn of_clock(clock: &Clock, table: &ReplicaTable) -> Self {
-        Vec::from_iter(clock.iter().map(|(slot, seq)| Span::new(*table.id(slot), 1, seq))).into()
+impl OpRanges {
+    pub fn from_clock(clock: &Clock, table: &ReplicaTable) -> Self {
+        Vec::from_iter(clock.iter().map(|(slot, seq)| OpRange::new(*table.id(slot), 1, seq))).into()
     }
 
     /// The ops of each replica up to its first gap. Leaves out replicas that are not in `table`.
-    pub fn clock(&self, table: &ReplicaTable) -> Clock {
+    pub fn to_clock(&self, table: &ReplicaTable) -> Clock {
         let whole = self.0.iter().filter(|span| span.first == 1);
         whole.filter_map(|span| Some((table.slot(&span.replica)?, span.last))).collect()
     }
@@ -58,7 +58,7 @@ impl Ranges {
         Vec::from_iter(all.into_iter().flat_map(|ranges| ranges.0.iter().copied())).into()
     }
 
-    pub fn spans(&self) -> &[Span] {
+    pub fn spans(&self) -> &[OpRange] {
         &self.0
     }
 
@@ -66,12 +66,12 @@ impl Ranges {
         self.0.is_empty()
     }
 
-    fn overlapping(&self, with: Span) -> impl Iterator<Item = &Span> {
+    fn overlapping(&self, with: OpRange) -> impl Iterator<Item = &OpRange> {
         let from = self.0.partition_point(|span| (span.replica, span.last) < (with.replica, with.first));
         self.0[from..].iter().take_while(move |span| span.replica == with.replica && span.first <= with.last)
     }
 
-    pub fn contains(&self, part: Span) -> bool {
+    pub fn contains(&self, part: OpRange) -> bool {
         self.overlapping(part).next().is_some_and(|span| span.first <= part.first && part.last <= span.last)
     }
 
@@ -83,11 +83,11 @@ impl Ranges {
         other.0.iter().any(|span| self.overlapping(*span).next().is_some())
     }
 
-    pub fn without(&self, other: &Self) -> Self {
+    pub fn difference(&self, other: &Self) -> Self {
         let mut left = Vec::new();
         for mut span in self.0.iter().copied() {
             for cut in other.overlapping(span) {
-                left.push(Span::new(span.replica, span.first, cut.first - 1));
+                left.push(OpRange::new(span.replica, span.first, cut.first - 1));
                 span.first = cut.last + 1;
             }
             left.push(span);
@@ -95,13 +95,13 @@ impl Ranges {
         left.into()
     }
 
-    pub fn within(&self, other: &Self) -> Self {
-        self.without(&self.without(other))
+    pub fn intersection(&self, other: &Self) -> Self {
+        self.difference(&self.difference(other))
     }
 
     /// Returns a time that is earlier than the stamps of all ops in `gap`.
-    pub fn stamp_before(&self, gap: &Span) -> HybridTime {
-        let earlier = self.overlapping(Span::new(gap.replica, 0, gap.first)).filter(|span| span.last < gap.first);
+    pub fn stamp_before(&self, gap: &OpRange) -> HybridTime {
+        let earlier = self.overlapping(OpRange::new(gap.replica, 0, gap.first)).filter(|span| span.last < gap.first);
         earlier.map(|span| span.next_after).max().unwrap_or_default()
     }
 }
@@ -113,17 +113,17 @@ mod tests {
     use super::*;
 
     /// Each bit stands for a dot of one of two replicas.
-    fn ranges(bits: u16) -> Ranges {
-        let span = |bit: u64| Span::new(ReplicaId::from_bytes(&[(bit / 8) as u8; 48]), bit % 8 + 1, bit % 8 + 1);
+    fn ranges(bits: u16) -> OpRanges {
+        let span = |bit: u64| OpRange::new(ReplicaId::from_bytes(&[(bit / 8) as u8; 48]), bit % 8 + 1, bit % 8 + 1);
         Vec::from_iter((0..16).filter(|bit| bits >> bit & 1 == 1).map(span)).into()
     }
 
     proptest! {
         #[test]
         fn ranges_behave_like_sets(a: u16, b: u16) {
-            prop_assert_eq!(Ranges::union([&ranges(a), &ranges(b)]), ranges(a | b));
-            prop_assert_eq!(ranges(a).without(&ranges(b)), ranges(a & !b));
-            prop_assert_eq!(ranges(a).within(&ranges(b)), ranges(a & b));
+            prop_assert_eq!(OpRanges::union([&ranges(a), &ranges(b)]), ranges(a | b));
+            prop_assert_eq!(ranges(a).difference(&ranges(b)), ranges(a & !b));
+            prop_assert_eq!(ranges(a).intersection(&ranges(b)), ranges(a & b));
             prop_assert_eq!(ranges(a).covers(&ranges(b)), b & !a == 0);
             prop_assert_eq!(ranges(a).overlaps(&ranges(b)), a & b != 0);
         }

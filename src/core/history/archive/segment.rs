@@ -15,12 +15,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::files::{ArchiveError, Files, Result, part};
-use super::ranges::Ranges;
+use super::files::{ArchiveError, ArchiveFiles, Result, copy_range};
+use super::ranges::OpRanges;
 use crate::clock::{Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::address::collection_of;
 use crate::document::batch::Dots;
-use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError, encode_serde};
 use crate::document::{CellKey, Document, EntryRef, expiry};
 
 const MAGIC: [u8; 8] = *b"fkmhist1";
@@ -38,9 +38,9 @@ const DECODED_BYTES_MAX: usize = 64 << 20;
 /// The fields whose ops the archive leaves out, by collection. These fields have no history, so reads of the past lack
 /// them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Omitted(BTreeMap<String, BTreeSet<String>>);
+pub struct OmittedFields(BTreeMap<String, BTreeSet<String>>);
 
-impl Omitted {
+impl OmittedFields {
     /// Leaves a field out of the history.
     pub fn insert(&mut self, collection: &str, field: &str) {
         if !self.contains(collection, field) {
@@ -64,14 +64,14 @@ impl Omitted {
     }
 
     /// Keeps an expired document hidden, although it lacks these fields.
-    pub(super) fn adjust_marks(&self, name: &str, document: &mut Document) {
+    pub(super) fn adjust_expiry_marks(&self, name: &str, document: &mut Document) {
         if let Some(fields) = self.0.get(collection_of(name)) {
             expiry::ignore_fields(document, |field| fields.contains(field));
         }
     }
 
     /// Removes the ops on these fields. Calls `removed` with the collection and the field of each.
-    pub(super) fn filter(&self, document: &str, ops: &mut Vec<PastOp<'_>>, mut removed: impl FnMut(&str, &str)) {
+    pub(super) fn remove_ops(&self, document: &str, ops: &mut Vec<PastOp<'_>>, mut removed: impl FnMut(&str, &str)) {
         let collection = collection_of(document);
         let Some(fields) = self.0.get(collection) else { return };
         ops.retain(|op| {
@@ -97,8 +97,8 @@ impl<'a> PastOp<'a> {
     }
 
     /// `slots` has the reader's slot for each replica of the segment.
-    pub fn read(r: &mut Reader<'a>, slots: &[Slot]) -> std::result::Result<Self, DecodeError> {
-        let dot = |r: &mut Reader<'_>| match (slots.get(r.varint()? as usize), r.varint()?) {
+    pub fn read(r: &mut ByteReader<'a>, slots: &[Slot]) -> std::result::Result<Self, DecodeError> {
+        let dot = |r: &mut ByteReader<'_>| match (slots.get(r.varint()? as usize), r.varint()?) {
             (Some(slot), seq @ 1..=Dot::SEQ_MAX) => Ok(Dot::new(*slot, seq)),
             _ => Err(DecodeError::Bounds("a dot")),
         };
@@ -114,7 +114,7 @@ impl<'a> PastOp<'a> {
 
 /// What a segment holds: ops, a snapshot, or only the mark of deleted history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum SegmentKind {
     /// Contains all ops that it covers.
     Ops,
     /// Contains the covered ops that are needed for reads at its time or later.
@@ -125,40 +125,40 @@ pub enum Kind {
 
 /// Describes a segment (a file of the archive): its kind, the ops that it covers, and the time for which it is valid.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Summary {
-    pub kind: Kind,
-    pub covered: Ranges,
+pub struct SegmentSummary {
+    pub kind: SegmentKind,
+    pub covered: OpRanges,
     /// The time of a base or a horizon.
     pub at: HybridTime,
     /// A base is known to be correct from this time on. This can be later than `at` if the base closed a gap.
     pub exact_from: HybridTime,
     /// The fields whose ops were left out.
-    pub omitted: Omitted,
+    pub omitted: OmittedFields,
     /// The ops with which a restored cluster began. A read from this base includes them, whatever their stamps are.
     /// A segment stores them after its index, because older segments lack them.
     #[serde(skip)]
-    pub origin: Ranges,
+    pub origin: OpRanges,
 }
 
-impl Summary {
-    pub fn of_ops(covered: Ranges) -> Self {
+impl SegmentSummary {
+    pub fn of_ops(covered: OpRanges) -> Self {
         let (at, exact_from, omitted, origin) = Default::default();
-        Self { kind: Kind::Ops, covered, at, exact_from, omitted, origin }
+        Self { kind: SegmentKind::Ops, covered, at, exact_from, omitted, origin }
     }
 }
 
 /// The table of contents of a segment, which lets a read find the block of a document.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Index {
+pub struct SegmentIndex {
     pub replicas: Vec<ReplicaId>,
     /// The range of the stamps. Without ops, `earliest` is later than `latest`.
     pub earliest: HybridTime,
     pub latest: HybridTime,
-    pub blocks: Vec<Block>,
+    pub blocks: Vec<BlockHandle>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Block {
+pub struct BlockHandle {
     pub last_document: String,
     offset: usize,
     pub len: usize,
@@ -168,12 +168,12 @@ pub struct Block {
 
 /// Where the bytes of a segment are: in memory, or in a file.
 #[derive(Debug)]
-pub enum Source {
+pub enum SegmentSource {
     Memory(Vec<u8>),
-    File { files: Arc<dyn Files>, name: u64, len: usize },
+    File { files: Arc<dyn ArchiveFiles>, name: u64, len: usize },
 }
 
-impl Source {
+impl SegmentSource {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Memory(bytes) => bytes.len(),
@@ -183,7 +183,7 @@ impl Source {
 
     pub fn read(&self, offset: usize, len: usize) -> Result<Vec<u8>> {
         match self {
-            Self::Memory(bytes) => part(bytes, offset, len),
+            Self::Memory(bytes) => copy_range(bytes, offset, len),
             Self::File { .. } if offset.saturating_add(len) > self.bytes() => Err(DecodeError::Truncated.into()),
             Self::File { files, name, .. } => files.read(*name, offset, len),
         }
@@ -200,32 +200,32 @@ impl Source {
 pub struct Segment {
     /// For a base, `covered` is empty here. It names every incarnation that the cluster has seen, which is too much to
     /// keep in memory for each base. Ask the view, or read the [whole summary](Segment::whole_summary).
-    pub summary: Summary,
-    pub index: Index,
-    pub source: Source,
+    pub summary: SegmentSummary,
+    pub index: SegmentIndex,
+    pub source: SegmentSource,
     is_retired: AtomicBool,
     /// The cause, if a read found the segment damaged.
     damage: OnceLock<String>,
 }
 
 impl Segment {
-    pub fn open(source: Source) -> Result<Arc<Self>> {
+    pub fn open(source: SegmentSource) -> Result<Arc<Self>> {
         let (mut summary, index) = Self::read_description(&source)?;
-        if summary.kind == Kind::Base {
-            summary.covered = Ranges::default();
+        if summary.kind == SegmentKind::Base {
+            summary.covered = OpRanges::default();
         }
         Ok(Arc::new(Self { summary, index, source, is_retired: AtomicBool::new(false), damage: OnceLock::new() }))
     }
 
     /// Reads the summary again.
-    pub fn whole_summary(&self) -> Result<Summary> {
+    pub fn read_full_summary(&self) -> Result<SegmentSummary> {
         Self::read_description(&self.source).map(|(summary, _)| summary)
     }
 
-    fn read_description(source: &Source) -> Result<(Summary, Index)> {
+    fn read_description(source: &SegmentSource) -> Result<(SegmentSummary, SegmentIndex)> {
         let end = source.bytes().saturating_sub(FOOTER_BYTES);
         let footer = source.read(end, FOOTER_BYTES)?;
-        let mut footer = Reader::new(&footer);
+        let mut footer = ByteReader::new(&footer);
         let len = footer.u64()? as usize;
         let checksum = footer.u64()?;
         match footer.array()? {
@@ -234,13 +234,13 @@ impl Segment {
             _ => return Err(ArchiveError::Damaged("its format is unknown".to_owned())),
         }
         let description = source.read_checked(end.saturating_sub(len), len, checksum)?;
-        let (summary, index, origin) = decode::<(Summary, Index, Ranges)>(&description)
-            .or_else(|_| decode(&description).map(|(summary, index)| (summary, index, Ranges::default())))?;
-        Ok((Summary { origin, ..summary }, index))
+        let (summary, index, origin) = decode::<(SegmentSummary, SegmentIndex, OpRanges)>(&description)
+            .or_else(|_| decode(&description).map(|(summary, index)| (summary, index, OpRanges::default())))?;
+        Ok((SegmentSummary { origin, ..summary }, index))
     }
 
     /// The decompressed bytes of a block. Retires the segment if it is damaged.
-    pub fn block(&self, block: &Block) -> Result<Vec<u8>> {
+    pub fn read_block(&self, block: &BlockHandle) -> Result<Vec<u8>> {
         let bytes = self.source.read_checked(block.offset, block.len, block.checksum).and_then(|bytes| {
             let len = block.raw_len.min(bytes.len() * COMPRESSION_MAX).min(RAW_BYTES_MAX);
             lz4_flex::block::decompress(&bytes, len).map_err(|error| ArchiveError::Damaged(error.to_string()))
@@ -254,12 +254,12 @@ impl Segment {
 
     /// The name of the file and the cause, if a read found the file damaged.
     pub fn damage(&self) -> Option<(u64, &str)> {
-        let Source::File { name, .. } = &self.source else { return None };
+        let SegmentSource::File { name, .. } = &self.source else { return None };
         Some((*name, self.damage.get()?.as_str()))
     }
 
     pub fn is_saved(&self) -> bool {
-        matches!(self.source, Source::File { .. })
+        matches!(self.source, SegmentSource::File { .. })
     }
 
     /// Takes the segment out of the archive. When the last reader is done, its file is deleted or set aside.
@@ -274,7 +274,7 @@ impl Segment {
 
 impl Drop for Segment {
     fn drop(&mut self) {
-        if let (true, Source::File { files, name, .. }) = (self.is_retired(), &self.source) {
+        if let (true, SegmentSource::File { files, name, .. }) = (self.is_retired(), &self.source) {
             if self.damage().is_some() { files.set_aside(*name) } else { files.delete(*name) }
         }
     }
@@ -292,11 +292,11 @@ pub struct SegmentWriter<'a> {
     table: &'a ReplicaTable,
     /// For each slot of `table`, its position in the index's list of replicas.
     positions: Vec<Option<u64>>,
-    index: Index,
+    index: SegmentIndex,
     last_document: String,
-    ops: Writer,
-    block: Writer,
-    file: Writer,
+    ops: ByteWriter,
+    block: ByteWriter,
+    file: ByteWriter,
     /// The number of bytes that were taken from `file`.
     taken: usize,
 }
@@ -304,7 +304,7 @@ pub struct SegmentWriter<'a> {
 impl<'a> SegmentWriter<'a> {
     /// The dots of all ops must have the slots of `table`.
     pub fn new(table: &'a ReplicaTable) -> Self {
-        let index = Index { earliest: HybridTime::MAX, ..Index::default() };
+        let index = SegmentIndex { earliest: HybridTime::MAX, ..SegmentIndex::default() };
         let (last_document, ops, block, file) = Default::default();
         Self { table, positions: vec![None; table.len()], index, last_document, ops, block, file, taken: 0 }
     }
@@ -354,7 +354,7 @@ impl<'a> SegmentWriter<'a> {
 
     fn end_block(&mut self) {
         let bytes = lz4_flex::block::compress(&self.block.bytes);
-        self.index.blocks.push(Block {
+        self.index.blocks.push(BlockHandle {
             last_document: self.last_document.clone(),
             offset: self.taken + self.file.bytes.len(),
             len: bytes.len(),
@@ -365,7 +365,7 @@ impl<'a> SegmentWriter<'a> {
         self.block.bytes.clear();
     }
 
-    pub fn finish(mut self, summary: &Summary) -> Vec<u8> {
+    pub fn finish(mut self, summary: &SegmentSummary) -> Vec<u8> {
         if !self.block.bytes.is_empty() {
             self.end_block();
         }
@@ -378,7 +378,7 @@ impl<'a> SegmentWriter<'a> {
     }
 }
 
-impl Index {
+impl SegmentIndex {
     /// The size of the ops before compression.
     pub fn raw_bytes(&self) -> usize {
         self.blocks.iter().fold(0, |sum, block| sum.saturating_add(block.raw_len))

@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::coverage::BaseClocks;
-use super::files::{ArchiveError, Draft, Files, Result, locked};
-use super::merge::{combine, sort};
-use super::pace::Pace;
-use super::ranges::{Ranges, Span};
-use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Source, Summary};
-use super::view::{Live, View};
+use super::files::{ArchiveError, ArchiveFiles, Result, UnfinishedSegment, locked};
+use super::merge::{combine, sort_and_dedup};
+use super::ranges::{OpRange, OpRanges};
+use super::segment::{OmittedFields, PastOp, Segment, SegmentKind, SegmentSource, SegmentSummary, SegmentWriter};
+use super::throttle::ArchiveThrottle;
+use super::view::{ArchiveView, LiveStateInfo};
 use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
 use crate::document::EntryRef;
-use crate::document::batch::{Batch, Naming, OpReader};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::batch::{Batch, OpReader, ReplicaNaming};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// The limit for the waiting batches, and also for the unsaved segments. Above it, the oldest ops become a gap. This
 /// happens only if the disk fails, because the log is smaller than this limit.
@@ -28,7 +28,7 @@ const UNSAVED_BYTES_MAX: usize = 192 << 20;
 const RECENT_BYTES_MAX: usize = 8 << 20;
 /// Each read can add an unsaved segment. At this count, the unsaved segments are merged into one.
 const UNSAVED_SEGMENTS_MAX: usize = 32;
-/// For the [`Pace`], decoding an op and comparing two names count as this many bytes.
+/// For the [`ArchiveThrottle`], decoding an op and comparing two names count as this many bytes.
 const DECODING_BYTES: usize = 32;
 const COMPARISON_BYTES: usize = 4;
 
@@ -37,19 +37,19 @@ const COMPARISON_BYTES: usize = 4;
 #[derive(Debug, Default)]
 pub struct Archive {
     /// `None` if the node keeps no history.
-    files: Option<Arc<dyn Files>>,
+    files: Option<Arc<dyn ArchiveFiles>>,
     next_name: AtomicU64,
     /// True from the time when a full disk took the whole history until the next base. Nothing is fetched meanwhile.
-    pub(super) is_given_up: AtomicBool,
+    pub(super) is_dropped_for_space: AtomicBool,
     segments: Mutex<Vec<Arc<Segment>>>,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<UnindexedBatches>,
     base_clocks: Mutex<BaseClocks>,
-    damage: Mutex<Option<Damage>>,
+    damage: Mutex<Option<ArchiveDamage>>,
 }
 
 /// The files that the archive could not use since it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct ArchiveDamage {
     /// The number of damaged files.
     pub files: usize,
     /// What was wrong with the latest one.
@@ -58,18 +58,18 @@ pub struct Damage {
 
 /// The committed batches of ops that are not in a segment yet.
 #[derive(Debug, Default)]
-struct Waiting {
-    batches: VecDeque<(Span, Vec<u8>)>,
+struct UnindexedBatches {
+    batches: VecDeque<(OpRange, Vec<u8>)>,
     bytes: usize,
 }
 
 impl Archive {
     /// Sets damaged files aside, and ignores files of a newer format. The ops of both count as missing.
-    pub fn open(files: Arc<dyn Files>) -> Result<Self> {
+    pub fn open(files: Arc<dyn ArchiveFiles>) -> Result<Self> {
         let archive = Self { files: Some(files.clone()), ..Self::default() };
         for (name, len) in files.list()? {
             archive.next_name.fetch_max(name.saturating_add(1), Ordering::Relaxed);
-            match Segment::open(Source::File { files: files.clone(), name, len }) {
+            match Segment::open(SegmentSource::File { files: files.clone(), name, len }) {
                 Err(ArchiveError::Damaged(cause)) => {
                     archive.report_damage(name, &cause);
                     files.set_aside(name);
@@ -82,7 +82,7 @@ impl Archive {
     }
 
     /// The damage that was found so far, if any.
-    pub fn damage(&self) -> Option<Damage> {
+    pub fn damage(&self) -> Option<ArchiveDamage> {
         self.drop_retired(&mut locked(&self.segments));
         locked(&self.damage).clone()
     }
@@ -91,7 +91,7 @@ impl Archive {
         tracing::error!(file, cause, "a file of the history is damaged; its writes count as missing");
         let mut damage = locked(&self.damage);
         let files = damage.as_ref().map_or(0, |damage| damage.files) + 1;
-        *damage = Some(Damage { files, last_cause: cause.to_owned() });
+        *damage = Some(ArchiveDamage { files, last_cause: cause.to_owned() });
     }
 
     fn drop_retired(&self, segments: &mut Vec<Arc<Segment>>) {
@@ -116,10 +116,10 @@ impl Archive {
 
     /// Adds the committed ops `first..=last` of a replica. `ops` names replicas by full ids.
     pub fn add_batch(&self, replica: ReplicaId, first: u64, last: u64, ops: &[u8]) {
-        let size = |ops: &[u8]| ops.len() + size_of::<(Span, Vec<u8>)>();
+        let size = |ops: &[u8]| ops.len() + size_of::<(OpRange, Vec<u8>)>();
         let mut waiting = locked(&self.waiting);
         waiting.bytes += size(ops);
-        waiting.batches.push_back((Span::new(replica, first, last), ops.to_vec()));
+        waiting.batches.push_back((OpRange::new(replica, first, last), ops.to_vec()));
         while waiting.bytes > self.unsaved_bytes_max()
             && let Some((_, oldest)) = waiting.batches.pop_front()
         {
@@ -128,27 +128,27 @@ impl Archive {
     }
 
     /// A view of all ops that were added so far.
-    pub fn view(&self, live: Live) -> Result<View> {
+    pub fn view(&self, live: LiveStateInfo) -> Result<ArchiveView> {
         let mut segments = locked(&self.segments);
-        self.index_waiting(&mut segments, &live.omitted, &mut Pace::default())?;
-        Ok(View::new(live, &segments, &Ranges::default(), &mut locked(&self.base_clocks)))
+        self.index_waiting(&mut segments, &live.omitted, &mut ArchiveThrottle::default())?;
+        Ok(ArchiveView::new(live, &segments, &OpRanges::default(), &mut locked(&self.base_clocks)))
     }
 
     /// A cheaper view, which only tells which ops the archive has. Do not read documents from it.
-    pub(super) fn outline(&self, live: Live) -> View {
+    pub(super) fn coverage_view(&self, live: LiveStateInfo) -> ArchiveView {
         let mut segments = locked(&self.segments);
         self.drop_retired(&mut segments);
-        let waiting: Vec<Span> = locked(&self.waiting).batches.iter().map(|(span, _)| *span).collect();
-        View::new(live, &segments, &waiting.into(), &mut locked(&self.base_clocks))
+        let waiting: Vec<OpRange> = locked(&self.waiting).batches.iter().map(|(span, _)| *span).collect();
+        ArchiveView::new(live, &segments, &waiting.into(), &mut locked(&self.base_clocks))
     }
 
     /// Writes all unsaved ops to a file. After an error, they stay in memory for the next attempt. Calls `pause`
     /// after each small portion of the work. Commits go on meanwhile, but reads of the past wait.
-    pub fn save(&self, omitted: &Omitted, pause: &dyn Fn()) -> Result<()> {
+    pub fn save(&self, omitted: &OmittedFields, pause: &dyn Fn()) -> Result<()> {
         if !self.keeps_history() {
             return Ok(());
         }
-        let mut pace = Pace::new(pause);
+        let mut pace = ArchiveThrottle::new(pause);
         let unsaved = self.index_waiting(&mut locked(&self.segments), omitted, &mut pace)?;
         match &unsaved[..] {
             [] => Ok(()),
@@ -159,12 +159,12 @@ impl Archive {
 
     /// Saves a new segment, and then retires the `old` ones.
     pub(super) fn replace(&self, old: &[Arc<Segment>], new: &[u8]) -> Result<()> {
-        self.draft()?.finish(new).map(|new| self.insert(old, new))
+        self.create_segment()?.finish(new).map(|new| self.insert(old, new))
     }
 
-    pub(super) fn draft(&self) -> Result<Draft> {
+    pub(super) fn create_segment(&self) -> Result<UnfinishedSegment> {
         let files = self.files.clone().ok_or(ArchiveError::Unavailable)?;
-        Ok(Draft::new(files, self.next_name.fetch_add(1, Ordering::Relaxed)))
+        Ok(UnfinishedSegment::new(files, self.next_name.fetch_add(1, Ordering::Relaxed)))
     }
 
     /// Deletes segments, as soon as nobody reads them.
@@ -186,8 +186,8 @@ impl Archive {
     fn index_waiting(
         &self,
         segments: &mut Vec<Arc<Segment>>,
-        omitted: &Omitted,
-        pace: &mut Pace<'_>,
+        omitted: &OmittedFields,
+        pace: &mut ArchiveThrottle<'_>,
     ) -> Result<Vec<Arc<Segment>>> {
         self.drop_retired(segments);
         let mut batches = std::mem::take(&mut *locked(&self.waiting)).batches;
@@ -196,26 +196,30 @@ impl Archive {
                 segments.iter().filter(move |it| it.summary.kind == kind).map(|segment| &segment.summary.covered)
             };
             // A horizon names every incarnation that the cluster has seen, so it stays out of the union.
-            let kept = Ranges::union(covered(Kind::Ops));
-            let known = Vec::from_iter(covered(Kind::Horizon).chain([&kept]));
+            let kept = OpRanges::union(covered(SegmentKind::Ops));
+            let known = Vec::from_iter(covered(SegmentKind::Horizon).chain([&kept]));
             batches.retain(|(span, _)| !known.iter().any(|known| known.contains(*span)));
         }
         let mut unsaved: Vec<_> = segments.extract_if(.., |segment| !segment.is_saved()).collect();
         if !batches.is_empty() {
-            unsaved.push(Segment::open(Source::Memory(segment_of(&batches, omitted, pace)?))?);
+            unsaved.push(Segment::open(SegmentSource::Memory(segment_of(&batches, omitted, pace)?))?);
         }
         while unsaved.iter().map(|segment| segment.source.bytes()).sum::<usize>() > self.unsaved_bytes_max() {
             unsaved.remove(0);
         }
         if unsaved.len() >= UNSAVED_SEGMENTS_MAX {
-            unsaved = vec![Segment::open(Source::Memory(combine(&unsaved, pace)?))?];
+            unsaved = vec![Segment::open(SegmentSource::Memory(combine(&unsaved, pace)?))?];
         }
         segments.extend(unsaved.iter().cloned());
         Ok(unsaved)
     }
 }
 
-fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut Pace<'_>) -> Result<Vec<u8>> {
+fn segment_of(
+    batches: &VecDeque<(OpRange, Vec<u8>)>,
+    omitted: &OmittedFields,
+    pace: &mut ArchiveThrottle<'_>,
+) -> Result<Vec<u8>> {
     let table = GrowingTable::default();
     let mut spans = Vec::new();
     let mut all = Vec::new();
@@ -231,25 +235,25 @@ fn segment_of(batches: &VecDeque<(Span, Vec<u8>)>, omitted: &Omitted, pace: &mut
             }
             let entry = EntryRef { dot: Dot::new(replica, seq), at: op.at, value: op.value };
             all.push((op.document, PastOp { key: op.key, entry, supersedes: op.supersedes }));
-            pace.count(DECODING_BYTES);
+            pace.record_work(DECODING_BYTES);
         }
         spans.push(span);
     }
     let mut order: Vec<(&str, usize)> = all.iter().enumerate().map(|(at, (document, _))| (*document, at)).collect();
     order.sort_by(|a, b| {
-        pace.count(COMPARISON_BYTES);
+        pace.record_work(COMPARISON_BYTES);
         a.0.cmp(b.0)
     });
     let table = table.0.into_inner();
     let mut writer = SegmentWriter::new(&table);
-    let mut summary = Summary::of_ops(spans.into());
+    let mut summary = SegmentSummary::of_ops(spans.into());
     for of_document in order.chunk_by(|a, b| a.0 == b.0) {
         let document = of_document[0].0;
         let mut ops = of_document.iter().map(|(_, at)| all[*at].1.clone()).collect();
-        omitted.filter(document, &mut ops, |collection, field| summary.omitted.insert(collection, field));
-        sort(&mut ops);
+        omitted.remove_ops(document, &mut ops, |collection, field| summary.omitted.insert(collection, field));
+        sort_and_dedup(&mut ops);
         writer.push(document, &ops);
-        pace.count(ops.iter().map(PastOp::bytes).sum());
+        pace.record_work(ops.iter().map(PastOp::bytes).sum());
     }
     Ok(writer.finish(&summary))
 }
@@ -265,12 +269,12 @@ impl GrowingTable {
     }
 }
 
-impl Naming for &GrowingTable {
-    fn write(&self, _: Slot, _: &mut Writer) {
+impl ReplicaNaming for &GrowingTable {
+    fn write(&self, _: Slot, _: &mut ByteWriter) {
         unreachable!("the archive only reads batches")
     }
 
-    fn read(&self, reader: &mut Reader<'_>) -> std::result::Result<Slot, DecodeError> {
+    fn read(&self, reader: &mut ByteReader<'_>) -> std::result::Result<Slot, DecodeError> {
         let _one = reader.u8()?;
         self.slot(ReplicaId::from_bytes(&reader.array()?))
     }

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use super::segment::{Segment, Source};
+use super::segment::{Segment, SegmentSource};
 use super::*;
 use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::FieldKind;
@@ -15,8 +15,8 @@ const FOREVER: Retention = Retention { age_ms: u64::MAX, bytes: u64::MAX, base_m
 struct Host {
     files: Arc<MemoryFiles>,
     archive: Archive,
-    upkeep: Upkeep,
-    live: Live,
+    upkeep: ArchiveUpkeep,
+    live: LiveStateInfo,
     document: Document,
     latest: HybridTime,
     /// The error of the wall clock.
@@ -27,7 +27,7 @@ struct Host {
 #[derive(Debug)]
 struct FullDisk(Arc<MemoryFiles>);
 
-impl Files for FullDisk {
+impl ArchiveFiles for FullDisk {
     fn list(&self) -> Result<Vec<(u64, usize)>, ArchiveError> {
         self.0.list()
     }
@@ -41,7 +41,7 @@ impl Files for FullDisk {
     }
 
     fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
-        let fits = Segment::open(Source::Memory(bytes.to_vec()))?.index.blocks.is_empty();
+        let fits = Segment::open(SegmentSource::Memory(bytes.to_vec()))?.index.blocks.is_empty();
         if fits { self.0.write(name, bytes) } else { Err(ArchiveError::Disk("full".to_owned())) }
     }
 
@@ -56,9 +56,10 @@ impl Host {
         let files = Arc::new(MemoryFiles::default());
         let mut replica_table = ReplicaTable::default();
         replica_table.intern(ReplicaId::from_bytes(&[1; 48])).unwrap();
-        let live = Live { replica_table, clock: Clock::new(), omitted: Omitted::default(), flaw: None };
+        let live =
+            LiveStateInfo { replica_table, clock: Clock::new(), omitted: OmittedFields::default(), mutant: None };
         let archive = Archive::open(files.clone()).unwrap();
-        let upkeep = Upkeep::new(retention, 100);
+        let upkeep = ArchiveUpkeep::new(retention, 100);
         let (document, latest, ahead_ms) = Default::default();
         let mut host = Self { files, archive, upkeep, live, document, latest, ahead_ms };
         for seq in 1..=ops {
@@ -89,8 +90,8 @@ impl Host {
         self.latest = self.latest.max(at);
     }
 
-    fn now(&self, ms: u64) -> Surroundings {
-        Surroundings {
+    fn now(&self, ms: u64) -> ArchiveContext {
+        ArchiveContext {
             live: self.live.clone(),
             peers: Vec::new(),
             wall_ms: ms + self.ahead_ms,
@@ -99,8 +100,12 @@ impl Host {
         }
     }
 
-    fn snapshot(&self) -> Snapshot {
-        Snapshot { live: self.live.clone(), documents: vec![(NAME.into(), self.document.clone())], latest: self.latest }
+    fn snapshot(&self) -> LiveStateSnapshot {
+        LiveStateSnapshot {
+            live: self.live.clone(),
+            documents: vec![(NAME.into(), self.document.clone())],
+            latest: self.latest,
+        }
     }
 
     fn try_tick(&mut self, ms: u64) -> Result<(), ArchiveError> {
@@ -118,34 +123,34 @@ impl Host {
         self.archive = Archive::open(self.files.clone()).unwrap();
     }
 
-    fn view(&self) -> View {
+    fn view(&self) -> ArchiveView {
         self.archive.view(self.live.clone()).unwrap()
     }
 
     /// Runs one round with the peers. Returns the answer to a query.
-    fn talk(&self, mut exchange: Exchange, peers: &[Self]) -> Option<Box<View>> {
+    fn talk(&self, mut exchange: HistoryExchange, peers: &[Self]) -> Option<Box<ArchiveView>> {
         let ids: Vec<NodeId> = (0..peers.len()).map(|n| ReplicaId::from_bytes(&[n as u8; 48]).node).collect();
-        let now = Surroundings { peers: ids, ..self.now(0) };
+        let now = ArchiveContext { peers: ids, ..self.now(0) };
         exchange.tick(&self.archive, &now);
         loop {
             let (peer, message) = match exchange.take_outputs().pop()? {
-                Output::Send { peer, message } => (peer, message),
-                Output::Answer(view) => return view.ok(),
+                ExchangeOutput::Send { peer, message } => (peer, message),
+                ExchangeOutput::Answer(view) => return view.ok(),
             };
             let host = &peers[now.peers.iter().position(|id| *id == peer)?];
-            let mut server = Exchange::new(100, 0);
-            server.handle(&host.archive, peer, &message, &host.now(0));
-            let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
-            exchange.handle(&self.archive, peer, &message, &now);
+            let mut server = HistoryExchange::new(100, 0);
+            server.handle_message(&host.archive, peer, &message, &host.now(0));
+            let Some(ExchangeOutput::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+            exchange.handle_message(&self.archive, peer, &message, &now);
         }
     }
 }
 
 /// The number of the op that is visible at this time, or 0. Returns `None` if the answer is incomplete.
-fn read(view: &View, ms: u64) -> Option<u64> {
-    let past = Some(view.at(HybridTime::end_of_ms(ms))).filter(Past::is_complete)?;
+fn read(view: &ArchiveView, ms: u64) -> Option<u64> {
+    let past = Some(view.at(HybridTime::end_of_ms(ms))).filter(PastState::is_complete)?;
     let (_, document) = past.documents(&Selection::default()).next().transpose().unwrap().unwrap_or_default();
-    Some(document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot.seq()).sum())
+    Some(document.cells().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot.seq()).sum())
 }
 
 #[test]
@@ -156,7 +161,7 @@ fn a_timeline_gives_the_same_versions_as_single_reads() {
         let mut timeline = start(HybridTime(0));
         let mut starts = 1;
         for at in (0..420).step_by(5).map(HybridTime::from_ms) {
-            if !timeline.reaches(&view, at) {
+            if !timeline.can_advance_to(&view, at) {
                 timeline = start(at);
                 starts = starts + 1;
             }
@@ -203,19 +208,19 @@ fn a_download_continues_after_lost_and_repeated_parts() {
     let id = NodeId([1; 32]);
     let mut parts = 0;
     let mut bytes = 0;
-    let mut client = Exchange::new(100, 0);
-    let mut server = Exchange::new(100, 0);
+    let mut client = HistoryExchange::new(100, 0);
+    let mut server = HistoryExchange::new(100, 0);
     for ms in (20..2_000).step_by(20) {
-        let now = Surroundings { peers: vec![id], ..host.now(ms) };
+        let now = ArchiveContext { peers: vec![id], ..host.now(ms) };
         client.tick(&host.archive, &now);
         server.tick(&peer.archive, &peer.now(ms));
-        let Some(Output::Send { message, .. }) = client.take_outputs().pop() else { continue };
-        server.handle(&peer.archive, id, &message, &peer.now(ms));
-        let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+        let Some(ExchangeOutput::Send { message, .. }) = client.take_outputs().pop() else { continue };
+        server.handle_message(&peer.archive, id, &message, &peer.now(ms));
+        let Some(ExchangeOutput::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
         parts = parts + 1;
         bytes = bytes + message.len();
         let copies = if parts % 15 == 0 { 0 } else { 2 };
-        (0..copies).for_each(|_| client.handle(&host.archive, id, &message, &now));
+        (0..copies).for_each(|_| client.handle_message(&host.archive, id, &message, &now));
     }
     assert_eq!(read(&host.view(), 10), Some(1));
     assert!(bytes < 700_000, "{bytes}");
@@ -235,7 +240,7 @@ fn damage_to_any_byte_leaves_a_gap_that_a_peer_fills() {
         host.view().at(HybridTime::MAX).documents(&Selection::default()).for_each(drop);
         assert_eq!(read(&host.view(), 20), None, "byte {offset}");
         assert_eq!(host.archive.damage().map(|damage| damage.files), Some(1), "byte {offset}");
-        host.talk(Exchange::new(100, 0), &peers);
+        host.talk(HistoryExchange::new(100, 0), &peers);
         assert_eq!(read(&host.view(), 20), Some(2), "byte {offset}");
     }
 }
@@ -245,20 +250,20 @@ fn a_gap_that_stays_open_costs_ever_fewer_requests_until_a_reader_asks() {
     let mut host = Host::new(FOREVER, 3);
     host.lose_files();
     let peers: Vec<NodeId> = (0..30).map(|n| ReplicaId::from_bytes(&[n; 48]).node).collect();
-    let mut exchange = Exchange::new(320, 7);
-    let mut server = Exchange::new(320, 0);
+    let mut exchange = HistoryExchange::new(320, 7);
+    let mut server = HistoryExchange::new(320, 0);
     let mut round = |number: u64, has_reader: bool| {
         if has_reader {
-            exchange.hurry();
+            exchange.reset_backoff();
         }
-        let now = Surroundings { peers: peers.clone(), ..host.now(320 * number) };
+        let now = ArchiveContext { peers: peers.clone(), ..host.now(320 * number) };
         let mut asked = Vec::new();
         exchange.tick(&host.archive, &now);
-        while let Some(Output::Send { peer, message }) = exchange.take_outputs().pop() {
+        while let Some(ExchangeOutput::Send { peer, message }) = exchange.take_outputs().pop() {
             // Each peer has the same gap.
-            server.handle(&host.archive, peer, &message, &now);
-            let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
-            exchange.handle(&host.archive, peer, &message, &now);
+            server.handle_message(&host.archive, peer, &message, &now);
+            let Some(ExchangeOutput::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+            exchange.handle_message(&host.archive, peer, &message, &now);
             asked.push(peer);
         }
         asked
@@ -277,7 +282,7 @@ fn an_omitted_field_is_absent_until_it_gets_its_history_back() {
     let mut host = Host::new(FOREVER, 1);
     host.live.omitted.insert("notes", "f");
     host.write(20);
-    host.live.omitted = Omitted::default();
+    host.live.omitted = OmittedFields::default();
     host.tick(30);
     assert!(host.view().at(HybridTime::from_ms(20)).omits("notes", "f"));
     assert_eq!([20, 30].map(|ms| read(&host.view(), ms)), [Some(0), Some(2)]);
@@ -288,7 +293,7 @@ fn a_node_without_history_finds_the_peer_that_has_the_time() {
     let without = || Host { archive: Archive::default(), ..Host::new(FOREVER, 60) };
     let peers = [Host::new(FOREVER, 60), without(), Host::new(Retention { age_ms: 200, ..FOREVER }, 60)];
     let ask = |seed, peers: &[Host]| {
-        let mut exchange = Exchange::new(100, seed);
+        let mut exchange = HistoryExchange::new(100, seed);
         assert!(exchange.query(Selection::document(NAME), HybridTime::from_ms(10)));
         without().talk(exchange, peers).map(|view| read(&view, 10))
     };
@@ -326,8 +331,8 @@ fn a_restored_cluster_has_a_complete_history_although_its_checkpoint_has_future_
     };
     let mut first = restored();
     let mut joiner = restored();
-    first.archive.add_origin(first.snapshot(), HybridTime::end_of_ms(100)).unwrap();
-    joiner.talk(Exchange::new(100, 0), std::slice::from_ref(&first));
+    first.archive.add_restored_base(first.snapshot(), HybridTime::end_of_ms(100)).unwrap();
+    joiner.talk(HistoryExchange::new(100, 0), std::slice::from_ref(&first));
     // The next write of the field gets a raised stamp.
     first.write(1_000_001);
     for host in [&mut first, &mut joiner] {
@@ -350,7 +355,7 @@ fn a_gap_that_may_hide_future_stamps_is_incomplete_unless_they_are_known_to_be_w
     let at = HybridTime::from_ms(300);
     view.trust_until(HybridTime::from_ms(400));
     assert_eq!([100, 300, 500].map(|ms| read(&view, ms).is_some()), [false, true, false]);
-    assert_eq!([NAME, "notes/b"].map(|name| view.base_is_ahead(&Selection::document(name), at)), [Ok(true), Ok(false)]);
+    assert_eq!([NAME, "notes/b"].map(|name| view.is_base_ahead(&Selection::document(name), at)), [Ok(true), Ok(false)]);
 }
 
 #[test]
@@ -417,7 +422,7 @@ fn a_large_base_is_written_in_pieces_and_not_again_for_a_few_ops() {
 fn history_that_leaves_no_room_for_a_base_is_deleted_and_begins_again() {
     let mut host = Host::new(FOREVER, 30);
     host.archive = Archive::open(Arc::new(FullDisk(host.files.clone()))).unwrap();
-    host.upkeep.space = Some(Space { spare_bytes: i64::MIN, kept_bytes: 100 });
+    host.upkeep.space = Some(ArchiveSpace { spare_bytes: i64::MIN, kept_bytes: 100 });
     assert!(host.try_tick(310).is_err());
     assert!(host.files.list().unwrap().is_empty());
     host.archive = Archive::open(host.files.clone()).unwrap();
@@ -441,7 +446,7 @@ fn frequent_gaps_do_not_multiply_a_large_base() {
     assert_eq!(host.view().bases.len(), 1);
     peer.write_value(10, &value);
     skip_ops(&mut peer, 29);
-    host.talk(Exchange::new(100, 0), &[peer]);
+    host.talk(HistoryExchange::new(100, 0), &[peer]);
     assert_eq!(host.view().bases.len(), 1, "the base of a peer is no cheaper");
     host.tick(300_000);
     assert_eq!((host.view().bases.len(), read(&host.view(), 300_001)), (2, Some(1)));
@@ -453,18 +458,18 @@ fn a_handover_ends_when_the_heir_has_fetched_the_ops() {
     heir.lose_files();
     let own = leaver.live.replica_table.id(WRITER).node;
     let now = leaver.now(0);
-    let mut exchange = Exchange::new(100, 0);
+    let mut exchange = HistoryExchange::new(100, 0);
     let mut is_done = || {
         exchange.hand_over(&leaver.archive, own, &[own], &now);
-        let Some(Output::Send { message, .. }) = exchange.take_outputs().pop() else { panic!("no request") };
-        let mut server = Exchange::new(100, 0);
-        server.handle(&heir.archive, own, &message, &heir.now(0));
-        let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
-        exchange.handle(&leaver.archive, own, &message, &now);
+        let Some(ExchangeOutput::Send { message, .. }) = exchange.take_outputs().pop() else { panic!("no request") };
+        let mut server = HistoryExchange::new(100, 0);
+        server.handle_message(&heir.archive, own, &message, &heir.now(0));
+        let Some(ExchangeOutput::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+        exchange.handle_message(&leaver.archive, own, &message, &now);
         exchange.hand_over(&leaver.archive, own, &[], &now)
     };
     assert!(!is_done());
-    heir.talk(Exchange::new(100, 0), std::slice::from_ref(&leaver));
+    heir.talk(HistoryExchange::new(100, 0), std::slice::from_ref(&leaver));
     assert!(is_done());
 }
 
@@ -473,7 +478,7 @@ fn a_node_without_history_gets_every_version_from_two_bases() {
     let peer = Host::new(Retention { base_ms: 30, ..FOREVER }, 20);
     assert!(peer.view().bases.len() > 4);
     let asker = Host { archive: Archive::default(), ..Host::new(FOREVER, 20) };
-    let mut exchange = Exchange::new(100, 0);
+    let mut exchange = HistoryExchange::new(100, 0);
     assert!(exchange.query(Selection::default(), HybridTime(0)));
     let view = asker.talk(exchange, &[peer]).unwrap();
     assert_eq!(view.bases.len(), 2);

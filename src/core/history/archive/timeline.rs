@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use super::files::Result;
 use super::merge::Selection;
-use super::segment::{Omitted, Segment};
-use super::view::View;
+use super::segment::{OmittedFields, Segment};
+use super::view::ArchiveView;
 use crate::clock::{Dot, HybridTime};
 use crate::document::batch::Dots;
 use crate::document::{Document, EntryRef};
@@ -17,10 +17,10 @@ use crate::document::{Document, EntryRef};
 /// A cursor over the past versions of one document. It holds the document as it was at one time, and the later ops,
 /// which it applies as it advances.
 #[derive(Debug)]
-pub struct Timeline {
+pub struct DocumentTimeline {
     name: String,
     base: Option<Arc<Segment>>,
-    omitted: Omitted,
+    omitted: OmittedFields,
     document: Document,
     /// In reverse order: the next op is at the end.
     later: Vec<LaterOp>,
@@ -37,9 +37,15 @@ struct LaterOp {
     supersedes: Dots,
 }
 
-impl View {
+impl ArchiveView {
     /// Starts a timeline at `from`. It ends at `until`, or earlier if its ops take more than `bytes_max`.
-    pub fn timeline(&self, name: &str, from: HybridTime, until: HybridTime, bytes_max: usize) -> Result<Timeline> {
+    pub fn timeline(
+        &self,
+        name: &str,
+        from: HybridTime,
+        until: HybridTime,
+        bytes_max: usize,
+    ) -> Result<DocumentTimeline> {
         let (base, _) = self.base_for(from, from);
         let first = self.read_from(base, from, false);
         let last = self.read_from(base, until, false);
@@ -47,7 +53,7 @@ impl View {
         let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
         let document = first.document(name, ops.clone());
         ops.retain(|op| !first.has_happened(op) && last.has_happened(op) && self.live.clock.covers(op.entry.dot));
-        last.omitted.filter(name, &mut ops, |_, _| ());
+        last.omitted.remove_ops(name, &mut ops, |_, _| ());
         ops.sort_by_key(|op| (op.entry.at, op.entry.dot));
         let mut later = Vec::new();
         let mut bytes = 0;
@@ -64,13 +70,20 @@ impl View {
             later.push(LaterOp { at, dot, key, value, supersedes: op.supersedes });
         }
         later.reverse();
-        Ok(Timeline { name: name.to_owned(), base: base.cloned(), omitted: last.omitted, document, later, until })
+        Ok(DocumentTimeline {
+            name: name.to_owned(),
+            base: base.cloned(),
+            omitted: last.omitted,
+            document,
+            later,
+            until,
+        })
     }
 }
 
-impl Timeline {
-    /// True if the timeline gives the same document for `at` as [`View::at`]. Otherwise, start a new timeline.
-    pub fn reaches(&self, view: &View, at: HybridTime) -> bool {
+impl DocumentTimeline {
+    /// True if the timeline gives the same document for `at` as [`ArchiveView::at`]. Otherwise, start a new timeline.
+    pub fn can_advance_to(&self, view: &ArchiveView, at: HybridTime) -> bool {
         at <= self.until && view.base_for(at, at).0.map(Arc::as_ptr) == self.base.as_ref().map(Arc::as_ptr)
     }
 
@@ -85,7 +98,7 @@ impl Timeline {
             entries.iter().for_each(|entry| entry.encode_into(&mut packed));
             self.document.put(&op.key, &packed);
         }
-        self.omitted.adjust_marks(&self.name, &mut self.document);
+        self.omitted.adjust_expiry_marks(&self.name, &mut self.document);
         &self.document
     }
 }

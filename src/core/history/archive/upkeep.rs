@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::base::Snapshot;
+use super::base::LiveStateSnapshot;
 use super::files::{ArchiveError, Result};
 use super::merge::combine;
-use super::pace::Pace;
-use super::ranges::Ranges;
-use super::segment::{Kind, Segment, SegmentWriter, Summary};
+use super::ranges::OpRanges;
+use super::segment::{Segment, SegmentKind, SegmentSummary, SegmentWriter};
 use super::store::Archive;
-use super::view::{Live, View, exact_from};
+use super::throttle::ArchiveThrottle;
+use super::view::{ArchiveView, LiveStateInfo, exact_from};
 use crate::clock::{HybridTime, NodeId};
 
 /// This many segments of a similar size are merged into one.
@@ -27,10 +27,10 @@ const SMALL_BASE_BYTES: u64 = 1 << 20;
 /// A larger base waits until the new ops have this fraction of its size.
 const BASE_TO_OPS: u64 = 4;
 /// A tick visits every replica that has written within the retention, so an idle node ticks only once a minute.
-const REST_MS_MAX: u64 = 60_000;
+const IDLE_INTERVAL_MS_MAX: u64 = 60_000;
 
-/// A [`Cut`] stays known for at least this long, so that a person sees its alert.
-const CUT_KNOWN_MS_MIN: u64 = 15 * 60_000;
+/// A [`EarlyTruncation`] stays known for at least this long, so that a person sees its alert.
+const TRUNCATION_KNOWN_MS_MIN: u64 = 15 * 60_000;
 
 /// Says how much history a node keeps. The lower of the two limits applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Default for Retention {
 
 /// How much disk space the archive of past ops may use, given what is free on the disk now.
 #[derive(Clone, Copy, Debug)]
-pub struct Space {
+pub struct ArchiveSpace {
     /// The history may grow by this size. If it is negative, the history must shrink.
     pub spare_bytes: i64,
     /// The history does not shrink below this size.
@@ -62,7 +62,7 @@ pub struct Space {
 /// Describes the last time that the archive deleted history before its retention had ended, because it ran out of
 /// space. The node shows this in an alert.
 #[derive(Clone, Debug)]
-pub struct Cut {
+pub struct EarlyTruncation {
     /// How far the history reached back afterwards.
     pub kept_ms: u64,
     /// How far it should reach back.
@@ -77,9 +77,9 @@ pub struct Cut {
 
 /// What the node tells the archive's background work at each tick: its current version vector, its peers and the time.
 #[derive(Debug)]
-pub struct Surroundings {
+pub struct ArchiveContext {
     /// What the archive needs to know about the current state.
-    pub live: Live,
+    pub live: LiveStateInfo,
     /// The peers with a link.
     pub peers: Vec<NodeId>,
     /// The current time, in milliseconds since the Unix epoch.
@@ -93,16 +93,16 @@ pub struct Surroundings {
 /// The background maintenance of the archive. It merges segments, writes new bases (snapshots from which reads can
 /// start), and removes history beyond the retention.
 #[derive(Debug)]
-pub struct Upkeep {
+pub struct ArchiveUpkeep {
     retention: Retention,
     /// If peers do not provide missing ops within this time, a new base closes the gap.
-    gap_ms: u64,
+    gap_timeout_ms: u64,
     /// Missing ops, and the time at which they were first noticed.
-    gap: Option<(Ranges, u64)>,
+    gap: Option<(OpRanges, u64)>,
     /// The time at which a base was last due for a gap.
     gap_closed_ms: Option<u64>,
     /// The snapshot for the next base. It waits until its ops are committed.
-    snapshot: Option<Snapshot>,
+    snapshot: Option<LiveStateSnapshot>,
     repaired: u64,
     /// After an error, the upkeep pauses until this time.
     paused_until_ms: u64,
@@ -117,18 +117,18 @@ pub struct Upkeep {
     /// True if the last tick has left a full group of segments. Then the next tick should follow soon.
     pub is_behind: bool,
     /// Set this before each tick, if the disk has a limit.
-    pub space: Option<Space>,
+    pub space: Option<ArchiveSpace>,
     /// Set this before each tick. True if the node refuses writes for lack of space.
     pub is_disk_full: bool,
     /// True if the last tick has deleted history for its size, or has prepared that.
     pub is_shrinking: bool,
     /// Set while the size of the history keeps it shorter than its retention.
-    pub cut: Option<Cut>,
+    pub truncation: Option<EarlyTruncation>,
     /// The last error. It stays until all due work is done.
     pub failure: Option<ArchiveError>,
 }
 
-impl Upkeep {
+impl ArchiveUpkeep {
     /// Starts the upkeep of an archive with this retention.
     pub fn new(retention: Retention, gap_ms: u64) -> Self {
         // History can be deleted only up to a base, so a short retention needs frequent bases.
@@ -137,7 +137,7 @@ impl Upkeep {
         let (base_bytes, space, is_shrinking) = Default::default();
         Self {
             retention,
-            gap_ms,
+            gap_timeout_ms: gap_ms,
             gap,
             gap_closed_ms: None,
             snapshot,
@@ -151,14 +151,14 @@ impl Upkeep {
             space,
             is_disk_full: false,
             is_shrinking,
-            cut: None,
+            truncation: None,
             failure,
         }
     }
 
     /// While nothing is written, the ticks may be this far apart, in milliseconds.
-    pub fn rest_ms(&self) -> u64 {
-        REST_MS_MAX.min(self.retention.base_ms / 4)
+    pub fn idle_interval_ms(&self) -> u64 {
+        IDLE_INTERVAL_MS_MAX.min(self.retention.base_ms / 4)
     }
 
     /// Does the work that is due. Call this about once a second. A merge calls `pause` after each small portion of its
@@ -166,17 +166,17 @@ impl Upkeep {
     pub fn tick(
         &mut self,
         archive: &Archive,
-        now: &Surroundings,
-        snapshot: impl FnOnce() -> Snapshot,
+        now: &ArchiveContext,
+        snapshot: impl FnOnce() -> LiveStateSnapshot,
         pause: &dyn Fn(),
     ) -> Result<()> {
         self.is_shrinking = false;
         self.is_behind = false;
-        self.cut.take_if(|cut| cut.known_until_ms <= now.mono_ms);
+        self.truncation.take_if(|cut| cut.known_until_ms <= now.mono_ms);
         if now.mono_ms < self.paused_until_ms {
             return Ok(());
         }
-        let view = archive.outline(now.live.clone());
+        let view = archive.coverage_view(now.live.clone());
         self.bytes = view.bytes();
         self.base_bytes = view.bases.last().map_or(0, |base| base.source.bytes() as u64);
         let first_seen_ms = |at| (at, self.first_seen_ms.get(&at).copied().unwrap_or(now.mono_ms));
@@ -185,13 +185,14 @@ impl Upkeep {
             self.snapshot = Some(snapshot());
         }
         self.work(archive, &view, now, pause).inspect_err(|error| {
-            self.paused_until_ms = now.mono_ms + self.gap_ms;
+            self.paused_until_ms = now.mono_ms + self.gap_timeout_ms;
             self.failure = Some(error.clone());
         })
     }
 
     fn disk_bytes_max(&self) -> u64 {
-        let allowed = |space: Space| (self.bytes as u64).saturating_add_signed(space.spare_bytes).max(space.kept_bytes);
+        let allowed =
+            |space: ArchiveSpace| (self.bytes as u64).saturating_add_signed(space.spare_bytes).max(space.kept_bytes);
         self.space.map_or(u64::MAX, allowed)
     }
 
@@ -201,18 +202,24 @@ impl Upkeep {
 
     /// True if the disk is so full that even the newest base must be replaced. This needs its own rule: while writes
     /// are refused, no new ops make the next base due.
-    fn blocks_writes(&self, view: &View, now: &Surroundings) -> bool {
+    fn blocks_writes(&self, view: &ArchiveView, now: &ArchiveContext) -> bool {
         self.is_disk_full && self.bytes as u64 > self.disk_bytes_max() && self.new_horizon(view, now).is_none()
     }
 
     /// History can be deleted only up to a base. If it leaves no room for that base, all of it must go.
-    fn add_base(&self, archive: &Archive, view: &View, snapshot: Snapshot, now: &Surroundings) -> Result<()> {
+    fn add_base(
+        &self,
+        archive: &Archive,
+        view: &ArchiveView,
+        snapshot: LiveStateSnapshot,
+        now: &ArchiveContext,
+    ) -> Result<()> {
         let added = archive.add_base(snapshot, HybridTime::end_of_ms(now.wall_ms));
         match added {
-            Ok(()) => archive.is_given_up.store(false, Ordering::Relaxed),
+            Ok(()) => archive.is_dropped_for_space.store(false, Ordering::Relaxed),
             Err(ArchiveError::Disk(_)) if self.bytes as u64 > self.disk_bytes_max() => {
                 tracing::warn!(bytes = self.bytes, "the disk has no room for a base, so this node deletes its history");
-                archive.is_given_up.store(true, Ordering::Relaxed);
+                archive.is_dropped_for_space.store(true, Ordering::Relaxed);
                 archive.remove(&[&view.ops[..], &view.bases[..]].concat());
             }
             Err(_) => {}
@@ -220,10 +227,10 @@ impl Upkeep {
         added
     }
 
-    fn work(&mut self, archive: &Archive, view: &View, now: &Surroundings, pause: &dyn Fn()) -> Result<()> {
-        let groups = to_merge(view);
+    fn work(&mut self, archive: &Archive, view: &ArchiveView, now: &ArchiveContext, pause: &dyn Fn()) -> Result<()> {
+        let groups = mergeable_groups(view);
         self.unmerged_bytes = groups.iter().flatten().map(|segment| segment.index.raw_bytes()).sum();
-        if let Some(segment) = self.spare_future(view, HybridTime::end_of_ms(now.wall_ms)) {
+        if let Some(segment) = self.removable_future_segment(view, HybridTime::end_of_ms(now.wall_ms)) {
             segment.retire();
             return Ok(());
         }
@@ -233,10 +240,10 @@ impl Upkeep {
             if self.is_shrinking {
                 let age_ms = self.retention.age_ms;
                 let kept_ms = now.wall_ms.saturating_sub(base.summary.at.ms());
-                let known_until_ms = now.mono_ms + kept_ms.min(age_ms).max(CUT_KNOWN_MS_MIN);
-                let busiest = busiest(view).or_else(|| self.cut.take().filter(|_| view.ops.is_empty())?.busiest);
+                let known_until_ms = now.mono_ms + kept_ms.min(age_ms).max(TRUNCATION_KNOWN_MS_MIN);
+                let busiest = busiest(view).or_else(|| self.truncation.take().filter(|_| view.ops.is_empty())?.busiest);
                 let is_for_disk = self.bytes_max() < self.retention.bytes;
-                self.cut = Some(Cut { kept_ms, age_ms, is_for_disk, busiest, known_until_ms });
+                self.truncation = Some(EarlyTruncation { kept_ms, age_ms, is_for_disk, busiest, known_until_ms });
             }
             return expire(archive, view, &view.summary_of(base));
         }
@@ -244,7 +251,7 @@ impl Upkeep {
             Some(snapshot) => self.add_base(archive, view, snapshot, now)?,
             None => {
                 let is_behind = groups.iter().any(|group| group.len() >= 2 * FAN_IN);
-                let mut pace = if is_behind { Pace::default() } else { Pace::new(pause) };
+                let mut pace = if is_behind { ArchiveThrottle::default() } else { ArchiveThrottle::new(pause) };
                 for group in &groups {
                     archive.replace(&group[..FAN_IN], &combine(&group[..FAN_IN], &mut pace)?)?;
                 }
@@ -257,29 +264,30 @@ impl Upkeep {
 
     /// Returns a horizon or a base that was made while the clock was ahead, and can be deleted. A horizon with a future
     /// time would stop the retention until that time.
-    fn spare_future<'a>(&self, view: &'a View, now: HybridTime) -> Option<&'a Arc<Segment>> {
-        let start = view.current_start(now);
+    fn removable_future_segment<'a>(&self, view: &'a ArchiveView, now: HybridTime) -> Option<&'a Arc<Segment>> {
+        let start = view.current_base(now);
         // The clock may be wrong now instead. So delete a base only if space is short and no read needs the base.
-        let may_go = view.bytes() as u64 > self.bytes_max() && view.is_whole(start);
+        let may_go = view.bytes() as u64 > self.bytes_max() && view.has_no_gaps(start);
         let bases = view.bases.iter().filter(|base| may_go && exact_from(start) <= base.summary.exact_from);
         view.horizon.iter().chain(bases).find(|segment| segment.summary.at > now)
     }
 
-    fn is_base_due(&mut self, view: &View, now: &Surroundings) -> bool {
-        let start = view.current_start(HybridTime::end_of_ms(now.wall_ms));
+    fn is_base_due(&mut self, view: &ArchiveView, now: &ArchiveContext) -> bool {
+        let start = view.current_base(HybridTime::end_of_ms(now.wall_ms));
         let gaps = view.gaps(start);
         self.gap.take_if(|(gap, _)| !gap.overlaps(&gaps));
         if !gaps.is_empty() {
-            let spacing_ms = view.spacing_ms().min(self.retention.base_ms);
-            let is_due = now.mono_ms >= self.gap.get_or_insert((gaps, now.mono_ms)).1 + self.gap_ms
+            let spacing_ms = view.base_spacing_ms().min(self.retention.base_ms);
+            let is_due = now.mono_ms >= self.gap.get_or_insert((gaps, now.mono_ms)).1 + self.gap_timeout_ms
                 && self.gap_closed_ms.is_none_or(|closed_ms| now.mono_ms >= closed_ms + spacing_ms);
             if is_due {
                 self.gap_closed_ms = Some(now.mono_ms);
             }
             return is_due;
         }
-        let is_later =
-            |ops: &&Arc<Segment>| start.is_none() || !view.contains(start, &view.wanted_of(&ops.summary.covered));
+        let is_later = |ops: &&Arc<Segment>| {
+            start.is_none() || !view.base_contains(start, &view.live_part_of(&ops.summary.covered))
+        };
         let later = view.ops.iter().filter(is_later);
         let since = start.map(|base| base.summary.at).or(later.clone().map(|ops| ops.index.earliest).min());
         let is_older = |ms: u64| since.is_some_and(|since| since.ms().saturating_add(ms) <= now.wall_ms);
@@ -294,7 +302,7 @@ impl Upkeep {
     }
 
     /// Returns a base if the history before it must be deleted.
-    fn new_horizon<'a>(&self, view: &'a View, now: &Surroundings) -> Option<&'a Arc<Segment>> {
+    fn new_horizon<'a>(&self, view: &'a ArchiveView, now: &ArchiveContext) -> Option<&'a Arc<Segment>> {
         let Retention { age_ms, base_ms, .. } = self.retention;
         let wall_ms = now.wall_ms;
         let is_candidate =
@@ -316,7 +324,7 @@ impl Upkeep {
 
 /// The document with more than half of the ops' size. A busy document ends each block that has its ops, so the indexes
 /// of the segments are enough.
-fn busiest(view: &View) -> Option<String> {
+fn busiest(view: &ArchiveView) -> Option<String> {
     let mut by_document = BTreeMap::<&str, usize>::new();
     let mut all = 0;
     for block in view.ops.iter().flat_map(|ops| &ops.index.blocks) {
@@ -327,14 +335,17 @@ fn busiest(view: &View) -> Option<String> {
 }
 
 /// Deletes the history before a base.
-fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
+fn expire(archive: &Archive, view: &ArchiveView, base: &SegmentSummary) -> Result<()> {
     let is_expired = |segment: &&Arc<Segment>| match (segment.summary.kind, &segment.summary.covered) {
         // No base covers discarded ops, so they expire by their age.
-        (Kind::Ops, covered) if segment.index.latest < base.at => base.covered.covers(&view.wanted_of(covered)),
-        (Kind::Ops, covered) => base.covered.covers(covered),
-        (Kind::Base | Kind::Horizon, _) => segment.summary.at < base.at,
+        (SegmentKind::Ops, covered) if segment.index.latest < base.at => {
+            base.covered.covers(&view.live_part_of(covered))
+        }
+        (SegmentKind::Ops, covered) => base.covered.covers(covered),
+        (SegmentKind::Base | SegmentKind::Horizon, _) => segment.summary.at < base.at,
     };
-    let horizon = SegmentWriter::new(view.replica_table()).finish(&Summary { kind: Kind::Horizon, ..base.clone() });
+    let horizon =
+        SegmentWriter::new(view.replica_table()).finish(&SegmentSummary { kind: SegmentKind::Horizon, ..base.clone() });
     let expired = Vec::from_iter(view.all.iter().filter(is_expired).cloned());
     // On a full disk, the horizon fits only afterwards.
     archive.replace(&expired, &horizon).inspect_err(|_| archive.remove(&expired))
@@ -342,10 +353,10 @@ fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
 
 /// The groups with enough segments for a merge. The same bases cover all segments of a group, so these segments expire
 /// together.
-fn to_merge(view: &View) -> Vec<Vec<Arc<Segment>>> {
+fn mergeable_groups(view: &ArchiveView) -> Vec<Vec<Arc<Segment>>> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ops in view.ops.iter().filter(|ops| ops.is_saved() && ops.index.raw_bytes() < LARGE_BYTES) {
-        let base = view.bases.iter().position(|base| view.contains(Some(base), &ops.summary.covered));
+        let base = view.bases.iter().position(|base| view.base_contains(Some(base), &ops.summary.covered));
         let size = (ops.index.raw_bytes() / SMALL_BYTES).checked_ilog(FAN_IN);
         groups.entry((base, size)).or_default().push(ops.clone());
     }

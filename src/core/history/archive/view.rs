@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use super::coverage::BaseClocks;
 use super::files::Result;
-use super::merge::{Merge, Selection, covered_by};
-use super::ranges::Ranges;
-use super::segment::{Kind, Omitted, PastOp, Segment};
+use super::merge::{SegmentMerger, Selection, covered_by};
+use super::ranges::OpRanges;
+use super::segment::{OmittedFields, PastOp, Segment, SegmentKind};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
 use crate::crdt::cell::is_removed_shares;
@@ -22,20 +22,20 @@ use crate::document::view::EXISTENCE_KEY;
 /// What a read of the past needs to know about the node's current (*live*) state: its version vector, the ids of its
 /// replicas, and the fields that keep no history.
 #[derive(Clone, Debug)]
-pub struct Live {
+pub struct LiveStateInfo {
     /// Gives the ids of the replicas in the clock.
     pub replica_table: ReplicaTable,
     /// Only the ops that this clock covers are part of the past.
     pub clock: Clock,
     /// The fields that have no history.
-    pub omitted: Omitted,
+    pub omitted: OmittedFields,
     /// A bug that a test has planted.
-    pub flaw: Option<Flaw>,
+    pub mutant: Option<ArchiveMutant>,
 }
 
 /// A deliberate bug that the simulator can plant in reads of the past, to prove that its checks notice it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum ArchiveMutant {
     /// A read starts from a base that does not fit its moment.
     AnyBase,
     /// Missing ops are not reported.
@@ -49,23 +49,23 @@ pub enum Flaw {
 /// A snapshot of the archive's segments, from which documents can be read as they were at any retained time. Its reads
 /// block while they wait for files.
 #[derive(Debug)]
-pub struct View {
-    pub(super) live: Live,
+pub struct ArchiveView {
+    pub(super) live: LiveStateInfo,
     pub(super) all: Vec<Arc<Segment>>,
     pub(super) ops: Vec<Arc<Segment>>,
     /// The bases that the live clock covers, oldest first.
     pub(super) bases: Vec<Arc<Segment>>,
     pub(super) horizon: Option<Arc<Segment>>,
     /// The ops that the segments in `ops` cover.
-    pub(super) kept: Ranges,
+    pub(super) kept: OpRanges,
     pub(super) base_clocks: BaseClocks,
-    /// See [`View::trust_until`].
+    /// See [`ArchiveView::trust_until`].
     trusted_until: HybridTime,
 }
 
 /// A change of one document by one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Changed {
+pub struct ArchivedChange {
     /// The stamp of the change.
     pub at: HybridTime,
     /// The document, as `collection/id`.
@@ -74,19 +74,24 @@ pub struct Changed {
     pub writer: ReplicaId,
 }
 
-impl View {
+impl ArchiveView {
     /// The ops in `waiting` count as kept.
-    pub(super) fn new(live: Live, segments: &[Arc<Segment>], waiting: &Ranges, clocks: &mut BaseClocks) -> Self {
+    pub(super) fn new(
+        live: LiveStateInfo,
+        segments: &[Arc<Segment>],
+        waiting: &OpRanges,
+        clocks: &mut BaseClocks,
+    ) -> Self {
         let of = |kind| segments.iter().filter(move |segment| segment.summary.kind == kind).cloned();
         let is_valid = |base: &Arc<Segment>| {
-            clocks.learn(base, &live).is_some_and(|clock| live.clock.covers_all(clock))
-                || live.flaw == Some(Flaw::DiscardedReturn)
+            clocks.get_or_load(base, &live).is_some_and(|clock| live.clock.covers_all(clock))
+                || live.mutant == Some(ArchiveMutant::DiscardedReturn)
         };
-        let ops = Vec::from_iter(of(Kind::Ops));
-        let mut bases = Vec::from_iter(of(Kind::Base).filter(is_valid));
+        let ops = Vec::from_iter(of(SegmentKind::Ops));
+        let mut bases = Vec::from_iter(of(SegmentKind::Base).filter(is_valid));
         bases.sort_by_key(|base| base.summary.at);
-        let horizon = of(Kind::Horizon).max_by_key(|horizon| horizon.summary.at);
-        let kept = Ranges::union([&covered_by(&ops), waiting]);
+        let horizon = of(SegmentKind::Horizon).max_by_key(|horizon| horizon.summary.at);
+        let kept = OpRanges::union([&covered_by(&ops), waiting]);
         let base_clocks = clocks.clone();
         let trusted_until = HybridTime::MAX;
         Self { base_clocks, live, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
@@ -96,7 +101,7 @@ impl View {
     ///
     /// A base that closed a gap can contain such stamps. Normally it is exact only from its highest stamp. After this
     /// call, it counts as exact from its own time, for reads up to `stamp`. These reads still lack the values with
-    /// wrong stamps. [`View::base_is_ahead`] tells whether a read lacks such a value.
+    /// wrong stamps. [`ArchiveView::is_base_ahead`] tells whether a read lacks such a value.
     pub fn trust_until(&mut self, stamp: HybridTime) {
         self.trusted_until = stamp;
     }
@@ -109,11 +114,11 @@ impl View {
         }
     }
 
-    /// True if the base for `at` has ops of the selected documents with later stamps. See [`View::trust_until`].
-    pub fn base_is_ahead(&self, selection: &Selection, at: HybridTime) -> Result<bool> {
+    /// True if the base for `at` has ops of the selected documents with later stamps. See [`ArchiveView::trust_until`].
+    pub fn is_base_ahead(&self, selection: &Selection, at: HybridTime) -> Result<bool> {
         let (base, is_complete) = self.base_for(at, at);
         let Some(base) = base.filter(|base| is_complete && base.summary.exact_from > at) else { return Ok(false) };
-        let mut merge = Merge::new(std::slice::from_ref(base), self.replica_table(), selection, Clock::new());
+        let mut merge = SegmentMerger::new(std::slice::from_ref(base), self.replica_table(), selection, Clock::new());
         while let Some((_, ops)) = merge.next_document()? {
             if ops.iter().any(|op| op.entry.at > at) {
                 return Ok(true);
@@ -138,13 +143,13 @@ impl View {
     }
 
     /// The places where a read can start, oldest first. `None` stands for the empty state.
-    pub(super) fn starts(&self) -> impl DoubleEndedIterator<Item = Option<&Arc<Segment>>> + Clone {
+    pub(super) fn start_points(&self) -> impl DoubleEndedIterator<Item = Option<&Arc<Segment>>> + Clone {
         [None].into_iter().chain(self.bases.iter().map(Some))
     }
 
     /// The time from which the history is complete. `None` while recent ops are missing.
     pub fn complete_from(&self) -> Option<HybridTime> {
-        self.starts().filter(|base| self.is_whole(*base)).map(|base| self.exact_for(base, HybridTime(0))).min()
+        self.start_points().filter(|base| self.has_no_gaps(*base)).map(|base| self.exact_for(base, HybridTime(0))).min()
     }
 
     /// True if this node could answer completely for `at`, after it has fetched all segments of `peers` that its
@@ -162,22 +167,22 @@ impl View {
     }
 
     /// The join of all ops that are stamped up to `at`.
-    pub fn at(&self, at: HybridTime) -> Past<'_> {
+    pub fn at(&self, at: HybridTime) -> PastState<'_> {
         self.with_base_until(at, at)
     }
 
-    /// Like [`View::at`], but the documents keep the tombstones from `since` on. Bases have no tombstones.
-    pub fn with_removals(&self, since: HybridTime, at: HybridTime) -> Past<'_> {
-        Past { removals_since: Some(since), ..self.with_base_until(since.min(at), at) }
+    /// Like [`ArchiveView::at`], but the documents keep the tombstones from `since` on. Bases have no tombstones.
+    pub fn at_with_tombstones(&self, since: HybridTime, at: HybridTime) -> PastState<'_> {
+        PastState { removals_since: Some(since), ..self.with_base_until(since.min(at), at) }
     }
 
     /// A deleted document as it would be without its deletion: with all writes before it, and with the concurrent ones.
     /// These are stamped up to `until`. Returns `None` if the history lacks a part of the document.
-    pub fn without_deletion(&self, name: &str, until: HybridTime) -> Result<Option<Document>> {
+    pub fn document_without_deletion(&self, name: &str, until: HybridTime) -> Result<Option<Document>> {
         let selection = Selection::document(name);
         let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
         let segments = Vec::from_iter(self.ops.iter().chain(&self.bases).cloned());
-        let mut merge = Merge::new(&segments, self.replica_table(), &selection, Clock::new());
+        let mut merge = SegmentMerger::new(&segments, self.replica_table(), &selection, Clock::new());
         let ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
         let existence = || ops.iter().filter(|op| op.key == EXISTENCE_KEY && self.live.clock.covers(op.entry.dot));
         let created = existence().filter(|op| op.entry.value.is_some()).map(|op| op.entry.at).max();
@@ -191,33 +196,33 @@ impl View {
         Ok(past.is_complete().then(|| past.document(name, ops)))
     }
 
-    fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> Past<'_> {
+    fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> PastState<'_> {
         let (base, is_complete) = self.base_for(base_until, at);
         self.read_from(base, at, is_complete)
     }
 
     /// Chooses the base for a read. The flag is true if the read is complete.
     pub(super) fn base_for(&self, base_until: HybridTime, at: HybridTime) -> (Option<&Arc<Segment>>, bool) {
-        let is_flawed = |flaw| self.live.flaw == Some(flaw);
-        let is_reached = |time| time <= base_until || is_flawed(Flaw::AnyBase);
+        let is_flawed = |flaw| self.live.mutant == Some(flaw);
+        let is_reached = |time| time <= base_until || is_flawed(ArchiveMutant::AnyBase);
         let is_complete = |base: &Option<&Arc<Segment>>| {
-            let is_later = |gap| at <= self.kept.stamp_before(gap) || is_flawed(Flaw::GapsIgnored);
+            let is_later = |gap| at <= self.kept.stamp_before(gap) || is_flawed(ArchiveMutant::GapsIgnored);
             is_reached(self.exact_for(*base, at)) && self.gaps(*base).spans().iter().all(is_later)
         };
-        let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| is_reached(base.summary.at)));
+        let mut starts = self.start_points().rev().filter(|base| base.is_none_or(|base| is_reached(base.summary.at)));
         let complete = starts.clone().find(is_complete);
         (complete.or(starts.next()).flatten(), complete.is_some())
     }
 
-    pub(super) fn read_from(&self, base: Option<&Arc<Segment>>, at: HybridTime, is_complete: bool) -> Past<'_> {
-        let later = self.ops.iter().filter(|ops| base.is_none() || !self.contains(base, &ops.summary.covered));
+    pub(super) fn read_from(&self, base: Option<&Arc<Segment>>, at: HybridTime, is_complete: bool) -> PastState<'_> {
+        let later = self.ops.iter().filter(|ops| base.is_none() || !self.base_contains(base, &ops.summary.covered));
         let mut segments: Vec<_> = base.into_iter().chain(later).cloned().collect();
         let mut omitted = self.live.omitted.clone();
         segments.iter().for_each(|segment| omitted.extend(&segment.summary.omitted));
         segments.retain(|segment| segment.index.earliest <= at || !segment.summary.origin.is_empty());
-        let origin = base.map(|base| base.summary.origin.clock(self.replica_table())).unwrap_or_default();
+        let origin = base.map(|base| base.summary.origin.to_clock(self.replica_table())).unwrap_or_default();
         let base = self.clock_of(base);
-        Past { view: self, at, segments, base, origin, omitted, is_complete, removals_since: None }
+        PastState { view: self, at, segments, base, origin, omitted, is_complete, removals_since: None }
     }
 
     /// The oldest changes within `range`. The result exceeds `limit` only by changes with the same stamp as the last
@@ -227,16 +232,20 @@ impl View {
         selection: &Selection,
         range: RangeInclusive<HybridTime>,
         limit: usize,
-    ) -> Result<Vec<Changed>> {
-        let mut merge = Merge::new(&self.segments_within(&range), self.replica_table(), selection, Clock::new());
+    ) -> Result<Vec<ArchivedChange>> {
+        let mut merge =
+            SegmentMerger::new(&self.segments_within(&range), self.replica_table(), selection, Clock::new());
         let mut changes = Vec::new();
         let mut range = range;
         let mut trim_at = limit;
         while let Some((document, mut ops)) = merge.next_document()? {
             ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
-            self.live.omitted.filter(document, &mut ops, |_, _| ());
-            let changed =
-                |(at, slot)| Changed { at, document: document.to_owned(), writer: *self.replica_table().id(slot) };
+            self.live.omitted.remove_ops(document, &mut ops, |_, _| ());
+            let changed = |(at, slot)| ArchivedChange {
+                at,
+                document: document.to_owned(),
+                writer: *self.replica_table().id(slot),
+            };
             changes.extend(writes_of(&mut ops).map(changed));
             if changes.len() > trim_at {
                 trim(&mut changes, &mut range, limit);
@@ -247,7 +256,7 @@ impl View {
         Ok(changes)
     }
 
-    /// The newest changes within `range` whose stamp and document `is_wanted` accepts. Unlike [`View::changes`], it can
+    /// The newest changes within `range` whose stamp and document `is_wanted` accepts. Unlike [`ArchiveView::changes`], it can
     /// end inside a large transaction, and it reads no segment that is too old for the result. Changes that differ only
     /// in their writer count as one for `limit`.
     pub fn newest_changes(
@@ -256,7 +265,7 @@ impl View {
         mut range: RangeInclusive<HybridTime>,
         is_wanted: impl Fn(HybridTime, &str) -> bool,
         limit: usize,
-    ) -> Result<Vec<Changed>> {
+    ) -> Result<Vec<ArchivedChange>> {
         let mut segments = self.segments_within(&range);
         segments.sort_by_key(|segment| Reverse(segment.index.latest));
         let mut newest = BTreeMap::<(HybridTime, String), BTreeSet<ReplicaId>>::new();
@@ -264,10 +273,10 @@ impl View {
             if segment.index.latest < *range.start() {
                 break;
             }
-            let mut merge = Merge::new(&[segment], self.replica_table(), selection, Clock::new());
+            let mut merge = SegmentMerger::new(&[segment], self.replica_table(), selection, Clock::new());
             while let Some((document, mut ops)) = merge.next_document()? {
                 ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
-                self.live.omitted.filter(document, &mut ops, |_, _| ());
+                self.live.omitted.remove_ops(document, &mut ops, |_, _| ());
                 for (at, slot) in writes_of(&mut ops).filter(|(at, _)| is_wanted(*at, document)) {
                     newest.entry((at, document.to_owned())).or_default().insert(*self.replica_table().id(slot));
                     if newest.len() > limit
@@ -279,7 +288,7 @@ impl View {
             }
         }
         let changes = newest.into_iter().rev().flat_map(|((at, document), writers)| {
-            writers.into_iter().map(move |writer| Changed { at, document: document.clone(), writer })
+            writers.into_iter().map(move |writer| ArchivedChange { at, document: document.clone(), writer })
         });
         Ok(changes.collect())
     }
@@ -292,14 +301,15 @@ impl View {
         range: RangeInclusive<HybridTime>,
         limit: usize,
     ) -> Result<Option<Vec<String>>> {
-        let Some(base) = self.starts().rev().find(|base| exact_from(*base) <= *range.start() && self.is_whole(*base))
+        let Some(base) =
+            self.start_points().rev().find(|base| exact_from(*base) <= *range.start() && self.has_no_gaps(*base))
         else {
             return Ok(None);
         };
         // A base has ops after its own time if a clock was ahead.
         let mut segments = self.read_from(base, *range.end(), false).segments;
         segments.retain(|segment| segment.index.latest > *range.start());
-        let mut merge = Merge::new(&segments, self.replica_table(), selection, Clock::new());
+        let mut merge = SegmentMerger::new(&segments, self.replica_table(), selection, Clock::new());
         let mut names = Vec::new();
         while let Some((name, ops)) = merge.next_document()? {
             names.extend(ops.iter().any(|op| range.contains(&op.entry.at)).then(|| name.to_owned()));
@@ -323,12 +333,12 @@ impl View {
     pub fn stamp_of(&self, dots: &Clock) -> Result<Option<HybridTime>> {
         let table = self.replica_table();
         let earlier: Clock = dots.iter().map(|(slot, seq)| (slot, seq.saturating_sub(1))).collect();
-        let newest = Ranges::of_clock(dots, table).without(&Ranges::of_clock(&earlier, table));
+        let newest = OpRanges::from_clock(dots, table).difference(&OpRanges::from_clock(&earlier, table));
         if !self.kept.covers(&newest) {
             return Ok(None);
         }
         let segments: Vec<_> = self.ops.iter().filter(|ops| ops.summary.covered.overlaps(&newest)).cloned().collect();
-        let mut merge = Merge::new(&segments, table, &Selection::default(), Clock::new());
+        let mut merge = SegmentMerger::new(&segments, table, &Selection::default(), Clock::new());
         let mut last = vec![None; table.len()];
         while let Some((_, ops)) = merge.next_document()? {
             for PastOp { entry, .. } in ops.iter().filter(|op| dots.covers(op.entry.dot)) {
@@ -357,7 +367,7 @@ fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)>
 }
 
 /// Sorts the changes. If there are enough for a page, narrows them and `range` to this page.
-fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limit: usize) {
+fn trim(changes: &mut Vec<ArchivedChange>, range: &mut RangeInclusive<HybridTime>, limit: usize) {
     changes.sort_unstable();
     if let Some(last) = changes.get(limit.saturating_sub(1)) {
         *range = *range.start()..=last.at;
@@ -368,24 +378,24 @@ fn trim(changes: &mut Vec<Changed>, range: &mut RangeInclusive<HybridTime>, limi
 /// The documents as they were at one past time. It holds the base and the segments that this time needs, and rebuilds
 /// each document on demand.
 #[derive(Debug)]
-pub struct Past<'a> {
-    view: &'a View,
+pub struct PastState<'a> {
+    view: &'a ArchiveView,
     at: HybridTime,
     pub(super) segments: Vec<Arc<Segment>>,
     /// The clock of the base.
     base: Clock,
     /// The ops that a read includes regardless of their stamps.
     origin: Clock,
-    pub(super) omitted: Omitted,
+    pub(super) omitted: OmittedFields,
     is_complete: bool,
     removals_since: Option<HybridTime>,
 }
 
-impl Past<'_> {
+impl PastState<'_> {
     /// Removes the counter shares from an earlier version of a document that later shares include or have reset.
     pub fn drop_replaced_shares(&self, name: &str, earlier: &mut Document) -> Result<()> {
         let selection = Selection::document(name);
-        let mut merge = Merge::new(&self.segments, self.view.replica_table(), &selection, self.base.clone());
+        let mut merge = SegmentMerger::new(&self.segments, self.view.replica_table(), &selection, self.base.clone());
         let Some((_, ops)) = merge.next_document()? else { return Ok(()) };
         let counts = |op: &&PastOp<'_>| op.entry.at <= self.at && self.view.live.clock.covers(op.entry.dot);
         for op in ops.iter().filter(counts).filter(|op| op.entry.value.is_some_and(Value::is_count)) {
@@ -407,8 +417,8 @@ impl Past<'_> {
         self.omitted.contains(collection, field)
     }
 
-    pub(super) fn merge(&self, selection: &Selection) -> Merge {
-        Merge::new(&self.segments, self.view.replica_table(), selection, self.base.clone())
+    pub(super) fn merge(&self, selection: &Selection) -> SegmentMerger {
+        SegmentMerger::new(&self.segments, self.view.replica_table(), selection, self.base.clone())
     }
 
     /// Iterates over the documents that have values, in the order of their names. This includes hidden documents.
@@ -431,22 +441,24 @@ impl Past<'_> {
     }
 
     pub(super) fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
-        let Live { clock, flaw, .. } = &self.view.live;
-        ops.retain(|op| self.has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(Flaw::DiscardedReturn)));
-        self.omitted.filter(name, &mut ops, |_, _| ());
+        let LiveStateInfo { clock, mutant: flaw, .. } = &self.view.live;
+        ops.retain(|op| {
+            self.has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(ArchiveMutant::DiscardedReturn))
+        });
+        self.omitted.remove_ops(name, &mut ops, |_, _| ());
         let is_kept =
             |op: &PastOp<'_>| op.entry.value.is_some() || self.removals_since.is_some_and(|since| op.entry.at >= since);
         let mut document = Document::default();
         let mut packed = Vec::new();
         for cell in ops.chunk_by(|a, b| a.key == b.key) {
             // An op can name dots of other cells, such as the creation of its document. That replaces nothing.
-            let replaced = replaced_by(if *flaw == Some(Flaw::ReplacedAcrossCells) { &ops } else { cell });
+            let replaced = replaced_by(if *flaw == Some(ArchiveMutant::ReplacedAcrossCells) { &ops } else { cell });
             let alive = cell.iter().filter(|op| is_kept(op) && replaced.binary_search(&op.entry.dot).is_err());
             packed.clear();
             alive.for_each(|op| op.entry.encode_into(&mut packed));
             document.put(cell[0].key, &packed);
         }
-        self.omitted.adjust_marks(name, &mut document);
+        self.omitted.adjust_expiry_marks(name, &mut document);
         document
     }
 }

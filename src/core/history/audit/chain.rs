@@ -1,8 +1,8 @@
 //! The hash chain that makes a node's audit log tamper-evident. Each record contains the hash of the previous one.
 //!
-//! [`Chain::append`] returns a row to store and moves the head. Call [`Chain::stored`] once the row is durable. Only
+//! [`AuditHashChain::append`] returns a row to store and moves the head. Call [`AuditHashChain::mark_durable`] once the row is durable. Only
 //! stored records are signed, so a crash that loses the newest rows does not contradict a signed head. A process starts
-//! with [`Chain::load`], or with [`Chain::resume`], which does not read every row. Then it calls [`Chain::start`].
+//! with [`AuditHashChain::load`], or with [`AuditHashChain::resume`], which does not read every row. Then it calls [`AuditHashChain::append_started`].
 
 use std::collections::VecDeque;
 
@@ -11,12 +11,12 @@ use serde_json::json;
 use super::Kind;
 use super::detail::INCARNATION;
 use super::finding::Report;
-use super::hash::{Hash, Tag, genesis};
-use super::record::{Entry, RecordRef};
+use super::hash::{Hash, HashDomain, genesis};
+use super::record::{AuditEntry, RecordRef};
 use super::retention::Base;
-use super::row::{BASE_KEY, INDEX_MAX, Row, key_of};
-use super::signed_head::{Check, Sign, SignedHead};
-use super::walk::Walk;
+use super::row::{AuditRow, BASE_KEY, INDEX_MAX, key_of};
+use super::signed_head::{SignFn, SignedHead, VerifySignatureFn};
+use super::verifier::ChainVerifier;
 use crate::clock::{Incarnation, NodeId};
 
 /// The head is signed after `SIGNING_RECORDS` new records. It is also signed after `SIGNING_MS`, if there is any new
@@ -43,7 +43,7 @@ pub struct Head {
 /// The writing end of a node's hash-chained audit log. It links each new record to the previous one, and tracks which
 /// records are durable and signed. The caller stores the records.
 #[derive(Clone, Debug)]
-pub struct Chain {
+pub struct AuditHashChain {
     node: NodeId,
     /// The signed head of the last removed record. `None` if no records were removed.
     base: Option<Base>,
@@ -58,39 +58,39 @@ pub struct Chain {
 
 /// The result of appending a record to the audit chain: the new head, and the row that the caller must store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Appended {
+pub struct AppendedRecord {
     /// The new end of the chain.
     pub head: Head,
     /// The record as the caller must store it.
-    pub row: Row,
+    pub row: AuditRow,
 }
 
 /// The changes to the store that remove the oldest records from an audit chain. Such a removal is called a *cut*. The
 /// caller must first store the new rows, and then remove the old keys. The two steps need not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct ChainPruning {
     /// The new start of the chain.
     pub base: Base,
     /// That start as the caller must store it.
-    pub base_row: Row,
+    pub base_row: AuditRow,
     /// The record about this cut.
-    pub record: Appended,
+    pub record: AppendedRecord,
     /// The index of the first record to remove.
     pub first: u64,
     /// The index of the last record to remove.
     pub last: u64,
 }
 
-impl Cut {
+impl ChainPruning {
     /// Keys to remove.
-    pub fn removals(&self) -> impl Iterator<Item = [u8; 8]> + use<> {
+    pub fn keys_to_remove(&self) -> impl Iterator<Item = [u8; 8]> + use<> {
         (self.first..=self.last).map(key_of)
     }
 }
 
 /// The reason why old records cannot be removed from the audit chain up to a given signed head. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CutError {
+pub enum ChainPruneError {
     /// Another node signed the head.
     #[error("the head was not signed by this node: use one of its own signed heads")]
     Foreign,
@@ -105,7 +105,7 @@ pub enum CutError {
     Contradicted(u64),
 }
 
-impl Chain {
+impl AuditHashChain {
     /// The empty chain of a new node.
     pub fn new(node: NodeId) -> Self {
         Self { node, base: None, head: None, durable: None, unstored: VecDeque::new(), last_signed: None }
@@ -117,12 +117,12 @@ impl Chain {
     pub fn load<K: AsRef<[u8]>, V: AsRef<[u8]>>(
         node: NodeId,
         rows: impl IntoIterator<Item = (K, V)>,
-        check: Check<'_>,
+        check: VerifySignatureFn<'_>,
         mut seen: impl FnMut(&RecordRef<'_>),
     ) -> (Self, Report) {
-        let mut walk = Walk::new(node, &[], check);
+        let mut walk = ChainVerifier::new(node, &[], check);
         for (key, bytes) in rows {
-            if let Some(record) = walk.row(key.as_ref(), bytes.as_ref()) {
+            if let Some(record) = walk.check_row(key.as_ref(), bytes.as_ref()) {
                 seen(&record);
             }
         }
@@ -132,14 +132,19 @@ impl Chain {
     }
 
     /// Opens a chain from its base and its last row only. This is enough for a normal start. `base` is the value at
-    /// [`BASE_KEY`], and `last` is the last row of [`own_range`](super::row::own_range).
-    pub fn resume(node: NodeId, base: Option<&[u8]>, last: Option<(&[u8], &[u8])>, check: Check<'_>) -> (Self, Report) {
+    /// [`BASE_KEY`], and `last` is the last row of [`own_key_range`](super::row::own_key_range).
+    pub fn resume(
+        node: NodeId,
+        base: Option<&[u8]>,
+        last: Option<(&[u8], &[u8])>,
+        check: VerifySignatureFn<'_>,
+    ) -> (Self, Report) {
         let base = base.map(|bytes| (BASE_KEY, bytes));
         let last = last.filter(|(key, _)| *key != BASE_KEY);
         // The rows between the base and the last row are not read. So the walk must not report them as missing.
-        let mut walk = Walk::somewhere(node, check);
+        let mut walk = ChainVerifier::starting_anywhere(node, check);
         for (key, bytes) in base.into_iter().chain(last) {
-            walk.row(key, bytes);
+            walk.check_row(key, bytes);
         }
         (Self::at(node, walk.base(), walk.head()), walk.finish())
     }
@@ -165,16 +170,16 @@ impl Chain {
     }
 
     /// Returns the index of the oldest stored record, and the index that the next record will get.
-    pub fn span(&self) -> (u64, u64) {
+    pub fn index_range(&self) -> (u64, u64) {
         let first = self.base.map_or(0, |base| base.signed_head.index + 1);
         (first, self.head.map_or(first, |head| head.index + 1))
     }
 
-    /// Appends a record. The caller must store the row, and call [`Chain::stored`] once it is durable.
-    pub fn append(&mut self, entry: &Entry) -> Appended {
+    /// Appends a record. The caller must store the row, and call [`AuditHashChain::mark_durable`] once it is durable.
+    pub fn append(&mut self, entry: &AuditEntry) -> AppendedRecord {
         // No real chain reaches `INDEX_MAX`. If one did, its last record would be overwritten, and `verify` would
         // report that.
-        let index = self.span().1.min(INDEX_MAX);
+        let index = self.index_range().1.min(INDEX_MAX);
         let previous = self.head.map_or_else(|| genesis(&self.node), |head| head.hash);
         let (bytes, hash) = entry.encode(index, &previous);
         let head = Head { index, hash };
@@ -183,17 +188,17 @@ impl Chain {
             self.unstored.pop_front();
         }
         self.unstored.push_back(head);
-        Appended { head, row: Row { key: key_of(index).to_vec(), bytes } }
+        AppendedRecord { head, row: AuditRow { key: key_of(index).to_vec(), bytes } }
     }
 
     /// Appends the record of a process start.
-    pub fn start(&mut self, incarnation: &Incarnation, at_ms: u64) -> Appended {
-        let detail = json!({ INCARNATION: hex::encode(incarnation.0), "resumed_at": self.span().1 });
-        self.append(&Entry::new(Kind::Started, self.node.to_string(), at_ms).detail(detail))
+    pub fn append_started(&mut self, incarnation: &Incarnation, at_ms: u64) -> AppendedRecord {
+        let detail = json!({ INCARNATION: hex::encode(incarnation.0), "resumed_at": self.index_range().1 });
+        self.append(&AuditEntry::new(Kind::Started, self.node.to_string(), at_ms).detail(detail))
     }
 
     /// Call this when all records up to `index` are durable.
-    pub fn stored(&mut self, index: u64) {
+    pub fn mark_durable(&mut self, index: u64) {
         while let Some(head) = self.unstored.front().filter(|head| head.index <= index) {
             self.durable = Some(*head);
             self.unstored.pop_front();
@@ -213,7 +218,7 @@ impl Chain {
     }
 
     /// Signs the newest stored record. Returns `None` if it is already signed, or if nothing is stored.
-    pub fn sign_head(&mut self, at_ms: u64, sign: Sign<'_>) -> Option<SignedHead> {
+    pub fn sign_head(&mut self, at_ms: u64, sign: SignFn<'_>) -> Option<SignedHead> {
         let durable = self.durable?;
         if self.last_signed.is_some_and(|(index, _)| durable.index <= index) {
             return None;
@@ -223,7 +228,7 @@ impl Chain {
     }
 
     /// Registers a head that this node signed before it restarted.
-    pub fn note_signed(&mut self, signed_head: &SignedHead) {
+    pub fn mark_signed(&mut self, signed_head: &SignedHead) {
         let newer = self.last_signed.is_none_or(|(index, _)| index < signed_head.index);
         if signed_head.node == self.node && newer && self.head.is_some_and(|head| signed_head.index <= head.index) {
             self.last_signed = Some((signed_head.index, signed_head.at_ms));
@@ -232,41 +237,41 @@ impl Chain {
 
     /// Removes the records up to `signed_head`. `row` is the stored row of the signed record. If it contradicts the
     /// signed head, nothing is removed.
-    pub fn cut(
+    pub fn prune(
         &mut self,
         signed_head: &SignedHead,
         row: &[u8],
         by: &str,
         at_ms: u64,
-        sign: Sign<'_>,
-        check: Check<'_>,
-    ) -> Result<Cut, CutError> {
+        sign: SignFn<'_>,
+        check: VerifySignatureFn<'_>,
+    ) -> Result<ChainPruning, ChainPruneError> {
         if signed_head.node != self.node || !signed_head.verify(check) {
-            return Err(CutError::Foreign);
+            return Err(ChainPruneError::Foreign);
         }
-        let first = self.span().0;
+        let first = self.index_range().0;
         if signed_head.index < first {
-            return Err(CutError::Gone(first.saturating_sub(1)));
+            return Err(ChainPruneError::Gone(first.saturating_sub(1)));
         }
         if self.durable.is_none_or(|durable| durable.index < signed_head.index) {
-            return Err(CutError::Ahead(signed_head.index));
+            return Err(ChainPruneError::Ahead(signed_head.index));
         }
         let kept = RecordRef::decode(row).ok().filter(|record| record.index == signed_head.index);
-        if kept.is_none_or(|record| record.sealed_hash() != signed_head.hash) {
-            return Err(CutError::Contradicted(signed_head.index));
+        if kept.is_none_or(|record| record.compute_hash() != signed_head.hash) {
+            return Err(ChainPruneError::Contradicted(signed_head.index));
         }
         let base = Base::sign(*signed_head, at_ms, sign);
         self.base = Some(base);
         let detail = json!({ "first": first, "last": signed_head.index });
-        let record = self.append(&Entry::new(Kind::Retained, by, at_ms).detail(detail));
-        let base_row = Row { key: BASE_KEY.to_vec(), bytes: base.encode() };
-        Ok(Cut { base, base_row, record, first, last: signed_head.index })
+        let record = self.append(&AuditEntry::new(Kind::Retained, by, at_ms).detail(detail));
+        let base_row = AuditRow { key: BASE_KEY.to_vec(), bytes: base.encode() };
+        Ok(ChainPruning { base, base_row, record, first, last: signed_head.index })
     }
 }
 
 /// Hashes a row that is not a valid record. If this row is the last one, the next record refers to this hash.
-pub(super) fn debris(bytes: &[u8]) -> Hash {
-    Tag::Debris.hash(bytes)
+pub(super) fn invalid_row_hash(bytes: &[u8]) -> Hash {
+    HashDomain::InvalidRow.hash(bytes)
 }
 
 #[cfg(test)]
@@ -278,13 +283,13 @@ mod tests {
     #[test]
     fn a_loaded_chain_continues_after_its_last_row() {
         let world = TestChain::with(5);
-        let (loaded, report) = Chain::load(world.node(), &world.rows, &check, |_| {});
+        let (loaded, report) = AuditHashChain::load(world.node(), &world.rows, &check, |_| {});
         assert!(report.is_whole(), "{report:?}");
         let last = world.rows.last_key_value().map(|(key, bytes)| (&key[..], &bytes[..]));
-        let (resumed, report) = Chain::resume(world.node(), None, last, &check);
+        let (resumed, report) = AuditHashChain::resume(world.node(), None, last, &check);
         assert!(report.is_whole(), "{report:?}");
         for chain in [&loaded, &resumed] {
-            assert_eq!((chain.head(), chain.span()), (world.chain.head(), (0, 5)));
+            assert_eq!((chain.head(), chain.index_range()), (world.chain.head(), (0, 5)));
         }
     }
 
@@ -305,25 +310,25 @@ mod tests {
         let first = world.chain.append(&entry(0));
         world.chain.append(&entry(1));
         assert_eq!(world.chain.sign_head(1, &sign), None, "not stored");
-        world.chain.stored(0);
+        world.chain.mark_durable(0);
         assert!(world.chain.is_signing_due(1));
         let signed_head = world.chain.sign_head(1, &sign).unwrap();
         assert_eq!((signed_head.index, signed_head.hash), (0, first.head.hash));
         assert_eq!(world.chain.sign_head(2, &sign), None);
-        world.chain.stored(1);
+        world.chain.mark_durable(1);
         assert!(!world.chain.is_signing_due(2) && world.chain.is_signing_due(1 + SIGNING_MS));
     }
 
     #[test]
     fn the_queue_of_unstored_records_is_bounded() {
-        let mut chain = Chain::new(TestChain::new().node());
+        let mut chain = AuditHashChain::new(TestChain::new().node());
         for n in 0..UNSTORED_MAX as u64 + 10 {
-            chain.append(&Entry::new(Kind::Resolved, "a", n));
+            chain.append(&AuditEntry::new(Kind::Resolved, "a", n));
         }
         assert_eq!(chain.unstored.len(), UNSTORED_MAX);
-        chain.stored(5);
+        chain.mark_durable(5);
         assert_eq!(chain.durable, None, "forgotten, so not signed");
-        chain.stored(u64::MAX);
+        chain.mark_durable(u64::MAX);
         assert_eq!(chain.durable, chain.head);
     }
 
@@ -331,13 +336,13 @@ mod tests {
     fn a_chain_continues_after_a_damaged_last_row_and_stays_verifiable() {
         let mut world = TestChain::with(4);
         world.rows.get_mut(&key_of(3)[..]).unwrap()[5] ^= 1;
-        let (chain, report) = Chain::load(world.node(), &world.rows, &check, |_| {});
+        let (chain, report) = AuditHashChain::load(world.node(), &world.rows, &check, |_| {});
         assert_eq!(report.findings.len(), 1);
         world.chain = chain;
         world.append(entry(4));
         world.append(entry(5));
-        let (chain, report) = Chain::load(world.node(), &world.rows, &check, |_| {});
-        assert_eq!((chain.span(), report.findings.len()), ((0, 6), 1), "{report:?}");
+        let (chain, report) = AuditHashChain::load(world.node(), &world.rows, &check, |_| {});
+        assert_eq!((chain.index_range(), report.findings.len()), ((0, 6), 1), "{report:?}");
     }
 
     #[test]
@@ -348,16 +353,16 @@ mod tests {
         let sign = world.signer.sign();
         let mallory = super::super::test_chain::Signer::new(9);
         let forged = SignedHead::sign(world.node(), 5, signed_head.hash, 0, &mallory.sign());
-        let cut = |chain: &mut Chain, signed_head: &SignedHead, row: &[u8]| {
-            chain.cut(signed_head, row, "operator", 9, &sign, &check)
+        let cut = |chain: &mut AuditHashChain, signed_head: &SignedHead, row: &[u8]| {
+            chain.prune(signed_head, row, "operator", 9, &sign, &check)
         };
-        assert_eq!(cut(&mut world.chain, &forged, &row), Err(CutError::Foreign));
+        assert_eq!(cut(&mut world.chain, &forged, &row), Err(ChainPruneError::Foreign));
         let ahead = SignedHead::sign(world.node(), 6, signed_head.hash, 0, &sign);
-        assert_eq!(cut(&mut world.chain, &ahead, &row), Err(CutError::Ahead(6)));
+        assert_eq!(cut(&mut world.chain, &ahead, &row), Err(ChainPruneError::Ahead(6)));
         let other = world.rows[&key_of(4)[..]].clone();
-        assert_eq!(cut(&mut world.chain, &signed_head, &other), Err(CutError::Contradicted(5)));
+        assert_eq!(cut(&mut world.chain, &signed_head, &other), Err(ChainPruneError::Contradicted(5)));
         let done = cut(&mut world.chain, &signed_head, &row).unwrap();
         assert_eq!((done.first, done.last, done.record.head.index), (0, 5, 6));
-        assert_eq!(cut(&mut world.chain, &signed_head, &row), Err(CutError::Gone(5)));
+        assert_eq!(cut(&mut world.chain, &signed_head, &row), Err(ChainPruneError::Gone(5)));
     }
 }

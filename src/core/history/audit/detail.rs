@@ -37,10 +37,10 @@ const CUT_RESERVE: usize = 8 << 10;
 
 /// The text of `value`, shortened to the limits. The keys of objects are sorted, and numbers have their shortest form.
 /// So parsing the text and writing it again gives the same bytes.
-pub(super) fn text_of(value: &Value) -> String {
+pub(super) fn to_bounded_text(value: &Value) -> String {
     if within_depth(value, DETAIL_DEPTH_MAX) {
         let text = value.to_string();
-        if text.len() <= DETAIL_BYTES_MAX { text } else { cut(value, text.len()).to_string() }
+        if text.len() <= DETAIL_BYTES_MAX { text } else { shorten_detail(value, text.len()).to_string() }
     } else {
         json!({ CUT: { "deeper_than": DETAIL_DEPTH_MAX } }).to_string()
     }
@@ -48,7 +48,7 @@ pub(super) fn text_of(value: &Value) -> String {
 
 /// Shortens a detail of `bytes` bytes. It keeps the small members of an object, so that the actor and the strategy
 /// remain even if a value is huge.
-fn cut(value: &Value, bytes: usize) -> Value {
+fn shorten_detail(value: &Value, bytes: usize) -> Value {
     let Value::Object(members) = value else {
         return json!({ CUT: { "bytes": bytes, "start": start_of(&value.to_string()) } });
     };
@@ -106,23 +106,23 @@ mod tests {
     proptest! {
         #[test]
         fn reading_a_detail_and_writing_it_again_gives_the_same_bytes(value in any_value()) {
-            let text = text_of(&value);
+            let text = to_bounded_text(&value);
             let read: Value = serde_json::from_str(&text).unwrap();
-            prop_assert_eq!(text_of(&read), text);
+            prop_assert_eq!(to_bounded_text(&read), text);
         }
     }
 
     #[test]
     fn members_are_written_in_order() {
         let value: Value = serde_json::from_str(r#"{"b":1,"a":{"d":1,"c":2}}"#).unwrap();
-        assert_eq!(text_of(&value), r#"{"a":{"c":2,"d":1},"b":1}"#);
+        assert_eq!(to_bounded_text(&value), r#"{"a":{"c":2,"d":1},"b":1}"#);
     }
 
     #[test]
     fn a_huge_member_is_left_out_and_the_small_ones_stay() {
         let huge = "é\u{1}".repeat(DETAIL_BYTES_MAX);
         let value = json!({ "strategy": "vote", "value": huge, "nodes": ["a", "b"], "cut": "theirs" });
-        let text = text_of(&value);
+        let text = to_bounded_text(&value);
         assert!(text.len() <= DETAIL_BYTES_MAX, "{}", text.len());
         let read: Value = serde_json::from_str(&text).unwrap();
         assert_eq!((&read["strategy"], &read["nodes"]), (&json!("vote"), &json!(["a", "b"])));
@@ -138,7 +138,7 @@ mod tests {
             deep = Value::Array(vec![deep]);
         }
         for value in [Value::Object(many), start, json!(vec![0; DETAIL_BYTES_MAX]), deep] {
-            let text = text_of(&value);
+            let text = to_bounded_text(&value);
             assert!(text.len() <= DETAIL_BYTES_MAX, "{}", text.len());
             assert!(serde_json::from_str::<Value>(&text).unwrap().get(CUT).is_some(), "{text}");
         }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::iter::Peekable;
 
 use super::hash::Hash;
-use super::line::{End, FORMAT, Header, Line, RecordLine};
+use super::line::{ExportHeader, ExportLine, ExportTrailer, FORMAT, RecordLine};
 use super::record::{Record, RecordError};
 use super::row::{BASE_KEY, index_of};
 use super::signed_head::SignedHead;
@@ -70,13 +70,13 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Iterator for Ex
             return Some(Ok(self.header()));
         }
         if let Some(signed_head) = self.signed_heads.next() {
-            return Some(Ok(text_of(&Line::Anchor(signed_head.to_hex()))));
+            return Some(Ok(text_of(&ExportLine::Anchor(signed_head.to_hex()))));
         }
         if let Some((key, bytes)) = self.rows.next() {
             return Some(self.record(key.as_ref(), bytes.as_ref()));
         }
-        let end = End { records: self.records, hash: self.last.map(hex::encode) };
-        (!std::mem::replace(&mut self.ended, true)).then(|| Ok(text_of(&Line::End(end))))
+        let end = ExportTrailer { records: self.records, hash: self.last.map(hex::encode) };
+        (!std::mem::replace(&mut self.ended, true)).then(|| Ok(text_of(&ExportLine::End(end))))
     }
 }
 
@@ -84,18 +84,18 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Export<'_, I> {
     fn header(&mut self) -> String {
         let base = self.rows.next_if(|(key, _)| key.as_ref() == BASE_KEY);
         let base = base.map(|(_, bytes)| hex::encode(bytes.as_ref()));
-        text_of(&Line::Header(Header { format: FORMAT, node: self.node.to_string(), base }))
+        text_of(&ExportLine::Header(ExportHeader { format: FORMAT, node: self.node.to_string(), base }))
     }
 
     fn record(&mut self, key: &[u8], bytes: &[u8]) -> Result<String, ExportError> {
         let record = Record::decode(bytes).map_err(|error| ExportError { index: index_of(key), error })?;
         self.records += 1;
         self.last = Some(record.hash);
-        Ok(text_of(&Line::Record(Box::new(RecordLine::from(record)))))
+        Ok(text_of(&ExportLine::Record(Box::new(RecordLine::from(record)))))
     }
 }
 
 /// Serializes a line. Only a bug can make this fail. In that case, the result is an empty line, which imports refuse.
-fn text_of(line: &Line) -> String {
+fn text_of(line: &ExportLine) -> String {
     serde_json::to_string(line).unwrap_or_default()
 }

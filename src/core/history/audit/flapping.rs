@@ -44,7 +44,7 @@ impl FlapDetector {
         Self { last: value, before: None, returns: 0, longest: 0, values: Default::default() }
     }
 
-    pub fn take(&mut self, value: ObservedValue) {
+    pub fn observe(&mut self, value: ObservedValue) {
         if value.hash == self.last.hash {
             return;
         }
@@ -59,7 +59,11 @@ impl FlapDetector {
     }
 }
 
-pub(super) fn flapping(detectors: BTreeMap<(String, String), FlapDetector>, least: u64, top: usize) -> Vec<Flapping> {
+pub(super) fn top_flapping(
+    detectors: BTreeMap<(String, String), FlapDetector>,
+    least: u64,
+    top: usize,
+) -> Vec<Flapping> {
     let mut found: Vec<Flapping> = detectors
         .into_iter()
         .filter(|(_, detector)| detector.longest >= least.max(1))

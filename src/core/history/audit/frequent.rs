@@ -2,7 +2,7 @@
 //!
 //! A full summary does not add a new key. Instead, it reduces all counts by one, and removes the keys whose count
 //! reaches zero. So a count can be too low. The error is at most the number of reductions, see
-//! [`FrequentKeys::short_by`]. Frequent keys always stay.
+//! [`FrequentKeys::undercount_max`]. Frequent keys always stay.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +15,12 @@ pub const KEYS_MAX: usize = 16_384;
 pub struct FrequentKeys<K> {
     counts: BTreeMap<K, u64>,
     keys_max: usize,
-    short_by: u64,
+    undercount_max: u64,
 }
 
 impl<K> Default for FrequentKeys<K> {
     fn default() -> Self {
-        Self { counts: BTreeMap::new(), keys_max: KEYS_MAX, short_by: 0 }
+        Self { counts: BTreeMap::new(), keys_max: KEYS_MAX, undercount_max: 0 }
     }
 }
 
@@ -36,7 +36,7 @@ impl<K: Ord + Clone> FrequentKeys<K> {
         } else if self.counts.len() < self.keys_max {
             self.counts.insert(key, 1);
         } else {
-            self.short_by += 1;
+            self.undercount_max += 1;
             self.counts.retain(|_, count| {
                 *count -= 1;
                 *count > 0
@@ -45,8 +45,8 @@ impl<K: Ord + Clone> FrequentKeys<K> {
     }
 
     /// The highest possible error of a count. It is 0 if all keys fit into the summary. Counts are never too high.
-    pub fn short_by(&self) -> u64 {
-        self.short_by
+    pub fn undercount_max(&self) -> u64 {
+        self.undercount_max
     }
 
     /// Returns the most frequent keys, sorted by descending count and then by key. `most` is the maximum number of
@@ -72,11 +72,11 @@ mod tests {
             keys.iter().for_each(|key| frequent.add(*key));
             let counted: BTreeMap<u8, u64> = frequent.top(usize::MAX, 1).into_iter().collect();
             prop_assert!(counted.len() <= room);
-            prop_assert!(frequent.short_by() * (room as u64 + 1) <= keys.len() as u64);
+            prop_assert!(frequent.undercount_max() * (room as u64 + 1) <= keys.len() as u64);
             for key in 0..12 {
                 let truth = keys.iter().filter(|other| **other == key).count() as u64;
                 let count = counted.get(&key).copied().unwrap_or(0);
-                prop_assert!(count <= truth && count + frequent.short_by() >= truth, "{}: {} of {}", key, count, truth);
+                prop_assert!(count <= truth && count + frequent.undercount_max() >= truth, "{}: {} of {}", key, count, truth);
             }
         }
     }

@@ -9,24 +9,24 @@ pub type Hash = [u8; 32];
 /// The purpose of a hash in the audit, for domain separation. The tag is hashed before the data, so a hash for one
 /// purpose is never valid for another. Each tag ends with a zero byte, so no tag is a prefix of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Tag {
+pub(super) enum HashDomain {
     /// The `previous` hash of a chain's first record.
     Genesis,
     Record,
     SignedHead,
     Base,
     /// The hash of a row that is not a valid record.
-    Debris,
+    InvalidRow,
 }
 
-impl Tag {
+impl HashDomain {
     fn bytes(self) -> &'static [u8] {
         match self {
-            Tag::Genesis => b"folkmoot/audit/genesis/1\0",
-            Tag::Record => b"folkmoot/audit/record/1\0",
-            Tag::SignedHead => b"folkmoot/audit/anchor/1\0",
-            Tag::Base => b"folkmoot/audit/base/1\0",
-            Tag::Debris => b"folkmoot/audit/debris/1\0",
+            HashDomain::Genesis => b"folkmoot/audit/genesis/1\0",
+            HashDomain::Record => b"folkmoot/audit/record/1\0",
+            HashDomain::SignedHead => b"folkmoot/audit/anchor/1\0",
+            HashDomain::Base => b"folkmoot/audit/base/1\0",
+            HashDomain::InvalidRow => b"folkmoot/audit/debris/1\0",
         }
     }
 
@@ -38,7 +38,7 @@ impl Tag {
 /// The hash that the first record of `node` refers to. It depends on the node, so the chain of one node is never valid
 /// for another node.
 pub(super) fn genesis(node: &NodeId) -> Hash {
-    Tag::Genesis.hash(&node.0)
+    HashDomain::Genesis.hash(&node.0)
 }
 
 /// Decodes lower-case hex. Returns `None` for any other text, so that each value has exactly one text.
@@ -69,7 +69,9 @@ mod tests {
 
     #[test]
     fn each_tag_gives_a_different_hash() {
-        let mut hashes = [Tag::Genesis, Tag::Record, Tag::SignedHead, Tag::Base, Tag::Debris].map(|tag| tag.hash(b"x"));
+        let mut hashes =
+            [HashDomain::Genesis, HashDomain::Record, HashDomain::SignedHead, HashDomain::Base, HashDomain::InvalidRow]
+                .map(|tag| tag.hash(b"x"));
         hashes.sort_unstable();
         assert!(hashes.windows(2).all(|pair| pair[0] != pair[1]));
     }

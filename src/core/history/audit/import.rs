@@ -4,10 +4,10 @@
 use super::chain::Head;
 use super::finding::{Finding, Report};
 use super::line::LINE_BYTES_MAX;
-use super::reader::Reader;
+use super::reader::ExportReader;
 use super::retention::Base;
-use super::row::Row;
-use super::signed_head::{Check, SignedHead};
+use super::row::AuditRow;
+use super::signed_head::{SignedHead, VerifySignatureFn};
 use crate::clock::NodeId;
 
 /// The maximum number of signed heads in an import (10 MB). At one signed head per 256 records, they cover 16 million
@@ -130,10 +130,10 @@ pub enum ImportError {
 pub fn import<L: AsRef<str>>(
     lines: impl IntoIterator<Item = L>,
     known: &[SignedHead],
-    check: Check<'_>,
-    keep: &mut dyn FnMut(Row),
+    check: VerifySignatureFn<'_>,
+    keep: &mut dyn FnMut(AuditRow),
 ) -> Result<Imported, ImportError> {
-    Reader { lines: lines.into_iter(), line: 0 }.chain(known, check, &|_| Ok(None), keep)
+    ExportReader { lines: lines.into_iter(), line: 0 }.read_chain(known, check, &|_| Ok(None), keep)
 }
 
 #[cfg(test)]
@@ -143,7 +143,7 @@ mod tests {
 
     use super::super::row::imported_key;
     use super::super::test_chain::{TestChain, check, entry};
-    use super::super::{Entry, Kind, export, row};
+    use super::super::{AuditEntry, Kind, export, row};
     use super::*;
 
     fn world(with_base: bool) -> TestChain {
@@ -152,7 +152,9 @@ mod tests {
         if with_base {
             world.cut(&signed_head);
         }
-        world.append(Entry::new(Kind::Damage, "node \"ä\"\n", 1).detail(json!({ "f": 0.1, "n": -0.0, "big": 1e300 })));
+        world.append(
+            AuditEntry::new(Kind::Damage, "node \"ä\"\n", 1).detail(json!({ "f": 0.1, "n": -0.0, "big": 1e300 })),
+        );
         (5..9).for_each(|n| world.append(entry(n)));
         world.sign_head();
         world.append(entry(9));
@@ -163,7 +165,7 @@ mod tests {
         export(world.node(), &world.rows, &world.signed_heads).collect::<Result<_, _>>().unwrap()
     }
 
-    fn read(lines: &[String], known: &[SignedHead]) -> Result<(Imported, Vec<Row>), ImportError> {
+    fn read(lines: &[String], known: &[SignedHead]) -> Result<(Imported, Vec<AuditRow>), ImportError> {
         let mut rows = Vec::new();
         let imported = import(lines, known, &check, &mut |row| rows.push(row))?;
         Ok((imported, rows))
@@ -174,10 +176,10 @@ mod tests {
         for with_base in [false, true] {
             let world = world(with_base);
             let (imported, rows) = read(&lines(&world), &[]).unwrap();
-            let expected: Vec<Row> = world
+            let expected: Vec<AuditRow> = world
                 .rows
                 .iter()
-                .map(|(key, bytes)| Row { key: imported_key(&world.node(), key), bytes: bytes.clone() })
+                .map(|(key, bytes)| AuditRow { key: imported_key(&world.node(), key), bytes: bytes.clone() })
                 .collect();
             assert_eq!(rows, expected);
             assert_eq!(
@@ -192,7 +194,8 @@ mod tests {
     fn no_line_is_longer_than_its_bound() {
         let mut world = TestChain::new();
         let worst = "\u{1}".repeat(2_000);
-        let entry = Entry::new(Kind::Resolved, worst.clone(), u64::MAX).document(worst.clone()).field(worst.clone());
+        let entry =
+            AuditEntry::new(Kind::Resolved, worst.clone(), u64::MAX).document(worst.clone()).field(worst.clone());
         world.append(entry.conflict(worst).detail(json!("\u{1}".repeat((64 << 10) / 6 - 1))));
         let lines = lines(&world);
         assert!(lines[1].len() > 80 << 10, "{}", lines[1].len());

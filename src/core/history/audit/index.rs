@@ -22,7 +22,7 @@ const GAP_MAX: u64 = 4_096;
 /// The conditions of an audit query, with names hashed as in the index, so that they can be compared with the digest of
 /// each record. `None` means no condition.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Probe {
+pub(super) struct DigestFilter {
     pub conflict: Option<u32>,
     pub document: Option<u32>,
     pub collection: Option<u32>,
@@ -35,17 +35,17 @@ pub(super) struct Probe {
 }
 
 /// The hash of a name. It is never 0, because 0 means that the record has no such name.
-pub(super) fn hash_of(text: &str) -> u32 {
+pub(super) fn hash_name(text: &str) -> u32 {
     (xxh3_64(text.as_bytes()) as u32).max(1)
 }
 
-pub(super) fn bit_of(kind: Kind) -> u16 {
+pub(super) fn kind_bit(kind: Kind) -> u16 {
     1 << (kind.code() - 1)
 }
 
 /// What the index keeps of one audit record: its time, its kind, and hashes of its names.
 #[derive(Clone, Copy, Debug)]
-struct Digest {
+struct RecordDigest {
     at_ms: u64,
     conflict: u32,
     document: u32,
@@ -56,23 +56,23 @@ struct Digest {
     kind: u16,
 }
 
-impl Digest {
+impl RecordDigest {
     const UNKNOWN: Self = Self { at_ms: 0, conflict: 0, document: 0, collection: 0, field: 0, actor: 0, kind: 0 };
 
     fn of(record: &RecordRef<'_>) -> Self {
-        let optional = |text: Option<&str>| text.map_or(0, hash_of);
+        let optional = |text: Option<&str>| text.map_or(0, hash_name);
         Self {
             at_ms: record.at_ms,
             conflict: optional(record.conflict),
             document: optional(record.document),
             collection: optional(record.collection()),
             field: optional(record.field),
-            actor: hash_of(record.actor),
-            kind: bit_of(record.kind),
+            actor: hash_name(record.actor),
+            kind: kind_bit(record.kind),
         }
     }
 
-    fn may_match(&self, probe: &Probe) -> bool {
+    fn may_match(&self, probe: &DigestFilter) -> bool {
         let same = |asked: Option<u32>, is: u32| asked.is_none_or(|asked| asked == is);
         self.kind == 0
             || (same(probe.document, self.document)
@@ -89,20 +89,20 @@ impl Digest {
 /// An in-memory index that lets a query skip most audit records without reading them. It holds a small digest of each
 /// of the newest records, without a gap.
 #[derive(Clone, Debug)]
-pub struct Index {
+pub struct AuditIndex {
     /// The index of the record that belongs to the first digest.
     first: u64,
-    digests: VecDeque<Digest>,
+    digests: VecDeque<RecordDigest>,
     records_max: usize,
 }
 
-impl Default for Index {
+impl Default for AuditIndex {
     fn default() -> Self {
         Self::new(INDEX_RECORDS_MAX)
     }
 }
 
-impl Index {
+impl AuditIndex {
     /// Creates an index that keeps the digests of the newest `records_max` records.
     pub fn new(records_max: usize) -> Self {
         Self { first: 0, digests: VecDeque::new(), records_max: records_max.max(1) }
@@ -114,16 +114,16 @@ impl Index {
         match record.index.checked_sub(next) {
             _ if self.digests.is_empty() => self.first = record.index,
             None => return,
-            Some(gap) if gap <= GAP_MAX => (0..gap).for_each(|_| self.push(Digest::UNKNOWN)),
+            Some(gap) if gap <= GAP_MAX => (0..gap).for_each(|_| self.push(RecordDigest::UNKNOWN)),
             Some(_) => {
                 self.digests.clear();
                 self.first = record.index;
             }
         }
-        self.push(Digest::of(record));
+        self.push(RecordDigest::of(record));
     }
 
-    fn push(&mut self, digest: Digest) {
+    fn push(&mut self, digest: RecordDigest) {
         if self.digests.len() == self.records_max {
             self.digests.pop_front();
             self.first += 1;
@@ -132,7 +132,7 @@ impl Index {
     }
 
     /// Removes the digests before `first`. Call this after old records were removed from the chain.
-    pub fn cut(&mut self, first: u64) {
+    pub fn prune_before(&mut self, first: u64) {
         let gone = first.saturating_sub(self.first).min(self.digests.len() as u64);
         self.digests.drain(..gone as usize);
         self.first += gone;
@@ -155,7 +155,13 @@ impl Index {
 
     /// Returns the first record in `from..until` that may match. Searches backwards if `newest_first` is true. A record
     /// without a digest always counts as a possible match.
-    pub(super) fn next(&self, from: u64, until: u64, newest_first: bool, probe: &Probe) -> Option<u64> {
+    pub(super) fn next_candidate(
+        &self,
+        from: u64,
+        until: u64,
+        newest_first: bool,
+        probe: &DigestFilter,
+    ) -> Option<u64> {
         let may = |index: u64| {
             let digest = index.checked_sub(self.first).and_then(|place| self.digests.get(place as usize));
             digest.is_none_or(|digest| digest.may_match(probe))
@@ -167,32 +173,32 @@ impl Index {
 
 #[cfg(test)]
 mod tests {
-    use super::super::record::Entry;
+    use super::super::record::AuditEntry;
     use super::*;
 
-    fn insert(index: &mut Index, at: u64, document: &str) {
-        let (row, _) = Entry::new(Kind::Resolved, "a", at).document(document).encode(at, &[0; 32]);
+    fn insert(index: &mut AuditIndex, at: u64, document: &str) {
+        let (row, _) = AuditEntry::new(Kind::Resolved, "a", at).document(document).encode(at, &[0; 32]);
         index.insert(&RecordRef::decode(&row).unwrap());
     }
 
-    fn found(index: &Index, until: u64, document: &str) -> Vec<u64> {
-        let probe = Probe { document: Some(hash_of(document)), ..Probe::default() };
-        let next = |from: &u64| index.next(from + 1, until, false, &probe);
-        std::iter::successors(index.next(0, until, false, &probe), next).collect()
+    fn found(index: &AuditIndex, until: u64, document: &str) -> Vec<u64> {
+        let probe = DigestFilter { document: Some(hash_name(document)), ..DigestFilter::default() };
+        let next = |from: &u64| index.next_candidate(from + 1, until, false, &probe);
+        std::iter::successors(index.next_candidate(0, until, false, &probe), next).collect()
     }
 
     #[test]
     fn the_index_filters_only_records_that_have_a_digest() {
-        let mut index = Index::new(4);
+        let mut index = AuditIndex::new(4);
         (0..8).for_each(|at| insert(&mut index, at, if at % 2 == 0 { "vms/a" } else { "vms/b" }));
         assert_eq!(found(&index, 9, "vms/a"), [0, 1, 2, 3, 4, 6, 8], "0 to 3 were pushed out, 8 is not there yet");
-        index.cut(6);
+        index.prune_before(6);
         assert_eq!((index.len(), index.first), (2, 6));
     }
 
     #[test]
     fn a_small_gap_may_match_and_a_huge_gap_restarts_the_index() {
-        let mut index = Index::default();
+        let mut index = AuditIndex::default();
         insert(&mut index, 3, "vms/a");
         insert(&mut index, 6, "vms/b");
         insert(&mut index, 5, "vms/a");
@@ -203,6 +209,6 @@ mod tests {
 
     #[test]
     fn a_digest_takes_40_bytes() {
-        assert!(std::mem::size_of::<Digest>() <= 40);
+        assert!(std::mem::size_of::<RecordDigest>() <= 40);
     }
 }

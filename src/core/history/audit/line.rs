@@ -4,7 +4,7 @@ pub use folkmoot_base::audit::RecordLine;
 use serde::{Deserialize, Serialize};
 
 use super::hash::hash_from_hex;
-use super::record::{Entry, Record};
+use super::record::{AuditEntry, Record};
 use super::{Hash, Kind};
 
 /// The version of this format.
@@ -16,20 +16,20 @@ pub const LINE_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Line {
+pub(super) enum ExportLine {
     /// The first line.
-    Header(Header),
+    Header(ExportHeader),
     /// A signed head, encoded in hex. The signed heads follow the header.
     Anchor(String),
     /// A record. The records follow the signed heads, in the order of the chain.
     Record(Box<RecordLine>),
     /// The last line. If it is missing, the file was truncated.
-    End(End),
+    End(ExportTrailer),
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Header {
+pub(super) struct ExportHeader {
     pub format: u32,
     pub node: String,
     /// The encoded base in hex.
@@ -39,7 +39,7 @@ pub(super) struct Header {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct End {
+pub(super) struct ExportTrailer {
     pub records: u64,
     /// The hash of the last record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -47,12 +47,12 @@ pub(super) struct End {
 }
 
 /// Returns the entry, the previous hash, and the record's own hash. The hashes are not verified.
-pub(super) fn read_record(line: RecordLine) -> Option<(Entry, Hash, Hash)> {
+pub(super) fn read_record(line: RecordLine) -> Option<(AuditEntry, Hash, Hash)> {
     let kind: Kind = line.kind.parse().ok()?;
     let previous = hash_from_hex(&line.previous)?;
     let hash = hash_from_hex(&line.hash)?;
     let RecordLine { at_ms, actor, conflict, document, field, detail, .. } = line;
-    Some((Entry { at_ms, kind, actor, conflict, document, field, detail }, previous, hash))
+    Some((AuditEntry { at_ms, kind, actor, conflict, document, field, detail }, previous, hash))
 }
 
 impl From<Record> for RecordLine {

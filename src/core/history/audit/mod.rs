@@ -11,15 +11,14 @@
 //! | [`record`], [`detail`] | a record, its limits and its encoding |
 //! | [`chain`], [`row`] | appending to a chain, loading it, and its keys on disk |
 //! | [`signed_head`], [`retention`] | signed chain heads; removing old records so that the rest stays verifiable |
-//! | [`verify`](mod@verify), [`walk`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
+//! | [`verify`](mod@verify), [`verifier`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
 //! | [`index`], [`query`] | finding records |
-//! | [`survey`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and how they were settled |
-//! | [`mark`] | states to go back to |
-//! | [`export`](mod@export), [`import`](mod@import), [`archive`] | JSON lines, and the chains of other nodes |
+//! | [`pattern_finder`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and how they were settled |
+//! | [`rollback`] | states to go back to |
+//! | [`export`](mod@export), [`import`](mod@import), [`imported_chains`] | JSON lines, and the chains of other nodes |
 //!
 //! Start reading in [`chain`]. `docs/cluster/audit.md` explains what a chain can prove and what it cannot.
 
-pub(crate) mod archive;
 pub mod chain;
 pub(crate) mod detail;
 pub mod export;
@@ -27,27 +26,27 @@ mod flapping;
 pub(crate) mod frequent;
 mod hash;
 pub mod import;
+pub(crate) mod imported_chains;
 pub(crate) mod index;
 mod line;
-pub mod mark;
 #[cfg(test)]
 mod mutation_tests;
+pub mod pattern_finder;
 pub mod patterns;
 pub(crate) mod query;
 mod reader;
 pub(crate) mod record;
 pub(crate) mod retention;
+pub mod rollback;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod row;
 pub(crate) mod signed_head;
-pub mod survey;
 #[cfg(test)]
 mod test_chain;
+pub(crate) mod verifier;
 pub mod verify;
-pub(crate) mod walk;
 
-pub use archive::Archive;
-pub use chain::{Chain, Head};
+pub use chain::{AuditHashChain, Head};
 pub use detail::HOSTS;
 pub use export::export;
 pub use finding::{Finding, Report};
@@ -55,13 +54,14 @@ pub use folkmoot_base::audit::Kind;
 pub use folkmoot_base::finding;
 pub use hash::Hash;
 pub use import::{ImportError, Imported, import};
-pub use index::Index;
+pub use imported_chains::ImportedChainRanges;
+pub use index::AuditIndex;
 pub use line::RecordLine;
-pub use mark::{Mark, RollbackPoint, rollback_points};
+pub use pattern_finder::{PatternFinder, Window};
 pub use query::{Page, Query};
-pub use record::{Entry, Record, RecordError, RecordRef};
-pub use retention::{Base, Retention};
-pub use row::Row;
-pub use signed_head::{Check, Sign, SignedHead};
-pub use survey::{Survey, Window};
+pub use record::{AuditEntry, Record, RecordError, RecordRef};
+pub use retention::{AuditRetention, Base};
+pub use rollback::{RollbackMark, RollbackPoint, rollback_points};
+pub use row::AuditRow;
+pub use signed_head::{SignFn, SignedHead, VerifySignatureFn};
 pub use verify::{verify, verify_copy};

@@ -45,9 +45,9 @@ fn report(world: &TestChain, rows: &Rows) -> Report {
 
 /// Applies `change` to the entries from `index` on, and computes all later hashes again. An attacker who controls the
 /// disk and knows this code can do the same.
-fn rewritten(world: &TestChain, rows: &Rows, index: u64, change: impl FnOnce(&mut Vec<Entry>)) -> Rows {
+fn rewritten(world: &TestChain, rows: &Rows, index: u64, change: impl FnOnce(&mut Vec<AuditEntry>)) -> Rows {
     let place = at(rows, index);
-    let mut entries: Vec<Entry> =
+    let mut entries: Vec<AuditEntry> =
         rows[place..].iter().map(|(_, bytes)| Record::decode(bytes).unwrap().entry()).collect();
     change(&mut entries);
     let mut previous = Record::decode(&rows[place].1).unwrap().previous;
@@ -57,7 +57,11 @@ fn rewritten(world: &TestChain, rows: &Rows, index: u64, change: impl FnOnce(&mu
         forged.push((row::key_of(next).to_vec(), bytes));
         previous = hash;
     }
-    assert_eq!(Chain::load(world.node(), forged.clone(), &check, |_| {}).1.findings, [], "the forgery is consistent");
+    assert_eq!(
+        AuditHashChain::load(world.node(), forged.clone(), &check, |_| {}).1.findings,
+        [],
+        "the forgery is consistent"
+    );
     forged
 }
 
@@ -149,7 +153,7 @@ impl Mutation {
             Mutation::Truncate(place) => forged.truncate(any(place)),
             Mutation::Reseal(place, text) => {
                 let record = Record::decode(&rows[record(place)].1).unwrap();
-                let changed = Entry { actor: text.clone(), ..record.entry() };
+                let changed = AuditEntry { actor: text.clone(), ..record.entry() };
                 forged[at(rows, record.index)].1 = changed.encode(record.index, &record.previous).0;
             }
             Mutation::Rewrite(place, text) => {
@@ -225,8 +229,9 @@ fn each_change_is_reported_with_its_index() {
         change(&mut rows);
         report(&world, &rows).findings
     };
-    let rewrite =
-        |index, change: &dyn Fn(&mut Vec<Entry>)| report(&world, &rewritten(&world, &sound, index, change)).findings;
+    let rewrite = |index, change: &dyn Fn(&mut Vec<AuditEntry>)| {
+        report(&world, &rewritten(&world, &sound, index, change)).findings
+    };
     assert_eq!(found(&|_| {}), []);
     assert_eq!(found(&|rows| drop(rows.drain(3..6))), [Finding::Deleted { first: 3, last: 5 }]);
     assert_eq!(found(&|rows| drop(rows.drain(..2))), [Finding::Deleted { first: 0, last: 1 }]);
@@ -258,7 +263,7 @@ fn a_restored_disk_is_reported_with_the_index_of_the_restart() {
     let mut world = world(false);
     let signed = world.sign_head();
     world.rows.retain(|key, _| row::index_of(key).is_some_and(|index| index < 37));
-    let (chain, _) = Chain::load(world.node(), &world.rows, &check, |_| {});
+    let (chain, _) = AuditHashChain::load(world.node(), &world.rows, &check, |_| {});
     world.chain = chain;
     world.start(40);
     let cut_off = Finding::Truncated { stored: Some(37), anchored: 39, started: Some(37) };
@@ -316,6 +321,6 @@ fn leftover_records_of_an_interrupted_cut_are_reported() {
     world.rows.extend(before.into_iter().filter(|(key, _)| row::index_of(key).is_some_and(|i| (4..10).contains(&i))));
     assert_eq!(world.verify().findings, [Finding::Leftover { first: 4, last: 9 }]);
     world.append(entry(1).detail(json!({})));
-    let (chain, _) = Chain::load(world.node(), &world.rows, &check, |record| assert!(record.index > 9));
+    let (chain, _) = AuditHashChain::load(world.node(), &world.rows, &check, |record| assert!(record.index > 9));
     assert_eq!(chain.head(), world.chain.head());
 }

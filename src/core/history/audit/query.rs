@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::Kind;
 use super::detail::HOSTS;
-use super::index::{Index, Probe, bit_of, hash_of};
+use super::index::{AuditIndex, DigestFilter, hash_name, kind_bit};
 use super::record::{Record, RecordRef};
 
 /// The maximum number of records in a page.
@@ -57,16 +57,16 @@ pub struct Page {
 }
 
 impl Query {
-    fn probe(&self) -> Probe {
-        let hash = |text: &Option<String>| text.as_deref().map(hash_of);
+    fn digest_filter(&self) -> DigestFilter {
+        let hash = |text: &Option<String>| text.as_deref().map(hash_name);
         let collection = self.document_prefix.as_deref().and_then(|prefix| Some(prefix.split_once('/')?.0));
-        Probe {
+        DigestFilter {
             conflict: hash(&self.conflict),
             document: hash(&self.document),
-            collection: collection.map(hash_of),
+            collection: collection.map(hash_name),
             field: hash(&self.field),
             actor: hash(&self.actor),
-            kinds: self.kinds.iter().fold(0, |bits, kind| bits | bit_of(*kind)),
+            kinds: self.kinds.iter().fold(0, |bits, kind| bits | kind_bit(*kind)),
             from_ms: self.from_ms,
             until_ms: self.until_ms,
         }
@@ -90,8 +90,8 @@ impl Query {
     /// Returns one page. `span` is the range of the chain's record indexes, with an exclusive end. `index` must hold
     /// the digests of the same chain. `read` returns the stored row of a record. New records do not shift later pages,
     /// because a cursor is a fixed position in the chain.
-    pub fn page(&self, span: (u64, u64), index: &Index, read: &dyn Fn(u64) -> Option<Vec<u8>>) -> Page {
-        let probe = self.probe();
+    pub fn page(&self, span: (u64, u64), index: &AuditIndex, read: &dyn Fn(u64) -> Option<Vec<u8>>) -> Page {
+        let probe = self.digest_filter();
         let limit = if self.limit == 0 { PAGE_RECORDS_MAX } else { self.limit.min(PAGE_RECORDS_MAX) };
         let (mut from, mut until) = span;
         match self.cursor {
@@ -102,23 +102,23 @@ impl Query {
         let mut page = Page::default();
         let mut bytes = 0;
         let mut reads = 0;
-        while let Some(at) = index.next(from, until, self.newest_first, &probe) {
+        while let Some(at) = index.next_candidate(from, until, self.newest_first, &probe) {
             if page.records.len() == limit || bytes >= PAGE_BYTES_MAX || reads == PAGE_READS_MAX {
                 page.next = Some(at);
                 break;
             }
             reads += 1;
             (from, until) = if self.newest_first { (from, at) } else { (at + 1, until) };
-            bytes += self.look_at(at, read, &mut page);
+            bytes += self.read_into_page(at, read, &mut page);
         }
         page
     }
 
     /// Reads the record at `at`. If the record matches, adds it to the page and returns its size in bytes.
-    fn look_at(&self, at: u64, read: &dyn Fn(u64) -> Option<Vec<u8>>, page: &mut Page) -> usize {
+    fn read_into_page(&self, at: u64, read: &dyn Fn(u64) -> Option<Vec<u8>>, page: &mut Page) -> usize {
         let row = read(at);
         let decoded = row.as_deref().and_then(|row| RecordRef::decode(row).ok());
-        let Some(record) = decoded.filter(|record| record.index == at && record.is_sealed()) else {
+        let Some(record) = decoded.filter(|record| record.index == at && record.has_valid_hash()) else {
             page.unreadable.push(at);
             return 0;
         };
@@ -149,19 +149,19 @@ mod tests {
     use super::super::test_chain::{TestChain, entry};
     use super::*;
 
-    fn index_of(world: &TestChain, records_max: usize) -> Index {
-        let mut index = Index::new(records_max);
+    fn index_of(world: &TestChain, records_max: usize) -> AuditIndex {
+        let mut index = AuditIndex::new(records_max);
         world.rows.values().filter_map(|row| RecordRef::decode(row).ok()).for_each(|record| index.insert(&record));
         index
     }
 
     /// The results of all pages.
-    fn all(world: &TestChain, index: &Index, query: &Query) -> Vec<u64> {
+    fn all(world: &TestChain, index: &AuditIndex, query: &Query) -> Vec<u64> {
         let read = |at| world.rows.get(&key_of(at)[..]).cloned();
         let mut query = query.clone();
         let mut found = Vec::new();
         loop {
-            let page = query.page(world.chain.span(), index, &read);
+            let page = query.page(world.chain.index_range(), index, &read);
             found.extend(page.records.iter().map(|record| record.index));
             assert!(page.unreadable.is_empty() && page.records.len() <= query.limit.max(1));
             query.cursor = page.next;
@@ -239,12 +239,12 @@ mod tests {
         let mut world = TestChain::with(PAGE_RECORDS_MAX as u64 + 5);
         let read = |world: &TestChain, at: u64| world.rows.get(&key_of(at)[..]).cloned();
         let index = index_of(&world, 10_000);
-        let page = Query::default().page(world.chain.span(), &index, &|at| read(&world, at));
+        let page = Query::default().page(world.chain.index_range(), &index, &|at| read(&world, at));
         assert_eq!((page.records.len(), page.next), (PAGE_RECORDS_MAX, Some(PAGE_RECORDS_MAX as u64)));
 
         (0..100).for_each(|n| world.append(entry(n).detail(json!("x".repeat(60_000)))));
         let large = Query { newest_first: true, ..Query::default() };
-        let page = large.page(world.chain.span(), &index_of(&world, 10_000), &|at| read(&world, at));
+        let page = large.page(world.chain.index_range(), &index_of(&world, 10_000), &|at| read(&world, at));
         assert!(page.records.len() < 80 && page.next.is_some(), "{}", page.records.len());
 
         let rows = std::cell::Cell::new(0);
@@ -254,7 +254,7 @@ mod tests {
         };
         (0..PAGE_READS_MAX as u64).for_each(|n| drop(world.chain.append(&entry(n))));
         let nobody = Query { actor: Some("nobody".into()), ..Query::default() };
-        let page = nobody.page(world.chain.span(), &Index::new(1), &count);
+        let page = nobody.page(world.chain.index_range(), &AuditIndex::new(1), &count);
         assert_eq!((rows.get(), page.next), (PAGE_READS_MAX, Some(PAGE_READS_MAX as u64)));
     }
 
@@ -266,7 +266,7 @@ mod tests {
             3 => Some(world.rows[&key_of(4)[..]].clone()),
             _ => Some(world.rows[&key_of(at)[..]].clone()),
         };
-        let page = Query::default().page(world.chain.span(), &Index::default(), &read);
+        let page = Query::default().page(world.chain.index_range(), &AuditIndex::default(), &read);
         assert_eq!((page.unreadable, page.records.len()), (vec![2, 3], 3));
     }
 }

@@ -5,10 +5,10 @@ use folkmoot_base::ParseError;
 use super::chain::Head;
 use super::hash::{Hash, from_hex};
 use super::import::{ImportError, Imported, SIGNED_HEADS_MAX};
-use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine, read_record};
-use super::row::{BASE_KEY, Row, imported_key, key_of};
-use super::signed_head::{Check, SignedHead};
-use super::walk::Walk;
+use super::line::{ExportHeader, ExportLine, ExportTrailer, FORMAT, LINE_BYTES_MAX, RecordLine, read_record};
+use super::row::{AuditRow, BASE_KEY, imported_key, key_of};
+use super::signed_head::{SignedHead, VerifySignatureFn};
+use super::verifier::ChainVerifier;
 use crate::clock::NodeId;
 use crate::document::json;
 
@@ -17,45 +17,45 @@ use crate::document::json;
 /// refused.
 pub(super) type StoredHead<'a> = &'a dyn Fn(&NodeId) -> Result<Option<Head>, ImportError>;
 
-pub(super) struct Reader<I> {
+pub(super) struct ExportReader<I> {
     pub lines: I,
     /// The number of the last line that was read.
     pub line: u64,
 }
 
-impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
-    pub fn chain(
+impl<L: AsRef<str>, I: Iterator<Item = L>> ExportReader<I> {
+    pub fn read_chain(
         mut self,
         known: &[SignedHead],
-        check: Check<'_>,
+        check: VerifySignatureFn<'_>,
         held: StoredHead<'_>,
-        keep: &mut dyn FnMut(Row),
+        keep: &mut dyn FnMut(AuditRow),
     ) -> Result<Imported, ImportError> {
         let (node, base) = self.header()?;
         let held = held(&node)?;
         let (mut signed_heads, mut next) = self.signed_heads(&node, check)?;
         let own = signed_heads.iter().map(|signed_head| signed_head.index).max();
         signed_heads.extend(known.iter().filter(|signed_head| signed_head.node == node));
-        let mut walk = Walk::new(node, &signed_heads, check);
+        let mut walk = ChainVerifier::new(node, &signed_heads, check);
         self.refuse_findings(&walk)?;
         if let Some(base) = base {
-            walk.row(BASE_KEY, &base);
+            walk.check_row(BASE_KEY, &base);
             self.refuse_findings(&walk)?;
-            keep(Row { key: imported_key(&node, BASE_KEY), bytes: base });
+            keep(AuditRow { key: imported_key(&node, BASE_KEY), bytes: base });
         }
-        let mut is_joined = self.meets(&walk, held)?;
+        let mut is_joined = self.has_reached(&walk, held)?;
         let mut records = 0;
         let mut last = None;
         let end = loop {
             match next {
-                Line::Record(record) => {
+                ExportLine::Record(record) => {
                     let (row, hash) = self.record(*record, &mut walk)?;
-                    is_joined |= self.meets(&walk, held)?;
-                    keep(Row { key: imported_key(&node, &row.key), bytes: row.bytes });
+                    is_joined |= self.has_reached(&walk, held)?;
+                    keep(AuditRow { key: imported_key(&node, &row.key), bytes: row.bytes });
                     records = records + 1;
                     last = Some(hash);
                 }
-                Line::End(end) => break end,
+                ExportLine::End(end) => break end,
                 _ => return Err(ImportError::Order { line: self.line, wanted: "a record or the end line" }),
             }
             next = self.line()?;
@@ -74,7 +74,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         }
     }
 
-    fn line(&mut self) -> Result<Line, ImportError> {
+    fn line(&mut self) -> Result<ExportLine, ImportError> {
         let Some(text) = self.lines.next() else { return Err(ImportError::CutShort { line: self.line }) };
         self.line += 1;
         let text = text.as_ref();
@@ -90,7 +90,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     }
 
     fn header(&mut self) -> Result<(NodeId, Option<Vec<u8>>), ImportError> {
-        let Line::Header(Header { format, node, base }) = self.line()? else {
+        let ExportLine::Header(ExportHeader { format, node, base }) = self.line()? else {
             return Err(ImportError::Order { line: self.line, wanted: "the header" });
         };
         if format != FORMAT {
@@ -102,11 +102,15 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     }
 
     /// Reads the signed heads. Also returns the first line that is not a signed head.
-    fn signed_heads(&mut self, node: &NodeId, check: Check<'_>) -> Result<(Vec<SignedHead>, Line), ImportError> {
+    fn signed_heads(
+        &mut self,
+        node: &NodeId,
+        check: VerifySignatureFn<'_>,
+    ) -> Result<(Vec<SignedHead>, ExportLine), ImportError> {
         let mut signed_heads = Vec::new();
         loop {
             let hex = match self.line()? {
-                Line::Anchor(hex) => hex,
+                ExportLine::Anchor(hex) => hex,
                 next => return Ok((signed_heads, next)),
             };
             let signed_head = SignedHead::from_hex(&hex).map_err(|error| self.malformed(&error.to_string()))?;
@@ -120,7 +124,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         }
     }
 
-    fn record(&self, record: RecordLine, walk: &mut Walk<'_>) -> Result<(Row, Hash), ImportError> {
+    fn record(&self, record: RecordLine, walk: &mut ChainVerifier<'_>) -> Result<(AuditRow, Hash), ImportError> {
         let index = record.index;
         let (entry, previous, claimed) =
             read_record(record).ok_or_else(|| self.malformed("the kind or a hash of the record is not valid"))?;
@@ -129,12 +133,12 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             return Err(ImportError::Edited { line: self.line, index });
         }
         let key = key_of(index);
-        walk.row(&key, &bytes);
+        walk.check_row(&key, &bytes);
         self.refuse_findings(walk)?;
-        Ok((Row { key: key.to_vec(), bytes }, hash))
+        Ok((AuditRow { key: key.to_vec(), bytes }, hash))
     }
 
-    fn refuse_findings(&self, walk: &Walk<'_>) -> Result<(), ImportError> {
+    fn refuse_findings(&self, walk: &ChainVerifier<'_>) -> Result<(), ImportError> {
         match walk.report().findings.first() {
             Some(finding) => Err(ImportError::Found { line: self.line, finding: finding.clone() }),
             None => Ok(()),
@@ -143,7 +147,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
 
     /// Returns true if the walk has reached the stored record `held`. Returns an error if the import has a different
     /// record there.
-    fn meets(&self, walk: &Walk<'_>, held: Option<Head>) -> Result<bool, ImportError> {
+    fn has_reached(&self, walk: &ChainVerifier<'_>, held: Option<Head>) -> Result<bool, ImportError> {
         let Some(held) = held else { return Ok(true) };
         match walk.head().filter(|head| head.index == held.index) {
             None => Ok(false),
@@ -152,7 +156,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         }
     }
 
-    fn end(&mut self, end: &End, records: u64, last: Option<Hash>) -> Result<(), ImportError> {
+    fn end(&mut self, end: &ExportTrailer, records: u64, last: Option<Hash>) -> Result<(), ImportError> {
         if end.records != records || end.hash != last.map(hex::encode) {
             return Err(ImportError::WrongEnd { line: self.line });
         }

@@ -11,9 +11,9 @@
 
 use serde_json::Value;
 
-use super::hash::{Hash, Tag};
+use super::hash::{Hash, HashDomain};
 use super::{Kind, detail};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// The version of a record's layout. A reader refuses any other version.
 const VERSION: u8 = 1;
@@ -23,7 +23,7 @@ pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// The description of an event for the audit, before it is appended to the chain and gets its index and its hashes.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Entry {
+pub struct AuditEntry {
     /// Milliseconds since the Unix epoch, by this node's clock. If the clock is wrong, so is this time.
     pub at_ms: u64,
     /// What happened.
@@ -40,7 +40,7 @@ pub struct Entry {
     pub detail: Value,
 }
 
-impl Entry {
+impl AuditEntry {
     /// An entry without a subject or details. `at_ms` counts from the Unix epoch.
     pub fn new(kind: Kind, actor: impl Into<String>, at_ms: u64) -> Self {
         let actor = actor.into();
@@ -70,7 +70,7 @@ impl Entry {
     /// Encodes this entry as the record at `index`. `previous` is the hash of the record before it. Returns the row and
     /// its hash. A text that is too long is truncated, and ends with a note that says so.
     pub(super) fn encode(&self, index: u64, previous: &Hash) -> (Vec<u8>, Hash) {
-        let mut body = Writer { bytes: Vec::with_capacity(256) };
+        let mut body = ByteWriter { bytes: Vec::with_capacity(256) };
         body.u8(VERSION);
         body.u8(self.kind.code());
         body.varint(index);
@@ -79,9 +79,9 @@ impl Entry {
         for text in [&self.conflict, &self.document, &self.field] {
             body.optional_slice(text.as_deref().map(bounded).as_deref().map(str::as_bytes));
         }
-        body.slice(detail::text_of(&self.detail).as_bytes());
+        body.slice(detail::to_bounded_text(&self.detail).as_bytes());
         body.raw(previous);
-        let hash = Tag::Record.hash(&body.bytes);
+        let hash = HashDomain::Record.hash(&body.bytes);
         body.raw(&hash);
         (body.bytes, hash)
     }
@@ -142,20 +142,20 @@ impl Record {
     /// Reads a stored row.
     pub fn decode(row: &[u8]) -> Result<Self, RecordError> {
         let read = RecordRef::decode(row)?;
-        if !read.is_sealed() {
+        if !read.has_valid_hash() {
             return Err(RecordError::Edited);
         }
         read.to_owned()
     }
 
     /// The content without the place in the chain.
-    pub fn entry(&self) -> Entry {
+    pub fn entry(&self) -> AuditEntry {
         let Self { at_ms, kind, actor, conflict, document, field, detail, .. } = self.clone();
-        Entry { at_ms, kind, actor, conflict, document, field, detail }
+        AuditEntry { at_ms, kind, actor, conflict, document, field, detail }
     }
 }
 
-/// A record that borrows from its row. Its hash was not checked, see [`RecordRef::is_sealed`].
+/// A record that borrows from its row. Its hash was not checked, see [`RecordRef::has_valid_hash`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RecordRef<'a> {
     /// The position of the record in its chain.
@@ -185,7 +185,7 @@ impl<'a> RecordRef<'a> {
     /// Reads a stored row without copying its texts.
     pub fn decode(row: &'a [u8]) -> Result<Self, DecodeError> {
         let (body, hash) = row.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
-        let mut reader = Reader::new(body);
+        let mut reader = ByteReader::new(body);
         reader.version(VERSION)?;
         let kind = Kind::from_code(reader.u8()?).ok_or(DecodeError::Bounds("a kind"))?;
         let index = reader.varint()?;
@@ -201,13 +201,13 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Computes the correct hash of the record.
-    pub fn sealed_hash(&self) -> Hash {
-        Tag::Record.hash(self.body)
+    pub fn compute_hash(&self) -> Hash {
+        HashDomain::Record.hash(self.body)
     }
 
     /// Returns true if the stored hash is correct.
-    pub fn is_sealed(&self) -> bool {
-        self.sealed_hash() == self.hash
+    pub fn has_valid_hash(&self) -> bool {
+        self.compute_hash() == self.hash
     }
 
     /// Parses the detail.
@@ -240,7 +240,7 @@ fn within(text: &str, bytes_max: usize) -> Result<&str, DecodeError> {
     if text.len() <= bytes_max { Ok(text) } else { Err(DecodeError::Bounds("a text's length")) }
 }
 
-fn optional<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a str>, DecodeError> {
+fn optional<'a>(reader: &mut ByteReader<'a>) -> Result<Option<&'a str>, DecodeError> {
     let Some(bytes) = reader.optional_slice()? else { return Ok(None) };
     let text = std::str::from_utf8(bytes).map_err(|_| DecodeError::Utf8)?;
     within(text, TEXT_BYTES_MAX).map(Some)
@@ -253,8 +253,8 @@ mod tests {
 
     use super::*;
 
-    fn entry() -> Entry {
-        Entry::new(Kind::Resolved, "alice", 1_700_000_000_000)
+    fn entry() -> AuditEntry {
+        AuditEntry::new(Kind::Resolved, "alice", 1_700_000_000_000)
             .conflict("c-1")
             .document("vms/vm-1")
             .field("power_state")
@@ -294,7 +294,7 @@ mod tests {
     #[test]
     fn an_oversized_text_is_cut_and_marked() {
         let long = "é".repeat(5_000);
-        let (row, _) = Entry::new(Kind::Resolved, long.clone(), 0).document(long).encode(0, &[0; 32]);
+        let (row, _) = AuditEntry::new(Kind::Resolved, long.clone(), 0).document(long).encode(0, &[0; 32]);
         let record = Record::decode(&row).unwrap();
         for text in [record.actor, record.document.unwrap()] {
             assert!(text.len() <= TEXT_BYTES_MAX && text.ends_with("… (cut, 10000 bytes)"), "{text}");

@@ -4,9 +4,9 @@
 //! record refers to its hash. The node adds a second signature to the base, with a separate tag. Signed heads are
 //! public. So without the second signature, anybody could turn a signed head into a base and hide old records.
 
-use super::hash::Tag;
-use super::signed_head::{Check, Sign, SignedHead};
-use crate::document::codec::{DecodeError, Reader, Writer};
+use super::hash::HashDomain;
+use super::signed_head::{SignFn, SignedHead, VerifySignatureFn};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 const VERSION: u8 = 1;
 
@@ -27,25 +27,25 @@ pub struct Base {
 }
 
 impl Base {
-    pub(super) fn sign(signed_head: SignedHead, cut_at_ms: u64, sign: Sign<'_>) -> Self {
+    pub(super) fn sign(signed_head: SignedHead, cut_at_ms: u64, sign: SignFn<'_>) -> Self {
         let mut base = Self { signed_head, cut_at_ms, signature: [0; 64] };
         base.signature = sign(&base.message());
         base
     }
 
     /// Verifies that the node signed both the head and the cut.
-    pub fn verify(&self, check: Check<'_>) -> bool {
+    pub fn verify(&self, check: VerifySignatureFn<'_>) -> bool {
         self.signed_head.verify(check) && check(&self.signed_head.node, &self.message(), &self.signature)
     }
 
     fn message(&self) -> [u8; 32] {
         let cut_at = self.cut_at_ms.to_be_bytes();
-        Tag::Base.hash(&[&self.signed_head.fields()[..], &self.signed_head.signature, &cut_at].concat())
+        HashDomain::Base.hash(&[&self.signed_head.fields()[..], &self.signed_head.signature, &cut_at].concat())
     }
 
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
-        let mut writer = Writer::new();
+        let mut writer = ByteWriter::new();
         writer.u8(VERSION);
         writer.slice(&self.signed_head.encode());
         writer.varint(self.cut_at_ms);
@@ -55,7 +55,7 @@ impl Base {
 
     /// Decodes a base, without checking its signatures. Check them with [`Base::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         reader.version(VERSION)?;
         let signed_head = SignedHead::decode(reader.slice()?)?;
         let cut_at_ms = reader.varint()?;
@@ -67,7 +67,7 @@ impl Base {
 
 /// Says how long the audit keeps its records, and how many of them at most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Retention {
+pub struct AuditRetention {
     /// When a signed head reaches this age, the records that it covers are removed. Choose twice the age of the oldest
     /// events that people still ask about.
     pub keep_ms: u64,
@@ -76,19 +76,19 @@ pub struct Retention {
     pub records_max: u64,
 }
 
-impl Default for Retention {
+impl Default for AuditRetention {
     /// Keeps records for a year, but at most two million of them. Two million records take about 500 MB.
     fn default() -> Self {
         Self { keep_ms: 365 * 24 * 3_600_000, records_max: 2_000_000 }
     }
 }
 
-impl Retention {
+impl AuditRetention {
     /// Returns the signed head up to which records should be removed. The age limit selects the newest one that is at
     /// least `keep_ms` old. The count limit selects the oldest one that leaves at most `records_max` records. The newer
     /// of the two is returned. Returns `None` if no limit is reached, or if no head is suitable. `signed_heads` must be
     /// this node's own, verified, and in any order.
-    pub fn due<'a>(&self, signed_heads: &'a [SignedHead], head: u64, now_ms: u64) -> Option<&'a SignedHead> {
+    pub fn prune_point<'a>(&self, signed_heads: &'a [SignedHead], head: u64, now_ms: u64) -> Option<&'a SignedHead> {
         let written = || signed_heads.iter().filter(|signed_head| signed_head.index <= head);
         let old = written().filter(|a| a.at_ms.saturating_add(self.keep_ms) <= now_ms).max_by_key(|a| a.index);
         let excess = (head >= self.records_max)
@@ -126,7 +126,9 @@ mod tests {
     fn the_age_and_count_limits_choose_the_signed_head_to_cut_at() {
         let signed_heads = [signed_head(10), signed_head(20), signed_head(30), signed_head(90)];
         let due = |keep_ms, records_max, head, now_ms| {
-            Retention { keep_ms, records_max }.due(&signed_heads, head, now_ms).map(|signed_head| signed_head.index)
+            AuditRetention { keep_ms, records_max }
+                .prune_point(&signed_heads, head, now_ms)
+                .map(|signed_head| signed_head.index)
         };
         assert_eq!(due(500, 1_000, 40, 1_400), None, "nothing is old");
         assert_eq!(due(500, 1_000, 40, 2_500), Some(20), "the newest signed head that is old enough");

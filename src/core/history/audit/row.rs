@@ -21,7 +21,7 @@ const IMPORTED: u8 = 0xff;
 
 /// A key and its value, for the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct AuditRow {
     pub key: Vec<u8>,
     pub bytes: Vec<u8>,
 }
@@ -37,7 +37,7 @@ pub fn index_of(key: &[u8]) -> Option<u64> {
 }
 
 /// Returns the key range of this node's own chain. The end is exclusive.
-pub fn own_range() -> (Vec<u8>, Vec<u8>) {
+pub fn own_key_range() -> (Vec<u8>, Vec<u8>) {
     (vec![0], vec![1])
 }
 
@@ -69,7 +69,7 @@ mod tests {
             imported_key(&node, &key_of(0)),
         ];
         assert!(keys.is_sorted());
-        let (first, end) = own_range();
+        let (first, end) = own_key_range();
         assert!(keys[..5].iter().all(|key| *key >= first && *key < end) && keys[5] > end);
         assert_eq!(split_imported(&keys[6]), Some((node, &key_of(0)[..])));
         assert_eq!(split_imported(&keys[1]), None);

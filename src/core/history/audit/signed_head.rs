@@ -9,17 +9,17 @@
 //! Other nodes store the signed head. So they can detect if the signer changes its chain later. This module does not
 //! distribute signed heads.
 
-use super::hash::{Hash, Tag, from_hex};
+use super::hash::{Hash, HashDomain, from_hex};
 use super::row::INDEX_MAX;
 use crate::clock::NodeId;
-use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 const VERSION: u8 = 1;
 
 /// Signs 32 bytes with the key of this node.
-pub type Sign<'a> = &'a dyn Fn(&[u8; 32]) -> [u8; 64];
+pub type SignFn<'a> = &'a dyn Fn(&[u8; 32]) -> [u8; 64];
 /// Verifies that a node signed 32 bytes.
-pub type Check<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
+pub type VerifySignatureFn<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
 
 /// A node's signed statement that its audit chain has a record with this index and hash. Other nodes keep it, so that
 /// the signer cannot change this record or an earlier one without being detected.
@@ -39,19 +39,19 @@ pub struct SignedHead {
 
 impl SignedHead {
     /// Signs the record with this index and hash.
-    pub fn sign(node: NodeId, index: u64, hash: Hash, at_ms: u64, sign: Sign<'_>) -> Self {
+    pub fn sign(node: NodeId, index: u64, hash: Hash, at_ms: u64, sign: SignFn<'_>) -> Self {
         let mut signed_head = Self { node, index, hash, at_ms, signature: [0; 64] };
         signed_head.signature = sign(&signed_head.message());
         signed_head
     }
 
     /// Verifies the signature of the node.
-    pub fn verify(&self, check: Check<'_>) -> bool {
+    pub fn verify(&self, check: VerifySignatureFn<'_>) -> bool {
         self.index <= INDEX_MAX && check(&self.node, &self.message(), &self.signature)
     }
 
     fn message(&self) -> [u8; 32] {
-        Tag::SignedHead.hash(&self.fields())
+        HashDomain::SignedHead.hash(&self.fields())
     }
 
     /// Encodes all fields except the signature. Each field has a fixed length.
@@ -66,7 +66,7 @@ impl SignedHead {
 
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
-        let mut writer = Writer { bytes: Vec::with_capacity(150) };
+        let mut writer = ByteWriter { bytes: Vec::with_capacity(150) };
         writer.u8(VERSION);
         writer.raw(&self.node.0);
         writer.varint(self.index);
@@ -78,7 +78,7 @@ impl SignedHead {
 
     /// Decodes a signed head, without checking the signature. Check it with [`SignedHead::verify`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
+        let mut reader = ByteReader::new(bytes);
         reader.version(VERSION)?;
         let node = NodeId(reader.array()?);
         let index = reader.varint()?;

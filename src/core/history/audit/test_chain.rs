@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use serde_json::json;
 
-use super::chain::Appended;
+use super::chain::AppendedRecord;
 use super::*;
 use crate::clock::{Incarnation, NodeId};
 
@@ -36,7 +36,7 @@ pub fn check(node: &NodeId, message: &[u8; 32], signature: &[u8; 64]) -> bool {
 #[derive(Clone, Debug)]
 pub struct TestChain {
     pub signer: Signer,
-    pub chain: Chain,
+    pub chain: AuditHashChain,
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
     pub signed_heads: Vec<SignedHead>,
 }
@@ -48,7 +48,7 @@ impl TestChain {
 
     pub fn of(seed: u8) -> Self {
         let signer = Signer::new(seed);
-        Self { chain: Chain::new(signer.node()), signer, rows: BTreeMap::new(), signed_heads: Vec::new() }
+        Self { chain: AuditHashChain::new(signer.node()), signer, rows: BTreeMap::new(), signed_heads: Vec::new() }
     }
 
     pub fn with(records: u64) -> Self {
@@ -61,19 +61,19 @@ impl TestChain {
         self.signer.node()
     }
 
-    pub fn append(&mut self, entry: Entry) {
+    pub fn append(&mut self, entry: AuditEntry) {
         let appended = self.chain.append(&entry);
         self.store(appended);
     }
 
     pub fn start(&mut self, incarnation: u8) {
-        let appended = self.chain.start(&Incarnation([incarnation; 16]), 0);
+        let appended = self.chain.append_started(&Incarnation([incarnation; 16]), 0);
         self.store(appended);
     }
 
-    fn store(&mut self, appended: Appended) {
+    fn store(&mut self, appended: AppendedRecord) {
         self.rows.insert(appended.row.key, appended.row.bytes);
-        self.chain.stored(appended.head.index);
+        self.chain.mark_durable(appended.head.index);
     }
 
     /// Signs the head and stores the result, as other nodes do.
@@ -86,8 +86,8 @@ impl TestChain {
     /// Removes the records up to `signed_head`.
     pub fn cut(&mut self, signed_head: &SignedHead) {
         let row = self.rows[&row::key_of(signed_head.index)[..]].clone();
-        let cut = self.chain.cut(signed_head, &row, "operator", 2_000, &self.signer.sign(), &check).expect("a cut");
-        for key in cut.removals() {
+        let cut = self.chain.prune(signed_head, &row, "operator", 2_000, &self.signer.sign(), &check).expect("a cut");
+        for key in cut.keys_to_remove() {
             self.rows.remove(&key[..]);
         }
         self.rows.insert(cut.base_row.key, cut.base_row.bytes);
@@ -100,9 +100,9 @@ impl TestChain {
 }
 
 /// Returns a test entry whose fields depend on `n`.
-pub fn entry(n: u64) -> Entry {
+pub fn entry(n: u64) -> AuditEntry {
     let kind = Kind::ALL[1 + n as usize % 9];
-    Entry::new(kind, ["alice", "policy/vms", "bob"][n as usize % 3], 1_000 + n * 10)
+    AuditEntry::new(kind, ["alice", "policy/vms", "bob"][n as usize % 3], 1_000 + n * 10)
         .document(format!("vms/vm-{}", n % 7))
         .field(["power_state", "owner"][n as usize % 2])
         .conflict(format!("c{}", n / 2))

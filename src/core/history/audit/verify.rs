@@ -2,8 +2,8 @@
 //! replaced, reordered or cut off.
 
 use super::finding::Report;
-use super::signed_head::{Check, SignedHead};
-use super::walk::Walk;
+use super::signed_head::{SignedHead, VerifySignatureFn};
+use super::verifier::ChainVerifier;
 use crate::clock::NodeId;
 
 /// Checks the rows of `node`'s chain against each other and against `signed_heads`. `rows` must be sorted by key. Up to
@@ -15,9 +15,9 @@ pub fn verify<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
     signed_heads: &[SignedHead],
-    check: Check<'_>,
+    check: VerifySignatureFn<'_>,
 ) -> Report {
-    walked(node, rows, signed_heads, check).finish()
+    check_rows(node, rows, signed_heads, check).finish()
 }
 
 /// Like [`verify`], but for a copy of a chain. The node may have added records since the copy was made. So signed heads
@@ -26,20 +26,20 @@ pub fn verify_copy<K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
     signed_heads: &[SignedHead],
-    check: Check<'_>,
+    check: VerifySignatureFn<'_>,
 ) -> Report {
-    walked(node, rows, signed_heads, check).finish_copy(None)
+    check_rows(node, rows, signed_heads, check).finish_copy(None)
 }
 
-fn walked<'a, K: AsRef<[u8]>, V: AsRef<[u8]>>(
+fn check_rows<'a, K: AsRef<[u8]>, V: AsRef<[u8]>>(
     node: NodeId,
     rows: impl IntoIterator<Item = (K, V)>,
     signed_heads: &[SignedHead],
-    check: Check<'a>,
-) -> Walk<'a> {
-    let mut walk = Walk::new(node, signed_heads, check);
+    check: VerifySignatureFn<'a>,
+) -> ChainVerifier<'a> {
+    let mut walk = ChainVerifier::new(node, signed_heads, check);
     for (key, bytes) in rows {
-        walk.row(key.as_ref(), bytes.as_ref());
+        walk.check_row(key.as_ref(), bytes.as_ref());
     }
     walk
 }

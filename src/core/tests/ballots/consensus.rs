@@ -10,7 +10,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Promise, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Promise, Proposal, ProposerStep, Question, Voters};
 use stateright::{Checker, Model, Property};
 
 use crate::walk::{runs, walk};
@@ -149,8 +149,8 @@ impl Consensus {
         };
         let Some(proposal) = &mut proposer.proposal else { return };
         match proposal.on_answer(voter(host), answer) {
-            Step::Ask(question) => drop(state.questions.insert(asked(&question))),
-            Step::Decided { verdict, promise } => {
+            ProposerStep::Ask(question) => drop(state.questions.insert(asked(&question))),
+            ProposerStep::Decided { verdict, promise } => {
                 proposer.decided.insert(verdict);
                 proposer.proposal = None;
                 if self.promises == Promises::Used {
@@ -158,11 +158,11 @@ impl Consensus {
                 }
                 proposer.promise = Some(promise).filter(|_| self.promises != Promises::Unused);
             }
-            Step::Lost { promised } => {
+            ProposerStep::Lost { promised } => {
                 proposer.round = proposer.round.max(promised.round);
                 proposer.proposal = None;
             }
-            Step::Wait | Step::Outdated { .. } => {}
+            ProposerStep::Wait | ProposerStep::Outdated { .. } => {}
         }
     }
 }

@@ -82,7 +82,7 @@ impl Model for Fenced {
                 let attempts = state.holders[usize::from(holder)].attempts;
                 let request = RequestId(u128::from(holder) * 100 + u128::from(attempts));
                 let waiter = Waiter { holder: format!("h{holder}"), request, lease_ms: 1_000 };
-                let out = |held: &folkmoot_core::engine::paxos::lock::Holding| held.expired(lock.token);
+                let out = |held: &folkmoot_core::engine::paxos::lock::Holding| held.as_expired(lock.token);
                 let expired = lock.held.as_ref().filter(|_| impatient).map(out);
                 let verdict = state.ask(&LockChange::Acquire { waiter, waits: false, expired });
                 let at = &mut state.holders[usize::from(holder)];

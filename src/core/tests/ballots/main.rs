@@ -8,23 +8,23 @@ mod sweep;
 mod walk;
 
 use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
-use folkmoot_core::engine::paxos::{Applied, Change, StoreId, Voter};
+use folkmoot_core::engine::paxos::{ChangeResult, RegisterChange, StoreId, Voter};
 
 /// Adds a name to the list, if it is not there yet. `None` lets the voters accept the list again, unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Add(Option<u8>);
 
-impl Change for Add {
+impl RegisterChange for Add {
     type Verdict = Vec<u8>;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<Vec<u8>> {
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Vec<u8>> {
         let mut list = current.unwrap_or_default().to_vec();
         match self.0 {
             Some(name) if !list.contains(&name) => list.push(name),
             None if current.is_some() => {}
-            _ => return Applied::Keep(list),
+            _ => return ChangeResult::Keep(list),
         }
-        Applied::Write(list.clone(), list)
+        ChangeResult::Write(list.clone(), list)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::{Acceptor, Answer, Ballot, Proposal, ProposerStep, Question, Voters};
 use stateright::{Model, Property};
 
 use crate::walk::{runs, walk};
@@ -95,18 +95,18 @@ impl State {
         let proposer = &mut self.proposers[at];
         let Some(proposal) = proposer.proposal.as_mut().filter(|proposal| proposal.ballot() == ballot) else { return };
         match proposal.on_answer(voter(host), answer) {
-            Step::Ask(question) => self.put(at, &question),
-            Step::Decided { verdict, .. } => {
+            ProposerStep::Ask(question) => self.put(at, &question),
+            ProposerStep::Decided { verdict, .. } => {
                 proposer.proposal = None;
                 self.decided.push(verdict);
                 self.moved |= at == LEADER;
             }
-            Step::Lost { promised } => {
+            ProposerStep::Lost { promised } => {
                 proposer.round = proposer.round.max(promised.round);
                 proposer.proposal = None;
             }
-            Step::Outdated { .. } => proposer.proposal = None,
-            Step::Wait => {}
+            ProposerStep::Outdated { .. } => proposer.proposal = None,
+            ProposerStep::Wait => {}
         }
     }
 
@@ -125,7 +125,7 @@ impl Model for Reconfiguration {
     fn init_states(&self) -> Vec<State> {
         let mut hosts = vec![Acceptor::default(); usize::from(HOSTS)];
         for host in &mut hosts {
-            host.learn(1);
+            host.learn_version(1);
         }
         vec![State {
             hosts,
@@ -182,11 +182,11 @@ impl Model for Reconfiguration {
                 // Earlier questions to the previous voters remain. Hosts that know the new version refuse them.
             }
             Action::HostLearns(host) => {
-                state.hosts[usize::from(host)].learn(state.version);
+                state.hosts[usize::from(host)].learn_version(state.version);
             }
             Action::List(host) => {
                 let acceptor = &mut state.hosts[usize::from(host)];
-                acceptor.learn(2);
+                acceptor.learn_version(2);
                 state.listed.insert((host, acceptor.get("r").is_some()));
             }
             Action::Change if state.version == 1 => {

@@ -6,8 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::engine::paxos::acceptor::{Accepted, RegisterRecord, Value};
-use folkmoot_core::engine::paxos::{Acceptor, Answer, Applied, Ballot, Change, Proposal, Question, Step, Voters};
+use folkmoot_core::engine::paxos::acceptor::{AcceptedValue, RegisterBytes, RegisterRecord};
+use folkmoot_core::engine::paxos::{
+    Acceptor, Answer, Ballot, ChangeResult, Proposal, ProposerStep, Question, RegisterChange, Voters,
+};
 use stateright::{Checker, Model, Property};
 
 use crate::walk::{runs, walk};
@@ -25,23 +27,23 @@ struct Take {
     floor: u64,
 }
 
-fn lock(token: u64, holder: u8) -> Value {
+fn lock(token: u64, holder: u8) -> RegisterBytes {
     [&token.to_le_bytes()[..], &[holder]].concat()
 }
 
-impl Change for Take {
+impl RegisterChange for Take {
     type Verdict = Option<u64>;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<Option<u64>> {
+    fn apply(&self, current: Option<&[u8]>) -> ChangeResult<Option<u64>> {
         let (token, holder) = match current.and_then(|value| value.split_first_chunk()) {
             Some((token, holder)) => (u64::from_le_bytes(*token), holder[0]),
             None => (0, NOBODY),
         };
         if holder != NOBODY {
-            return Applied::Keep((holder == self.by).then_some(token));
+            return ChangeResult::Keep((holder == self.by).then_some(token));
         }
         let token = token.max(self.floor) + 1;
-        Applied::Write(lock(token, self.by), Some(token))
+        ChangeResult::Write(lock(token, self.by), Some(token))
     }
 }
 
@@ -61,10 +63,10 @@ struct State {
     hosts: Vec<Acceptor>,
     clients: Vec<Client>,
     /// All questions so far: the version of the voters, the ballot, and the value to accept, if any.
-    questions: BTreeSet<(u64, Ballot, Option<Value>)>,
+    questions: BTreeSet<(u64, Ballot, Option<RegisterBytes>)>,
     voters: Voters,
     /// The voters that agreed, each with its value.
-    agreed: BTreeMap<u8, Option<Value>>,
+    agreed: BTreeMap<u8, Option<RegisterBytes>>,
     granted: Vec<u64>,
     /// A client did not get the lock, because another one holds it.
     refused: bool,
@@ -101,7 +103,7 @@ fn first_voters() -> Voters {
     Voters { version: 1, set: (0..HOSTS).map(voter).collect(), next: None }
 }
 
-fn question((_, ballot, value): &(u64, Ballot, Option<Value>)) -> Question {
+fn question((_, ballot, value): &(u64, Ballot, Option<RegisterBytes>)) -> Question {
     match value {
         None => Question::Prepare { ballot: *ballot },
         Some(value) => Question::Accept { ballot: *ballot, value: value.clone(), promise: ballot.next() },
@@ -123,24 +125,24 @@ impl State {
         let client = &mut self.clients[at];
         let Some(proposal) = &mut client.proposal else { return };
         match proposal.on_answer(voter(host), answer) {
-            Step::Ask(_) if proposal.voters() != &client.voters => client.proposal = None,
-            Step::Ask(question) => self.put(at, &question),
-            Step::Decided { verdict, .. } => {
+            ProposerStep::Ask(_) if proposal.voters() != &client.voters => client.proposal = None,
+            ProposerStep::Ask(question) => self.put(at, &question),
+            ProposerStep::Decided { verdict, .. } => {
                 client.proposal = None;
                 self.refused |= verdict.is_none();
                 self.granted.extend(verdict);
             }
-            Step::Lost { promised } => {
+            ProposerStep::Lost { promised } => {
                 client.round = client.round.max(promised.round);
                 client.proposal = None;
             }
-            Step::Outdated { .. } => client.proposal = None,
-            Step::Wait => {}
+            ProposerStep::Outdated { .. } => client.proposal = None,
+            ProposerStep::Wait => {}
         }
     }
 
     /// The value at this voter. `None` if the register was used in this epoch or the lock is held.
-    fn idle(&self, host: u8) -> Option<Option<Value>> {
+    fn idle(&self, host: u8) -> Option<Option<RegisterBytes>> {
         let acceptor = &self.hosts[usize::from(host)];
         match acceptor.get("r") {
             _ if acceptor.version() != self.voters.version => None,
@@ -157,7 +159,7 @@ impl Sweep {
     /// True if enough voters agreed on one value.
     fn may_free(&self, state: &State) -> bool {
         let needed = if self.all_agree { HOSTS } else { HOSTS / 2 + 1 };
-        let values: BTreeSet<&Value> = state.agreed.values().flatten().collect();
+        let values: BTreeSet<&RegisterBytes> = state.agreed.values().flatten().collect();
         state.agreed.len() >= usize::from(needed) && values.len() <= 1
     }
 }
@@ -173,9 +175,9 @@ impl Model for Sweep {
         let accepts = [(took, lock(1, FIRST)), (released, lock(1, NOBODY))];
         let with = |seen: usize| {
             let mut acceptor = Acceptor::default();
-            acceptor.learn(1);
+            acceptor.learn_version(1);
             if let Some((ballot, value)) = seen.checked_sub(1).map(|last| accepts[last].clone()) {
-                let accepted = Some(Accepted { ballot, value });
+                let accepted = Some(AcceptedValue { ballot, value });
                 acceptor.restore("r", RegisterRecord { promised: ballot.next(), accepted });
             }
             acceptor
@@ -236,7 +238,7 @@ impl Model for Sweep {
             Action::Epoch => state.voters = state.voters.in_new_epoch(2)?,
             Action::ClientLearns(at) => state.clients[at].voters = state.voters.clone(),
             Action::Agree(host) if !self.new_epoch || state.voters.version > 1 => {
-                state.hosts[usize::from(host)].learn(state.voters.version);
+                state.hosts[usize::from(host)].learn_version(state.voters.version);
                 let value = state.idle(host)?;
                 state.agreed.entry(host).or_insert(value);
             }

@@ -67,7 +67,7 @@ fn read_field() {
     counted(&mut || {
         for (address, key) in &reads {
             let cell = node.replica.state().document(address.as_str()).unwrap().cell(key).unwrap();
-            black_box(Value::decode(cell.valued().next().unwrap().value.unwrap()).unwrap());
+            black_box(Value::decode(cell.live_entries().next().unwrap().value.unwrap()).unwrap());
         }
     });
 }

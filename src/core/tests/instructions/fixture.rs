@@ -7,7 +7,9 @@ use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::Ed25519;
 use folkmoot_core::engine::message::PROTOCOL;
-use folkmoot_core::engine::{Awaited, Config, Input, Limits, LinkId, Loaded, Now, Output, Replica, Ticket};
+use folkmoot_core::engine::{
+    AwaitedDurability, Config, DiskWriteId, Input, Limits, LinkId, LoadedStore, Now, Output, Replica,
+};
 use serde_json::json;
 
 pub const DOCUMENTS: usize = 100;
@@ -30,7 +32,7 @@ pub fn field(n: usize) -> String {
 pub struct Node {
     pub replica: Replica,
     steps: u64,
-    unsynced: Vec<Ticket>,
+    unsynced: Vec<DiskWriteId>,
     sent: Vec<Arc<[u8]>>,
 }
 
@@ -39,7 +41,7 @@ impl Node {
         let config = Config {
             name: format!("node-{n}"),
             incarnation: Incarnation([n; 16]),
-            found: None,
+            cluster_to_create: None,
             joins: false,
             rebuilt: false,
             disk_id: 0,
@@ -52,7 +54,7 @@ impl Node {
             hooks: Hooks::default(),
             custom_resolvers: Default::default(),
         };
-        let mut loaded = Loaded::default();
+        let mut loaded = LoadedStore::default();
         loaded.cluster = Some(ClusterId([9; 16]));
         let replica = Replica::new(config, Arc::new(Ed25519::from_seed(&[n; 32])), loaded, time(0));
         Self { replica, steps: 0, unsynced: Vec::new(), sent: Vec::new() }
@@ -73,7 +75,7 @@ impl Node {
 
     pub fn write(&mut self, write: &(Address, Write)) {
         self.steps += 1;
-        let written = self.replica.write(std::slice::from_ref(write), Awaited::No, time(self.steps));
+        let written = self.replica.write(std::slice::from_ref(write), AwaitedDurability::No, time(self.steps));
         assert!(written.unwrap().seq.is_some(), "every write changes a cell");
         self.drain();
         if self.steps.is_multiple_of(WRITES_PER_SYNC) {

@@ -7,9 +7,9 @@ use folkmoot_contract::{ClusterKey, Invitation, MemberKey};
 use folkmoot_core::engine::Liveness;
 use folkmoot_fleet::alerts::Condition;
 
-use super::join::{ADDRESSES_MAX, JoinString, Target};
-use super::key::Key;
-use super::{Keeper, KeysError, ROTATED};
+use super::join::{ADDRESSES_MAX, JoinString, JoinTarget};
+use super::key::KeyGeneration;
+use super::{KeyDistributor, KeysError, ROTATED};
 use crate::data::DataNode;
 use crate::net;
 
@@ -21,14 +21,14 @@ const MEMBERS_MAX: usize = 5;
 #[derive(Clone, Debug)]
 pub struct Keys {
     pub(in crate::cluster) node: DataNode,
-    pub(in crate::cluster) keeper: Arc<Keeper>,
+    pub(in crate::cluster) distributor: Arc<KeyDistributor>,
 }
 
 impl Keys {
     /// The string with which another host joins this cluster. It has the addresses of this node and of other live
     /// members. It names members behind NAT only if there are no others.
     pub fn invite(&self) -> Result<JoinString, KeysError> {
-        let key = self.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
+        let key = self.distributor.ring.read().current.clone().ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
         if self.node.inner.is_locked_out() {
             return Err(KeysError::LockedOut);
@@ -36,7 +36,7 @@ impl Keys {
         let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
         let live = replica
             .members()
-            .current()
+            .present_entries()
             .filter(|(id, _)| **id != self.node.id() && replica.membership().liveness(id) == Liveness::Alive);
         let others = live.map(|(id, member)| (*id, member.addresses.clone()));
         let hosts = [(self.node.id(), self.node.addresses())].into_iter().chain(others);
@@ -51,17 +51,17 @@ impl Keys {
         if addresses.is_empty() {
             return Err(KeysError::NoAddress);
         }
-        let target = Target { cluster, is_new: false, addresses };
-        Ok(JoinString { target, key: Key { recipients: Vec::new(), ..key } })
+        let target = JoinTarget { cluster, is_new: false, addresses };
+        Ok(JoinString { target, key: KeyGeneration { recipients: Vec::new(), ..key } })
     }
 
     /// Describes the cluster key, and the keys that the members have reported. Contains no secret.
     pub fn status(&self) -> Result<ClusterKey, KeysError> {
-        let own = self.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
+        let own = self.distributor.ring.read().current.as_ref().map(KeyGeneration::id).ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
-        let gossip = self.keeper.gossip.lock();
-        let members = replica.members().current().map(|(id, member)| {
-            let holding = gossip.holding(id);
+        let gossip = self.distributor.gossip.lock();
+        let members = replica.members().present_entries().map(|(id, member)| {
+            let holding = gossip.held_keys(id);
             let next = holding.filter(|holding| holding.newest != holding.current).map(|holding| holding.newest.number);
             let number = if *id == self.node.id() { Some(own.number) } else { holding.map(|held| held.current.number) };
             MemberKey { node: id.to_string(), name: member.name.clone(), number, next }
@@ -69,12 +69,12 @@ impl Keys {
         Ok(ClusterKey { number: own.number, fingerprint: own.fingerprint(), members: members.collect() })
     }
 
-    pub(crate) fn condition(&self) -> Option<Condition> {
+    pub(crate) fn locked_out_condition(&self) -> Option<Condition> {
         self.node.inner.is_locked_out().then(|| Condition::new("key_rotated", ROTATED))
     }
 
     pub(crate) fn old_key_condition(&self) -> Option<Condition> {
-        let host = self.node.inner.effects.net.as_ref()?.host_with_old_key()?;
+        let host = self.node.inner.io.net.as_ref()?.host_with_old_key()?;
         let text = format!(
             "a node at {host} has an old cluster key: it has missed a rotation, was evicted, or belongs to the cluster \
              that this one was restored from. Its clients can read old data. Stop it, or let it join again"
@@ -85,7 +85,7 @@ impl Keys {
 
 /// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
 pub async fn wait_for_open_address(node: &DataNode, wait: Duration) {
-    node.inner.wait_until(wait, || node.addresses().iter().any(|address| net::is_open(address))).await;
+    node.inner.wait_until(wait, || node.addresses().iter().any(|address| net::is_exposed(address))).await;
 }
 
 impl From<&JoinString> for Invitation {
@@ -97,10 +97,10 @@ impl From<&JoinString> for Invitation {
 /// Takes the first address of each host, then the second, and so on. Loopback addresses are used only if there are no
 /// others. The addresses name no node, because a host that loses its disk gets a new id.
 fn choose_addresses(hosts: Vec<Vec<String>>) -> Vec<String> {
-    let usable = |host: &Vec<String>| host.iter().filter_map(|address| net::dialable(address)).collect::<Vec<_>>();
+    let usable = |host: &Vec<String>| host.iter().filter_map(|address| net::to_dialable(address)).collect::<Vec<_>>();
     let mut hosts: Vec<Vec<String>> = hosts.iter().map(usable).collect();
-    if hosts.iter().flatten().any(|address| net::is_open(address)) {
-        hosts.iter_mut().for_each(|host| host.retain(|address| net::is_open(address)));
+    if hosts.iter().flatten().any(|address| net::is_exposed(address)) {
+        hosts.iter_mut().for_each(|host| host.retain(|address| net::is_exposed(address)));
     }
     hosts.retain(|host| !host.is_empty());
     let mut chosen = Vec::new();

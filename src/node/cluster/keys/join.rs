@@ -9,12 +9,12 @@ use std::str::FromStr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use folkmoot_core::clock::ClusterId;
-use folkmoot_core::document::codec::{Reader, Writer};
+use folkmoot_core::document::codec::{ByteReader, ByteWriter};
 use libp2p::Multiaddr;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::key::Key;
+use super::key::KeyGeneration;
 use crate::net;
 use crate::secret::Secret;
 
@@ -28,13 +28,13 @@ const TEXT_BYTES_MAX: usize = 8 << 10;
 /// `Serialize` hide the secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinString {
-    pub(super) target: Target,
-    pub(super) key: Key,
+    pub(super) target: JoinTarget,
+    pub(super) key: KeyGeneration,
 }
 
 /// The part of a join string that is not secret: the cluster to join, and the addresses to dial.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Target {
+pub(crate) struct JoinTarget {
     pub cluster: ClusterId,
     /// True if the string was made before its cluster existed. The hosts at `addresses` may then create the cluster.
     pub is_new: bool,
@@ -66,7 +66,7 @@ impl JoinString {
     pub fn for_new_cluster(addresses: &[String]) -> Result<Self, JoinStringError> {
         let mut checked: Vec<String> = Vec::new();
         for (index, text) in addresses.iter().enumerate() {
-            let address = net::dialable(text).ok_or(JoinStringError::Address(index + 1))?;
+            let address = net::to_dialable(text).ok_or(JoinStringError::Address(index + 1))?;
             if !checked.contains(&address) {
                 checked.push(address);
             }
@@ -74,8 +74,8 @@ impl JoinString {
         if !(2..=ADDRESSES_MAX).contains(&checked.len()) {
             return Err(JoinStringError::AddressCount);
         }
-        let target = Target { cluster: ClusterId(rand::random()), is_new: true, addresses: checked };
-        Ok(Self { target, key: Key::generate(Secret::random()) })
+        let target = JoinTarget { cluster: ClusterId(rand::random()), is_new: true, addresses: checked };
+        Ok(Self { target, key: KeyGeneration::generate(Secret::random()) })
     }
 
     /// The addresses that a new node dials.
@@ -90,13 +90,13 @@ impl JoinString {
 
     /// True if one of the addresses is on another host.
     pub fn is_remote(&self) -> bool {
-        self.addresses().iter().any(|address| net::is_open(address))
+        self.addresses().iter().any(|address| net::is_exposed(address))
     }
 
     /// The text for `folkmoot run --join`. Keep it out of logs.
     pub fn reveal(&self) -> String {
         // A buffer that grows would leave a copy of the key behind.
-        let mut writer = Writer { bytes: Vec::with_capacity(TEXT_BYTES_MAX) };
+        let mut writer = ByteWriter { bytes: Vec::with_capacity(TEXT_BYTES_MAX) };
         writer.u8(u8::from(self.target.is_new));
         writer.raw(&self.target.cluster.0);
         writer.varint(self.key.number);
@@ -114,7 +114,7 @@ impl JoinString {
         let mut bytes = Zeroizing::new(Vec::new());
         URL_SAFE_NO_PAD.decode_vec(text, &mut bytes).ok()?;
         let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
-        let mut reader = Reader::new(body);
+        let mut reader = ByteReader::new(body);
         let is_new = reader.u8().ok()? == 1;
         let cluster = ClusterId(reader.array().ok()?);
         let number = reader.varint().ok()?;
@@ -124,9 +124,9 @@ impl JoinString {
         while !reader.is_empty() {
             addresses.push(Multiaddr::try_from(reader.slice().ok()?.to_vec()).ok()?.to_string());
         }
-        let key = Key { number, secret, ca_seed, recipients: Vec::new() };
+        let key = KeyGeneration { number, secret, ca_seed, recipients: Vec::new() };
         let has_addresses = (1..=ADDRESSES_MAX).contains(&addresses.len());
-        has_addresses.then_some(Self { target: Target { cluster, is_new, addresses }, key })
+        has_addresses.then_some(Self { target: JoinTarget { cluster, is_new, addresses }, key })
     }
 }
 
@@ -151,22 +151,24 @@ impl Serialize for JoinString {
 }
 
 /// From this index on, the id of a new or restored cluster has the same bytes as the id in its join string.
-const KEPT_FROM: usize = 8;
+const SHARED_ID_OFFSET: usize = 8;
 
-impl Target {
+impl JoinTarget {
     pub fn admits(&self, cluster: ClusterId) -> bool {
         cluster == self.cluster || self.is_new && self.is_related(cluster)
     }
 
     /// True for the cluster of this string, and for each cluster that a restore with a join string connects to it.
     pub fn is_related(&self, cluster: ClusterId) -> bool {
-        cluster.0[KEPT_FROM..] == self.cluster.0[KEPT_FROM..]
+        cluster.0[SHARED_ID_OFFSET..] == self.cluster.0[SHARED_ID_OFFSET..]
     }
 
     /// Draws the id of the new cluster. Half of it is random. So if hosts that lost their disks use the string again,
     /// their cluster does not merge with the remaining members of the first one.
-    pub fn draw_cluster(&self) -> ClusterId {
-        ClusterId(std::array::from_fn(|index| if index < KEPT_FROM { rand::random() } else { self.cluster.0[index] }))
+    pub fn new_cluster_id(&self) -> ClusterId {
+        ClusterId(std::array::from_fn(
+            |index| if index < SHARED_ID_OFFSET { rand::random() } else { self.cluster.0[index] },
+        ))
     }
 }
 
@@ -200,10 +202,10 @@ mod tests {
     #[test]
     fn only_a_string_for_a_new_cluster_admits_the_ids_that_its_hosts_draw() {
         let target = string().target;
-        let first = target.draw_cluster();
-        let second = target.draw_cluster();
+        let first = target.new_cluster_id();
+        let second = target.new_cluster_id();
         assert!(first != second && target.admits(first) && !target.admits(ClusterId([7; 16])));
-        let exact = Target { cluster: first, is_new: false, ..target };
+        let exact = JoinTarget { cluster: first, is_new: false, ..target };
         assert!(exact.admits(first) && !exact.admits(second));
     }
 }

@@ -9,7 +9,7 @@ use crate::secret::Secret;
 
 /// One generation of the cluster key, with the seed from which the API derives its certificate authority.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Key {
+pub(super) struct KeyGeneration {
     /// The first key of a cluster has the number 1. Each rotation takes a higher number.
     pub number: u64,
     /// The pre-shared key of the network.
@@ -27,7 +27,7 @@ pub(super) struct KeyId {
     fingerprint: [u8; 8],
 }
 
-impl Key {
+impl KeyGeneration {
     /// The first key of a cluster.
     pub fn generate(ca_seed: Secret) -> Self {
         Self { number: 1, secret: Secret::random(), ca_seed, recipients: Vec::new() }
@@ -44,13 +44,13 @@ impl Key {
         KeyId { number: self.number, fingerprint: std::array::from_fn(|index| hash[index]) }
     }
 
-    pub fn is_for(&self, node: &NodeId) -> bool {
+    pub fn has_recipient(&self, node: &NodeId) -> bool {
         self.recipients.binary_search(node).is_ok()
     }
 }
 
 /// Does not print the secrets, so that they cannot get into a log.
-impl fmt::Debug for Key {
+impl fmt::Debug for KeyGeneration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Key").field("number", &self.number).finish_non_exhaustive()
     }

@@ -5,8 +5,8 @@ use folkmoot_core::clock::ClusterId;
 use folkmoot_core::document::codec::decode_serde;
 use serde::{Deserialize, Serialize};
 
-use super::join::Target;
-use super::key::{Key, KeyId};
+use super::join::JoinTarget;
+use super::key::{KeyGeneration, KeyId};
 use crate::net::NetworkKeys;
 use crate::secret::{self, Secret};
 use crate::store::{DataDir, DataDirError};
@@ -22,13 +22,13 @@ const RETIRED_MAX: usize = 32;
 pub(super) struct Keyring {
     /// The CA seed of a node without a cluster key.
     own_ca_seed: Secret,
-    pub current: Option<Key>,
+    pub current: Option<KeyGeneration>,
     /// The keys of rotations that have not ended, in ascending order. All are newer than `current`.
-    pub next: Vec<Key>,
+    pub next: Vec<KeyGeneration>,
     /// The keys that were replaced, the oldest first.
     retired: Vec<Secret>,
     /// The public part of the last join string.
-    pub target: Option<Target>,
+    pub target: Option<JoinTarget>,
     /// The cluster of this node. The store also has this id, but the store can be damaged or be in memory.
     pub cluster: Option<ClusterId>,
 }
@@ -41,7 +41,7 @@ impl Keyring {
     }
 
     pub fn load(dir: &DataDir) -> Result<Option<Self>, DataDirError> {
-        dir.cluster_keys(|body| decode_serde(body).ok())
+        dir.read_cluster_keys(|body| decode_serde(body).ok())
     }
 
     pub fn save(&self, dir: &DataDir) -> Result<(), DataDirError> {
@@ -53,22 +53,22 @@ impl Keyring {
     }
 
     /// The current key, and then the next keys.
-    pub fn keys(&self) -> impl Iterator<Item = &Key> {
+    pub fn keys(&self) -> impl Iterator<Item = &KeyGeneration> {
         self.current.iter().chain(&self.next)
     }
 
-    pub fn has_retired(&self, key: &Key) -> bool {
+    pub fn has_retired(&self, key: &KeyGeneration) -> bool {
         self.retired.contains(&key.secret)
     }
 
-    pub fn for_network(&self) -> Option<NetworkKeys> {
+    pub fn network_keys(&self) -> Option<NetworkKeys> {
         let next = self.next.iter().map(|key| key.secret.clone()).collect();
         Some(NetworkKeys { current: self.current.as_ref()?.secret.clone(), next, retired: self.retired.clone() })
     }
 
     /// Takes the key that the operator gave at the start, unless it is older than the current key.
-    pub fn take(&mut self, key: Key) {
-        let is_known = |current: &Key| current.number > key.number || current.secret == key.secret;
+    pub fn adopt(&mut self, key: KeyGeneration) {
+        let is_known = |current: &KeyGeneration| current.number > key.number || current.secret == key.secret;
         if self.current.as_ref().is_some_and(is_known) || self.retired.contains(&key.secret) {
             return;
         }
@@ -80,14 +80,14 @@ impl Keyring {
     }
 
     /// True if the key is newer than the current key, and this node has never had it.
-    pub fn wants(&self, key: &Key) -> bool {
+    pub fn is_new_key(&self, key: &KeyGeneration) -> bool {
         let is_newer = self.current.as_ref().is_some_and(|current| current.id() < key.id());
         is_newer && !self.retired.contains(&key.secret) && self.next.iter().all(|next| next.id() != key.id())
     }
 
     /// Adds the key of a rotation. The node accepts the key from now on, but does not use it yet.
-    pub fn add_next(&mut self, key: Key) {
-        if !self.wants(&key) {
+    pub fn add_next(&mut self, key: KeyGeneration) {
+        if !self.is_new_key(&key) {
             return;
         }
         self.next.insert(self.next.partition_point(|next| next.id() < key.id()), key);
@@ -104,15 +104,15 @@ impl Keyring {
         }
     }
 
-    fn replace_current(&mut self, key: Key) {
-        let older: Vec<Key> = self.next.extract_if(.., |next| next.id() <= key.id()).collect();
+    fn replace_current(&mut self, key: KeyGeneration) {
+        let older: Vec<KeyGeneration> = self.next.extract_if(.., |next| next.id() <= key.id()).collect();
         for old in self.current.take().iter().chain(&older).filter(|old| old.secret != key.secret) {
             self.retire(old);
         }
         self.current = Some(key);
     }
 
-    fn retire(&mut self, key: &Key) {
+    fn retire(&mut self, key: &KeyGeneration) {
         self.retired.push(key.secret.clone());
         if self.retired.len() > RETIRED_MAX {
             self.retired.remove(0);
@@ -124,11 +124,11 @@ impl Keyring {
 mod tests {
     use super::*;
 
-    fn key(number: u64) -> Key {
-        Key { number, ..Key::generate(Secret::default()) }
+    fn key(number: u64) -> KeyGeneration {
+        KeyGeneration { number, ..KeyGeneration::generate(Secret::default()) }
     }
 
-    fn ring(current: &Key) -> Keyring {
+    fn ring(current: &KeyGeneration) -> Keyring {
         Keyring { current: Some(current.clone()), ..Keyring::new() }
     }
 
@@ -140,7 +140,7 @@ mod tests {
         let new = key(3);
         let mut ring = ring(&stored);
         for (given, expected) in [(&old, &stored), (&corrected, &corrected), (&new, &new), (&corrected, &new)] {
-            ring.take(given.clone());
+            ring.adopt(given.clone());
             assert_eq!(ring.current.as_ref(), Some(expected));
         }
         assert_eq!(ring.retired, [corrected.secret]);
@@ -151,7 +151,7 @@ mod tests {
         let first = key(1);
         let a = key(2);
         let b = key(2);
-        let winner = |order: [&Key; 2]| {
+        let winner = |order: [&KeyGeneration; 2]| {
             let mut ring = ring(&first);
             for key in order {
                 ring.add_next(key.clone());
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn a_switch_retires_the_keys_of_interrupted_rotations_and_both_lists_are_bounded() {
         let mut ring = ring(&key(1));
-        let keys: Vec<Key> = (2..100).map(key).collect();
+        let keys: Vec<KeyGeneration> = (2..100).map(key).collect();
         keys.iter().for_each(|key| ring.add_next(key.clone()));
         assert_eq!((ring.next.len(), ring.retired.len()), (NEXT_MAX, RETIRED_MAX));
         ring.switch_to(keys[96].id());

@@ -1,26 +1,26 @@
 //! The cluster key. Only nodes with this key can connect. It is kept in the data directory, and never in documents.
 //!
-//! [`start`] chooses the key of a starting node, from its [`keyring`] or from a [`join`] string. [`invite`] makes such
-//! strings. [`rotate`] replaces the key. [`gossip`] decides what to send to the peers, and [`keeper`] does it.
+//! [`startup`] chooses the key of a starting node, from its [`keyring`] or from a [`join`] string. [`invite`] makes such
+//! strings. [`rotate`] replaces the key. [`gossip`] decides what to send to the peers, and [`distributor`] does it.
 
+mod distributor;
 mod error;
 mod gossip;
 mod invite;
 mod join;
-mod keeper;
 mod key;
 mod keyring;
 mod rotate;
 mod setting;
-mod start;
+mod startup;
 
+pub use distributor::ca_seed;
+pub(crate) use distributor::{KeyDistributor, distribute_keys};
 pub use error::KeysError;
 use error::ROTATED;
 pub use invite::{Keys, wait_for_open_address};
 pub use join::{JoinString, JoinStringError};
-pub use keeper::ca_seed;
-pub(crate) use keeper::{Keeper, keep};
 pub use rotate::Rotate;
-pub use setting::Join;
-pub use start::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
-pub(crate) use start::{Sources, Start};
+pub use setting::JoinSetting;
+pub(crate) use startup::{KeySettings, StartupKeys};
+pub use startup::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};

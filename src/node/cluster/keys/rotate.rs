@@ -19,16 +19,16 @@ use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::Host;
 
 use super::KeysError;
-use super::gossip::Holding;
-use super::keeper::ca_seed;
-use super::key::{Key, KeyId};
+use super::distributor::ca_seed;
+use super::gossip::HeldKeys;
+use super::key::{KeyGeneration, KeyId};
 #[cfg(doc)]
 use crate::Cluster;
 use crate::Keys;
 use crate::cluster::error::ClusterError;
-use crate::cluster::handle::Members;
+use crate::cluster::handle::MembershipHandle;
 use crate::cluster::lock::{Lock, LockError};
-use crate::runtime::names::names_of;
+use crate::runtime::names::sorted_member_names;
 use crate::secret::Secret;
 
 const LOCK: &str = "members/cluster-key";
@@ -66,7 +66,7 @@ impl Rotate {
     }
 }
 
-impl Members {
+impl MembershipHandle {
     /// See [`Cluster::evict_and_rotate`].
     pub async fn evict_and_rotate(
         &self,
@@ -76,7 +76,7 @@ impl Members {
         let members = self.clone();
         let by = by.to_owned();
         self.node
-            .to_end(async move {
+            .run_to_completion(async move {
                 members.evict(member, &by).await?;
                 let rotated = members.keys().rotate(Rotate::Without(member)).await;
                 if rotated.is_ok() {
@@ -94,10 +94,14 @@ impl Members {
         let members = self.clone();
         let by = by.to_owned();
         self.node
-            .to_end(async move {
+            .run_to_completion(async move {
                 let node = &members.node;
-                let planned =
-                    node.inner.replica.read().membership().plan_eviction(&member, &by, node.draw(), node.now());
+                let planned = node.inner.replica.read().membership().plan_eviction(
+                    &member,
+                    &by,
+                    node.new_request_id(),
+                    node.now(),
+                );
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
                     return Err(refusal.into());
                 }
@@ -122,7 +126,7 @@ impl Keys {
         }
         let keys = self.clone();
         self.node
-            .to_end(async move {
+            .run_to_completion(async move {
                 let lock = Lock::of(&keys.node, LOCK);
                 let grant =
                     lock.acquire(&keys.node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
@@ -142,7 +146,7 @@ impl Keys {
 
     async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
         let members = self.members(kind);
-        let unreachable = self.node.look(|replica| replica.membership().unreachable().to_vec());
+        let unreachable = self.node.read_replica(|replica| replica.membership().unreachable().to_vec());
         self.check_may_miss(kind, &unreachable)?;
         let (mut id, mut lacking) = self.offer(kind, &members).await?;
         self.check_may_miss(kind, &lacking)?;
@@ -158,7 +162,7 @@ impl Keys {
         self.check_quorum_without(|node| lacking.contains(node) || kind.excluded() == Some(*node))?;
         self.change_keys(move |ring| ring.switch_to(id)).await?;
         // Never report a rotation that did not happen. An overlapping rotation may have won, with the old CA seed.
-        if self.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
+        if self.distributor.ring.read().current.as_ref().map(KeyGeneration::id) != Some(id) {
             return Err(KeysError::Busy);
         }
         let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
@@ -171,27 +175,27 @@ impl Keys {
         let key = self.next_key(kind, members.to_vec());
         let id = key.id();
         self.change_keys(move |ring| ring.add_next(key)).await?;
-        let has_key = move |holding: Holding| holding.has(id);
+        let has_key = move |holding: HeldKeys| holding.has(id);
         self.node.inner.wait_until(DETOUR_WAIT, || self.lacking(members, has_key).is_empty()).await;
         self.wait_for_reached(members, has_key).await;
         Ok((id, self.lacking(members, has_key)))
     }
 
-    fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
-        let own = self.keeper.ring.read().keys().last().map_or(0, |key| key.number);
-        let number = own.max(self.keeper.gossip.lock().number_max()).saturating_add(1);
+    fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> KeyGeneration {
+        let own = self.distributor.ring.read().keys().last().map_or(0, |key| key.number);
+        let number = own.max(self.distributor.gossip.lock().number_max()).saturating_add(1);
         let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { ca_seed(self) };
-        Key { number, recipients, ..Key::generate(ca_seed) }
+        KeyGeneration { number, recipients, ..KeyGeneration::generate(ca_seed) }
     }
 
     fn report(&self, id: KeyId, kind: Rotate) -> Rotation {
         // Read the members again, because a node that joined during the rotation has missed it too.
         let lacking = self.lacking(&self.members(kind), |holding| holding.current >= id);
         let replica = self.node.inner.replica.read();
-        let expired = may_return(&replica).into_iter().filter(|node| kind.excluded() != Some(*node));
-        let missed = names_of(&replica, lacking.iter().copied().chain(expired));
+        let expired = expired_permanent_members(&replica).into_iter().filter(|node| kind.excluded() != Some(*node));
+        let missed = sorted_member_names(&replica, lacking.iter().copied().chain(expired));
         let ephemeral = lacking.iter().copied().filter(|node| replica.members().is_ephemeral(node));
-        let missed_ephemeral = names_of(&replica, ephemeral);
+        let missed_ephemeral = sorted_member_names(&replica, ephemeral);
         drop(replica);
         tracing::info!(number = id.number, ?missed, "rotated the cluster key");
         let ca_replaced = kind == Rotate::KeyAndCa;
@@ -200,23 +204,26 @@ impl Keys {
 
     /// The members that should get the new key.
     fn members(&self, kind: Rotate) -> Vec<NodeId> {
-        self.node.look(|replica| replica.members().present().filter(|node| kind.excluded() != Some(*node)).collect())
+        self.node
+            .read_replica(|replica| replica.members().present().filter(|node| kind.excluded() != Some(*node)).collect())
     }
 
     /// Those of the nodes that this node or a voter reaches.
     fn reached(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        self.node.look(|replica| nodes.iter().filter(|node| replica.membership().is_reached(node)).copied().collect())
+        self.node.read_replica(|replica| {
+            nodes.iter().filter(|node| replica.membership().is_reached(node)).copied().collect()
+        })
     }
 
     /// Waits until `is_done` is true for all of these members that can still be reached.
-    async fn wait_for_reached(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) {
+    async fn wait_for_reached(&self, members: &[NodeId], is_done: impl Fn(HeldKeys) -> bool) {
         self.node.inner.wait_until(ANSWER_WAIT, || self.reached(&self.lacking(members, &is_done)).is_empty()).await;
     }
 
     /// The other members for which `is_done` is not known to be true.
-    fn lacking(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) -> Vec<NodeId> {
-        let gossip = self.keeper.gossip.lock();
-        let lacks = |node: &&NodeId| **node != self.node.id() && !gossip.holding(node).is_some_and(&is_done);
+    fn lacking(&self, members: &[NodeId], is_done: impl Fn(HeldKeys) -> bool) -> Vec<NodeId> {
+        let gossip = self.distributor.gossip.lock();
+        let lacks = |node: &&NodeId| **node != self.node.id() && !gossip.held_keys(node).is_some_and(&is_done);
         members.iter().filter(lacks).copied().collect()
     }
 
@@ -226,7 +233,7 @@ impl Keys {
         let Rotate::Without(excluded) = kind else { return Ok(()) };
         let replica = self.node.inner.replica.read();
         let permanent = nodes.iter().copied().filter(|node| *node != excluded && !replica.members().is_ephemeral(node));
-        let names = names_of(&replica, permanent);
+        let names = sorted_member_names(&replica, permanent);
         if names.is_empty() { Ok(()) } else { Err(KeysError::WouldMiss(names)) }
     }
 
@@ -234,9 +241,9 @@ impl Keys {
     fn check_quorum_without(&self, misses_key: impl Fn(&NodeId) -> bool) -> Result<(), KeysError> {
         let replica = self.node.inner.replica.read();
         let is_lost = |node: &NodeId| misses_key(node) || replica.members().has_left(node);
-        let sets = replica.ballots().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
+        let sets = replica.consensus().voters().into_iter().flat_map(|voters| voters.next.iter().chain([&voters.set]));
         for set in sets {
-            let lost = names_of(&replica, set.iter().map(|voter| voter.node).filter(is_lost));
+            let lost = sorted_member_names(&replica, set.iter().map(|voter| voter.node).filter(is_lost));
             if 2 * lost.len() >= set.len() {
                 return Err(KeysError::NeedsVoters(lost));
             }
@@ -247,9 +254,9 @@ impl Keys {
 
 /// The permanent members that have expired, and that no other host has replaced. They are no longer listed, so the
 /// operator would not think of them.
-fn may_return(replica: &Replica) -> Vec<NodeId> {
+fn expired_permanent_members(replica: &Replica) -> Vec<NodeId> {
     let members = replica.members();
-    let is_replaced = |name: &str| members.current().any(|(_, member)| member.name == name);
+    let is_replaced = |name: &str| members.present_entries().any(|(_, member)| member.name == name);
     let expired =
         members.expired().filter(|node| !members.is_ephemeral(node)).filter_map(|node| members.get_key_value(node));
     expired.filter(|(_, member)| !is_replaced(&member.name)).map(|(node, _)| *node).collect()

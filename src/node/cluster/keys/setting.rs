@@ -7,18 +7,18 @@ use super::{JoinString, JoinStringError};
 /// A value of the setting `join`, which tells a node how to find the cluster that it should join.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
-pub enum Join {
+pub enum JoinSetting {
     /// The address of a member.
     Address(String),
     /// A join string, which also has the cluster key.
     String(JoinString),
 }
 
-impl std::str::FromStr for Join {
+impl std::str::FromStr for JoinSetting {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let address = crate::net::peer_address(text);
+        let address = crate::net::parse_peer_address(text);
         if address.is_ok() || text.starts_with('/') {
             return address.map(Self::Address).map_err(|error| error.to_string());
         }

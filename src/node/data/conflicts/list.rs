@@ -10,11 +10,11 @@ use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policies, Policy};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, path};
-use folkmoot_core::history::ledger::{Entry, LedgerOutcome};
+use folkmoot_core::history::ledger::{LedgerEntry, LedgerOutcome};
 use folkmoot_fleet::Host;
 
-use super::super::read::page;
-use super::note::ended;
+use super::super::read::paginate;
+use super::record::describe_ending;
 use super::{COLLECTION, DataSources, ResolveError};
 #[cfg(doc)]
 use crate::Node;
@@ -52,7 +52,7 @@ impl Conflicts {
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
     pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), ResolveError> {
-        Ok(self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))?)
+        Ok(self.node.if_intact(|| list_conflicts_where(&self.node, |_| true, filter, limit))?)
     }
 
     /// The current conflict with this id.
@@ -63,7 +63,7 @@ impl Conflicts {
     /// The concurrent values that this node saw, the newest first. After a large heal, they arrive step by step: see
     /// [`Conflicts::wait_until_current`].
     pub fn ledger(&self, document: Option<&str>, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
-        ledger_of(&self.node, |name| document.is_none_or(|document| name == document), before, limit)
+        list_ledger_where(&self.node, |name| document.is_none_or(|document| name == document), before, limit)
     }
 
     /// The active policies in the order in which they apply.
@@ -78,8 +78,8 @@ impl Conflicts {
     }
 
     /// The number of rules in all policies except `policy`.
-    pub(crate) fn rules_beside(&self, policy: &str) -> usize {
-        self.node.inner.replica.read().schemas().policies().rules_beside(policy)
+    pub(crate) fn rule_count_except(&self, policy: &str) -> usize {
+        self.node.inner.replica.read().schemas().policies().rule_count_except(policy)
     }
 
     /// The active policies, with this one in its place. They are parsed without the replica's lock.
@@ -96,7 +96,7 @@ impl Conflicts {
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let versions: Vec<String> = self.policies().iter().map(|it| format!("{}@{}/", it.name, it.version)).collect();
         let policies = self.policies_with("", policy);
-        let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview(&policies, after);
+        let read = |after: Option<&str>| self.node.inner.replica.read().documents().preview_policies(&policies, after);
         let mut changed = BTreeMap::new();
         let mut count = 0;
         let mut of = 0;
@@ -120,7 +120,7 @@ impl Conflicts {
                 }
             }
         }
-        let (changed, next) = page(changed.into_values(), limit, |(now, _)| &now.id);
+        let (changed, next) = paginate(changed.into_values(), limit, |(now, _)| &now.id);
         let change = |(now, mut then): (Conflict, Conflict)| {
             // The previewed policy has no name, so its rules are named `@version/rule`.
             let unnamed = then.policy.as_mut().filter(|policy| policy.starts_with('@'));
@@ -132,7 +132,7 @@ impl Conflicts {
 }
 
 /// Like [`Conflicts::list`], only for the conflicts whose sources `wanted` accepts.
-pub fn conflicts_of(
+pub fn list_conflicts_where(
     node: &DataNode,
     wanted: impl Fn(&DataSources) -> bool,
     filter: &ConflictFilter,
@@ -144,11 +144,11 @@ pub fn conflicts_of(
     let after = filter.after.as_deref();
     let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
         Some(status) => Box::new(all.with_status(status, after)),
-        None => Box::new(all.above(after)),
+        None => Box::new(all.iter_after(after)),
     };
     let is_wanted = |conflict: &Conflict| wanted(&node.state.conflicts.sources(&replica, conflict));
     let listed = listed.filter(|conflict| passes(filter, conflict, now_ms) && is_wanted(conflict));
-    page(listed.cloned(), limit, |conflict| &conflict.id)
+    paginate(listed.cloned(), limit, |conflict| &conflict.id)
 }
 
 /// A current conflict, and the collections whose data it shows.
@@ -159,16 +159,21 @@ pub fn conflict_with_sources(node: &DataNode, id: &str) -> Option<(Conflict, Dat
 }
 
 /// Like [`Conflicts::ledger`], for the documents whose names `wanted` accepts.
-pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
+pub fn list_ledger_where(
+    node: &DataNode,
+    wanted: impl Fn(&str) -> bool,
+    before: Option<u64>,
+    limit: usize,
+) -> Vec<LedgerItem> {
     let replica = node.inner.replica.read();
     let ledger = replica.conflicts().ledger();
     let asked =
         ledger.iter().filter(|(number, entry)| before.is_none_or(|before| *number < before) && wanted(&entry.document));
-    let waits = |entry: &Entry| {
+    let waits = |entry: &LedgerEntry| {
         let mut within = replica.conflicts().of(&entry.document).iter().filter(|conflict| conflict.status.waits());
         within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))
     };
-    let item = |(number, entry): (u64, &Entry)| {
+    let item = |(number, entry): (u64, &LedgerEntry)| {
         let (outcome, description) = match waits(entry) {
             true => (LedgerOutcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
             false => ledger.outcome(entry),
@@ -197,9 +202,9 @@ pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<
 
 /// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
 /// ended. Without that document, the error says that the conflict is unknown.
-pub fn missing_conflict(node: &DataNode, id: &str) -> ResolveError {
+pub fn missing_conflict_error(node: &DataNode, id: &str) -> ResolveError {
     let note = Address::new(COLLECTION, id).ok().and_then(|address| node.read(&address).ok()?.document);
-    match note.and_then(|resolved| ended(&resolved.view.fields)) {
+    match note.and_then(|resolved| describe_ending(&resolved.view.fields)) {
         Some(outcome) => ResolveError::Over { id: id.to_owned(), outcome },
         None => ResolveError::NotFound(id.to_owned()),
     }

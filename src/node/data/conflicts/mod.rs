@@ -3,7 +3,7 @@
 //! records who decided, which value won, and which values lost.
 //!
 //! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] resolves and reopens
-//! conflicts, and restores overruled values. The module `note` defines the document that records a decision.
+//! conflicts, and restores overruled values. The module `record` defines the document that records a decision.
 //! `deletion` brings back a deleted document with the edits that lost against its deletion.
 //! [`partition`] resolves all conflicts of a partition by one rule. `sources` finds the collections whose data a
 //! conflict shows.
@@ -11,8 +11,8 @@
 mod deletion;
 mod error;
 mod list;
-mod note;
 mod partition;
+mod record;
 mod resolve;
 mod sources;
 mod tracker;
@@ -21,8 +21,8 @@ pub use crate::runtime::sources::DataSources;
 pub use error::ResolveError;
 pub use folkmoot_contract::ConflictFilter;
 pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
-pub use list::{Conflicts, conflict_with_sources, conflicts_of, ledger_of, missing_conflict};
+pub use list::{Conflicts, conflict_with_sources, list_conflicts_where, list_ledger_where, missing_conflict_error};
 pub use partition::{PartitionError, Partitions};
-pub(crate) use resolve::contested;
+pub(crate) use resolve::count_contested_registers;
 pub use resolve::{Resolution, Resolved};
-pub(crate) use tracker::{Recovery, Tracker};
+pub(crate) use tracker::{ConflictTracker, RecoveryKind};

@@ -8,19 +8,19 @@ use folkmoot_contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
 use folkmoot_core::clock::{Dot, HybridTime};
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::collections::Property;
-use folkmoot_core::document::view::print_dot;
+use folkmoot_core::document::collections::CollectionProperty;
+use folkmoot_core::document::view::format_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
-use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
-use folkmoot_fleet::partitions::conflicts::{Register, Split, WriteConflict};
+use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
+use folkmoot_fleet::partitions::conflicts::{ConflictSite, WriteConflict, WriteConflictFinder};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions};
 use serde_json::Value as Json;
 
-use super::super::read::{Copied, page};
+use super::super::read::{DetachedDocument, paginate};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
 use crate::data::DataNode;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 /// A page ends with the document that reaches this number of conflicts, or this stored size.
 const PAGE_LEN: usize = 256;
@@ -56,7 +56,7 @@ pub enum PartitionError {
 
 /// A conflict between the sides of a network partition, found in the history, with its document as it was at the end of
 /// the partition.
-struct Found {
+struct CrossSideConflict {
     address: Address,
     document: Document,
     schema: Arc<Schema>,
@@ -66,7 +66,7 @@ struct Found {
 }
 
 /// The way to make the chosen side win one conflict of a partition.
-enum Action {
+enum ResolveAction {
     /// Resolves a listed conflict, which records a decision.
     Resolve(String, Resolution),
     Write(DocumentWrite),
@@ -89,7 +89,7 @@ impl Partitions {
     pub fn list(&self, before: Option<&str>, limit: usize) -> (Vec<Partition>, Option<String>) {
         let newest = partitions(&self.node.inner.replica.read()).into_iter().rev();
         let earlier = newest.filter(|partition| before.is_none_or(|before| partition.id.as_str() < before));
-        page(earlier, limit, |partition| &partition.id)
+        paginate(earlier, limit, |partition| &partition.id)
     }
 
     /// Finds a partition. `id` can be the id of any member's report on the partition. The id of the partition itself
@@ -139,20 +139,22 @@ impl Partitions {
     fn find_conflicts(
         &self,
         of: &Partition,
-        view: &View,
+        view: &ArchiveView,
         selection: &Selection,
-    ) -> Result<Page<Found>, PartitionError> {
+    ) -> Result<Page<CrossSideConflict>, PartitionError> {
         let since = HybridTime::from_ms(of.from_ms);
-        let at =
-            |time| Some(view.with_removals(since, time)).filter(Past::is_complete).ok_or(PartitionError::Incomplete);
+        let at = |time| {
+            Some(view.at_with_tombstones(since, time)).filter(PastState::is_complete).ok_or(PartitionError::Incomplete)
+        };
         let past = at(HybridTime::end_of_ms(of.until_ms))?;
-        let split = Split::new(of, view.replica_table());
+        let split = WriteConflictFinder::new(of, view.replica_table());
         let mut items = Vec::new();
         let mut bytes = 0;
         for read in past.documents(selection) {
             let (name, document) = read?;
             let is_wanted = |address: &Address| {
-                !Property::SelfReconciled.holds_for(address.collection()) && split.touches(&document)
+                !CollectionProperty::SelfReconciled.holds_for(address.collection())
+                    && split.may_have_conflicts(&document)
             };
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
             let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
@@ -170,7 +172,7 @@ impl Partitions {
                 let omitted = omitted.map(ToString::to_string).collect();
                 let address = address.clone();
                 let schema = schema.clone();
-                items.push(Found { address, document: document.clone(), schema, omitted, conflict });
+                items.push(CrossSideConflict { address, document: document.clone(), schema, omitted, conflict });
             }
             if items.len() >= PAGE_LEN || bytes >= PAGE_BYTES {
                 return Ok(Page { items, next: Some(name) });
@@ -189,9 +191,10 @@ impl Partitions {
             let conflict = replica.conflicts().get(&reported.id).filter(|conflict| conflict.field.is_some())?;
             let cells = replica.state().document(&reported.document)?.cells();
             let schema = replica.schemas().of(collection_of(&reported.document)).0;
-            let cells =
-                cells.filter(|cell| Register::of(cell).map(|(of, _)| of.current(schema).name()) == reported.field);
-            cells.flat_map(|cell| cell.valued()).any(|entry| entry.at > end).then(|| ResolvedClash {
+            let cells = cells.filter(|cell| {
+                ConflictSite::of(cell).map(|(of, _)| of.with_current_name(schema).name()) == reported.field
+            });
+            cells.flat_map(|cell| cell.live_entries()).any(|entry| entry.at > end).then(|| ResolvedClash {
                 document: reported.document.clone(),
                 field: reported.field.clone(),
                 outcome: ClashOutcome::Refused,
@@ -208,19 +211,23 @@ impl Partitions {
     }
 
     /// Compares a conflict with the present document. The action fails if the document changes before it runs.
-    fn plan_resolution(&self, found: &Found, side: Option<usize>) -> (ResolvedClash, Option<Action>) {
+    fn plan_resolution(
+        &self,
+        found: &CrossSideConflict,
+        side: Option<usize>,
+    ) -> (ResolvedClash, Option<ResolveAction>) {
         let name = found.address.as_str();
         let WriteConflict { register, writes } = &found.conflict;
-        let field = register.as_ref().map(Register::name);
+        let field = register.as_ref().map(ConflictSite::name);
         let kept = writes.iter().find(|write| side.is_none_or(|side| write.side == side));
         let replica = self.node.inner.replica.read();
         let present = replica.state().document(name).cloned().unwrap_or_default();
-        let copied = Copied::new(&replica, name, &present);
+        let copied = DetachedDocument::new(&replica, name, &present);
         let listed = replica.conflicts().of(name).iter().find(|it| field.is_some() && it.field == field).cloned();
-        let dot = kept.map(|kept| print_dot(kept.dot, replica.state().replica_table()));
+        let dot = kept.map(|kept| format_dot(kept.dot, replica.state().replica_table()));
         drop(replica);
         let (fields, etag) =
-            self.node.show_copied(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();
+            self.node.resolve_detached(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();
         let mut after = kept.and_then(|kept| kept.value.clone());
         if let (None, Some(Json::Object(after)), Some(fields)) = (register, &mut after, &fields) {
             after.extend(found.omitted.iter().filter_map(|name| Some((name.clone(), fields.get(name)?.clone()))));
@@ -231,8 +238,8 @@ impl Partitions {
         };
         let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));
         let action = (outcome == ClashOutcome::Resolved).then(|| match listed.zip(dot).filter(|_| after.is_some()) {
-            Some((listed, dot)) => Action::Resolve(listed.id.clone(), Resolution::Choose(dot)),
-            None => Action::Write(self.overrule(found, after.clone(), etag)),
+            Some((listed, dot)) => ResolveAction::Resolve(listed.id.clone(), Resolution::Choose(dot)),
+            None => ResolveAction::Write(self.overrule(found, after.clone(), etag)),
         });
         let document = name.to_owned();
         let side = kept.map(|kept| kept.side + 1);
@@ -241,15 +248,17 @@ impl Partitions {
     }
 
     /// Builds the write for a conflict that the node does not list. `etag` is `None` for a deleted document.
-    fn overrule(&self, found: &Found, value: Option<Json>, etag: Option<String>) -> DocumentWrite {
+    fn overrule(&self, found: &CrossSideConflict, value: Option<Json>, etag: Option<String>) -> DocumentWrite {
         let body = match (found.conflict.register.clone(), value) {
             (None, Some(Json::Object(fields))) => WriteBody::Restore(fields),
             (None, _) => WriteBody::Delete,
-            (Some(Register { field, key }), Some(value)) => {
+            (Some(ConflictSite { field, key }), Some(value)) => {
                 WriteBody::Edits(self.node.schemas().get(found.address.collection()).0.overrule(field, key, value))
             }
-            (Some(Register { field, key: Some(key) }), None) => WriteBody::Edits(vec![Edit::UnsetKey { field, key }]),
-            (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
+            (Some(ConflictSite { field, key: Some(key) }), None) => {
+                WriteBody::Edits(vec![Edit::UnsetKey { field, key }])
+            }
+            (Some(ConflictSite { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
         };
         let create_only = etag.is_none();
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));
@@ -258,13 +267,13 @@ impl Partitions {
     }
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.
-    async fn carry_out(&self, action: Action, by: &str) -> Result<Option<String>, WriteError> {
+    async fn carry_out(&self, action: ResolveAction, by: &str) -> Result<Option<String>, WriteError> {
         use WriteError::{Broken, Fenced, Precondition, ShuttingDown, Storage};
         let error = match action {
-            Action::Resolve(id, resolution) => {
+            ResolveAction::Resolve(id, resolution) => {
                 self.node.conflicts().resolve(&id, &resolution, by, false, Durability::Memory).await.err()
             }
-            Action::Write(write) => {
+            ResolveAction::Write(write) => {
                 self.node.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write)
             }
         };
@@ -278,9 +287,10 @@ impl Partitions {
     }
 }
 
-impl Found {
+impl CrossSideConflict {
     fn is_about(&self, other: &ResolvedClash) -> bool {
-        self.address.as_str() == other.document && self.conflict.register.as_ref().map(Register::name) == other.field
+        self.address.as_str() == other.document
+            && self.conflict.register.as_ref().map(ConflictSite::name) == other.field
     }
 
     /// Decides what to do, and gives the cause of a refusal. `kept` is `None` if the rule selects no write.
@@ -302,10 +312,10 @@ impl Found {
         }
         let Some(kept) = kept else { return refused("only other sides wrote here: keep one of them, or `newest`") };
         let mut values = self.conflict.writes.iter().filter_map(|write| write.value.as_ref());
-        let mut kinds = self.document.cells().filter_map(|cell| Some(Register::of(&cell)?.1));
+        let mut kinds = self.document.cells().filter_map(|cell| Some(ConflictSite::of(&cell)?.1));
         if is_shown(kept) && (is_whole || values.all(|value| Some(value) == kept)) {
             (ClashOutcome::Unchanged, None)
-        } else if Property::System.holds_for(self.address.collection()) {
+        } else if CollectionProperty::System.holds_for(self.address.collection()) {
             refused("all nodes depend on this document: write it with its own command")
         } else if is_whole && kinds.any(|kind| kind == FieldKind::Quorum) {
             refused("a quorum decides some of its fields: create or delete it with its own command")
@@ -316,13 +326,14 @@ impl Found {
 
     /// The dots of the values that a resolution would replace in `document`.
     fn dots(&self, document: &Document) -> Vec<Dot> {
-        let counts = |of: Register| match &self.conflict.register {
+        let counts = |of: ConflictSite| match &self.conflict.register {
             Some(register) => of.field == register.field && (register.key.is_none() || of.key == register.key),
             None => !self.omitted.contains(&of.field),
         };
-        let cells =
-            document.cells().filter(|cell| Register::of(cell).is_some_and(|(of, _)| counts(of.current(&self.schema))));
-        cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot).collect()
+        let cells = document
+            .cells()
+            .filter(|cell| ConflictSite::of(cell).is_some_and(|(of, _)| counts(of.with_current_name(&self.schema))));
+        cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.dot).collect()
     }
 }
 

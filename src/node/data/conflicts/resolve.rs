@@ -4,24 +4,24 @@
 use std::sync::Arc;
 
 use folkmoot_core::conflict::case::ResolverInputs;
-use folkmoot_core::conflict::detector::InForce;
+use folkmoot_core::conflict::detector::ResolutionContext;
 use folkmoot_core::conflict::knowledge::{self, is_knowledge_conflict};
 use folkmoot_core::conflict::merge::SIDES_MAX;
-use folkmoot_core::conflict::resolver::{Prepared, resolve_with};
+use folkmoot_core::conflict::resolver::{CompiledSettings, run_resolver};
 use folkmoot_core::conflict::{Case, Class, Conflict, ConflictDetector, Verdict};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::settings::{Criterion, Settings};
 use folkmoot_core::document::{Address, Edit, Sibling, path};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json, json};
 
-use super::super::read::show;
+use super::super::read::resolve_document;
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
-use super::list::missing_conflict;
-use super::note::{Decision, decided, object, shortened};
-use super::{COLLECTION, Recovery, ResolveError};
+use super::list::missing_conflict_error;
+use super::record::{ResolutionRecord, into_json_object, record_write, shortened};
+use super::{COLLECTION, RecoveryKind, ResolveError};
 use crate::Conflicts;
 
 /// The way in which a person resolves a conflict.
@@ -56,19 +56,19 @@ pub struct Resolved {
 
 /// What to write into the field or map key that has a conflict: one value, or several concurrent values that reopen the
 /// conflict.
-enum Change {
+enum ResolutionEdit {
     /// Sets the value, whatever the register contains.
     Set(Json),
     Siblings(Vec<Json>),
 }
 
 /// A value that lost a conflict and that an undo writes back, with its conflict and the record of the undo.
-struct Overruled {
+struct OverruledValue {
     conflict: Conflict,
     dot: Option<String>,
     value: Json,
     /// The fields to store in the document `conflicts/<id>`.
-    note: Map<String, Json>,
+    record: Map<String, Json>,
 }
 
 impl Conflicts {
@@ -86,15 +86,15 @@ impl Conflicts {
             let replica = self.node.inner.replica.read_intact()?;
             replica.conflicts().get(id).cloned().map(|conflict| {
                 let document = &conflict.document;
-                let value = chosen(&replica, &conflict, resolution)?;
+                let value = chosen_value(&replica, &conflict, resolution)?;
                 let etag = etag_of(&replica, document);
-                let contested = contested(&replica, document);
+                let contested = count_contested_registers(&replica, document);
                 Ok::<_, ResolveError>((conflict, value, etag, contested))
             })
         };
-        let (conflict, value, etag, contested) = found.ok_or_else(|| missing_conflict(&self.node, id))??;
+        let (conflict, value, etag, contested) = found.ok_or_else(|| missing_conflict_error(&self.node, id))??;
         if is_knowledge_conflict(&conflict.document) {
-            knowledge::Decision::of(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
+            knowledge::KnowledgeDecision::from_value(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
         }
         if dry_run {
             return Ok(Resolved { conflict, value, receipt: None });
@@ -106,9 +106,9 @@ impl Conflicts {
             "how": described(resolution), "at_ms": self.node.now().wall_ms, "contested": contested,
             "score": conflict.score,
         });
-        let settle = self.edit(&conflict.document, &field, Change::Set(value.clone()), etag)?;
-        let mut writes = vec![settle, decided(id, object(decision))?];
-        writes.extend((self.node.state.extensions.resolution_writes)(&conflict, &value));
+        let settle = self.edit(&conflict.document, &field, ResolutionEdit::Set(value.clone()), etag)?;
+        let mut writes = vec![settle, record_write(id, into_json_object(decision))?];
+        writes.extend((self.node.state.hooks.resolution_writes)(&conflict, &value));
         let receipt = self.node.write(writes, durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
@@ -135,7 +135,7 @@ impl Conflicts {
             let stands = shown.as_ref().and_then(|view| path::get(&view.fields, &decision.field));
             let contested = shown.as_ref().is_some_and(|view| view.siblings.contains_key(&decision.field));
             if contested || stands != Some(&decision.value) {
-                let Decision { document, field, .. } = decision;
+                let ResolutionRecord { document, field, .. } = decision;
                 return Err(ResolveError::WrittenSince { document, field });
             }
             etag_of(&replica, &decision.document)
@@ -144,16 +144,16 @@ impl Conflicts {
         let document = decision.document.clone();
         let field = decision.field.clone();
         let change = if is_knowledge_conflict(&document) {
-            Change::Set(knowledge::reopening(id))
+            ResolutionEdit::Set(knowledge::reopen_marker(id))
         } else {
-            Change::Siblings(values)
+            ResolutionEdit::Siblings(values)
         };
         let open = self.edit(&document, &field, change, etag)?;
         let mut reopened = decision.fields;
         reopened.insert("status".into(), "reopened".into());
         reopened.insert("reopened_by".into(), by.into());
-        let receipt = self.node.write(vec![open, decided(id, reopened)?], durability).await?;
-        self.node.state.conflicts.on_recovered(Recovery::Reopen);
+        let receipt = self.node.write(vec![open, record_write(id, reopened)?], durability).await?;
+        self.node.state.conflicts.on_recovered(RecoveryKind::Reopen);
         let replica = self.node.inner.replica.read();
         let of_field = |conflict: &&Arc<Conflict>| conflict.field.as_deref() == Some(&field);
         let conflict = replica.conflicts().of(&document).iter().find(of_field).map(|conflict| conflict.id.clone());
@@ -173,35 +173,38 @@ impl Conflicts {
     ) -> Result<Resolved, ResolveError> {
         if let Some(conflict) = self.get(id)?.filter(|conflict| conflict.class == Class::Deletion && dot.is_none()) {
             let undone = self.undo_deletion(conflict, by, durability).await?;
-            self.node.state.conflicts.on_recovered(Recovery::Undo);
+            self.node.state.conflicts.on_recovered(RecoveryKind::Undo);
             return Ok(undone);
         }
-        let Overruled { conflict, dot, value, note: mut fields } = self.overruled(id, dot)?;
+        let OverruledValue { conflict, dot, value, record: mut fields } = self.overruled(id, dot)?;
         let field = conflict.field.clone().unwrap_or_default();
-        let back = self.edit(&conflict.document, &field, Change::Set(value.clone()), None)?;
+        let back = self.edit(&conflict.document, &field, ResolutionEdit::Set(value.clone()), None)?;
         let undone = json!({
             "status": "undone", "document": conflict.document, "field": field, "value": value, "dot": dot,
             "undone_by": by, "undone_ms": self.node.now().wall_ms,
         });
-        fields.extend(object(undone));
-        let receipt = self.node.write(vec![back, decided(&conflict.id, fields)?], durability).await?;
-        self.node.state.conflicts.on_recovered(Recovery::Undo);
+        fields.extend(into_json_object(undone));
+        let receipt = self.node.write(vec![back, record_write(&conflict.id, fields)?], durability).await?;
+        self.node.state.conflicts.on_recovered(RecoveryKind::Undo);
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 
     /// Finds the value to restore: in a current conflict, in a decision, or in the ledger.
-    fn overruled(&self, id: &str, dot: Option<&str>) -> Result<Overruled, ResolveError> {
+    fn overruled(&self, id: &str, dot: Option<&str>) -> Result<OverruledValue, ResolveError> {
         if let Some(conflict) = self.get(id)? {
-            of_values(&conflict)?;
-            let (dot, value) = restored(id, &conflict.document, &conflict.siblings, conflict.value.as_ref(), dot)?;
+            check_value_conflict(&conflict)?;
+            let (dot, value) =
+                value_to_restore(id, &conflict.document, &conflict.siblings, conflict.value.as_ref(), dot)?;
             let note = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
-            return Ok(Overruled { conflict, dot, value, note: object(note) });
+            return Ok(OverruledValue { conflict, dot, value, record: into_json_object(note) });
         }
-        if let Ok(Decision { document, field, siblings, value: decided, fields: mut note, .. }) = self.decision(id) {
-            let (dot, value) = restored(id, &document, &siblings, Some(&decided), dot)?;
+        if let Ok(ResolutionRecord { document, field, siblings, value: decided, fields: mut note, .. }) =
+            self.decision(id)
+        {
+            let (dot, value) = value_to_restore(id, &document, &siblings, Some(&decided), dot)?;
             // The undo replaces `value` in the note. So keep the decided value as `undid`.
             note.insert("undid".to_owned(), decided);
-            return Ok(Overruled { conflict: Conflict::past(id, &document, &field), dot, value, note });
+            return Ok(OverruledValue { conflict: Conflict::past(id, &document, &field), dot, value, record: note });
         }
         let dot = dot.unwrap_or(id);
         let replica = self.node.inner.replica.read();
@@ -211,18 +214,18 @@ impl Conflicts {
         let name = blake3::hash(format!("{} {} {dot}", entry.document, entry.field).as_bytes());
         let conflict = Conflict::past(&name.to_hex()[..32], &entry.document, &entry.field);
         let value = serde_json::from_str(&entry.value).unwrap_or(Json::Null);
-        Ok(Overruled { conflict, dot: Some(dot.to_owned()), value, note: Map::new() })
+        Ok(OverruledValue { conflict, dot: Some(dot.to_owned()), value, record: Map::new() })
     }
 
-    fn decision(&self, id: &str) -> Result<Decision, ResolveError> {
+    fn decision(&self, id: &str) -> Result<ResolutionRecord, ResolveError> {
         let none = || ResolveError::NotDecided(id.to_owned());
         let address = Address::new(COLLECTION, id).map_err(|_| none())?;
         let fields = self.node.read(&address)?.document.map(|resolved| resolved.view.fields).ok_or_else(none)?;
         // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
         // without siblings.
-        let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
+        let decision: ResolutionRecord = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
         let field = self.node.schema_of(collection_of(&decision.document)).current_register(&decision.field);
-        Ok(Decision { field, fields, ..decision })
+        Ok(ResolutionRecord { field, fields, ..decision })
     }
 
     /// Returns the write that changes one register of a document.
@@ -230,11 +233,11 @@ impl Conflicts {
         &self,
         document: &str,
         register: &str,
-        change: Change,
+        change: ResolutionEdit,
         etag: Option<String>,
     ) -> Result<DocumentWrite, ResolveError> {
         let address = Address::parse(document)?;
-        if Property::System.holds_for(address.collection()) {
+        if CollectionProperty::System.holds_for(address.collection()) {
             return Err(ResolveError::System(document.to_owned()));
         }
         let schema = self.node.schema_of(address.collection());
@@ -250,8 +253,8 @@ impl Conflicts {
             }
         }
         let edits = match change {
-            Change::Set(value) => schema.overrule(field, key, value),
-            Change::Siblings(values) => vec![Edit::Siblings { field, key, values }],
+            ResolutionEdit::Set(value) => schema.overrule(field, key, value),
+            ResolutionEdit::Siblings(values) => vec![Edit::Siblings { field, key, values }],
         };
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));
         Ok(DocumentWrite { if_match, ..DocumentWrite::edit(address, edits) })
@@ -259,21 +262,21 @@ impl Conflicts {
 }
 
 fn etag_of(replica: &Replica, name: &str) -> Option<String> {
-    show(replica, name, replica.state().document(name)?, Now::default()).map(|resolved| resolved.etag)
+    resolve_document(replica, name, replica.state().document(name)?, Now::default()).map(|resolved| resolved.etag)
 }
 
 /// Counts how many of the document's registers have siblings.
-pub(crate) fn contested(replica: &Replica, document: &str) -> usize {
+pub(crate) fn count_contested_registers(replica: &Replica, document: &str) -> usize {
     replica.conflicts().of(document).iter().filter(|conflict| !conflict.siblings.is_empty()).count()
 }
 
 /// The value that a resolution selects.
-fn chosen(replica: &Replica, conflict: &Conflict, resolution: &Resolution) -> Result<Json, ResolveError> {
-    of_values(conflict)?;
+fn chosen_value(replica: &Replica, conflict: &Conflict, resolution: &Resolution) -> Result<Json, ResolveError> {
+    check_value_conflict(conflict)?;
     let (resolver, verdict) = match resolution {
         Resolution::Value(value) => return Ok(value.clone()),
         Resolution::Choose(dot) => return Ok(sibling(&conflict.siblings, dot)?.value.clone()),
-        Resolution::With(resolver) => (*resolver, tried(replica, conflict, *resolver)),
+        Resolution::With(resolver) => (*resolver, try_resolver(replica, conflict, *resolver)),
         Resolution::Prioritize { by, order } => (Resolver::Prioritize, prioritized(replica, conflict, by, order)),
     };
     let unable = |cause: String| ResolveError::Unable { resolver, cause };
@@ -296,31 +299,31 @@ fn prioritized(replica: &Replica, conflict: &Conflict, by: &[Criterion], order: 
         custom_resolvers: &replica.config().custom_resolvers,
         inputs: ResolverInputs::default(),
     };
-    let resolve = |()| resolve_with(&case, Resolver::Prioritize, &Prepared::of(&settings));
+    let resolve = |()| run_resolver(&case, Resolver::Prioritize, &CompiledSettings::new(&settings));
     settings.check(Resolver::Prioritize).map_or_else(Verdict::Unable, resolve)
 }
 
 /// The result of a resolver under the current schema and policies.
-fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict {
+fn try_resolver(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict {
     let name = conflict.document.as_str();
     let merged = replica.state().document(name).and_then(|document| replica.documents().merged(name, document));
     let (Some(view), Some(field)) = (merged, &conflict.field) else {
         return Verdict::Unable("its document does not exist".to_owned());
     };
     let collection = collection_of(name);
-    let in_force = InForce {
+    let in_force = ResolutionContext {
         policies: replica.schemas().policies(),
         custom_resolvers: &replica.config().custom_resolvers,
         advisor: replica.schemas().advisor().map(|trained_model| &**trained_model),
-        spent: None,
+        budget: None,
         escalations: None,
     };
-    ConflictDetector::of(replica.schemas().of(collection).0).try_on(name, field, &view, resolver, in_force)
+    ConflictDetector::new(replica.schemas().of(collection).0).try_resolver(name, field, &view, resolver, in_force)
 }
 
 /// Returns an error if the conflict is a deletion, or the violation of a rule.
 /// A person can only resolve a conflict between values.
-fn of_values(conflict: &Conflict) -> Result<(), ResolveError> {
+fn check_value_conflict(conflict: &Conflict) -> Result<(), ResolveError> {
     if conflict.class == Class::Deletion {
         return Err(ResolveError::OfDeletion { id: conflict.id.clone(), document: conflict.document.clone() });
     }
@@ -343,12 +346,12 @@ fn described(resolution: &Resolution) -> Json {
 }
 
 fn sibling<'s>(siblings: &'s [Sibling], dot: &str) -> Result<&'s Sibling, ResolveError> {
-    let none = || ResolveError::NoSuchSibling { dot: dot.to_owned(), known: listed(siblings) };
+    let none = || ResolveError::NoSuchSibling { dot: dot.to_owned(), known: format_siblings(siblings) };
     siblings.iter().find(|sibling| sibling.dot == dot).ok_or_else(none)
 }
 
 /// The dot and the value that an undo writes.
-fn restored(
+fn value_to_restore(
     id: &str,
     document: &str,
     siblings: &[Sibling],
@@ -356,14 +359,18 @@ fn restored(
     dot: Option<&str>,
 ) -> Result<(Option<String>, Json), ResolveError> {
     if is_knowledge_conflict(document) && dot.is_none() {
-        return Ok((None, knowledge::reopening(id)));
+        return Ok((None, knowledge::reopen_marker(id)));
     }
-    lost(siblings, shown, dot).map(|it| (Some(it.dot.clone()), it.value.clone()))
+    overruled_sibling(siblings, shown, dot).map(|it| (Some(it.dot.clone()), it.value.clone()))
 }
 
 /// Returns the sibling with this dot. If `dot` is `None`, exactly one sibling must be overruled, and that sibling is
 /// returned.
-fn lost<'s>(siblings: &'s [Sibling], shown: Option<&Json>, dot: Option<&str>) -> Result<&'s Sibling, ResolveError> {
+fn overruled_sibling<'s>(
+    siblings: &'s [Sibling],
+    shown: Option<&Json>,
+    dot: Option<&str>,
+) -> Result<&'s Sibling, ResolveError> {
     if let Some(dot) = dot {
         return sibling(siblings, dot);
     }
@@ -371,12 +378,12 @@ fn lost<'s>(siblings: &'s [Sibling], shown: Option<&Json>, dot: Option<&str>) ->
     match &overruled[..] {
         [only] => Ok(*only),
         [] => Err(ResolveError::NothingOverruled),
-        several => Err(ResolveError::Several(listed(several.iter().copied()))),
+        several => Err(ResolveError::Several(format_siblings(several.iter().copied()))),
     }
 }
 
 /// The dots of siblings, with their values.
-fn listed<'s>(siblings: impl IntoIterator<Item = &'s Sibling>) -> String {
+fn format_siblings<'s>(siblings: impl IntoIterator<Item = &'s Sibling>) -> String {
     let each = |sibling: &Sibling| format!("{} ({})", sibling.dot, shortened(&sibling.value));
     siblings.into_iter().map(each).collect::<Vec<_>>().join(", ")
 }

@@ -15,9 +15,9 @@ use crate::runtime::sources::DataSources;
 /// counts. The schema alone is not enough: a conflict ends a moment after its rule is removed, and in that moment the
 /// schema no longer names the collection.
 #[derive(Debug, Default)]
-pub(crate) struct OverConflicts(Mutex<BTreeMap<String, String>>);
+pub(crate) struct ConflictSourceCache(Mutex<BTreeMap<String, String>>);
 
-impl OverConflicts {
+impl ConflictSourceCache {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {
         if let Some((first, rest)) = conflict.others.split_first().filter(|_| is_knowledge_conflict(&conflict.document))
         {

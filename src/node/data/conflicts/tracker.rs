@@ -5,34 +5,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::{Now, Replica};
-use folkmoot_fleet::alerts::{Condition, Recurrences};
+use folkmoot_fleet::alerts::{Condition, RecurringConflicts};
 use folkmoot_fleet::vms::ONE_HOST;
 use parking_lot::Mutex;
 
 use super::DataSources;
-use super::sources::OverConflicts;
+use super::sources::ConflictSourceCache;
 use crate::runtime::driver::ConflictEvent;
 use crate::runtime::handle::Runtime;
 
 /// What a node remembers about conflicts outside the replica, for permissions, metrics and alerts.
 #[derive(Debug, Default)]
-pub(crate) struct Tracker {
-    over: OverConflicts,
+pub(crate) struct ConflictTracker {
+    source_cache: ConflictSourceCache,
     split_brains: AtomicU64,
-    recoveries: [AtomicU64; Recovery::ALL.len()],
-    recurrences: Mutex<Recurrences>,
+    recoveries: [AtomicU64; RecoveryKind::ALL.len()],
+    recurrences: Mutex<RecurringConflicts>,
 }
 
 /// The kind of a request that brings back earlier values: the undo of an overruled value, the reopening of a conflict,
 /// or a restore from the history. It is the label of the metric that counts these requests.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Recovery {
+pub(crate) enum RecoveryKind {
     Undo,
     Reopen,
     Restore,
 }
 
-impl Recovery {
+impl RecoveryKind {
     pub const ALL: [Self; 3] = [Self::Undo, Self::Reopen, Self::Restore];
 
     pub fn name(self) -> &'static str {
@@ -44,9 +44,9 @@ impl Recovery {
     }
 }
 
-impl Tracker {
+impl ConflictTracker {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {
-        self.over.sources(replica, conflict)
+        self.source_cache.sources(replica, conflict)
     }
 
     /// Counts a conflict, and passes it to the watches.
@@ -57,7 +57,7 @@ impl Tracker {
             ConflictEvent::Changed | ConflictEvent::Ended => {}
         }
         let ended = event == ConflictEvent::Ended;
-        runtime.ring.push_conflict(conflict, self.over.update(replica, conflict, ended), ended);
+        runtime.ring.push_conflict(conflict, self.source_cache.update(replica, conflict, ended), ended);
     }
 
     fn on_detected(&self, conflict: &Conflict, now: Now) {
@@ -68,16 +68,16 @@ impl Tracker {
     }
 
     /// The conditions of the alert `conflict_recurring`.
-    pub fn recurring(&self, now: Now) -> Vec<Condition> {
+    pub fn recurrence_conditions(&self, now: Now) -> Vec<Condition> {
         self.recurrences.lock().conditions(now)
     }
 
-    pub fn on_recovered(&self, kind: Recovery) {
+    pub fn on_recovered(&self, kind: RecoveryKind) {
         self.recoveries[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     /// The number of these requests that succeeded since the node started.
-    pub fn recoveries(&self, kind: Recovery) -> u64 {
+    pub fn recoveries(&self, kind: RecoveryKind) -> u64 {
         self.recoveries[kind as usize].load(Ordering::Relaxed)
     }
 

@@ -15,7 +15,7 @@ const UNDO_SHARED: usize = 1 << 20;
 
 /// Counts what all filtered watches of a node hold in memory together, so that they can share one limit.
 #[derive(Debug, Default)]
-pub(super) struct Usage {
+pub(super) struct WatchMemoryUsage {
     pub documents: AtomicUsize,
     mirrors: AtomicUsize,
     /// The events that can be undone.
@@ -25,19 +25,19 @@ pub(super) struct Usage {
 /// Charges other memory of a filtered watch, such as its parsed filter, to the node's limit on watched documents. The
 /// memory counts as a number of documents, until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Weight {
+pub(super) struct MemoryCharge {
     documents: usize,
-    usage: Arc<Usage>,
+    usage: Arc<WatchMemoryUsage>,
 }
 
-impl Weight {
-    pub fn new(documents: usize, usage: Arc<Usage>) -> Self {
+impl MemoryCharge {
+    pub fn new(documents: usize, usage: Arc<WatchMemoryUsage>) -> Self {
         usage.documents.fetch_add(documents, Ordering::Relaxed);
         Self { documents, usage }
     }
 }
 
-impl Drop for Weight {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.usage.documents.fetch_sub(self.documents, Ordering::Relaxed);
     }
@@ -46,30 +46,30 @@ impl Drop for Weight {
 /// The documents that the reader of a filtered watch holds if it has received all events, and an undo log of the last
 /// events.
 #[derive(Debug)]
-pub(super) struct Mirror {
+pub(super) struct ReaderMirror {
     /// The hash of each document, as it was sent.
     documents: BTreeMap<Arc<str>, u64>,
     /// True if the reader was told that it has all matching documents.
     is_synced: bool,
     /// The last events with their numbers, the oldest first.
-    undo: VecDeque<(u64, Undo)>,
+    undo: VecDeque<(u64, UndoEntry)>,
     /// The number of the event before those in `undo`.
     oldest: u64,
     /// No number is used twice. So the number of an undone event cannot resume the watch in a wrong state.
     newest: u64,
-    usage: Arc<Usage>,
+    usage: Arc<WatchMemoryUsage>,
 }
 
 /// What is needed to take back one event of a filtered watch.
 #[derive(Debug)]
-enum Undo {
+enum UndoEntry {
     /// The name of a document, and its hash before the event.
     Document(Arc<str>, Option<u64>),
     Synced,
 }
 
-impl Mirror {
-    pub fn new(usage: Arc<Usage>) -> Self {
+impl ReaderMirror {
+    pub fn new(usage: Arc<WatchMemoryUsage>) -> Self {
         usage.mirrors.fetch_add(1, Ordering::Relaxed);
         Self { documents: BTreeMap::new(), is_synced: false, undo: VecDeque::new(), oldest: 0, newest: 0, usage }
     }
@@ -90,12 +90,12 @@ impl Mirror {
     /// Records an event of a document, and returns its number. `hash` is `None` if the document leaves.
     pub fn set(&mut self, name: Arc<str>, hash: Option<u64>) -> u64 {
         let before = self.replace(name.clone(), hash);
-        self.record(Undo::Document(name, before))
+        self.record(UndoEntry::Document(name, before))
     }
 
     /// Records the event `synced`, and returns its number. Returns `None` if the reader already has it.
-    pub fn sync(&mut self) -> Option<u64> {
-        (!std::mem::replace(&mut self.is_synced, true)).then(|| self.record(Undo::Synced))
+    pub fn mark_synced(&mut self) -> Option<u64> {
+        (!std::mem::replace(&mut self.is_synced, true)).then(|| self.record(UndoEntry::Synced))
     }
 
     /// Undoes all events after `number`, and returns their documents. Returns `None` and changes nothing if the mirror
@@ -109,11 +109,11 @@ impl Mirror {
         let mut names = Vec::new();
         for (_, undo) in self.undo.split_off(kept).into_iter().rev() {
             match undo {
-                Undo::Document(name, before) => {
+                UndoEntry::Document(name, before) => {
                     self.replace(name.clone(), before);
                     names.push(name);
                 }
-                Undo::Synced => self.is_synced = false,
+                UndoEntry::Synced => self.is_synced = false,
             }
         }
         names.reverse();
@@ -130,7 +130,7 @@ impl Mirror {
         before
     }
 
-    fn record(&mut self, undo: Undo) -> u64 {
+    fn record(&mut self, undo: UndoEntry) -> u64 {
         self.newest += 1;
         let is_scarce = self.usage.events.fetch_add(1, Ordering::Relaxed) >= UNDO_SHARED;
         let sharers = if is_scarce { self.usage.mirrors.load(Ordering::Relaxed) } else { 1 };
@@ -147,7 +147,7 @@ impl Mirror {
     }
 }
 
-impl Drop for Mirror {
+impl Drop for ReaderMirror {
     fn drop(&mut self) {
         self.usage.documents.fetch_sub(self.documents.len(), Ordering::Relaxed);
         self.usage.events.fetch_sub(self.undo.len(), Ordering::Relaxed);
@@ -161,8 +161,8 @@ mod tests {
 
     #[test]
     fn only_the_last_events_that_were_not_undone_resume_a_watch() {
-        let usage = Arc::new(Usage::default());
-        let mut mirror = Mirror::new(usage.clone());
+        let usage = Arc::new(WatchMemoryUsage::default());
+        let mut mirror = ReaderMirror::new(usage.clone());
         let [first, second] = [1, 2].map(|hash| mirror.set("c/a".into(), Some(hash)));
         assert_eq!((mirror.rewind(first), mirror.hash_of("c/a")), (Some(vec!["c/a".into()]), Some(1)));
         let third = mirror.set("c/b".into(), Some(3));

@@ -18,7 +18,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
-pub use session::Interest;
+pub use session::FilteredWatchSpec;
 pub use sessions::WATCHED_MAX;
-pub(crate) use sessions::{Sessions, forget_idle};
-pub use stream::{FilterEvent, FilterEvents, watch_interest};
+pub(crate) use sessions::{WatchSessions, forget_idle_sessions};
+pub use stream::{FilterEvent, FilterEvents, watch_filtered};

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::base::pattern::NamePattern;
-use folkmoot_core::conflict::variables::{STEPS_MAX, Spent};
+use folkmoot_core::conflict::variables::{STEPS_MAX, StepBudget};
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::mirror::{Mirror, Weight};
+use super::mirror::{MemoryCharge, ReaderMirror};
 use super::stream::FilterEvent;
 use crate::data::DataNode;
 use crate::data::find::{WithDefaults, WithFormerNames};
-use crate::data::watch::Open;
+use crate::data::watch::WatchRegistration;
 use crate::{ResolvedDocument, WatchError};
 
 /// A scan takes this many names at once.
@@ -33,7 +33,7 @@ const CHEAP_STEPS_MAX: u64 = STEPS_MAX / 50;
 
 /// The request for a filtered watch: the names and the filter that select the documents, and who may read them.
 #[derive(Clone)]
-pub struct Interest {
+pub struct FilteredWatchSpec {
     /// Starts with a collection and a slash.
     pub prefix: String,
     /// Selects among the documents under `prefix`.
@@ -46,7 +46,7 @@ pub struct Interest {
     pub may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
-impl fmt::Debug for Interest {
+impl fmt::Debug for FilteredWatchSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Interest({}, {})", self.prefix, self.filter.text())
     }
@@ -54,16 +54,16 @@ impl fmt::Debug for Interest {
 
 /// The state of one filtered watch. It outlives the reader's connection, so that the reader can resume.
 #[derive(Debug)]
-pub(super) struct Session {
-    interest: Interest,
+pub(super) struct WatchSession {
+    interest: FilteredWatchSpec,
     /// Counts the memory of the filter.
-    _weight: Arc<Weight>,
-    mirror: Mirror,
+    _charge: Arc<MemoryCharge>,
+    mirror: ReaderMirror,
     /// The documents to check first.
     due: VecDeque<Arc<str>>,
-    scan: Scan,
+    scan: ScanPhase,
     /// The position in the ring.
-    count: u64,
+    ring_position: u64,
     /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` if a scan must start.
     rule_changes: Option<u64>,
     /// Counts how often the watch was resumed. Only the last stream may continue.
@@ -75,7 +75,7 @@ pub(super) struct Session {
 /// The phase of a filtered watch's scan of all documents. The scan first checks the documents that the reader already
 /// has, and then the collection. Each phase holds the name after which it continues.
 #[derive(Debug)]
-enum Scan {
+enum ScanPhase {
     /// Finds the documents that have left or changed.
     Mirror(Option<Arc<str>>),
     /// Finds the documents that have entered.
@@ -85,21 +85,31 @@ enum Scan {
 
 /// The result of one step of a filtered watch, which tells its stream what to do next.
 #[expect(clippy::large_enum_variant, reason = "most values are events, and none is stored")]
-pub(super) enum Progress {
+pub(super) enum WatchStepOutcome {
     /// An event and its number.
     Event(u64, FilterEvent),
-    /// The session needs the next matching names after this one. See [`Session::found`].
+    /// The session needs the next matching names after this one. See [`WatchSession::on_search_result`].
     Search(Option<Arc<str>>),
     /// There is more to check.
     Busy,
     Idle,
 }
 
-impl Session {
-    pub fn new(node: &DataNode, interest: Interest, _weight: Arc<Weight>) -> Self {
-        let mirror = Mirror::new(node.state.filtered.usage.clone());
+impl WatchSession {
+    pub fn new(node: &DataNode, interest: FilteredWatchSpec, _weight: Arc<MemoryCharge>) -> Self {
+        let mirror = ReaderMirror::new(node.state.filtered.usage.clone());
         let due = VecDeque::new();
-        Self { interest, _weight, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
+        Self {
+            interest,
+            _charge: _weight,
+            mirror,
+            due,
+            scan: ScanPhase::Done,
+            ring_position: 0,
+            rule_changes: None,
+            resumes: 0,
+            steps: 0,
+        }
     }
 
     pub fn is_costly(&self) -> bool {
@@ -107,7 +117,7 @@ impl Session {
     }
 
     /// Goes back to the event `number`. Returns false and changes nothing if this is not possible.
-    pub fn resume(&mut self, interest: &Interest, number: u64) -> bool {
+    pub fn resume(&mut self, interest: &FilteredWatchSpec, number: u64) -> bool {
         let own = &self.interest;
         let is_same = (&own.prefix, &own.names, own.filter.text(), &own.reader)
             == (&interest.prefix, &interest.names, interest.filter.text(), &interest.reader);
@@ -118,7 +128,7 @@ impl Session {
     }
 
     /// Checks documents until there is an event.
-    pub fn advance(&mut self, node: &DataNode, open: &Open) -> Result<Progress, WatchError> {
+    pub fn advance(&mut self, node: &DataNode, open: &WatchRegistration) -> Result<WatchStepOutcome, WatchError> {
         let start = Instant::now();
         let rule_changes = Some(node.inner.replica.read().schemas().rule_changes());
         if std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
@@ -130,54 +140,55 @@ impl Session {
                 let event = self.check(node, name)?;
                 self.due.pop_front();
                 let Some((number, event)) = event else { continue };
-                return Ok(Progress::Event(number, event));
-            } else if let Scan::Mirror(after) = &self.scan {
+                return Ok(WatchStepOutcome::Event(number, event));
+            } else if let ScanPhase::Mirror(after) = &self.scan {
                 self.due.extend(self.mirror.names_after(after.as_deref()).take(NAMES_AT_ONCE).cloned());
-                self.scan = self.due.back().map_or(Scan::Collection(None), |last| Scan::Mirror(Some(last.clone())));
-            } else if let Scan::Collection(after) = &self.scan {
-                return Ok(Progress::Search(after.clone()));
-            } else if let Some(number) = self.mirror.sync() {
-                return Ok(Progress::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
+                self.scan =
+                    self.due.back().map_or(ScanPhase::Collection(None), |last| ScanPhase::Mirror(Some(last.clone())));
+            } else if let ScanPhase::Collection(after) = &self.scan {
+                return Ok(WatchStepOutcome::Search(after.clone()));
+            } else if let Some(number) = self.mirror.mark_synced() {
+                return Ok(WatchStepOutcome::Event(number, FilterEvent::Synced { documents: self.mirror.len() }));
             } else {
-                match open.next_document(&mut self.count) {
+                match open.next_document(&mut self.ring_position) {
                     Ok(Some(name)) => self.due.push_back(name),
-                    Ok(None) => return Ok(Progress::Idle),
+                    Ok(None) => return Ok(WatchStepOutcome::Idle),
                     Err(_) => self.start_scan(node),
                 }
             }
         }
-        Ok(Progress::Busy)
+        Ok(WatchStepOutcome::Busy)
     }
 
     /// Starts a scan of all documents. The position in the ring is taken first, so the ring has every change that the
     /// scan may miss.
     fn start_scan(&mut self, node: &DataNode) {
-        self.count = node.inner.ring.count();
-        self.scan = Scan::Mirror(None);
+        self.ring_position = node.inner.ring.newest_position();
+        self.scan = ScanPhase::Mirror(None);
     }
 
-    /// Takes the result of a [`Progress::Search`].
-    pub fn found(&mut self, names: Vec<Arc<str>>, next: Option<Arc<str>>) {
-        self.scan = next.map_or(Scan::Done, |next| Scan::Collection(Some(next)));
+    /// Takes the result of a [`WatchStepOutcome::Search`].
+    pub fn on_search_result(&mut self, names: Vec<Arc<str>>, next: Option<Arc<str>>) {
+        self.scan = next.map_or(ScanPhase::Done, |next| ScanPhase::Collection(Some(next)));
         self.due.extend(names.into_iter().filter(|name| self.mirror.hash_of(name).is_none()));
     }
 
     /// Compares a document with the mirror. If they differ, records and returns an event.
     fn check(&mut self, node: &DataNode, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
-        let Interest { names, filter, may_read, .. } = &self.interest;
+        let FilteredWatchSpec { names, filter, may_read, .. } = &self.interest;
         let is_wanted = names.matches(&name) && may_read(&name);
         let Some(address) = Address::parse(&name).ok().filter(|_| is_wanted) else { return Ok(None) };
         let id = address.id().to_owned();
         let document = node.read(&address)?.document;
         let deleted = document.is_none();
-        let spent = Spent::default();
+        let spent = StepBudget::default();
         let test = |resolved: &ResolvedDocument| {
             let fields = (address.collection(), &*id, &resolved.view.fields);
             let schema = node.schema_of(address.collection());
             filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
         };
         let document = document.filter(|resolved| test(resolved) == Ok(true));
-        self.steps = spent.steps().max(self.steps * 7 / 8);
+        self.steps = spent.used_steps().max(self.steps * 7 / 8);
         let before = self.mirror.hash_of(&name);
         let hash = document.as_ref().map(hash_of);
         let event = match document {

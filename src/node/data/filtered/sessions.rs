@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use folkmoot_core::query::Filter;
 use parking_lot::Mutex;
 
-use super::mirror::{Usage, Weight};
-use super::session::Session;
+use super::mirror::{MemoryCharge, WatchMemoryUsage};
+use super::session::WatchSession;
 use crate::WatchError;
 use crate::data::DataNode;
 use crate::runtime::ring::WATCHES_MAX;
@@ -29,38 +29,38 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 const IDLE_MAX: usize = WATCHES_MAX / 2;
 
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
+pub(crate) struct WatchSessions {
     /// Nobody locks a session while holding this lock.
-    all: Mutex<Table>,
-    pub(super) usage: Arc<Usage>,
+    all: Mutex<SessionTable>,
+    pub(super) usage: Arc<WatchMemoryUsage>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    by_id: HashMap<u32, Kept>,
+struct SessionTable {
+    by_id: HashMap<u32, SessionEntry>,
     /// The sessions without a reader, the oldest first.
     idle: BTreeSet<(Instant, u32)>,
 }
 
 #[derive(Debug)]
-struct Kept {
-    session: Arc<Mutex<Session>>,
+struct SessionEntry {
+    session: Arc<Mutex<WatchSession>>,
     /// A reader may resume before the node notices that its old connection is broken.
     readers: usize,
     idle_since: Instant,
 }
 
-/// A stream's handle on the session of its filtered watch. The node keeps a session as long as it has a `Reader`. Once
+/// A stream's handle on the session of its filtered watch. The node keeps a session as long as it has a `SessionHandle`. Once
 /// the last one is dropped, the session is idle, and the node may forget it.
 #[derive(Debug)]
-pub(super) struct Reader {
+pub(super) struct SessionHandle {
     pub node: DataNode,
     pub id: u32,
-    pub session: Arc<Mutex<Session>>,
+    pub session: Arc<Mutex<WatchSession>>,
 }
 
-impl Reader {
-    pub fn of_new(node: &DataNode, session: Session) -> Self {
+impl SessionHandle {
+    pub fn register(node: &DataNode, session: WatchSession) -> Self {
         let session = Arc::new(Mutex::new(session));
         let mut all = node.state.filtered.all.lock();
         // The id is random, so that a position of another node or run finds no session. No session has the id 0.
@@ -70,11 +70,11 @@ impl Reader {
                 break id;
             }
         };
-        all.by_id.insert(id, Kept { session: session.clone(), readers: 1, idle_since: Instant::now() });
+        all.by_id.insert(id, SessionEntry { session: session.clone(), readers: 1, idle_since: Instant::now() });
         Self { node: node.clone(), id, session }
     }
 
-    pub fn of_kept(node: &DataNode, id: u32) -> Option<Self> {
+    pub fn attach(node: &DataNode, id: u32) -> Option<Self> {
         let all = &mut *node.state.filtered.all.lock();
         let kept = all.by_id.get_mut(&id)?;
         all.idle.remove(&(kept.idle_since, id));
@@ -83,7 +83,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for SessionHandle {
     fn drop(&mut self) {
         let sessions = &self.node.state.filtered;
         sessions.all.lock().release(self.id);
@@ -91,7 +91,7 @@ impl Drop for Reader {
     }
 }
 
-impl Table {
+impl SessionTable {
     fn release(&mut self, id: u32) {
         let Some(kept) = self.by_id.get_mut(&id) else { return };
         kept.readers = kept.readers - 1;
@@ -102,18 +102,18 @@ impl Table {
     }
 }
 
-impl Sessions {
-    pub fn documents(&self) -> usize {
+impl WatchSessions {
+    pub fn document_count(&self) -> usize {
         self.usage.documents.load(Ordering::Relaxed)
     }
 
     /// Counts the memory of a filter against [`WATCHED_MAX`]. Keep the result as long as the filter.
-    pub(super) fn weigh(&self, filter: &Filter) -> Result<Arc<Weight>, WatchError> {
+    pub(super) fn charge_filter(&self, filter: &Filter) -> Result<Arc<MemoryCharge>, WatchError> {
         let documents = filter.text().len().saturating_sub(FREE_FILTER_BYTES) * DOCUMENTS_PER_FILTER_BYTE;
         if documents > 0 && !self.make_room(documents) {
             return Err(WatchError::TooLarge);
         }
-        Ok(Arc::new(Weight::new(documents, self.usage.clone())))
+        Ok(Arc::new(MemoryCharge::new(documents, self.usage.clone())))
     }
 
     /// Returns true if one more document may enter a watch that holds `len` documents. Open watches have priority over
@@ -142,7 +142,7 @@ impl Sessions {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn forget_idle(node: DataNode) {
+pub(crate) async fn forget_idle_sessions(node: DataNode) {
     let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
     while node.tick(&mut due).await {
         while node.state.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}

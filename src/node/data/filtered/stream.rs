@@ -10,13 +10,13 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
-use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
-use super::sessions::Reader;
+use super::session::{FilteredWatchSpec, NAMES_AT_ONCE, WatchSession, WatchStepOutcome};
+use super::sessions::SessionHandle;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::watch::Open;
-use crate::runtime::watchers::Wants;
+use crate::data::watch::WatchRegistration;
+use crate::runtime::watchers::WatchInterest;
 use crate::{Position, ResolvedDocument, WatchError};
 
 /// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
@@ -67,7 +67,7 @@ impl<T> FilterEvent<T> {
     }
 }
 
-impl Interest {
+impl FilteredWatchSpec {
     /// The interest of a reader that may read everything. `prefix` is a collection, or a pattern of names in it.
     pub fn new(prefix: &str, filter: Filter) -> Result<Self, WatchError> {
         let names = NamePattern::new(prefix);
@@ -93,20 +93,20 @@ impl DataNode {
         filter: Filter,
         since: Option<Position>,
     ) -> Result<FilterEvents, WatchError> {
-        watch_interest(self, &Interest::new(prefix, filter)?, since).map(|(_, events)| events)
+        watch_filtered(self, &FilteredWatchSpec::new(prefix, filter)?, since).map(|(_, events)| events)
     }
 }
 
 /// Like [`Node::watch_where`]. Also returns the position before the first event.
-pub fn watch_interest(
+pub fn watch_filtered(
     node: &DataNode,
-    interest: &Interest,
+    interest: &FilteredWatchSpec,
     since: Option<Position>,
 ) -> Result<(Position, FilterEvents), WatchError> {
-    let open = Arc::new(Open::new(node, &interest.prefix, Wants::DocumentsAndRules)?);
-    let weight = node.state.filtered.weigh(&interest.filter)?;
+    let open = Arc::new(WatchRegistration::new(node, &interest.prefix, WatchInterest::DocumentsAndRules)?);
+    let weight = node.state.filtered.charge_filter(&interest.filter)?;
     let (reader, resumes) = match since {
-        None => (Reader::of_new(node, Session::new(node, interest.clone(), weight.clone())), 0),
+        None => (SessionHandle::register(node, WatchSession::new(node, interest.clone(), weight.clone())), 0),
         Some(since) => resume(node, interest, since).ok_or(WatchError::Forgotten)?,
     };
     let start = since.unwrap_or(Position { run: reader.id, count: 0 });
@@ -115,26 +115,26 @@ pub fn watch_interest(
         // A resumed stream has its own copy of the filter.
         let _weight = weight;
         while let Some(progress) = advance(&reader, &open, resumes, &interest.filter).await {
-            reader.node.supervisor().check()?;
+            reader.node.supervisor().check_intact()?;
             match progress? {
-                Progress::Event(count, event) => yield (Position { run: reader.id, count }, event),
-                Progress::Search(after) => {
+                WatchStepOutcome::Event(count, event) => yield (Position { run: reader.id, count }, event),
+                WatchStepOutcome::Search(after) => {
                     // The filter is valid. So a search fails only if the runtime shuts down.
                     let search = reader.node.matching_names(interest.clone(), after, NAMES_AT_ONCE);
                     let Ok((names, next)) = search.await else { break };
-                    with_session(&reader.session, resumes, |session| session.found(names, next));
+                    with_session(&reader.session, resumes, |session| session.on_search_result(names, next));
                 }
-                Progress::Busy => tokio::task::yield_now().await,
-                Progress::Idle => open.changed().await,
+                WatchStepOutcome::Busy => tokio::task::yield_now().await,
+                WatchStepOutcome::Idle => open.changed().await,
             }
         }
-        reader.node.supervisor().check()?;
+        reader.node.supervisor().check_intact()?;
     };
     Ok((start, events.boxed()))
 }
 
-fn resume(node: &DataNode, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
-    let reader = Reader::of_kept(node, since.run)?;
+fn resume(node: &DataNode, interest: &FilteredWatchSpec, since: Position) -> Option<(SessionHandle, u64)> {
+    let reader = SessionHandle::attach(node, since.run)?;
     let mut session = reader.session.lock();
     let resumes = session.resume(interest, since.count).then_some(session.resumes);
     drop(session);
@@ -142,7 +142,11 @@ fn resume(node: &DataNode, interest: &Interest, since: Position) -> Option<(Read
 }
 
 /// Returns `None` if another stream has resumed the watch.
-fn with_session<R>(session: &Mutex<Session>, resumes: u64, step: impl FnOnce(&mut Session) -> R) -> Option<R> {
+fn with_session<R>(
+    session: &Mutex<WatchSession>,
+    resumes: u64,
+    step: impl FnOnce(&mut WatchSession) -> R,
+) -> Option<R> {
     let mut session = session.lock();
     (session.resumes == resumes).then(|| step(&mut session))
 }
@@ -150,11 +154,11 @@ fn with_session<R>(session: &Mutex<Session>, resumes: u64, step: impl FnOnce(&mu
 /// The CEL interpreter can take 50 ms for one document. It must not occupy a thread that also serves requests.
 /// Costly watches have their own queue, so that they cannot delay cheap ones.
 async fn advance(
-    reader: &Reader,
-    open: &Arc<Open>,
+    reader: &SessionHandle,
+    open: &Arc<WatchRegistration>,
     resumes: u64,
     filter: &Filter,
-) -> Option<Result<Progress, WatchError>> {
+) -> Option<Result<WatchStepOutcome, WatchError>> {
     let session = reader.session.clone();
     let open = open.clone();
     let step = move |node: &DataNode| with_session(&session, resumes, |session| session.advance(node, &open));
@@ -162,5 +166,5 @@ async fn advance(
         return step(&reader.node);
     }
     let is_costly = reader.session.lock().is_costly();
-    reader.node.on_watch_thread(is_costly, move |node, _| Ok(step(node))).await.ok()?
+    reader.node.run_on_watch_thread(is_costly, move |node, _| Ok(step(node))).await.ok()?
 }

@@ -179,8 +179,8 @@ async fn a_scan_does_not_test_the_documents_of_other_readers() {
     for name in ["c/mine", "c/other"] {
         put(&node, name, json!({})).await;
     }
-    let all = Interest::new("c", Filter::parse("true").unwrap()).unwrap();
-    let interest = Interest { may_read: std::sync::Arc::new(|name| name == "c/mine"), ..all };
+    let all = FilteredWatchSpec::new("c", Filter::parse("true").unwrap()).unwrap();
+    let interest = FilteredWatchSpec { may_read: std::sync::Arc::new(|name| name == "c/mine"), ..all };
     assert!(node.data().matching_names(interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
 }
 

@@ -19,13 +19,13 @@ const CURSORS_MAX: usize = 4_096;
 
 /// The document names of a sorted search result, in their order. A cursor keeps them between pages.
 #[derive(Debug)]
-pub(super) struct Order {
+pub(super) struct SortedNames {
     pub names: Vec<Arc<str>>,
     /// False if these are only the names of the first page.
     pub is_complete: bool,
 }
 
-impl Order {
+impl SortedNames {
     /// The memory of one name. This includes the string, because the cursor keeps it even if the document is deleted.
     pub fn bytes_of(name: &str) -> usize {
         size_of::<Arc<str>>() + name.len()
@@ -34,19 +34,19 @@ impl Order {
 
 /// The page token of a sorted search: the id of a cursor, and the index in it at which the page starts. Using the token
 /// does not move the cursor, so a client can repeat a request.
-pub(super) struct Position {
+pub(super) struct PageToken {
     pub id: u64,
     pub at: usize,
 }
 
-impl Position {
+impl PageToken {
     pub fn parse(text: &str) -> Option<Self> {
         let (id, at) = text.split_once('.')?;
         Some(Self { id: u64::from_str_radix(id, 16).ok()?, at: at.parse().ok()? })
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for PageToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}.{}", self.id, self.at)
     }
@@ -63,14 +63,14 @@ struct Cursor {
     id: u64,
     /// The query. Another query cannot use the cursor, because its caller may have access to other documents.
     owner: String,
-    order: Arc<Order>,
+    order: Arc<SortedNames>,
     bytes: usize,
     used: Instant,
 }
 
 impl Cursors {
     /// Returns the id of the new cursor.
-    pub fn open(&self, owner: String, order: Order) -> u64 {
+    pub fn open(&self, owner: String, order: SortedNames) -> u64 {
         let id = rand::random();
         let bytes = owner.len() + bytes_of(&order);
         let mut open = self.open.lock();
@@ -79,7 +79,7 @@ impl Cursors {
         id
     }
 
-    pub fn get(&self, id: u64, owner: &str) -> Option<Arc<Order>> {
+    pub fn get(&self, id: u64, owner: &str) -> Option<Arc<SortedNames>> {
         let mut open = self.open.lock();
         let at = open.iter().rposition(|cursor| cursor.id == id && cursor.owner == owner)?;
         let cursor = open.remove(at)?;
@@ -89,7 +89,7 @@ impl Cursors {
     }
 
     /// Stores the complete order, and returns it. If another request was faster, its order stays.
-    pub fn complete(&self, id: u64, order: Order) -> Option<Arc<Order>> {
+    pub fn complete(&self, id: u64, order: SortedNames) -> Option<Arc<SortedNames>> {
         let bytes = bytes_of(&order);
         let mut open = self.open.lock();
         let cursor = open.iter_mut().rfind(|cursor| cursor.id == id)?;
@@ -103,8 +103,8 @@ impl Cursors {
     }
 }
 
-fn bytes_of(order: &Order) -> usize {
-    order.names.iter().map(|name| Order::bytes_of(name)).sum()
+fn bytes_of(order: &SortedNames) -> usize {
+    order.names.iter().map(|name| SortedNames::bytes_of(name)).sum()
 }
 
 /// Drops the cursors that were not used for the longest time.
@@ -137,13 +137,13 @@ mod tests {
     #[tokio::test]
     async fn first_pages_push_out_each_other_but_not_a_list_in_use() {
         let cursors = Cursors::default();
-        let open = || cursors.open("query".to_owned(), Order { names: Vec::new(), is_complete: false });
+        let open = || cursors.open("query".to_owned(), SortedNames { names: Vec::new(), is_complete: false });
         let in_use = open();
         let unread = open();
-        cursors.complete(in_use, Order { names: vec!["a".into()], is_complete: true });
+        cursors.complete(in_use, SortedNames { names: vec!["a".into()], is_complete: true });
         (1..CURSORS_MAX).for_each(|_| _ = open());
         assert!(cursors.get(unread, "query").is_none() && cursors.get(in_use, "another query").is_none());
-        let late = cursors.complete(in_use, Order { names: Vec::new(), is_complete: true });
+        let late = cursors.complete(in_use, SortedNames { names: Vec::new(), is_complete: true });
         assert_eq!(late.unwrap().names.len(), 1);
     }
 }

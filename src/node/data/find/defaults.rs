@@ -6,16 +6,16 @@
 use std::borrow::Cow;
 
 use folkmoot_core::document::Schema;
-use folkmoot_core::query::{Fields, Path};
+use folkmoot_core::query::{FieldPath, FieldSource};
 use folkmoot_fleet::tasks;
 use folkmoot_fleet::tasks::{TaskState, is_task};
 use serde_json::{Value as Json, json};
 
 /// Wraps a document for a query, so that a field that a task does not store reads as its built-in default. For example,
 /// a missing `state` reads as `pending`.
-pub(crate) struct WithDefaults<'a>(pub &'a dyn Fields);
+pub(crate) struct WithDefaults<'a>(pub &'a dyn FieldSource);
 
-impl Fields for WithDefaults<'_> {
+impl FieldSource for WithDefaults<'_> {
     fn collection(&self) -> &str {
         self.0.collection()
     }
@@ -31,9 +31,9 @@ impl Fields for WithDefaults<'_> {
 }
 
 /// Wraps a document for a query, so that a field that the schema has renamed is also found under its former names.
-pub(crate) struct WithFormerNames<'a>(pub &'a dyn Fields, pub &'a Schema);
+pub(crate) struct WithFormerNames<'a>(pub &'a dyn FieldSource, pub &'a Schema);
 
-impl Fields for WithFormerNames<'_> {
+impl FieldSource for WithFormerNames<'_> {
     fn collection(&self) -> &str {
         self.0.collection()
     }
@@ -50,7 +50,7 @@ impl Fields for WithFormerNames<'_> {
 
 /// True if queries see a default for this path. An index has only the stored values, so a query must not use the index
 /// of such a path.
-pub(super) fn has_default(collection: &str, path: &Path) -> bool {
+pub(super) fn has_default(collection: &str, path: &FieldPath) -> bool {
     path.field().is_some_and(|field| default_of(collection, field).is_some())
 }
 

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use folkmoot_contract::ParseError;
-use folkmoot_fleet::vector::{Embedding, Unit};
+use folkmoot_fleet::vector::{Embedding, UnitVector};
 use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
 use serde_json::json;
@@ -93,12 +93,12 @@ pub(crate) struct Embedder {
 }
 
 #[derive(Deserialize)]
-struct Answer {
-    data: Vec<Row>,
+struct EmbeddingsResponse {
+    data: Vec<EmbeddingsItem>,
 }
 
 #[derive(Deserialize)]
-struct Row {
+struct EmbeddingsItem {
     #[serde(default)]
     index: usize,
     embedding: Vec<f32>,
@@ -118,7 +118,7 @@ impl Embedder {
     }
 
     /// Tests the endpoint with a trivial text.
-    pub async fn works(&self) -> bool {
+    pub async fn probe(&self) -> bool {
         self.embed(&["test"]).await.is_ok()
     }
 
@@ -130,7 +130,7 @@ impl Embedder {
     pub async fn monitor(&self) {
         loop {
             let mut pause = PAUSE_MIN;
-            while !self.works().await {
+            while !self.probe().await {
                 tokio::time::sleep(pause).await;
                 pause = PAUSE_MAX.min(2 * pause);
             }
@@ -187,12 +187,14 @@ impl Embedder {
 }
 
 fn parse(body: &[u8], texts: usize) -> Result<Vec<Embedding>, String> {
-    let Answer { mut data } = serde_json::from_slice(body).map_err(|_| "its answer is not in the format of OpenAI")?;
+    let EmbeddingsResponse { mut data } =
+        serde_json::from_slice(body).map_err(|_| "its answer is not in the format of OpenAI")?;
     if data.len() != texts {
         return Err(format!("it returned {} vectors for {texts} texts", data.len()));
     }
     data.sort_by_key(|row| row.index);
-    let checked = |vector: Embedding| Unit::of(&vector).map(|_| vector).map_err(|error| format!("a vector {error}"));
+    let checked =
+        |vector: Embedding| UnitVector::of(&vector).map(|_| vector).map_err(|error| format!("a vector {error}"));
     data.iter().map(|row| checked(Embedding::pack(&row.embedding))).collect()
 }
 

@@ -9,39 +9,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-use folkmoot_core::query::{Fields, Reader};
-use folkmoot_fleet::vector::{Compressed, Probe, Unit, VectorError};
+use folkmoot_core::query::{FieldReader, FieldSource};
+use folkmoot_fleet::vector::{QuantizedVectors, QueryVector, UnitVector, VectorError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::FindError;
-use super::walk::{Copied, Slices, Walk};
+use super::scan::{CandidateDocument, CandidateSlices, SearchScan};
 
 /// A node keeps the matrices of this many fields. A matrix takes one byte for each dimension, and about 150 bytes for
 /// each document. So it needs less memory than its documents.
 const MATRICES_MAX: usize = 32;
 
-/// A node's bounded cache of matrices. A [`Matrix`] has the compressed embeddings of one field, for vector search.
+/// A node's bounded cache of matrices. A [`EmbeddingMatrix`] has the compressed embeddings of one field, for vector search.
 ///
 /// A new matrix replaces the one with the lowest *worth*: its number of rows, plus the floor at its last use. The floor
 /// is the worth of the last matrix that was dropped. So searches in empty or small fields do not push out a large
 /// matrix, but an unused matrix is dropped eventually. This is the GreedyDual algorithm (Young, 1994).
 #[derive(Debug, Default)]
-pub(super) struct Matrices(Mutex<Kept>);
+pub(super) struct MatrixCache(Mutex<MatrixCacheEntries>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct MatrixCacheEntries {
     /// Each matrix with the floor at its last use. The most recently used one comes last.
-    all: Vec<(usize, Arc<Matrix>)>,
+    all: Vec<(usize, Arc<EmbeddingMatrix>)>,
     floor: usize,
 }
 
-impl Matrices {
-    pub fn of(&self, collection: &str, field: &str) -> Arc<Matrix> {
+impl MatrixCache {
+    pub fn get_or_create(&self, collection: &str, field: &str) -> Arc<EmbeddingMatrix> {
         let mut kept = self.0.lock();
         let known = kept.all.iter().position(|(_, matrix)| matrix.collection == collection && matrix.field == field);
-        let matrix = known.map_or_else(|| Arc::new(Matrix::new(collection, field)), |at| kept.all.remove(at).1);
+        let matrix =
+            known.map_or_else(|| Arc::new(EmbeddingMatrix::new(collection, field)), |at| kept.all.remove(at).1);
         let dropped = kept.make_room();
         let floor = kept.floor;
         kept.all.push((floor, matrix.clone()));
@@ -52,8 +53,8 @@ impl Matrices {
     }
 }
 
-impl Kept {
-    fn make_room(&mut self) -> Option<Arc<Matrix>> {
+impl MatrixCacheEntries {
+    fn make_room(&mut self) -> Option<Arc<EmbeddingMatrix>> {
         if self.all.len() < MATRICES_MAX {
             return None;
         }
@@ -65,19 +66,19 @@ impl Kept {
 
 /// The compressed embeddings in one field of a collection, with one row for each document.
 #[derive(Debug)]
-pub(super) struct Matrix {
+pub(super) struct EmbeddingMatrix {
     collection: String,
     field: String,
     /// Only one search at a time updates the rows. The others give up their turns while they wait.
     updater: Arc<Semaphore>,
-    progress: Mutex<Progress>,
+    progress: Mutex<MatrixProgress>,
     /// One row for each document that has a value in the field.
-    rows: RwLock<BTreeMap<Arc<str>, Row>>,
+    rows: RwLock<BTreeMap<Arc<str>, EmbeddingRow>>,
 }
 
 /// Says up to which change of the documents and the schemas a matrix is current.
 #[derive(Debug, Clone, Copy, Default)]
-struct Progress {
+struct MatrixProgress {
     /// The rows include all changes up to this position in the ring.
     count: u64,
     /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` before the first
@@ -88,8 +89,8 @@ struct Progress {
 }
 
 #[derive(Debug)]
-struct Row {
-    embeddings: Result<Compressed, VectorError>,
+struct EmbeddingRow {
+    embeddings: Result<QuantizedVectors, VectorError>,
     /// A hash of the field's cells. `None` if a resolver chose the value, because a resolver also reads other fields.
     version: Option<u64>,
     /// The last update that has seen the document.
@@ -99,7 +100,7 @@ struct Row {
 /// The candidates of a vector search, from a scan of a matrix. They are ranked by their *bounds*: the highest
 /// similarity to the query that each document can have, given its compressed embeddings.
 #[derive(Debug, Default)]
-pub(super) struct Ranking {
+pub(super) struct RankedCandidates {
     /// The documents with the highest bounds, in descending order.
     pub best: Vec<(f64, Arc<str>)>,
     /// The number of documents that have a bound.
@@ -108,7 +109,7 @@ pub(super) struct Ranking {
     pub misfit: Option<(Arc<str>, Result<usize, VectorError>)>,
 }
 
-impl Matrix {
+impl EmbeddingMatrix {
     fn new(collection: &str, field: &str) -> Self {
         let collection = collection.to_owned();
         let field = field.to_owned();
@@ -117,15 +118,15 @@ impl Matrix {
     }
 
     /// Includes all writes that the node had before this call. If the search is stopped, the finished rows stay.
-    pub fn update(&self, search: &Walk<'_>) -> Result<(), FindError> {
-        let _updater = search.turn.wait_for(&self.updater)?;
-        let walk = Walk::new(search.node, &self.collection, "", None, search.turn);
+    pub fn update(&self, search: &SearchScan<'_>) -> Result<(), FindError> {
+        let _updater = search.permit.acquire_yielding(&self.updater)?;
+        let walk = SearchScan::new(search.node, &self.collection, "", None, search.permit);
         let rule_changes = Some(walk.node.inner.replica.read().schemas().rule_changes());
         // Take the position before any document. The next update then finds each change that this one may miss.
-        let count = walk.node.inner.ring.count();
+        let count = walk.node.inner.ring.newest_position();
         self.progress.lock().round += 1;
         let before = *self.progress.lock();
-        let after = Progress { count, rule_changes, ..before };
+        let after = MatrixProgress { count, rule_changes, ..before };
         match (before.rule_changes == rule_changes).then(|| changed(&walk, before.count, count)).flatten() {
             Some(names) => {
                 let copy = |name: &Arc<str>| {
@@ -147,7 +148,7 @@ impl Matrix {
     }
 
     /// Finds the `limit` documents with the highest bounds, among the names that start with `scope`.
-    pub fn rank(&self, scope: &str, probe: &Probe, limit: usize) -> Ranking {
+    pub fn rank(&self, scope: &str, probe: &QueryVector, limit: usize) -> RankedCandidates {
         let rows = self.rows.read();
         // Find the end first. The scan then reads no names, which saves one cache miss for each row.
         let near_end = format!("{scope}{}", char::MAX);
@@ -156,8 +157,8 @@ impl Matrix {
         let end = end.map_or(Bound::Unbounded, |(name, _)| Bound::Excluded(&**name));
         let mut bounds = Vec::new();
         let mut misfit = None;
-        for (name, Row { embeddings, .. }) in rows.range::<str, _>((Bound::Included(scope), end)) {
-            match embeddings.as_ref().ok().and_then(|embeddings| probe.bound(embeddings)) {
+        for (name, EmbeddingRow { embeddings, .. }) in rows.range::<str, _>((Bound::Included(scope), end)) {
+            match embeddings.as_ref().ok().and_then(|embeddings| probe.cosine_upper_bound(embeddings)) {
                 Some(bound) => bounds.push((bound, name)),
                 None if misfit.is_none() => {
                     misfit = Some((name.clone(), embeddings.as_ref().map(|it| it.dimensions).map_err(|error| *error)));
@@ -171,22 +172,36 @@ impl Matrix {
             bounds.truncate(limit);
         }
         bounds.sort_unstable_by(|a, b| b.0.total_cmp(&a.0));
-        Ranking { best: bounds.into_iter().map(|(bound, name)| (bound, name.clone())).collect(), ranked, misfit }
+        RankedCandidates {
+            best: bounds.into_iter().map(|(bound, name)| (bound, name.clone())).collect(),
+            ranked,
+            misfit,
+        }
     }
 
     /// The bound of one document.
-    pub fn bound(&self, name: &str, probe: &Probe) -> Option<f64> {
-        probe.bound(self.rows.read().get(name)?.embeddings.as_ref().ok()?)
+    pub fn bound(&self, name: &str, probe: &QueryVector) -> Option<f64> {
+        probe.cosine_upper_bound(self.rows.read().get(name)?.embeddings.as_ref().ok()?)
     }
 
-    fn read(&self, walk: &Walk<'_>, slices: Slices<'_>, progress: Progress) -> Result<(), FindError> {
-        walk.read(slices, &mut |copy, reader| {
+    fn read(
+        &self,
+        walk: &SearchScan<'_>,
+        slices: CandidateSlices<'_>,
+        progress: MatrixProgress,
+    ) -> Result<(), FindError> {
+        walk.visit_all(slices, &mut |copy, reader| {
             self.set_row(copy, reader, progress);
             Ok(ControlFlow::Continue(()))
         })
     }
 
-    fn set_row(&self, (name, _): &Copied, reader: &Reader<'_>, Progress { rule_changes, round, .. }: Progress) {
+    fn set_row(
+        &self,
+        (name, _): &CandidateDocument,
+        reader: &FieldReader<'_>,
+        MatrixProgress { rule_changes, round, .. }: MatrixProgress,
+    ) {
         // A new schema can change the value of the same cells.
         let seed = rule_changes.unwrap_or_default();
         // The existence cell, which has no name, says which edits count.
@@ -200,17 +215,17 @@ impl Matrix {
             row.round = round;
             return;
         }
-        let units = reader.field(&self.field).map_or(Ok(Vec::new()), |value| Unit::all_of(&value));
+        let units = reader.field(&self.field).map_or(Ok(Vec::new()), |value| UnitVector::all_of(&value));
         let version = version.filter(|_| !reader.was_resolved());
-        match units.map(|units| Compressed::of(&units)).transpose() {
-            Some(embeddings) => self.rows.write().insert(name.clone(), Row { embeddings, version, round }),
+        match units.map(|units| QuantizedVectors::of(&units)).transpose() {
+            Some(embeddings) => self.rows.write().insert(name.clone(), EmbeddingRow { embeddings, version, round }),
             None => self.rows.write().remove(name),
         };
     }
 }
 
 /// The documents that changed between two positions of the ring. `None` if the ring has dropped some of the changes.
-fn changed(walk: &Walk<'_>, mut count: u64, end: u64) -> Option<BTreeSet<Arc<str>>> {
+fn changed(walk: &SearchScan<'_>, mut count: u64, end: u64) -> Option<BTreeSet<Arc<str>>> {
     let mut names = BTreeSet::new();
     while count < end {
         names.extend(walk.node.inner.ring.next_document(&mut count, &walk.scope).ok()?);
@@ -229,11 +244,12 @@ mod tests {
 
     #[test]
     fn empty_fields_never_push_out_a_matrix_and_small_ones_do_so_late() {
-        let matrices = Matrices::default();
+        let matrices = MatrixCache::default();
         let search = |field: String, rows: usize| {
-            let row =
-                |n: usize| (n.to_string().into(), Row { embeddings: Err(VectorError::Zero), version: None, round: 0 });
-            let matrix = matrices.of("notes", &field);
+            let row = |n: usize| {
+                (n.to_string().into(), EmbeddingRow { embeddings: Err(VectorError::Zero), version: None, round: 0 })
+            };
+            let matrix = matrices.get_or_create("notes", &field);
             matrix.rows.write().extend((0..rows).map(row));
             Arc::downgrade(&matrix)
         };

@@ -1,8 +1,8 @@
 //! Finds documents by their values: filters, sorts and counts them.
 //!
-//! `request` has [`Query`] and [`Node::find`](crate::Node::find). `walk` visits the documents that match, with an index
+//! `request` has [`Query`] and [`Node::next_difference`](crate::Node::next_difference). `scan` visits the documents that match, with an index
 //! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
-//! `cursors` keeps that order between pages. `names` detects typos and wrong types. `turns` shares the threads.
+//! `cursors` keeps that order between pages. `validation` detects typos and wrong types. `scheduler` shares the threads.
 //! `defaults` supplies the values that a task does not store.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
@@ -14,19 +14,19 @@ mod cursors;
 mod defaults;
 pub(crate) mod embedder;
 mod matrix;
-mod names;
 mod nearest;
 mod request;
+mod scan;
+mod scheduler;
 mod search;
 mod sorted;
 #[cfg(test)]
 mod tests;
-mod turns;
-mod walk;
+mod validation;
 
 pub(crate) use cursors::forget_idle_cursors;
 pub(crate) use defaults::{WithDefaults, WithFormerNames};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query, check_filter};
-pub(crate) use turns::{Searches, Turn};
+pub(crate) use scheduler::{SearchPermit, SharedSearchState};

@@ -14,13 +14,13 @@ use folkmoot_core::crdt::cell::FIELD_BYTES_MAX;
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_core::document::path;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
-use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
-use folkmoot_fleet::vector::{Probe, Unit};
+use folkmoot_core::query::{Column, FILTER_BYTES_MAX, FieldReader, FieldSource};
+use folkmoot_fleet::vector::{QueryVector, UnitVector};
 
 use super::embedder::{EmbedError, Embedder};
-use super::matrix::{Matrix, Ranking};
+use super::matrix::{EmbeddingMatrix, RankedCandidates};
+use super::scan::{CandidateDocument, SearchScan};
 use super::search::select;
-use super::walk::{Copied, Walk};
 use super::{FindError, Query};
 #[cfg(doc)]
 use crate::Node;
@@ -61,11 +61,11 @@ impl DataNode {
             }
             _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
         };
-        let probe = Probe::of(Unit::of(&vector).map_err(FindError::Vector)?);
-        let scope = Scope { model, superseded: superseded.await };
+        let probe = QueryVector::of(UnitVector::of(&vector).map_err(FindError::Vector)?);
+        let scope = Exclusions { model, superseded: superseded.await };
         let collection = collection.to_owned();
-        self.on_thread(move |node, turn| {
-            search(Walk::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
+        self.run_on_search_thread(move |node, turn| {
+            search(SearchScan::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
         })
         .await
     }
@@ -73,14 +73,14 @@ impl DataNode {
 
 /// Says which documents a vector search leaves out, even if they match its filter: the superseded ones, and those whose
 /// embeddings come from another model.
-struct Scope {
+struct Exclusions {
     /// The model that computed the vector of the query. The vectors of other models are not comparable.
     model: Option<String>,
     superseded: BTreeSet<String>,
 }
 
-impl Scope {
-    fn excludes(&self, name: &str, field: &str, reader: &Reader<'_>) -> bool {
+impl Exclusions {
+    fn excludes(&self, name: &str, field: &str, reader: &FieldReader<'_>) -> bool {
         let [embedding, model, _] = EMBEDDING_FIELDS;
         let differs = |own: &str| reader.field(model).is_some_and(|it| it.as_str().is_some_and(|it| it != own));
         self.superseded.contains(name) || field == embedding && self.model.as_deref().is_some_and(differs)
@@ -103,16 +103,21 @@ fn check(NearestQuery { field, limit, prefix, filter, select, .. }: &NearestQuer
     Ok(())
 }
 
-fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe, scope: Scope) -> Result<Nearest, FindError> {
+fn search(
+    mut walk: SearchScan<'_>,
+    query: NearestQuery,
+    probe: QueryVector,
+    scope: Exclusions,
+) -> Result<Nearest, FindError> {
     let NearestQuery { field, limit, filter, select, .. } = query;
     let texts = Query { filter, select, ..Query::default() };
     let columns = walk.parse(&texts)?;
     walk.check_names(&texts, &columns)?;
-    let matrix = walk.node.state.searches.matrices.of(walk.collection, &field);
+    let matrix = walk.node.state.searches.matrices.get_or_create(walk.collection, &field);
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;
-    let best = Best { field: &field, probe: &probe, scope, limit, items: RefCell::default() };
+    let best = TopResults { field: &field, probe: &probe, exclusions: scope, limit, items: RefCell::default() };
     best.fill(&walk, &matrix, &ranking)?;
     let items = show(&walk, best.items.into_inner(), &field, &columns.select)?;
     if items.is_empty() {
@@ -122,7 +127,11 @@ fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe, scope: Scope) -
 }
 
 /// Warns of documents that cannot be compared. Fails if the vector of the query seems to come from another model.
-fn explain(Ranking { ranked, misfit, .. }: &Ranking, field: &str, probe: &Probe) -> Result<Option<String>, FindError> {
+fn explain(
+    RankedCandidates { ranked, misfit, .. }: &RankedCandidates,
+    field: &str,
+    probe: &QueryVector,
+) -> Result<Option<String>, FindError> {
     let asked = probe.unit.dimensions();
     Ok(match misfit {
         None => (*ranked == 0).then(|| format!("no document has an embedding in the field `{field}`")),
@@ -137,19 +146,24 @@ fn explain(Ranking { ranked, misfit, .. }: &Ranking, field: &str, probe: &Probe)
 }
 
 /// The top results of a vector search so far: at most `limit` documents, with their exact similarity scores.
-struct Best<'a> {
+struct TopResults<'a> {
     field: &'a str,
-    probe: &'a Probe,
-    scope: Scope,
+    probe: &'a QueryVector,
+    exclusions: Exclusions,
     limit: usize,
     /// Sorted by descending score, and then by name.
-    items: RefCell<Vec<(f64, Copied)>>,
+    items: RefCell<Vec<(f64, CandidateDocument)>>,
 }
 
-impl Best<'_> {
-    fn fill(&self, walk: &Walk<'_>, matrix: &Matrix, Ranking { best, ranked, .. }: &Ranking) -> Result<(), FindError> {
+impl TopResults<'_> {
+    fn fill(
+        &self,
+        walk: &SearchScan<'_>,
+        matrix: &EmbeddingMatrix,
+        RankedCandidates { best, ranked, .. }: &RankedCandidates,
+    ) -> Result<(), FindError> {
         let candidates = best.iter().take_while(|(bound, _)| self.has_room_for(*bound));
-        walk.test(Box::new(candidates.map(|(_, name)| walk.copy(name))), &mut |copy, reader| {
+        walk.visit_matching(Box::new(candidates.map(|(_, name)| walk.copy(name))), &mut |copy, reader| {
             self.offer(copy, reader);
             Ok(ControlFlow::Continue(()))
         })?;
@@ -157,7 +171,7 @@ impl Best<'_> {
             return Ok(());
         }
         let tested: BTreeSet<&Arc<str>> = best.iter().map(|(_, name)| name).collect();
-        walk.each(None, None, &mut |copy, reader| {
+        walk.for_each_match(None, None, &mut |copy, reader| {
             let may_fit = matrix.bound(&copy.0, self.probe).is_some_and(|bound| self.has_room_for(bound));
             if may_fit && !tested.contains(&copy.0) {
                 self.offer(copy, reader);
@@ -171,11 +185,11 @@ impl Best<'_> {
     }
 
     /// Reads the embeddings from the copy, because the document may have changed after the update of the matrix.
-    fn offer(&self, copy: &Copied, reader: &Reader<'_>) {
-        if self.scope.excludes(&copy.0, self.field, reader) {
+    fn offer(&self, copy: &CandidateDocument, reader: &FieldReader<'_>) {
+        if self.exclusions.excludes(&copy.0, self.field, reader) {
             return;
         }
-        let units = reader.field(self.field).and_then(|value| Unit::all_of(&value).ok()).unwrap_or_default();
+        let units = reader.field(self.field).and_then(|value| UnitVector::all_of(&value).ok()).unwrap_or_default();
         let Some(score) = units.iter().filter_map(|unit| unit.cosine(&self.probe.unit)).reduce(f64::max) else {
             return;
         };
@@ -187,16 +201,16 @@ impl Best<'_> {
 }
 
 fn show(
-    walk: &Walk<'_>,
-    best: Vec<(f64, Copied)>,
+    walk: &SearchScan<'_>,
+    best: Vec<(f64, CandidateDocument)>,
     field: &str,
     columns: &[Column],
 ) -> Result<Vec<(f64, String, ResolvedDocument)>, FindError> {
     let mut items = Vec::new();
     let mut bytes = 0;
     for (score, copy) in best {
-        walk.turn.check()?;
-        let Some((id, mut resolved)) = walk.show(&copy) else { continue };
+        walk.permit.yield_point()?;
+        let Some((id, mut resolved)) = walk.resolve(&copy) else { continue };
         if columns.is_empty() {
             resolved.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
             resolved.view.siblings.retain(|name, _| path::field(name) != field);

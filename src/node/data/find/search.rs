@@ -7,15 +7,15 @@ use std::time::Instant;
 use folkmoot_contract::Group;
 use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::path;
-use folkmoot_core::query::{Column, Index, Key, Path};
+use folkmoot_core::query::{Column, FieldPath, SecondaryIndex, SortKey};
 
 use super::defaults::{WithDefaults, WithFormerNames};
-use super::turns::Turn;
-use super::walk::{Copied, Walk};
+use super::scan::{CandidateDocument, SearchScan};
+use super::scheduler::SearchPermit;
 use super::{FindError, Found, Paging, Query};
 use crate::ResolvedDocument;
 use crate::data::DataNode;
-use crate::data::past::State;
+use crate::data::past::StateAtMoment;
 
 /// The default and the maximum number of documents on a page.
 const PAGE_LEN_MAX: usize = 1_000;
@@ -24,17 +24,17 @@ pub(super) const GROUPS_MAX: usize = 10_000;
 
 /// Collects copies of the matching documents for one page of a search, up to a number and a size. The copies are
 /// decoded in full only when the page is complete.
-pub(super) struct Page {
+pub(super) struct SearchPageBuilder {
     /// Each copy comes with the value of `after` that continues after it.
-    copies: Vec<(Copied, String)>,
+    copies: Vec<(CandidateDocument, String)>,
     pub limit: usize,
     bytes_left: usize,
     pub has_more: bool,
 }
 
-impl Page {
+impl SearchPageBuilder {
     /// Adds a document. Breaks if the page was already full.
-    pub fn offer(&mut self, copy: &Copied, after: impl FnOnce() -> String) -> ControlFlow<()> {
+    pub fn try_push(&mut self, copy: &CandidateDocument, after: impl FnOnce() -> String) -> ControlFlow<()> {
         if self.copies.len() == self.limit || self.bytes_left == 0 {
             self.has_more = true;
             return ControlFlow::Break(());
@@ -51,11 +51,11 @@ pub(super) fn search(
     collection: &str,
     query: &Query,
     paging: &Paging,
-    state: Option<&State>,
-    turn: &Turn,
+    state: Option<&StateAtMoment>,
+    turn: &SearchPermit,
 ) -> Result<Found, FindError> {
     let start = Instant::now();
-    let mut walk = Walk::new(node, collection, &query.prefix, state.map(State::reader), turn);
+    let mut walk = SearchScan::new(node, collection, &query.prefix, state.map(StateAtMoment::reader), turn);
     let columns = walk.parse(query)?;
     if paging.after.is_none() {
         walk.check_names(query, &columns)?;
@@ -77,42 +77,45 @@ pub(super) fn search(
     Ok(Found { warning: walk.warning.take(), coverage: state.map(|state| state.coverage.clone()), ..found })
 }
 
-impl Walk<'_> {
+impl SearchScan<'_> {
     fn page(&self, query: &Query, sort: &[Column], paging: &Paging) -> Result<Found, FindError> {
         let limit = query.limit.unwrap_or(PAGE_LEN_MAX).clamp(1, PAGE_LEN_MAX);
-        let mut page = Page { copies: Vec::new(), limit, bytes_left: paging.bytes_max.max(1), has_more: false };
+        let mut page =
+            SearchPageBuilder { copies: Vec::new(), limit, bytes_left: paging.bytes_max.max(1), has_more: false };
         if sort.is_empty() {
             let after = paging.after.as_ref().map(|after| format!("{}/{after}", self.collection));
-            self.each(after.as_deref(), None, &mut |copy, _| Ok(page.offer(copy, || id_of(&copy.0).to_owned())))?;
+            self.for_each_match(after.as_deref(), None, &mut |copy, _| {
+                Ok(page.try_push(copy, || id_of(&copy.0).to_owned()))
+            })?;
         } else {
             self.fill_sorted(&mut page, query, sort, paging.after.as_deref())?;
         }
         let next = page.copies.last().filter(|_| page.has_more).map(|(_, after)| after.clone());
-        let resolved = page.copies.into_iter().filter_map(|(copy, after)| Some((self.show(&copy)?, after)));
+        let resolved = page.copies.into_iter().filter_map(|(copy, after)| Some((self.resolve(&copy)?, after)));
         let (items, after_items) = resolved.unzip();
         Ok(Found { items, after_items, next, ..Found::default() })
     }
 
-    fn count(&self, path: &Path, limit: Option<usize>) -> Result<Vec<Group>, FindError> {
+    fn count(&self, path: &FieldPath, limit: Option<usize>) -> Result<Vec<Group>, FindError> {
         let counted = self.filter.is_none().then(|| self.with_index(path, counts_of)).flatten();
         let counts = match counted {
             Some(counts) => {
-                self.note_index(path);
+                self.record_index_use(path);
                 counts
             }
             None => self.count_each(path)?,
         };
-        let group = |(key, count): (Key, u64)| key.value().map(|value| Group { value, count });
+        let group = |(key, count): (SortKey, u64)| key.value().map(|value| Group { value, count });
         let mut groups = counts.into_iter().map(group).collect::<Option<Vec<_>>>().ok_or(FindError::GroupTooLong)?;
         groups.sort_by_key(|group| std::cmp::Reverse(group.count));
         groups.truncate(limit.unwrap_or(GROUPS_MAX));
         Ok(groups)
     }
 
-    fn count_each(&self, path: &Path) -> Result<Vec<(Key, u64)>, FindError> {
-        let mut counts: BTreeMap<Key, u64> = BTreeMap::new();
-        self.each(None, None, &mut |_, reader| {
-            *counts.entry(Key::of(&path.read(&WithDefaults(reader)))).or_default() += 1;
+    fn count_each(&self, path: &FieldPath) -> Result<Vec<(SortKey, u64)>, FindError> {
+        let mut counts: BTreeMap<SortKey, u64> = BTreeMap::new();
+        self.for_each_match(None, None, &mut |_, reader| {
+            *counts.entry(SortKey::of(&path.read(&WithDefaults(reader)))).or_default() += 1;
             if counts.len() > GROUPS_MAX { Err(FindError::TooManyGroups) } else { Ok(ControlFlow::Continue(())) }
         })?;
         Ok(counts.into_iter().collect())
@@ -130,14 +133,14 @@ impl Walk<'_> {
 }
 
 /// The number of documents for each key. `None` if the index cannot count them in one short step.
-fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
+fn counts_of(index: &SecondaryIndex) -> Option<Vec<(SortKey, u64)>> {
     let groups = Some(index.groups()).filter(|groups| groups.len() <= GROUPS_MAX)?;
     groups.map(|(key, documents)| (!key.is_unread()).then(|| (key.clone(), documents.len() as u64))).collect()
 }
 
 /// Keeps only the selected values of a document. Also drops what is noted about the other fields, such as their
 /// siblings and whether they have expired.
-pub(super) fn select(walk: &Walk<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
+pub(super) fn select(walk: &SearchScan<'_>, id: &str, resolved: &mut ResolvedDocument, columns: &[Column]) {
     let ResolvedDocument { view, expired, stale, .. } = resolved;
     let collection = walk.collection;
     let schema = walk.node.schema_of(walk.collection);
@@ -148,7 +151,7 @@ pub(super) fn select(walk: &Walk<'_>, id: &str, resolved: &mut ResolvedDocument,
     let is_selected = |name: &str| {
         columns
             .iter()
-            .flat_map(|column| [column.path.field(), column.path.container(collection)])
+            .flat_map(|column| [column.path.field(), column.path.shorthand_field(collection)])
             .flatten()
             .map(|field| schema.current_name(field))
             .any(|field| field == name)

@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use folkmoot_core::query::{Column, Key, Reader};
+use folkmoot_core::query::{Column, FieldReader, SortKey};
 
-use super::cursors::{Order, Position};
+use super::cursors::{PageToken, SortedNames};
 use super::defaults::WithDefaults;
-use super::search::Page;
-use super::walk::{Copied, Restriction, Walk};
+use super::scan::{CandidateDocument, IndexRestriction, SearchScan};
+use super::search::SearchPageBuilder;
 use super::{FindError, Query};
 
 /// The memory for the keys and names of one sort. A document takes about 60 bytes if its key is a number or a short
@@ -27,10 +27,10 @@ const SMALL_SORT_BYTES: usize = 1 << 20;
 /// A filter rejects some documents. So the first page takes this many times its size from the index.
 const SPARE: usize = 8;
 
-impl Walk<'_> {
+impl SearchScan<'_> {
     pub fn fill_sorted(
         &self,
-        page: &mut Page,
+        page: &mut SearchPageBuilder,
         query: &Query,
         sort: &[Column],
         after: Option<&str>,
@@ -41,23 +41,27 @@ impl Walk<'_> {
             let first = self.first(sort, page.limit + 1)?;
             let names = first.iter().take(page.limit).map(|(name, _)| name.clone()).collect();
             // The caller may cut the page, and then needs a cursor even if no more documents follow.
-            let id = if first.len() > 1 { cursors.open(owner, Order { names, is_complete: false }) } else { 0 };
-            let _ =
-                first.iter().zip(1..).try_for_each(|(copy, at)| page.offer(copy, || Position { id, at }.to_string()));
+            let id = if first.len() > 1 { cursors.open(owner, SortedNames { names, is_complete: false }) } else { 0 };
+            let _ = first
+                .iter()
+                .zip(1..)
+                .try_for_each(|(copy, at)| page.try_push(copy, || PageToken { id, at }.to_string()));
             return Ok(());
         };
-        let Position { id, at } = Position::parse(after).ok_or(FindError::CursorExpired)?;
+        let PageToken { id, at } = PageToken::parse(after).ok_or(FindError::CursorExpired)?;
         let mut order = cursors.get(id, &owner).ok_or(FindError::CursorExpired)?;
         if !order.is_complete {
             order = cursors.complete(id, self.all(sort, &order.names)?).ok_or(FindError::CursorExpired)?;
         }
         let at = Cell::new(at);
         let copies = order.names.iter().skip(at.get()).inspect(|_| at.set(at.get() + 1)).map(|name| self.copy(name));
-        self.test(Box::new(copies), &mut |copy, _| Ok(page.offer(copy, || Position { id, at: at.get() }.to_string())))
+        self.visit_matching(Box::new(copies), &mut |copy, _| {
+            Ok(page.try_push(copy, || PageToken { id, at: at.get() }.to_string()))
+        })
     }
 
     /// The first `len` documents. An index on the first sort field tells where they probably are.
-    fn first(&self, sort: &[Column], len: usize) -> Result<Vec<Copied>, FindError> {
+    fn first(&self, sort: &[Column], len: usize) -> Result<Vec<CandidateDocument>, FindError> {
         let Column { path, descending, .. } = &sort[0];
         let wanted = if self.filter.is_some() { SPARE * len } else { len };
         if let Some((ranges, is_one_key)) = self.with_index(path, |index| index.first_keys(wanted, *descending)) {
@@ -76,12 +80,12 @@ impl Walk<'_> {
         &self,
         sort: &[Column],
         len: usize,
-        narrowed: Option<Restriction>,
+        narrowed: Option<IndexRestriction>,
         all_tie: bool,
-    ) -> Result<Vec<Copied>, FindError> {
-        let mut best: Vec<(Key, Copied)> = Vec::new();
-        self.each(None, narrowed.clone(), &mut |copy, reader| {
-            if narrowed.as_ref().is_none_or(|(path, ranges)| ranges.contains(&Key::of(&path.read(reader)))) {
+    ) -> Result<Vec<CandidateDocument>, FindError> {
+        let mut best: Vec<(SortKey, CandidateDocument)> = Vec::new();
+        self.for_each_match(None, narrowed.clone(), &mut |copy, reader| {
+            if narrowed.as_ref().is_none_or(|(path, ranges)| ranges.contains(&SortKey::of(&path.read(reader)))) {
                 // The documents come in the order of their ids, so a tie goes after the earlier documents.
                 let key = key_of(sort, reader);
                 if best.get(len - 1).is_none_or(|(last, _)| key < *last) {
@@ -95,31 +99,31 @@ impl Walk<'_> {
     }
 
     /// The names in `first`, followed by all other documents in order.
-    fn all(&self, sort: &[Column], first: &[Arc<str>]) -> Result<Order, FindError> {
+    fn all(&self, sort: &[Column], first: &[Arc<str>]) -> Result<SortedNames, FindError> {
         let known: BTreeSet<&str> = first.iter().map(|name| &**name).collect();
         let mut others = Vec::new();
         let mut bytes = 0;
         let mut place = None;
-        self.each(None, None, &mut |(name, _), reader| {
+        self.for_each_match(None, None, &mut |(name, _), reader| {
             if !known.contains(&**name) {
                 let key = key_of(sort, reader);
-                bytes += key.bytes() + Order::bytes_of(name);
+                bytes += key.bytes() + SortedNames::bytes_of(name);
                 others.push((key, name.clone()));
             }
             if bytes > SMALL_SORT_BYTES && place.is_none() {
-                place = Some(self.turn.wait_for(&self.node.state.searches.large_sorts)?);
+                place = Some(self.permit.acquire_yielding(&self.node.state.searches.large_sorts)?);
             }
             if bytes > SORT_BYTES_MAX { Err(FindError::TooManyToSort) } else { Ok(ControlFlow::Continue(())) }
         })?;
         // This sort is stable, so ties stay in the order of their ids.
         others.sort_by(|a, b| a.0.cmp(&b.0));
         let names = first.iter().cloned().chain(others.into_iter().map(|(_, name)| name)).collect();
-        Ok(Order { names, is_complete: true })
+        Ok(SortedNames { names, is_complete: true })
     }
 }
 
-fn key_of(sort: &[Column], reader: &Reader<'_>) -> Key {
-    let mut key = Key::default();
-    sort.iter().for_each(|column| key.push(&Key::of(&column.path.read(&WithDefaults(reader))), column.descending));
+fn key_of(sort: &[Column], reader: &FieldReader<'_>) -> SortKey {
+    let mut key = SortKey::default();
+    sort.iter().for_each(|column| key.push(&SortKey::of(&column.path.read(&WithDefaults(reader))), column.descending));
     key
 }

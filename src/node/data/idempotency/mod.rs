@@ -9,25 +9,25 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `key` | describes writes as text, for their fingerprint |
+//! | `fingerprint` | describes writes as text, for their fingerprint |
 //! | `record` | writes and reads the record of one request |
 //! | `once` | runs a request, or replays its first answer. Start reading here |
 //! | `numbered` | issues tickets, and prepares the node for a numbered write |
-//! | `share` | limits the keys of one access token |
+//! | `quota` | limits the keys of one access token |
 //!
 //! [`upkeep::idempotency`](folkmoot_fleet::upkeep::idempotency) deletes old records.
 
-mod key;
+mod fingerprint;
 mod numbered;
 mod once;
+mod quota;
 mod record;
-mod share;
 #[cfg(test)]
 mod tests;
 
 pub use folkmoot_contract::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
 pub use numbered::issue_ticket;
-pub use once::{IdempotencyError, KeyRetention, Once, run_once};
-pub(crate) use once::{KeyBudget, usage};
-pub use record::Replay;
-pub(crate) use record::{KeyedRequest, count};
+pub use once::{IdempotencyError, IdempotentOutcome, KeyRetention, run_once};
+pub(crate) use once::{KeyBudget, key_usage};
+pub use record::ReplayedAnswer;
+pub(crate) use record::{IdempotentRequest, record_count};

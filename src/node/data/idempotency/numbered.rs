@@ -7,7 +7,7 @@ use std::time::Duration;
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::repeats::{Admission, NumberedWrite, Refusal, Retention, Ticket, plan_expiry};
+use folkmoot_fleet::repeats::{Admission, ClientRetention, NumberedWrite, Refusal, Ticket, plan_expiry};
 
 use super::KeyRetention;
 use crate::data::DataNode;
@@ -44,8 +44,9 @@ pub(super) async fn prepare(node: &DataNode, write: &NumberedWrite) -> Result<()
     let is_of_new_client = write.is_of_new_client(&node.inner.replica.read());
     if is_of_new_client && admission() == Ok(Admission::New) {
         let KeyRetention { age, keys_max } = node.state.idempotency.retention;
-        let retention = Retention { clients_max: (keys_max / KEYS_PER_CLIENT).max(CLIENTS_MIN), idle_ms: millis(age) };
-        node.write_by(|replica| plan_expiry(replica, retention, node.now()))?;
+        let retention =
+            ClientRetention { clients_max: (keys_max / KEYS_PER_CLIENT).max(CLIENTS_MIN), idle_ms: millis(age) };
+        node.write_with(|replica| plan_expiry(replica, retention, node.now()))?;
     }
     Ok(())
 }

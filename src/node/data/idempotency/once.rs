@@ -8,10 +8,10 @@ use folkmoot_fleet::repeats::Refusal;
 
 use super::IdempotencyKey;
 
-use super::key::describe;
+use super::fingerprint::fingerprint_text;
 use super::numbered::prepare;
-use super::record::{Identity, KeyedRequest, Replay, count};
-use super::share::Shares;
+use super::quota::KeyCountsByToken;
+use super::record::{IdempotentRequest, ReplayedAnswer, RequestIdentity, record_count};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
@@ -87,41 +87,41 @@ pub enum IdempotencyError {
 
 /// The outcome of a request with an idempotency key: either it ran now, or it was a repeat and gets the first answer.
 #[derive(Debug)]
-pub enum Once<T> {
+pub enum IdempotentOutcome<T> {
     /// The key was new, so the request ran.
     First(T),
     /// The key was known, so nothing was written.
-    Repeat(Replay),
+    Repeat(ReplayedAnswer),
 }
 
 /// The limits on the idempotency keys of a node, and how many keys each access token has used.
 #[derive(Debug, Default)]
 pub(crate) struct KeyBudget {
     pub(super) retention: KeyRetention,
-    shares: Shares,
+    token_counts: KeyCountsByToken,
 }
 
 impl KeyBudget {
     pub fn new(retention: KeyRetention) -> Self {
-        Self { retention, shares: Shares::default() }
+        Self { retention, token_counts: KeyCountsByToken::default() }
     }
 }
 
 /// A guard that counts a newly written idempotency key against the quota of the caller's access token. It counts when
 /// it is dropped, because a client can disconnect while its request waits for the disk.
-struct Counted<'a> {
+struct KeyQuotaGuard<'a> {
     node: &'a DataNode,
-    keyed: &'a KeyedRequest,
+    keyed: &'a IdempotentRequest,
 }
 
-impl Drop for Counted<'_> {
+impl Drop for KeyQuotaGuard<'_> {
     fn drop(&mut self) {
         let inner = &self.node.inner;
         let scope = self.keyed.scope.as_str();
-        let is_key = matches!(self.keyed.identity, Identity::Key { .. });
+        let is_key = matches!(self.keyed.identity, RequestIdentity::Key { .. });
         // Callers without a token are admins, and may use all keys.
         if is_key && self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
-            let KeyBudget { retention, shares } = &self.node.state.idempotency;
+            let KeyBudget { retention, token_counts: shares } = &self.node.state.idempotency;
             shares.add(scope, inner.started.elapsed(), retention.age);
         }
     }
@@ -135,16 +135,17 @@ impl DataNode {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, IdempotencyError> {
-        let node = self.with_request(Some(KeyedRequest::new(EMBEDDED, key, &[describe(&writes).as_bytes()])?));
+        let node =
+            self.with_request(Some(IdempotentRequest::new(EMBEDDED, key, &[fingerprint_text(&writes).as_bytes()])?));
         let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
         Ok(match run_once(&node, durability, write).await? {
-            Once::First(receipt) | Once::Repeat(Replay { receipt, .. }) => receipt,
+            IdempotentOutcome::First(receipt) | IdempotentOutcome::Repeat(ReplayedAnswer { receipt, .. }) => receipt,
         })
     }
 
     /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
     /// write. Does nothing if the request has no key.
-    pub(crate) fn remember_id(&self, id: &str) {
+    pub(crate) fn record_created_id(&self, id: &str) {
         self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
     }
 }
@@ -155,38 +156,38 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
     node: &DataNode,
     durability: Durability,
     request: impl Future<Output = Result<T, E>>,
-) -> Result<Once<T>, E> {
-    let Some(keyed) = &node.keyed else { return request.await.map(Once::First) };
+) -> Result<IdempotentOutcome<T>, E> {
+    let Some(keyed) = &node.keyed else { return request.await.map(IdempotentOutcome::First) };
     if durability == Durability::Quorum {
         return Err(IdempotencyError::Quorum.into());
     }
     let room = match &keyed.identity {
-        Identity::Number(write) => prepare(node, write).await.map_err(IdempotencyError::Write),
-        Identity::Key { .. } => {
+        RequestIdentity::Number(write) => prepare(node, write).await.map_err(IdempotencyError::Write),
+        RequestIdentity::Key { .. } => {
             catch_up_after_start(node).await;
             // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
             check_room(node, keyed)
         }
     };
     if let Some(replay) = replay_answer(node, keyed, durability).await? {
-        return Ok(Once::Repeat(replay));
+        return Ok(IdempotentOutcome::Repeat(replay));
     }
     room?;
-    let _counted = Counted { node, keyed };
+    let _counted = KeyQuotaGuard { node, keyed };
     match request.await {
-        Ok(answer) => Ok(Once::First(answer)),
+        Ok(answer) => Ok(IdempotentOutcome::First(answer)),
         Err(error) if keyed.is_applied() => Err(error),
         // A concurrent repeat may have come first. Then any error is possible: a deletion finds no document, for
         // example. The error counts only if the key is still unused.
-        Err(error) => replay_answer(node, keyed, durability).await?.map(Once::Repeat).ok_or(error),
+        Err(error) => replay_answer(node, keyed, durability).await?.map(IdempotentOutcome::Repeat).ok_or(error),
     }
 }
 
 /// The number of idempotency keys, and their limit. If an access token is nearer to its own limit, returns the number
 /// and the limit of that token instead.
-pub(crate) fn usage(node: &DataNode) -> (usize, usize) {
-    let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.state.idempotency;
-    let used = count(&node.inner.replica.read());
+pub(crate) fn key_usage(node: &DataNode) -> (usize, usize) {
+    let KeyBudget { retention: KeyRetention { age, keys_max }, token_counts: shares } = &node.state.idempotency;
+    let used = record_count(&node.inner.replica.read());
     let held = shares.largest(node.inner.started.elapsed(), *age);
     // Each new key of the token also takes one of the free keys.
     let share_max = (held + keys_max.saturating_sub(used)).div_ceil(2).max(held);
@@ -194,10 +195,10 @@ pub(crate) fn usage(node: &DataNode) -> (usize, usize) {
 }
 
 /// Fails if the node or the caller has too many keys.
-fn check_room(node: &DataNode, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
+fn check_room(node: &DataNode, keyed: &IdempotentRequest) -> Result<(), IdempotencyError> {
     let KeyRetention { age, keys_max } = node.state.idempotency.retention;
-    let free = keys_max.saturating_sub(count(&node.inner.replica.read()));
-    match node.state.idempotency.shares.held(&keyed.scope, node.inner.started.elapsed(), age) {
+    let free = keys_max.saturating_sub(record_count(&node.inner.replica.read()));
+    match node.state.idempotency.token_counts.held(&keyed.scope, node.inner.started.elapsed(), age) {
         _ if free == 0 => Err(IdempotencyError::Full(keys_max)),
         held if held >= free => Err(IdempotencyError::ShareUsed(held)),
         _ => Ok(()),
@@ -212,11 +213,11 @@ async fn catch_up_after_start(node: &DataNode) {
 /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
 async fn replay_answer(
     node: &DataNode,
-    keyed: &KeyedRequest,
+    keyed: &IdempotentRequest,
     durability: Durability,
-) -> Result<Option<Replay>, IdempotencyError> {
-    let Some(found) = keyed.find(node, durability)? else { return Ok(None) };
+) -> Result<Option<ReplayedAnswer>, IdempotencyError> {
+    let Some(found) = keyed.find_earlier_attempt(node, durability)? else { return Ok(None) };
     let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
-    node.reach_clock(&first_write, durability).await?;
+    node.wait_clock_durable(&first_write, durability).await?;
     Ok(Some(found.replay))
 }

@@ -29,14 +29,14 @@ const ANSWER: &str = "answer";
 const HASH_DIGITS: usize = 32;
 
 /// The number of records that this node has.
-pub(crate) fn count(replica: &Replica) -> usize {
+pub(crate) fn record_count(replica: &Replica) -> usize {
     replica.state().collections().find(|(name, _)| *name == IDEMPOTENCY).map_or(0, |(_, count)| count)
 }
 
 /// The way in which a node recognises the repeat of a request: by an idempotency key with a fingerprint of the request,
 /// or by the sequence number that the client gave it.
 #[derive(Debug)]
-pub(super) enum Identity {
+pub(super) enum RequestIdentity {
     Key { fingerprint: String },
     Number(NumberedWrite),
 }
@@ -44,17 +44,17 @@ pub(super) enum Identity {
 /// A running request that must be applied at most once, because it has an idempotency key or a sequence number. It
 /// builds the record that marks the request as done, and finds the record of an earlier attempt.
 #[derive(Debug)]
-pub(crate) struct KeyedRequest {
+pub(crate) struct IdempotentRequest {
     pub(super) scope: String,
     address: Address,
-    pub(super) identity: Identity,
+    pub(super) identity: RequestIdentity,
     created_id: Mutex<Option<String>>,
     is_applied: AtomicBool,
 }
 
 /// The answer for a repeated request: the outcome of the earlier request with the same idempotency key.
 #[derive(Debug)]
-pub struct Replay {
+pub struct ReplayedAnswer {
     /// The receipt of the write.
     pub receipt: Receipt,
     /// The id of the task, message or item that the request created. Empty for other requests.
@@ -63,25 +63,25 @@ pub struct Replay {
 
 /// What this node's idempotency record says about the earlier attempt of a request: the answer to replay, and the op
 /// that must be durable before that.
-pub(super) struct Found {
+pub(super) struct EarlierAttempt {
     /// The last op of the first write.
     pub dot: Dot,
-    pub replay: Replay,
+    pub replay: ReplayedAnswer,
 }
 
-impl KeyedRequest {
+impl IdempotentRequest {
     pub fn new(scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Self, AddressError> {
         let name = [scope.as_bytes(), key.as_str().as_bytes()];
-        let identity = Identity::Key { fingerprint: hash(&[&name[..], request].concat()) };
+        let identity = RequestIdentity::Key { fingerprint: hash(&[&name[..], request].concat()) };
         Ok(Self::of(scope, Address::new(IDEMPOTENCY, &hash(&name))?, identity))
     }
 
     pub fn numbered(scope: &str, ticket: Ticket, number: u64, request: &[&[u8]]) -> Result<Self, AddressError> {
         let write = NumberedWrite::new(scope, ticket, number, hash(request))?;
-        Ok(Self::of(scope, write.address().clone(), Identity::Number(write)))
+        Ok(Self::of(scope, write.address().clone(), RequestIdentity::Number(write)))
     }
 
-    fn of(scope: &str, address: Address, identity: Identity) -> Self {
+    fn of(scope: &str, address: Address, identity: RequestIdentity) -> Self {
         Self { scope: scope.to_owned(), address, identity, created_id: Mutex::default(), is_applied: false.into() }
     }
 
@@ -96,11 +96,11 @@ impl KeyedRequest {
 
     /// The write that creates the record. It must be the last write of its transaction. Then the other writes keep
     /// their indexes in errors, and the last op of the record is the dot of the receipt.
-    pub fn record(&self, now_ms: u64) -> DocumentWrite {
+    pub fn record_write(&self, now_ms: u64) -> DocumentWrite {
         let created_id = self.created_id.lock().clone();
         let fields = match &self.identity {
-            Identity::Number(write) => write.record(&created_id.unwrap_or_default()),
-            Identity::Key { fingerprint } => {
+            RequestIdentity::Number(write) => write.record(&created_id.unwrap_or_default()),
+            RequestIdentity::Key { fingerprint } => {
                 let mut fields = Map::new();
                 fields.insert(REQUEST.to_owned(), fingerprint.as_str().into());
                 fields.insert(AT_MS.to_owned(), now_ms.into());
@@ -130,24 +130,28 @@ impl KeyedRequest {
     }
 
     /// Reads the record of this request. The receipt names `durability`, and the caller must wait until that is true.
-    pub(super) fn find(&self, node: &DataNode, durability: Durability) -> Result<Option<Found>, IdempotencyError> {
+    pub(super) fn find_earlier_attempt(
+        &self,
+        node: &DataNode,
+        durability: Durability,
+    ) -> Result<Option<EarlierAttempt>, IdempotencyError> {
         let replica = node.inner.replica.read();
         let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
         let writer = replica.state().replica_table().id(dot.slot());
         let token = SessionToken::of_write(writer.key(), dot.seq());
         let receipt =
             Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
-        Ok(Some(Found { dot, replay: Replay { receipt, created_id } }))
+        Ok(Some(EarlierAttempt { dot, replay: ReplayedAnswer { receipt, created_id } }))
     }
 
     /// The last op and the created id of an earlier attempt. `None` if the request is new.
     fn earlier(&self, node: &DataNode, replica: &Replica) -> Result<Option<(Dot, String)>, IdempotencyError> {
         match &self.identity {
-            Identity::Number(write) => Ok(match admit(node, replica, write)? {
+            RequestIdentity::Number(write) => Ok(match admit(node, replica, write)? {
                 Admission::New => None,
                 Admission::Repeat { dot, created_id } => Some((dot, created_id)),
             }),
-            Identity::Key { fingerprint } => {
+            RequestIdentity::Key { fingerprint } => {
                 let name = self.address.as_str();
                 let Some((view, record)) = replica.view(name).zip(replica.state().document(name)) else {
                     return Ok(None);
@@ -157,7 +161,8 @@ impl KeyedRequest {
                     return Err(IdempotencyError::Reused);
                 }
                 // Both sides of a partition may have written the record. The fields show the later write.
-                let last = record.cells().flat_map(|cell| cell.valued()).max_by_key(|entry| (entry.at, entry.dot));
+                let last =
+                    record.cells().flat_map(|cell| cell.live_entries()).max_by_key(|entry| (entry.at, entry.dot));
                 Ok(last.map(|entry| (entry.dot, text(ANSWER).to_owned())))
             }
         }

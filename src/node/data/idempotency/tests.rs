@@ -7,7 +7,7 @@ use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::handle::with_key;
+use crate::handle::with_idempotency_key;
 use crate::{DocumentWrite, Missing, Node, Receipt, WriteBody};
 use folkmoot_fleet::upkeep::idempotency::next_expired;
 
@@ -57,7 +57,7 @@ async fn a_repeat_changes_nothing_and_gets_the_first_receipt() {
 async fn each_scope_has_its_own_keys() {
     let node = Node::builder().start().await.unwrap();
     for (scope, key) in [("ci", "x1"), ("cix", "1"), ("", "x1"), ("ci", "x1")] {
-        let keyed = with_key(&node, scope, &key.parse().unwrap(), &[]).unwrap();
+        let keyed = with_idempotency_key(&node, scope, &key.parse().unwrap(), &[]).unwrap();
         let write = async { Ok::<_, IdempotencyError>(keyed.write(vec![increment(1)], Durability::Local).await?) };
         run_once(keyed.data(), Durability::Local, write).await.unwrap();
     }
@@ -69,12 +69,15 @@ async fn each_scope_has_its_own_keys() {
 async fn a_request_that_loses_the_race_gets_the_answer_of_the_winner() {
     let node = Node::builder().start().await.unwrap();
     for (key, write) in [("incr", increment(1)), ("delete", DocumentWrite::new(address(), WriteBody::Delete))] {
-        let [slow, fast] = [(); 2].map(|()| with_key(&node, "", &key.parse().unwrap(), &[]).unwrap());
+        let [slow, fast] = [(); 2].map(|()| with_idempotency_key(&node, "", &key.parse().unwrap(), &[]).unwrap());
         let overtaken = async {
             fast.write(vec![write.clone()], Durability::Local).await?;
             Ok::<_, IdempotencyError>(slow.write(vec![write.clone()], Durability::Local).await?)
         };
-        assert!(matches!(run_once(slow.data(), Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
+        assert!(
+            matches!(run_once(slow.data(), Durability::Local, overtaken).await, Ok(IdempotentOutcome::Repeat(_))),
+            "{key}"
+        );
     }
 }
 
@@ -145,7 +148,8 @@ async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
     incr(&writer, "a", 1).await.unwrap();
     let late = listening("elm").join(&writer.listen_addresses()[0]).start().await.unwrap();
     let has_record = || {
-        count(&late.data().inner.replica.read()) == 1 && late.data().inner.replica.read().membership().has_caught_up()
+        record_count(&late.data().inner.replica.read()) == 1
+            && late.data().inner.replica.read().membership().has_caught_up()
     };
     assert!(late.data().inner.wait_until(Duration::from_secs(20), has_record).await);
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "the writer's clock disagrees");

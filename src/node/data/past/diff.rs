@@ -8,19 +8,22 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::history::archive::{ArchiveError, Selection};
 
-use super::state::{Documents, show_copy};
+use super::state::{DocumentIter, resolve_copy};
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::History;
 use crate::runtime::names::is_internal;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 /// The name of a document, and its content at the two moments that are compared. The content is empty at a moment at
 /// which there was no such document.
-type Pair = (String, [Document; 2]);
+type VersionPair = (String, [Document; 2]);
 
 /// Pairs the documents of two states by name. Skips documents that have the same writes in both. Also skips the
 /// records of idempotency keys: a restore must not let a repeat count again.
-pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Item = Result<Pair, ArchiveError>> {
+pub(super) fn differing_documents(
+    a: DocumentIter<'_>,
+    b: DocumentIter<'_>,
+) -> impl Iterator<Item = Result<VersionPair, ArchiveError>> {
     let mut a = a.peekable();
     let mut b = b.peekable();
     let pairs = std::iter::from_fn(move || {
@@ -41,7 +44,7 @@ pub(super) fn differing(a: Documents<'_>, b: Documents<'_>) -> impl Iterator<Ite
 }
 
 fn dots(document: &Document) -> impl Iterator<Item = Dot> {
-    document.cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot)
+    document.cells().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot)
 }
 
 impl History {
@@ -61,13 +64,13 @@ impl History {
         let [from, to] = states.map(|state| state.reader());
         let fields = |name: &str, document: &Document| {
             let collection = collection_of(name);
-            let mut fields = show_copy(&self.node, name, document)?.view.fields;
+            let mut fields = resolve_copy(&self.node, name, document)?.view.fields;
             fields.retain(|field, _| !from.omits(collection, field) && !to.omits(collection, field));
             Some(fields)
         };
         block_in_place(|| {
             let mut bytes = 0;
-            for pair in parts.iter().flat_map(|part| differing(from.documents(part), to.documents(part))) {
+            for pair in parts.iter().flat_map(|part| differing_documents(from.documents(part), to.documents(part))) {
                 let (name, [a, b]) = pair?;
                 let before = fields(&name, &a);
                 let after = fields(&name, &b);

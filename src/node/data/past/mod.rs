@@ -1,13 +1,13 @@
 //! Reads past states of documents from the archive, and writes them back.
 //!
 //! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
-//! compares two states. `ahead` finds writes whose stamps are wrong. `versions` follows the changes through time.
+//! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through time.
 //! `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result. All
 //! reads use today's schemas and policies. `recent` lists the latest changes of all documents.
 
-mod ahead;
 mod diff;
 mod error;
+mod future_stamps;
 mod moment;
 mod recent;
 mod request;
@@ -22,9 +22,9 @@ mod view;
 pub use error::PastError;
 pub(crate) use moment::was_clock_behind;
 pub use moment::{Moment, ParseMomentError};
-pub use state::{History, PastPage, selection};
-pub(crate) use state::{Reader, State, show_copy};
-pub use versions::{PastChange, replay_of};
+pub use state::{History, PastPage, parse_selection};
+pub(crate) use state::{MomentReader, StateAtMoment, resolve_copy};
+pub use versions::{PastChange, replay_where};
 
 /// A page or a batch ends when its values have this size.
 const PAGE_BYTES_MAX: usize = 2 << 20;

@@ -9,7 +9,7 @@ use folkmoot_core::engine::session;
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 use crate::{Broken, History, SessionToken};
 
 /// The clocks of the members that write to one destination can differ by this much.
@@ -85,22 +85,22 @@ pub(crate) fn was_clock_behind(checkpoint: &CheckpointView, now_ms: u64) -> bool
 impl History {
     /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
-        self.node.inner.supervisor.check()?;
+        self.node.inner.supervisor.check_intact()?;
         match moment {
-            Moment::Now => Ok(self.present()?),
+            Moment::Now => Ok(self.next_stamp()?),
             Moment::At(at) => Ok(*at),
             Moment::Ago(ms) => Ok(HybridTime::end_of_ms(self.node.wall_ms().saturating_sub(*ms))),
             Moment::Checkpoint(id) => self.checkpoint_time(id).await,
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
-                let view = self.view(&Selection::prefix(""), self.present()?).await?;
+                let view = self.view(&Selection::prefix(""), self.next_stamp()?).await?;
                 block_in_place(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
     }
 
     async fn checkpoint_time(&self, id: &str) -> Result<HybridTime, PastError> {
-        let checkpoint = (self.node.state.extensions.find_checkpoint)(id.to_owned()).await;
+        let checkpoint = (self.node.state.hooks.find_checkpoint)(id.to_owned()).await;
         let checkpoint = checkpoint.filter(|view| view.unreadable.is_none());
         let checkpoint = checkpoint.ok_or_else(|| PastError::NoCheckpoint(id.to_owned()))?;
         let cluster = self.node.inner.replica.read().cluster();
@@ -115,12 +115,12 @@ impl History {
         Ok(HybridTime::end_of_ms(checkpoint.at))
     }
 
-    pub(super) fn present(&self) -> Result<HybridTime, Broken> {
+    pub(super) fn next_stamp(&self) -> Result<HybridTime, Broken> {
         self.node.inner.with_replica(|replica, now| replica.next_stamp(now))
     }
 
     pub(super) fn is_future(&self, at: HybridTime) -> Result<bool, Broken> {
-        Ok(at.ms() > self.node.wall_ms() && at > self.present()?)
+        Ok(at.ms() > self.node.wall_ms() && at > self.next_stamp()?)
     }
 
     /// Returns `None` if this node lacks a write that the token names.

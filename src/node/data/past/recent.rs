@@ -6,14 +6,14 @@ use folkmoot_contract::{DocumentDiff, RecentChange, RecentChanges, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::patch::text_bytes;
-use folkmoot_core::history::archive::{Changed, Selection, View};
+use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, Selection};
 use folkmoot_fleet::{capacity, services, tasks, vms, workers};
 
-use super::versions::previous;
+use super::versions::previous_stamp;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::History;
-use crate::runtime::names::{is_internal, is_system, names_of};
-use crate::runtime::shared::block_in_place;
+use crate::runtime::names::{is_internal, is_system, sorted_member_names};
+use crate::runtime::replica_lock::block_in_place;
 
 /// Each version of a busy document takes long to read. A page ends early after this time.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -59,16 +59,21 @@ impl History {
     }
 
     /// All `writes` have the same stamp and document. Returns `None` if readers saw no change.
-    fn change(&self, view: &View, writes: &[Changed], is_named: bool) -> Result<Option<RecentChange>, PastError> {
-        let Changed { at, document, .. } = &writes[0];
+    fn change(
+        &self,
+        view: &ArchiveView,
+        writes: &[ArchivedChange],
+        is_named: bool,
+    ) -> Result<Option<RecentChange>, PastError> {
+        let ArchivedChange { at, document, .. } = &writes[0];
         let is_shown = |field: &str| is_named || !is_internal_field(collection_of(document), field);
         let fields_at = |at| {
-            let mut fields = self.version(view, document, at)?.map(|resolved| resolved.view.fields);
+            let mut fields = self.version_at(view, document, at)?.map(|resolved| resolved.view.fields);
             fields.iter_mut().for_each(|fields| fields.retain(|field, _| is_shown(field)));
             Ok::<_, PastError>(fields)
         };
-        let diff = DocumentDiff::between(document, fields_at(previous(*at))?.as_ref(), fields_at(*at)?.as_ref());
-        let by = names_of(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
+        let diff = DocumentDiff::between(document, fields_at(previous_stamp(*at))?.as_ref(), fields_at(*at)?.as_ref());
+        let by = sorted_member_names(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
         Ok(diff.map(|diff| RecentChange { at: Time(*at), by, diff }))
     }
 }

@@ -8,27 +8,27 @@ use folkmoot_core::engine::Liveness;
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
-use super::restore::Restore;
-use super::state::{Documents, MEMBERS_WAIT, State, live_documents, selection};
-use crate::runtime::names::names_of;
-use crate::runtime::shared::block_in_place;
+use super::restore::RestoreRun;
+use super::state::{DocumentIter, MEMBERS_WAIT, StateAtMoment, live_documents, parse_selection};
+use crate::runtime::names::sorted_member_names;
+use crate::runtime::replica_lock::block_in_place;
 use crate::{History, WriteError};
 
 /// The members whose latest writes this node could not get before a restore. They may be on the other side of a
 /// partition, and run the same restore there, which would apply changes of texts twice.
 #[derive(Default)]
-pub(super) struct Unreached {
+pub(super) struct UnreachedMembers {
     pub names: Vec<String>,
     /// True if at least half of the permanent members are unreached. So at most one side of a partition gets `false`.
     /// Ephemeral members do not count, because many of them can end at once.
-    pub are_many: bool,
+    pub is_half_or_more: bool,
 }
 
 impl History {
     /// Writes the past values of documents again, and deletes documents that were created since. The writes are on this
     /// node's disk when the call returns. Once it writes, the restore continues even if the caller drops the future.
     pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
-        let selection = Selection { after: request.after.clone(), ..selection(&request.documents)? };
+        let selection = Selection { after: request.after.clone(), ..parse_selection(&request.documents)? };
         let moment = request.at.parse()?;
         let unreached = self.catch_up_with_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
@@ -37,7 +37,7 @@ impl History {
         let dry_run = request.dry_run;
         let force = request.force;
         let work = move || {
-            let restore = Restore { node, selection, state: &past, past: past.reader(), unreached, force };
+            let restore = RestoreRun { node, selection, state: &past, past: past.reader(), unreached, force };
             if dry_run { restore.preview() } else { restore.run() }
         };
         match tokio::task::spawn_blocking(work).await {
@@ -47,7 +47,12 @@ impl History {
         }
     }
 
-    fn check_restore(&self, request: &RestoreRequest, selection: &Selection, past: &State) -> Result<(), PastError> {
+    fn check_restore(
+        &self,
+        request: &RestoreRequest,
+        selection: &Selection,
+        past: &StateAtMoment,
+    ) -> Result<(), PastError> {
         if !request.force && (past.coverage.future || past.has_gap) {
             return Err(PastError::Unreliable(past.coverage.clone()));
         }
@@ -56,7 +61,7 @@ impl History {
         }
         let reader = past.reader();
         let finds = |selection: &Selection| -> Result<bool, PastError> {
-            let live: Documents<'_> = Box::new(live_documents(&self.node, selection).map(Ok));
+            let live: DocumentIter<'_> = Box::new(live_documents(&self.node, selection).map(Ok));
             let mut both = live.chain(reader.documents(selection));
             Ok(both.find(|found| found.as_ref().map_or(true, |(_, it)| exists(it))).transpose()?.is_some())
         };
@@ -70,19 +75,20 @@ impl History {
     }
 
     /// A restore writes the difference to the live state. So it needs the members' writes up to now.
-    async fn catch_up_with_live_members(&self) -> Unreached {
+    async fn catch_up_with_live_members(&self) -> UnreachedMembers {
         let now = HybridTime::end_of_ms(self.node.wall_ms());
         self.catch_up_with_members(now, MEMBERS_WAIT).await;
         let replica = self.node.inner.replica.read();
         // In a large cluster, most members are not neighbours, so they were not asked.
         let is_silent = |node: &_| {
-            replica.membership().liveness(node) != Liveness::Alive || replica.peers().neighbours().any(|n| n == *node)
+            replica.membership().liveness(node) != Liveness::Alive
+                || replica.peers().established_ids().any(|n| n == *node)
         };
-        let silent: Vec<NodeId> = replica.unheard(now).filter(is_silent).collect();
+        let silent: Vec<NodeId> = replica.members_with_unknown_ops(now).filter(is_silent).collect();
         let is_permanent = |node: &NodeId| !replica.members().is_ephemeral(node);
         let permanent = replica.members().present().filter(is_permanent).count();
         let are_many = !silent.is_empty() && 2 * silent.iter().copied().filter(is_permanent).count() >= permanent;
-        Unreached { are_many, names: names_of(&replica, silent.into_iter()) }
+        UnreachedMembers { is_half_or_more: are_many, names: sorted_member_names(&replica, silent.into_iter()) }
     }
 }
 
@@ -99,7 +105,7 @@ mod tests {
             let _cut = cluster.partition(&[&[&cluster.nodes()[1]]]);
             for (node, other, are_many) in [(0, "node-2", !is_ephemeral), (1, "node-1", true)] {
                 let unreached = cluster.nodes()[node].history().catch_up_with_live_members().await;
-                assert_eq!((unreached.names, unreached.are_many), (vec![other.to_owned()], are_many));
+                assert_eq!((unreached.names, unreached.is_half_or_more), (vec![other.to_owned()], are_many));
             }
         }
     }

@@ -7,24 +7,24 @@ use std::collections::BTreeSet;
 
 use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::collections::Writes;
+use folkmoot_core::document::collections::AllowedWrites;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::Selection;
-use folkmoot_fleet::partitions::conflicts::Register;
+use folkmoot_fleet::partitions::conflicts::ConflictSite;
 use serde_json::{Map, Value as Json};
 use tokio::runtime::Handle;
 
-use super::diff::differing;
-use super::request::Unreached;
-use super::state::{Reader, State, live_documents, show_copy};
-use super::target::{Comparison, Target};
+use super::diff::differing_documents;
+use super::request::UnreachedMembers;
+use super::state::{MomentReader, StateAtMoment, live_documents, resolve_copy};
+use super::target::{PastAndLive, RestoreTarget};
 use super::{PAGE_BYTES_MAX, PastError};
-use crate::data::conflicts::Recovery;
-use crate::data::import::fields_here;
-use crate::data::parts::write_whole;
-use crate::data::reserved::{Plain, check_plain, rule_of};
-use crate::data::write::Origin;
-use crate::data::{DataNode, effect, import};
+use crate::data::conflicts::RecoveryKind;
+use crate::data::import::current_fields;
+use crate::data::multipart::restore_document;
+use crate::data::reserved::{WriteExtent, check_client_write, write_rule_of};
+use crate::data::write::WriteOrigin;
+use crate::data::{DataNode, impact, import};
 use crate::{DocumentWrite, IfMatch, ImportError, Missing, WriteBody, WriteError};
 
 /// The documents of one transaction. Other writers wait while it is applied.
@@ -40,18 +40,18 @@ const TWICE: &str = "this node reaches no majority, and a second restore on the 
 
 /// One run that writes the selected documents back to a past state, or previews these writes. It runs on its own
 /// thread, because it reads files of the history between its writes.
-pub(super) struct Restore<'a> {
+pub(super) struct RestoreRun<'a> {
     pub node: DataNode,
     pub selection: Selection,
-    pub state: &'a State,
-    pub past: Reader<'a>,
-    pub unreached: Unreached,
+    pub state: &'a StateAtMoment,
+    pub past: MomentReader<'a>,
+    pub unreached: UnreachedMembers,
     pub force: bool,
 }
 
 /// What a restore will do with one document that differs from its past state: the fields to write, and what it must
 /// leave alone.
-struct Step {
+struct DocumentRestorePlan {
     address: Address,
     /// The tag of the live document, if it exists.
     etag: Option<String>,
@@ -67,10 +67,10 @@ struct Step {
     bytes: usize,
 }
 
-impl Restore<'_> {
+impl RestoreRun<'_> {
     pub fn preview(&self) -> Result<RestoreReport, PastError> {
         let mut report = self.empty_report();
-        let mut steps = self.steps(live_documents(&self.node, &self.selection));
+        let mut steps = self.plan_documents(live_documents(&self.node, &self.selection));
         let page = take(&mut steps, LISTED_MAX)?;
         report.next = page.last().filter(|_| steps.next().is_some()).map(|last| last.address.to_string());
         for step in page {
@@ -84,15 +84,15 @@ impl Restore<'_> {
         // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
         let live: Vec<_> = live_documents(&self.node, &self.selection).collect();
         let at = self.state.coverage.at;
-        let undo_at = Time(self.node.history().present()?);
+        let undo_at = Time(self.node.history().next_stamp()?);
         tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
         let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
-        if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
+        if let Err(cause) = self.write_all(self.plan_documents(live.into_iter()), &mut report) {
             tracing::warn!(%cause, %undo_at, "restore stopped");
             return Err(PastError::Interrupted { cause: Box::new(cause), undo_at });
         }
         tracing::info!(report.created, report.changed, report.deleted, %undo_at, "restore finished");
-        self.node.state.conflicts.on_recovered(Recovery::Restore);
+        self.node.state.conflicts.on_recovered(RecoveryKind::Restore);
         Ok(RestoreReport { coverage: self.state.coverage_of_read(), ..report })
     }
 
@@ -102,34 +102,35 @@ impl Restore<'_> {
         RestoreReport { coverage, unreached_members, ..RestoreReport::default() }
     }
 
-    fn steps<'a>(
+    fn plan_documents<'a>(
         &'a self,
         live: impl Iterator<Item = (String, Document)> + 'a,
-    ) -> impl Iterator<Item = Result<Step, PastError>> {
-        let pairs = differing(self.past.documents(&self.selection), Box::new(live.map(Ok)));
+    ) -> impl Iterator<Item = Result<DocumentRestorePlan, PastError>> {
+        let pairs = differing_documents(self.past.documents(&self.selection), Box::new(live.map(Ok)));
         pairs.filter_map(|pair| {
-            pair.map_err(PastError::from).and_then(|(name, both)| self.step(&name, &both)).transpose()
+            pair.map_err(PastError::from).and_then(|(name, both)| self.plan_document(&name, &both)).transpose()
         })
     }
 
-    fn step(&self, name: &str, both: &[Document; 2]) -> Result<Option<Step>, PastError> {
+    fn plan_document(&self, name: &str, both: &[Document; 2]) -> Result<Option<DocumentRestorePlan>, PastError> {
         let Ok(address) = Address::parse(name) else { return Ok(None) };
-        let resolved = both.each_ref().map(|document| show_copy(&self.node, name, document));
+        let resolved = both.each_ref().map(|document| resolve_copy(&self.node, name, document));
         let [past, live] = resolved.each_ref().map(|resolved| resolved.as_ref().map(|resolved| &resolved.view));
         let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
         let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
         let omitted = names.filter(|field| schema.names(field).any(|it| self.past.omits(address.collection(), it)));
         let omitted = omitted.flat_map(|field| schema.names(field)).map(str::to_owned).collect();
         let is_named = !self.selection.prefix.is_empty();
-        let comparison = Comparison { address: &address, schema: &schema, past, live, omitted: &omitted, is_named };
-        let Target { fields: target, kept } = comparison.target();
+        let comparison = PastAndLive { address: &address, schema: &schema, past, live, omitted: &omitted, is_named };
+        let RestoreTarget { fields: target, kept } = comparison.target();
         let refusal = comparison.refusal();
         let diff = DocumentDiff::between(name, live.map(|live| &live.fields), target.as_ref());
         if diff.is_none() && kept.is_empty() {
             return Ok(None);
         }
         let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
-        let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both, &schema));
+        let may_double =
+            self.unreached.is_half_or_more && diff.as_ref().is_some_and(|diff| is_non_idempotent(diff, both, &schema));
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
         let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
@@ -140,7 +141,8 @@ impl Restore<'_> {
         let live = live.map(|live| live.fields.clone());
         let bytes = both.iter().map(Document::bytes).sum();
         let live = live.unwrap_or_default();
-        let mut step = Step { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
+        let mut step =
+            DocumentRestorePlan { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
         match refusal {
             Some(reason) => step.refuse(reason),
             None => kept.into_iter().for_each(|(field, reason)| step.keep(field, reason)),
@@ -150,21 +152,30 @@ impl Restore<'_> {
 
     /// The reason why the table of the built-in collections forbids a step.
     fn reservation(&self, address: &Address, target: Option<&Map<String, Json>>) -> Option<String> {
-        match rule_of(address)? {
+        match write_rule_of(address)? {
             // A restore must be undoable. So it deletes no document that it cannot create again.
-            (Writes::Never | Writes::OnlyDeletions, owner) => Some(format!("it can only be changed by {owner}")),
+            (AllowedWrites::Never | AllowedWrites::OnlyDeletions, owner) => {
+                Some(format!("it can only be changed by {owner}"))
+            }
             _ => Some(
-                check_plain(&self.node, 0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string(),
+                check_client_write(&self.node, 0, address, target.map_or(WriteExtent::Deletion, WriteExtent::Whole))
+                    .err()?
+                    .to_string(),
             ),
         }
     }
 
     /// An old schema or policy meets today's documents, so it is checked like a new one.
     fn effect(&self, address: &Address, target: &Map<String, Json>) -> Option<String> {
-        if self.force || !effect::is_checked(address.collection()) {
+        if self.force || !impact::needs_effect_check(address.collection()) {
             return None;
         }
-        Some(Handle::current().block_on(self.node.check_effect(0, address, Plain::Whole(target))).err()?.to_string())
+        Some(
+            Handle::current()
+                .block_on(self.node.check_effect(0, address, WriteExtent::Whole(target)))
+                .err()?
+                .to_string(),
+        )
     }
 
     /// True if the document has writes with stamps in the future. This checks both the history and the live state. An
@@ -173,12 +184,12 @@ impl Restore<'_> {
         let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
         let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
         let trusted = self.node.history().last_trusted_stamp(self.state.coverage.at.0)?;
-        Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_writes_ahead(name)?)
+        Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_future_writes(name)?)
     }
 
     fn write_all(
         &self,
-        mut steps: impl Iterator<Item = Result<Step, PastError>>,
+        mut steps: impl Iterator<Item = Result<DocumentRestorePlan, PastError>>,
         report: &mut RestoreReport,
     ) -> Result<(), PastError> {
         let runtime = Handle::current();
@@ -197,10 +208,10 @@ impl Restore<'_> {
         Ok(())
     }
 
-    async fn write_batch(&self, batch: &mut [Step]) -> Result<(), PastError> {
+    async fn write_batch(&self, batch: &mut [DocumentRestorePlan]) -> Result<(), PastError> {
         let plain = batch.iter().filter(|step| step.diff.is_some() && !step.is_alone);
-        let writes: Vec<_> = plain.map(Step::write).collect();
-        let failed = self.node.write_as(Origin::Owner, writes, Durability::Memory).await.is_err();
+        let writes: Vec<_> = plain.map(DocumentRestorePlan::write).collect();
+        let failed = self.node.write_as(WriteOrigin::Owner, writes, Durability::Memory).await.is_err();
         for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
             match self.write_alone(step).await {
                 Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
@@ -211,15 +222,15 @@ impl Restore<'_> {
     }
 
     /// Returns the fields that did not get their planned values.
-    async fn write_alone(&self, step: &Step) -> Result<Vec<String>, ImportError> {
+    async fn write_alone(&self, step: &DocumentRestorePlan) -> Result<Vec<String>, ImportError> {
         let Some(target) = &step.target else {
-            self.node.write_as(Origin::Owner, vec![step.write()], Durability::Memory).await?;
+            self.node.write_as(WriteOrigin::Owner, vec![step.write()], Durability::Memory).await?;
             return Ok(Vec::new());
         };
-        write_whole(&self.node, &step.address, target, &step.omitted, Some(&step.live)).await?;
+        restore_document(&self.node, &step.address, target, &step.omitted, Some(&step.live)).await?;
         let overwritten = self.overwrite_siblings(&step.address, target).await;
         overwritten.map_err(|error| ImportError::from(error).after_write(&step.address))?;
-        let mut kept = import::differing(target, &fields_here(&self.node, &step.address));
+        let mut kept = import::differing_fields(target, &current_fields(&self.node, &step.address));
         kept.retain(|field| !step.omitted.contains(field));
         Ok(kept)
     }
@@ -236,7 +247,7 @@ impl Restore<'_> {
             let Some(edit) = edit_of(target, name).filter(|_| now.view.siblings.contains_key(name)) else { continue };
             let edit = DocumentWrite::edit(address.clone(), vec![edit]);
             let write = DocumentWrite { if_match: Some(IfMatch::Tags(vec![now.etag])), ..edit };
-            match self.node.write_as(Origin::Owner, vec![write], Durability::Memory).await {
+            match self.node.write_as(WriteOrigin::Owner, vec![write], Durability::Memory).await {
                 Ok(_) | Err(WriteError::Frozen { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -245,7 +256,7 @@ impl Restore<'_> {
     }
 }
 
-impl Step {
+impl DocumentRestorePlan {
     fn write(&self) -> DocumentWrite {
         DocumentWrite {
             address: self.address.clone(),
@@ -330,7 +341,10 @@ impl Step {
 }
 
 /// Takes up to `limit` steps, and fewer if their documents are large.
-fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize) -> Result<Vec<Step>, PastError> {
+fn take(
+    steps: &mut impl Iterator<Item = Result<DocumentRestorePlan, PastError>>,
+    limit: usize,
+) -> Result<Vec<DocumentRestorePlan>, PastError> {
     let mut taken = Vec::new();
     let mut bytes = 0;
     while taken.len() < limit && bytes < PAGE_BYTES_MAX {
@@ -342,8 +356,8 @@ fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize)
 }
 
 /// True if a changed field has a type in which two equal changes add up when they merge.
-fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
-    let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
+fn is_non_idempotent(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
+    let registers = both.iter().flat_map(Document::cells).filter_map(|cell| ConflictSite::of(&cell));
     let mut adding = registers.filter(|(_, kind)| matches!(kind, FieldKind::Text | FieldKind::Json));
     diff.change != DiffKind::Deleted
         && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
@@ -380,9 +394,9 @@ mod tests {
         }
         let state = node.history().state_at(&selection, &at.parse().unwrap()).await.unwrap();
         let past = state.reader();
-        let unreached = Unreached::default();
-        let restore = Restore { node: node.data().clone(), selection, state: &state, past, unreached, force: false };
-        let mut batch = take(&mut restore.steps(live_documents(node.data(), &restore.selection)), 2).unwrap();
+        let unreached = UnreachedMembers::default();
+        let restore = RestoreRun { node: node.data().clone(), selection, state: &state, past, unreached, force: false };
+        let mut batch = take(&mut restore.plan_documents(live_documents(node.data(), &restore.selection)), 2).unwrap();
         put(&node, "c/busy", json!({ "v": "bad", "paid": true })).await;
         restore.write_batch(&mut batch).await.unwrap();
         assert_eq!(

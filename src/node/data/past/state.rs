@@ -9,16 +9,16 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::view::exists;
 use folkmoot_core::document::{Address, AddressError, Document};
-use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
+use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 #[cfg(doc)]
 use crate::Node;
 use crate::ResolvedDocument;
 use crate::data::DataNode;
-use crate::data::read::{copy_if_large, show};
+use crate::data::read::{copy_if_large, resolve_document};
 use crate::runtime::names::is_system;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
 pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
@@ -30,12 +30,12 @@ const CHANGED_MAX: usize = 1_000;
 const FIRST_WRITE_MS: u64 = 1_704_067_200_000;
 
 /// Documents in the order of their names, including deleted ones.
-pub(crate) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
+pub(crate) type DocumentIter<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
 
 /// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
 /// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
 /// After `=`, the text is always the name of one document, even if it ends in `*` or `/`.
-pub fn selection(text: &str) -> Result<Selection, AddressError> {
+pub fn parse_selection(text: &str) -> Result<Selection, AddressError> {
     if let Some(name) = text.strip_prefix('=') {
         return Ok(Selection::document(Address::parse(name)?.as_str()));
     }
@@ -57,11 +57,11 @@ pub struct PastPage {
 }
 
 /// The documents as they were at one moment, past or present, with a note on how complete the history is for that
-/// moment. Read them through [`State::reader`].
-pub(crate) struct State {
+/// moment. Read them through [`StateAtMoment::reader`].
+pub(crate) struct StateAtMoment {
     node: DataNode,
     /// `None` for the live state.
-    view: Option<View>,
+    view: Option<ArchiveView>,
     pub coverage: Coverage,
     /// True if the history lacks writes. A state can also be incomplete without such a gap, if a clock was ahead.
     pub has_gap: bool,
@@ -69,7 +69,7 @@ pub(crate) struct State {
     has_undated: AtomicBool,
 }
 
-impl State {
+impl StateAtMoment {
     /// The coverage of this state. It also warns if a document that was read so far has a write whose stamp does not
     /// tell its time.
     pub fn coverage_of_read(&self) -> Coverage {
@@ -77,9 +77,9 @@ impl State {
     }
 
     /// True if this state lacks a write of the document, because the write has a stamp in the future.
-    pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
+    pub fn has_future_writes(&self, name: &str) -> Result<bool, PastError> {
         let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
-        self.node.history().has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
+        self.node.history().has_future_writes(view, &Selection::document(name), self.coverage.at.0)
     }
 
     /// Narrows a selection to the documents that can differ between the two states, in the order of their names.
@@ -94,8 +94,8 @@ impl State {
             .map_or_else(|| vec![selection.clone()], |names| names.iter().map(|it| Selection::document(it)).collect()))
     }
 
-    pub fn reader(&self) -> Reader<'_> {
-        Reader {
+    pub fn reader(&self) -> MomentReader<'_> {
+        MomentReader {
             node: &self.node,
             has_undated: &self.has_undated,
             past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)),
@@ -103,16 +103,16 @@ impl State {
     }
 }
 
-/// Reads the documents of a [`State`]: from the archive for a past moment, or from the replica for the present.
-pub(crate) struct Reader<'a> {
+/// Reads the documents of a [`StateAtMoment`]: from the archive for a past moment, or from the replica for the present.
+pub(crate) struct MomentReader<'a> {
     node: &'a DataNode,
-    past: Option<Past<'a>>,
+    past: Option<PastState<'a>>,
     has_undated: &'a AtomicBool,
 }
 
-impl Reader<'_> {
+impl MomentReader<'_> {
     /// The iterator blocks on files.
-    pub fn documents<'a>(&'a self, selection: &'a Selection) -> Documents<'a> {
+    pub fn documents<'a>(&'a self, selection: &'a Selection) -> DocumentIter<'a> {
         match &self.past {
             Some(past) => Box::new(past.documents(selection).inspect(|found| {
                 if found.as_ref().is_ok_and(|(name, document)| !is_system(collection_of(name)) && is_undated(document))
@@ -130,8 +130,12 @@ impl Reader<'_> {
     }
 
     /// Reads a document of this state. Returns `None` if it is deleted.
-    pub fn show(&self, name: &str, document: &Document) -> Option<ResolvedDocument> {
-        if self.past.is_some() { show_past(self.node, name, document) } else { show_copy(self.node, name, document) }
+    pub fn resolve(&self, name: &str, document: &Document) -> Option<ResolvedDocument> {
+        if self.past.is_some() {
+            resolve_past(self.node, name, document)
+        } else {
+            resolve_copy(self.node, name, document)
+        }
     }
 
     /// Reads up to `limit` existing documents. The second result is true if more follow.
@@ -143,7 +147,7 @@ impl Reader<'_> {
             if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
                 return Ok((items, true));
             }
-            if let Some(resolved) = self.show(&name, &document) {
+            if let Some(resolved) = self.resolve(&name, &document) {
                 bytes += document.bytes();
                 items.push((name, resolved));
             }
@@ -179,7 +183,7 @@ impl History {
         if let Some(view) = state.view.as_ref().filter(|_| items.is_empty()) {
             let until = HybridTime(0)..=state.coverage.at.0;
             let last = block_in_place(|| view.newest_changes(&selection, until, |_, _| true, 1))?;
-            state.has_undated.fetch_or(last.first().is_some_and(|it| tells_no_time(it.at)), Ordering::Relaxed);
+            state.has_undated.fetch_or(last.first().is_some_and(|it| is_unreliable_stamp(it.at)), Ordering::Relaxed);
         }
         Ok((items.pop().map(|(_, resolved)| resolved), state.coverage_of_read()))
     }
@@ -202,11 +206,11 @@ impl History {
         Ok(PastPage { items, next, coverage: state.coverage_of_read() })
     }
 
-    pub(crate) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
+    pub(crate) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<StateAtMoment, PastError> {
         let at = Time(self.time_of(moment).await?);
         if *moment == Moment::Now {
             let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
-            return Ok(State {
+            return Ok(StateAtMoment {
                 node: self.node.clone(),
                 view: None,
                 coverage,
@@ -216,9 +220,9 @@ impl History {
         }
         let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
         let has_gap = !coverage.complete;
-        coverage.clock_ahead = block_in_place(|| self.has_writes_ahead(&view, selection, at.0))?;
+        coverage.clock_ahead = block_in_place(|| self.has_future_writes(&view, selection, at.0))?;
         coverage.complete &= !coverage.clock_ahead;
-        Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap, has_undated: false.into() })
+        Ok(StateAtMoment { node: self.node.clone(), view: Some(view), coverage, has_gap, has_undated: false.into() })
     }
 
     /// The coverage describes the time `at`. A node without history looks for a peer whose history reaches `from`.
@@ -227,7 +231,7 @@ impl History {
         selection: &Selection,
         from: HybridTime,
         at: HybridTime,
-    ) -> Result<(View, Coverage), PastError> {
+    ) -> Result<(ArchiveView, Coverage), PastError> {
         let future = self.is_future(at)?;
         // Wait for the members first, so that the view has all writes that they confirmed.
         let missing_members = self.catch_up_with_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
@@ -242,10 +246,10 @@ impl History {
 }
 
 fn is_undated(document: &Document) -> bool {
-    document.cells().flat_map(|cell| cell.entries()).any(|entry| tells_no_time(entry.at))
+    document.cells().flat_map(|cell| cell.entries()).any(|entry| is_unreliable_stamp(entry.at))
 }
 
-fn tells_no_time(stamp: HybridTime) -> bool {
+fn is_unreliable_stamp(stamp: HybridTime) -> bool {
     stamp.is_raised() || stamp.ms() < FIRST_WRITE_MS
 }
 
@@ -256,7 +260,7 @@ pub(super) fn live_documents(node: &DataNode, selection: &Selection) -> impl Ite
     let mut after = selection.after.clone().filter(|after| after.as_str() >= prefix);
     let pages = std::iter::from_fn(move || {
         let replica = node.inner.replica.read();
-        let all = replica.state().names_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
+        let all = replica.state().documents_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
         let page = all.take_while(|(name, _)| is_selected(name)).take(COPIED_AT_ONCE);
         let page: Vec<_> = page.map(|(name, document)| (name.to_string(), document.clone())).collect();
         after = Some(page.last()?.0.clone());
@@ -266,18 +270,20 @@ pub(super) fn live_documents(node: &DataNode, selection: &Selection) -> impl Ite
 }
 
 /// Reads a document that is not part of the replica. Returns `None` if it is deleted.
-pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
+pub(crate) fn resolve_copy(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
     let now = node.now();
     let replica = node.inner.replica.read();
-    let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
+    let Some(copied) = copy_if_large(&replica, name, document) else {
+        return resolve_document(&replica, name, document, now);
+    };
     drop(replica);
-    node.show_copied(&copied, now)
+    node.resolve_detached(&copied, now)
 }
 
-/// Like [`show_copy`], without what describes only the present: the times to live, and the lists of expired and stale
+/// Like [`resolve_copy`], without what describes only the present: the times to live, and the lists of expired and stale
 /// fields.
-pub(super) fn show_past(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
-    let ResolvedDocument { mut view, etag, .. } = show_copy(node, name, document)?;
+pub(super) fn resolve_past(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
+    let ResolvedDocument { mut view, etag, .. } = resolve_copy(node, name, document)?;
     view.ttl_ms.clear();
     Some(ResolvedDocument { view, etag, ..ResolvedDocument::default() })
 }

@@ -13,7 +13,7 @@ use crate::runtime::names::is_system;
 
 /// The past and the present version of one document, from which a restore works out what it may write. A version is
 /// `None` if the document does not exist at that time.
-pub(super) struct Comparison<'a> {
+pub(super) struct PastAndLive<'a> {
     pub address: &'a Address,
     pub schema: &'a Schema,
     pub past: Option<&'a DocumentView>,
@@ -26,20 +26,20 @@ pub(super) struct Comparison<'a> {
 
 /// The content that a restore gives one document: its past values, except in the fields that cannot go back.
 #[derive(Default)]
-pub(super) struct Target {
+pub(super) struct RestoreTarget {
     /// `None` deletes the document.
     pub fields: Option<Map<String, Json>>,
     /// The fields that do not get their past values, each with the reason.
     pub kept: Vec<(String, &'static str)>,
 }
 
-impl Comparison<'_> {
+impl PastAndLive<'_> {
     /// The reason why a restore must not write the document at all.
     pub fn refusal(&self) -> Option<&'static str> {
         let collection = self.address.collection();
         match (self.past, self.live) {
             _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
-            (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
+            (None, Some(_)) if self.is_running_vm() => Some("not deleted, because the VM is running"),
             // Otherwise a second restore could create the token again, as it was before its revocation.
             (None, Some(live)) if live.fields.keys().any(|field| is_revocation(self.address, field, &live.fields)) => {
                 Some("not deleted, because a revocation is final")
@@ -55,8 +55,8 @@ impl Comparison<'_> {
         }
     }
 
-    pub fn target(&self) -> Target {
-        let Some(past) = self.past else { return Target::default() };
+    pub fn target(&self) -> RestoreTarget {
+        let Some(past) = self.past else { return RestoreTarget::default() };
         let is_vm = self.address.collection() == vms::COLLECTION;
         let mut wanted = if is_vm { vms::restored(past.fields.clone()) } else { past.fields.clone() };
         let names: BTreeSet<String> = self.views().flat_map(|view| view.fields.keys()).cloned().collect();
@@ -74,7 +74,7 @@ impl Comparison<'_> {
             }
             wanted.extend(value.map(|value| (name, value)));
         }
-        Target { fields: Some(wanted), kept }
+        RestoreTarget { fields: Some(wanted), kept }
     }
 
     /// The reason why a field keeps its present value.
@@ -83,10 +83,10 @@ impl Comparison<'_> {
         let reasons = [
             (self.omitted.contains(name), "the field has no history"),
             (is_declared || self.views().any(|view| view.decided.contains(name)), "only a quorum can change the field"),
-            (vms::OF_ITS_HOST.contains(&name.as_str()) && self.runs(), "the VM is running"),
+            (vms::OF_ITS_HOST.contains(&name.as_str()) && self.is_running_vm(), "the VM is running"),
             (self.live.is_some_and(|live| is_revocation(self.address, name, &live.fields)), "a revocation is final"),
             (
-                self.address.collection() == workers::COLLECTION && workers::is_own(name),
+                self.address.collection() == workers::COLLECTION && workers::is_self_reported(name),
                 "only the worker can change the field",
             ),
             (tasks::OF_PREREQUISITES.contains(&name.as_str()) && self.has_prerequisites(), "it is set at the creation"),
@@ -100,8 +100,8 @@ impl Comparison<'_> {
         is_live_task && self.views().any(|view| view.fields.contains_key(tasks::AFTER))
     }
 
-    fn runs(&self) -> bool {
-        self.address.collection() == vms::COLLECTION && self.live.is_some_and(|live| vms::is_run(&live.fields))
+    fn is_running_vm(&self) -> bool {
+        self.address.collection() == vms::COLLECTION && self.live.is_some_and(|live| vms::has_host(&live.fields))
     }
 
     fn views(&self) -> impl Iterator<Item = &DocumentView> {

@@ -9,7 +9,7 @@ use folkmoot_core::engine::Now;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
-use super::versions::replay_of;
+use super::versions::replay_where;
 use super::{Moment, PastError};
 use crate::store::StoreKind;
 use crate::{DocumentWrite, Node, WriteBody};
@@ -28,7 +28,7 @@ pub fn fields(node: &Node, name: &str) -> Value {
 }
 
 pub fn now(node: &Node) -> String {
-    Time(node.history().present().unwrap()).to_string()
+    Time(node.history().next_stamp().unwrap()).to_string()
 }
 
 async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
@@ -117,7 +117,7 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     // The upkeep closes the gap in this way, after 10 s.
     node.write(Vec::new(), Durability::Local).await.unwrap();
     let snapshot = node.data().inner.replica.read().base_snapshot().finish();
-    node.data().inner.effects.history.archive.add_base(snapshot, node.history().present().unwrap()).unwrap();
+    node.data().inner.io.history.archive.add_base(snapshot, node.history().next_stamp().unwrap()).unwrap();
     let at = now(&node);
     put(&node, "c/other", json!({ "v": "mistake" })).await;
     assert!(read_at(&node, "c/other", &at).await.1.complete);
@@ -187,7 +187,7 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
     let replayed = changes.map(|change| Value::from(change.unwrap().document.map(|resolved| resolved.view.fields)));
     assert_eq!(replayed.collect::<Vec<_>>().await, versions);
 
-    let (mut unwanted, _) = replay_of(node.data(), |_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
+    let (mut unwanted, _) = replay_where(node.data(), |_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
     assert!(unwanted.next().now_or_never().is_none(), "the reader can end a replay that has no changes for it");
     assert!(unwanted.next().await.is_none());
     node.shutdown().await;
@@ -201,7 +201,7 @@ async fn a_read_of_the_past_warns_of_a_write_whose_clock_was_far_behind() {
     for name in ["c/changed", "c/deleted", "c/untouched"] {
         put(&node, name, json!({ "v": 1 })).await;
     }
-    let at = Time(HybridTime::end_of_ms(node.history().present().unwrap().ms())).to_string();
+    let at = Time(HybridTime::end_of_ms(node.history().next_stamp().unwrap().ms())).to_string();
     node.shutdown().await;
     drop(node);
 

@@ -10,19 +10,19 @@ use folkmoot_core::document::expiry::MARK_KEY;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, EntryRef};
-use folkmoot_core::history::archive::{Changed, Selection, Timeline, View};
+use folkmoot_core::history::archive::{ArchiveView, ArchivedChange, DocumentTimeline, Selection};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::{Map, Value};
 
-use super::ahead::note_base_ahead;
-use super::state::show_past;
+use super::future_stamps::mark_future_writes_in_base;
+use super::state::resolve_past;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::runtime::names::{is_internal, name_of};
-use crate::runtime::shared::block_in_place;
+use crate::runtime::names::{is_internal, member_name};
+use crate::runtime::replica_lock::block_in_place;
 use crate::{History, ResolvedDocument};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
@@ -55,10 +55,10 @@ impl History {
         limit: usize,
     ) -> Result<folkmoot_contract::History, PastError> {
         let selection = Selection::document(address.as_str());
-        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()?).await?;
-        note_base_ahead(&mut coverage, &view, &selection)?;
+        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.next_stamp()?).await?;
+        mark_future_writes_in_base(&mut coverage, &view, &selection)?;
         let mut page = folkmoot_contract::History { items: Vec::new(), next: None, coverage };
-        let until = before.map_or(LAST, |before| previous(before.0));
+        let until = before.map_or(LAST, |before| previous_stamp(before.0));
         block_in_place(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
         Ok(page)
     }
@@ -66,12 +66,13 @@ impl History {
     fn add_versions(
         &self,
         page: &mut folkmoot_contract::History,
-        view: &View,
+        view: &ArchiveView,
         name: &str,
         mut until: HybridTime,
         limit: usize,
     ) -> Result<(), PastError> {
-        let fields_at = |at| self.version(view, name, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
+        let fields_at =
+            |at| self.version_at(view, name, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
         let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
@@ -81,18 +82,26 @@ impl History {
         let mut read = VecDeque::new();
         for (number, writes) in versions.iter().enumerate() {
             let at = writes[0].at;
-            until = previous(at);
+            until = previous_stamp(at);
             if read.is_empty() {
-                read = read_versions(view, name, versions[number..].iter().rev().map(|it| previous(it[0].at)), until)?;
+                read = read_versions(
+                    view,
+                    name,
+                    versions[number..].iter().rev().map(|it| previous_stamp(it[0].at)),
+                    until,
+                )?;
             }
             let older =
-                read.pop_back().and_then(|it| show_past(&self.node, name, &it)).map(|resolved| resolved.view.fields);
+                read.pop_back().and_then(|it| resolve_past(&self.node, name, &it)).map(|resolved| resolved.view.fields);
             let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
             let written = if diff.is_none() { self.written(view, name, at)? } else { None };
             bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
             page.items.push(DocumentVersion {
                 at: Time(at),
-                by: writes.iter().map(|write| name_of(&self.node.inner.replica.read(), &write.writer.node)).collect(),
+                by: writes
+                    .iter()
+                    .map(|write| member_name(&self.node.inner.replica.read(), &write.writer.node))
+                    .collect(),
                 diff,
                 written,
                 fields: std::mem::replace(&mut fields, older),
@@ -121,28 +130,28 @@ impl History {
         prefix: &str,
         from: &Moment,
     ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
-        replay_of(&self.node, |_| true, prefix, from).await
+        replay_where(&self.node, |_| true, prefix, from).await
     }
 
-    pub(super) fn version(
+    pub(super) fn version_at(
         &self,
-        view: &View,
+        view: &ArchiveView,
         name: &str,
         at: HybridTime,
     ) -> Result<Option<ResolvedDocument>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
+        Ok(found.and_then(|(_, document)| resolve_past(&self.node, name, &document)))
     }
 
     /// True if the document was deleted before `at`. Then a write at `at` lost against the deletion, or repeated it.
-    fn was_hidden_before(&self, view: &View, name: &str, at: HybridTime) -> Result<bool, PastError> {
-        Ok(view.at(previous(at)).is_complete() && self.version(view, name, previous(at))?.is_none())
+    fn was_hidden_before(&self, view: &ArchiveView, name: &str, at: HybridTime) -> Result<bool, PastError> {
+        Ok(view.at(previous_stamp(at)).is_complete() && self.version_at(view, name, previous_stamp(at))?.is_none())
     }
 
     /// The values that were written at this time. `None` if the write only removed values.
-    fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
+    fn written(&self, view: &ArchiveView, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        let resolved = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
+        let resolved = found.and_then(|(_, document)| resolve_past(&self.node, name, &only_written_at(&document, at)));
         let stored = |ResolvedDocument { mut view, .. }| {
             view.fields.retain(|name, _| !view.defaulted.contains(name));
             view.fields
@@ -152,7 +161,7 @@ impl History {
 }
 
 /// Like [`History::replay`], but reads a document only if `is_wanted` accepts its name.
-pub async fn replay_of(
+pub async fn replay_where(
     node: &DataNode,
     is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
     prefix: &str,
@@ -166,7 +175,7 @@ pub async fn replay_of(
     let (view, mut coverage) = node.history().view_at(&selection, from, from).await?;
     // A replay needs every later time too.
     coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
-    note_base_ahead(&mut coverage, &view, &selection)?;
+    mark_future_writes_in_base(&mut coverage, &view, &selection)?;
     let changes = async_stream::try_stream! {
         let mut next = Some(from);
         while let Some(from) = next {
@@ -175,8 +184,8 @@ pub async fn replay_of(
             let mut changes = block_in_place(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE))?;
             next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
             changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
-            let mut timelines = Timelines::new(&changes);
-            for Changed { at, document: name, .. } in changes {
+            let mut timelines = TimelineCache::new(&changes);
+            for ArchivedChange { at, document: name, .. } in changes {
                 let Ok(address) = Address::parse(&name) else { continue };
                 let document = block_in_place(|| timelines.version(&node, &view, &name, at))?;
                 if document.is_none() && block_in_place(|| node.history().was_hidden_before(&view, &name, at))? {
@@ -191,16 +200,16 @@ pub async fn replay_of(
 
 /// Reads a document at rising times, in one pass over its ops. Of a large document, only the last versions are kept.
 fn read_versions(
-    view: &View,
+    view: &ArchiveView,
     name: &str,
     times: impl Iterator<Item = HybridTime>,
     until: HybridTime,
 ) -> Result<VecDeque<Document>, PastError> {
     let mut versions = VecDeque::<Document>::new();
     let mut bytes = 0;
-    let mut kept = None::<Timeline>;
+    let mut kept = None::<DocumentTimeline>;
     for at in times {
-        let timeline = kept.take().filter(|timeline| timeline.reaches(view, at));
+        let timeline = kept.take().filter(|timeline| timeline.can_advance_to(view, at));
         let timeline = timeline.map_or_else(|| view.timeline(name, at, until, TIMELINE_BYTES_MAX), Ok)?;
         while bytes > TIMELINE_BYTES_MAX
             && let Some(oldest) = versions.pop_front()
@@ -214,15 +223,15 @@ fn read_versions(
     Ok(versions)
 }
 
-/// A cache for a replay of the history. Each document that changes often in the current batch gets a [`Timeline`],
+/// A cache for a replay of the history. Each document that changes often in the current batch gets a [`DocumentTimeline`],
 /// which moves from one version to the next, so that the replay need not rebuild each version from the archive.
-struct Timelines {
-    busy: HashMap<String, Option<Timeline>>,
+struct TimelineCache {
+    busy: HashMap<String, Option<DocumentTimeline>>,
     until: HybridTime,
 }
 
-impl Timelines {
-    fn new(changes: &[Changed]) -> Self {
+impl TimelineCache {
+    fn new(changes: &[ArchivedChange]) -> Self {
         let mut counts = HashMap::<&str, usize>::new();
         changes.iter().for_each(|change| *counts.entry(&change.document).or_default() += 1);
         let busy = counts.into_iter().filter(|(_, count)| *count >= BUSY_CHANGES_MIN);
@@ -230,21 +239,21 @@ impl Timelines {
         Self { busy: busy.map(|(name, _)| (name.to_owned(), None)).collect(), until }
     }
 
-    /// Like [`History::version`]. The times must not go back.
+    /// Like [`History::version_at`]. The times must not go back.
     fn version(
         &mut self,
         node: &DataNode,
-        view: &View,
+        view: &ArchiveView,
         name: &str,
         at: HybridTime,
     ) -> Result<Option<ResolvedDocument>, PastError> {
         let bytes_max = TIMELINE_BYTES_MAX / self.busy.len().max(1);
-        let Some(kept) = self.busy.get_mut(name) else { return node.history().version(view, name, at) };
-        let timeline = match kept.take().filter(|timeline| timeline.reaches(view, at)) {
+        let Some(kept) = self.busy.get_mut(name) else { return node.history().version_at(view, name, at) };
+        let timeline = match kept.take().filter(|timeline| timeline.can_advance_to(view, at)) {
             Some(timeline) => timeline,
             None => view.timeline(name, at, self.until, bytes_max)?,
         };
-        Ok(show_past(node, name, kept.insert(timeline).advance(at)))
+        Ok(resolve_past(node, name, kept.insert(timeline).advance(at)))
     }
 }
 
@@ -254,7 +263,7 @@ fn only_written_at(document: &Document, at: HybridTime) -> Document {
     let mut existence = Vec::new();
     for cell in document.cells().filter(|cell| cell.key != MARK_KEY) {
         let mut packed = Vec::new();
-        for entry in cell.valued().filter(|entry| entry.at == at) {
+        for entry in cell.live_entries().filter(|entry| entry.at == at) {
             entry.encode_into(&mut packed);
             if existence.is_empty() {
                 EntryRef { value: Some(&[]), ..entry }.encode_into(&mut existence);
@@ -266,6 +275,6 @@ fn only_written_at(document: &Document, at: HybridTime) -> Document {
     written
 }
 
-pub(super) fn previous(at: HybridTime) -> HybridTime {
+pub(super) fn previous_stamp(at: HybridTime) -> HybridTime {
     HybridTime(at.0.saturating_sub(1))
 }

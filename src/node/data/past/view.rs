@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::engine::{Liveness, Replica};
-use folkmoot_core::history::archive::{ArchiveError, Selection, View};
+use folkmoot_core::history::archive::{ArchiveError, ArchiveView, Selection};
 use tokio::sync::oneshot;
 
 use super::History;
-use crate::runtime::archive::{Archiver, Request};
-use crate::runtime::names::names_of;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::archive::{ArchiveHandle, HistoryThreadRequest};
+use crate::runtime::names::sorted_member_names;
+use crate::runtime::replica_lock::block_in_place;
 
 /// The maximum time that a read waits for the disk, and then for missing ops.
 const READ_WAIT: Duration = Duration::from_secs(2);
@@ -25,52 +25,53 @@ impl History {
     pub async fn horizon(&self) -> Option<Duration> {
         let inner = &self.node.inner;
         let asked_ms = self.node.inner.now().wall_ms;
-        inner.wait_until(START_WAIT, || inner.replica.read().membership().synced(inner.now()).is_some()).await;
+        inner.wait_until(START_WAIT, || inner.replica.read().membership().synced_until(inner.now()).is_some()).await;
         self.catch_up_with_members(HybridTime::end_of_ms(asked_ms), READ_WAIT).await;
         let replica = inner.replica.read_intact().ok()?;
         let others = replica.members().present().filter(|member| *member != inner.id.node);
-        let heard_ms = others.map(|member| replica.clock_reports().heard_until(&member).ms()).fold(asked_ms, u64::min);
+        let heard_ms =
+            others.map(|member| replica.clock_reports().reported_until(&member).ms()).fold(asked_ms, u64::min);
         (heard_ms > 0 && replica.membership().has_data()).then(|| Duration::from_millis(asked_ms - heard_ms))
     }
 
     /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
-    pub(crate) async fn begin(&self) {
+    pub(crate) async fn begin_from_current_state(&self) {
         let inner = &self.node.inner;
-        let archive = &self.node.inner.effects.history.archive;
+        let archive = &self.node.inner.io.history.archive;
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let snapshot = block_in_place(|| snapshot.finish());
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
         let is_committed = || inner.replica.read().disk().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
         if archive.keeps_history() && is_committed() {
-            let _ = block_in_place(|| archive.add_origin(snapshot, at))
+            let _ = block_in_place(|| archive.add_restored_base(snapshot, at))
                 .inspect_err(|error| tracing::warn!(%error, "cannot begin the history; trying again later"));
         }
     }
 
     /// A view of the history that includes all writes so far. Read only the selected documents from it. A node without
     /// history looks for a peer whose history reaches back to `from`.
-    pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
+    pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<ArchiveView, ArchiveError> {
         let inner = &self.node.inner;
-        let Archiver { archive, requests, .. } = &self.node.inner.effects.history;
+        let ArchiveHandle { archive, requests, .. } = &self.node.inner.io.history;
         let clock = inner.replica.read().state().clock().clone();
         let _ = inner.with_replica(Replica::commit_now);
         let _ = inner.wait_durable(|| inner.replica.read().disk().durable().covers_all(&clock), READ_WAIT).await;
         if !archive.keeps_history() {
             let (answer, answered) = oneshot::channel();
-            let _ = requests.try_send(Request::Query(selection.clone(), from, answer));
+            let _ = requests.try_send(HistoryThreadRequest::Query(selection.clone(), from, answer));
             let view = answered.await.ok().and_then(Result::ok);
             return view.map(|view| *view).ok_or_else(|| unavailable(&inner.replica.read()));
         }
         // If the disk has not taken some writes, they count as missing.
-        let mut live = inner.replica.read().live();
+        let mut live = inner.replica.read().live_state_info();
         live.clock.join(&clock);
         let view = block_in_place(|| archive.view(live.clone()))?;
         if view.complete_from().is_some_and(|from| from <= view.retained_from()) {
             return Ok(view);
         }
         let (reader, fetched) = oneshot::channel();
-        let _ = requests.try_send(Request::Fetch(reader));
+        let _ = requests.try_send(HistoryThreadRequest::Fetch(reader));
         let _ = tokio::time::timeout(READ_WAIT, fetched).await;
         block_in_place(|| archive.view(live))
     }
@@ -83,23 +84,24 @@ impl History {
             let replica = inner.replica.read();
             let can_answer = |node| {
                 replica.membership().liveness(&node) == Liveness::Alive
-                    && (replica.peers().neighbours().any(|other| other == node)
+                    && (replica.peers().established_ids().any(|other| other == node)
                         || replica.membership().voters_reached().0 > 0)
             };
-            !replica.unheard(at).any(can_answer)
+            !replica.members_with_unknown_ops(at).any(can_answer)
         };
         if !wait.is_zero() && !is_done() {
             let _ = inner.with_replica(|replica, now| replica.request_clock_reports(at, now));
             inner.wait_until(wait, is_done).await;
         }
         let replica = inner.replica.read();
-        names_of(&replica, replica.unheard(at))
+        sorted_member_names(&replica, replica.members_with_unknown_ops(at))
     }
 }
 
 /// The error of a node without history names a permanent member, if possible one that is alive.
 fn unavailable(replica: &Replica) -> ArchiveError {
-    let others = replica.members().current().filter(|(id, it)| **id != replica.id().node && !it.expiry.is_ephemeral);
+    let others =
+        replica.members().present_entries().filter(|(id, it)| **id != replica.id().node && !it.expiry.is_ephemeral);
     let best = others.min_by_key(|(id, _)| replica.membership().liveness(id) != Liveness::Alive);
     best.map_or(ArchiveError::Unavailable, |(_, member)| ArchiveError::KeptElsewhere(member.name.clone()))
 }

@@ -4,21 +4,21 @@
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
-use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write};
-use folkmoot_core::engine::write::{Planned, Written};
+use folkmoot_core::engine::write::{PlannedWrite, Written};
 use folkmoot_core::engine::{Now, Replica};
 use rustc_hash::FxHashMap;
 use tokio::sync::SemaphorePermit;
 
 use super::durability::awaited;
-use super::group::{self, Grouped};
-use super::{DocumentWrite, Durability, Missing, Origin, WriteBody, WriteError};
+use super::group::{self, GroupCommitOutcome};
+use super::{DocumentWrite, Durability, Missing, WriteBody, WriteError, WriteOrigin};
 use crate::SessionToken;
 use crate::data::DataNode;
-use crate::data::plan::{Before, Earlier, resolve};
-use crate::data::read::Copied;
-use crate::runtime::shared::block_in_place;
+use crate::data::plan::{DocumentBeforeWrite, EarlierInTransaction, to_engine_write};
+use crate::data::read::DetachedDocument;
+use crate::runtime::replica_lock::block_in_place;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
@@ -27,11 +27,11 @@ pub(super) const QUICK_BYTES_MAX: usize = 64 << 10;
 /// attempt runs under the replica's lock.
 const LOCKED_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of attempts to plan a large write if its documents change in the meantime.
-const DRAFTS_MAX: usize = 8;
+const PLAN_ATTEMPTS_MAX: usize = 8;
 
 /// Writes to documents that are applied together or not at all, with who makes them and how durable they must become.
 pub(super) struct Transaction {
-    pub origin: Origin,
+    pub origin: WriteOrigin,
     pub writes: Vec<DocumentWrite>,
     /// The size of their bodies.
     pub bytes: usize,
@@ -39,24 +39,24 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    pub fn new(origin: Origin, writes: Vec<DocumentWrite>, durability: Durability) -> Self {
+    pub fn new(origin: WriteOrigin, writes: Vec<DocumentWrite>, durability: Durability) -> Self {
         Self { origin, bytes: writes.iter().map(|write| write.body.bytes()).sum(), writes, durability }
     }
 
     /// True if the writes read and replace less than `bytes_max`, and delete no VM.
     fn is_quick(&self, replica: &Replica, bytes_max: usize) -> bool {
-        self.bytes < bytes_max && self.work(replica) < bytes_max
+        self.bytes < bytes_max && self.cost_bytes(replica) < bytes_max
     }
 
     /// The bytes that the writes may read and replace. The deletion of a VM exceeds any limit.
-    pub fn work(&self, replica: &Replica) -> usize {
+    pub fn cost_bytes(&self, replica: &Replica) -> usize {
         if self.writes.iter().any(DocumentWrite::deletes_vm) {
             return usize::MAX;
         }
         let growth = self.writes.iter().map(|write| write.body.growth_max()).max().unwrap_or(1);
         let concerned = self.writes.iter().filter_map(|write| {
             let document = replica.state().document(write.address.as_str())?;
-            Some(write.concerns(document, replica.schemas().of(write.address.collection()).0))
+            Some(write.touched_bytes(document, replica.schemas().of(write.address.collection()).0))
         });
         (self.bytes + concerned.sum::<usize>()).max(1).saturating_mul(growth)
     }
@@ -64,7 +64,7 @@ impl Transaction {
 
 /// The result of applying a transaction.
 #[derive(Debug)]
-pub(crate) struct Applied {
+pub(crate) struct AppliedTransaction {
     /// The seq of the last op. `None` if the documents already had these values.
     pub seq: Option<u64>,
     /// The ops that the writes rely on. They must become durable too.
@@ -73,45 +73,46 @@ pub(crate) struct Applied {
 }
 
 /// The outcome of trying to apply a transaction under the replica's lock, if no check has refused the transaction.
-pub(super) enum Attempt {
-    Applied(Applied),
+pub(super) enum ApplyOutcome {
+    Applied(AppliedTransaction),
     /// Nothing was written, because planning would hold the replica's lock for too long.
     TooSlow,
 }
 
 /// The writes of a transaction, with their preconditions checked and their patches applied.
-type Resolved = Vec<(Address, Write)>;
+type EngineWrites = Vec<(Address, Write)>;
 
 /// Says where the ops of a transaction come from: they are computed now under the replica's lock, or were computed
 /// before on copies of the documents.
-pub(super) enum Plan<'a> {
+pub(super) enum PlanSource<'a> {
     /// Plan under the lock, with these drafts of the slow edits.
-    Here(&'a Drafts),
+    UnderLock(&'a EditDrafts),
     /// A plan that was made on copies, and is still current.
-    Ready(&'a Resolved, Box<Planned>),
+    Ready(&'a EngineWrites, Box<PlannedWrite>),
 }
 
 impl DataNode {
     /// Applies a transaction in the cheapest way that keeps the lock brief: in a group, alone, or with a plan made on
     /// copies. The writes are visible when this returns.
-    pub(super) async fn apply(&self, transaction: Transaction) -> Result<Applied, WriteError> {
+    pub(super) async fn apply(&self, transaction: Transaction) -> Result<AppliedTransaction, WriteError> {
         self.admit(&transaction).await?;
         let transaction = match group::apply(self, transaction).await {
-            Grouped::Done(outcome) => return outcome,
-            Grouped::Returned(transaction) => transaction,
+            GroupCommitOutcome::Done(outcome) => return outcome,
+            GroupCommitOutcome::Returned(transaction) => transaction,
         };
         for write in transaction.writes.iter().filter(|write| write.reads_the_document()) {
-            self.warm(write.address.as_str());
+            self.preload_document(write.address.as_str());
         }
-        let alone =
-            |replica: &mut Replica, now| self.attempt(replica, &transaction, QUICK_BYTES_MAX, &Drafts::quick(), now);
-        if let Attempt::Applied(applied) = self.inner.with_replica(alone)?? {
+        let alone = |replica: &mut Replica, now| {
+            self.try_apply_under_lock(replica, &transaction, QUICK_BYTES_MAX, &EditDrafts::quick(), now)
+        };
+        if let ApplyOutcome::Applied(applied) = self.inner.with_replica(alone)?? {
             return Ok(applied);
         }
-        let _turn = self.turn_to_plan(&transaction).await?;
-        for _ in 0..DRAFTS_MAX {
-            let attempt = || self.attempt_planned(&transaction, self.plan_on_copies(&transaction)?);
-            if let Attempt::Applied(applied) = block_in_place(attempt)? {
+        let _turn = self.acquire_plan_permit(&transaction).await?;
+        for _ in 0..PLAN_ATTEMPTS_MAX {
+            let attempt = || self.try_apply_planned(&transaction, self.plan_on_copies(&transaction)?);
+            if let ApplyOutcome::Applied(applied) = block_in_place(attempt)? {
                 return Ok(applied);
             }
         }
@@ -124,43 +125,43 @@ impl DataNode {
     #[track_caller]
     pub(in crate::data) fn apply_now<E: From<WriteError>>(
         &self,
-        origin: Origin,
+        origin: WriteOrigin,
         durability: Durability,
         compute: impl FnOnce(&Replica, Now) -> Result<Vec<DocumentWrite>, E>,
-    ) -> Result<Applied, E> {
-        self.check_node()?;
+    ) -> Result<AppliedTransaction, E> {
+        self.check_accepts_writes()?;
         let step = self.inner.with_replica(|replica, now| {
             let writes = compute(replica, now)?;
-            let needs_more_checks = origin == Origin::Client || writes.iter().any(DocumentWrite::deletes_vm);
+            let needs_more_checks = origin == WriteOrigin::Client || writes.iter().any(DocumentWrite::deletes_vm);
             debug_assert!(!needs_more_checks, "`check_request` and `check_vms` cannot run under the lock");
-            self.check_room(&writes)?;
-            let writes = writes.into_iter().map(DocumentWrite::of_upkeep).collect();
+            self.check_disk_space(&writes)?;
+            let writes = writes.into_iter().map(DocumentWrite::with_diffed_edits).collect();
             let transaction = Transaction::new(origin, writes, durability);
-            Ok(self.commit(replica, &transaction, Plan::Here(&Drafts::inline()), now)?)
+            Ok(self.apply_to_replica(replica, &transaction, PlanSource::UnderLock(&EditDrafts::inline()), now)?)
         });
         step.map_err(WriteError::from)?
     }
 
     /// Applies many edits if the document has not changed since `copy`, and creates it if needed. Returns a copy of the
     /// result, or `None` if the document has changed. Unlike a check of the ETag, this does not read the document.
-    pub(in crate::data) async fn apply_if_same(
+    pub(in crate::data) async fn apply_if_unchanged(
         &self,
         address: &Address,
         copy: &Document,
         edits: &[Edit],
     ) -> Result<Option<Document>, WriteError> {
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), edits.to_vec()) };
-        let transaction = Transaction::new(Origin::Owner, vec![write.of_upkeep()], Durability::Memory);
+        let transaction = Transaction::new(WriteOrigin::Owner, vec![write.with_diffed_edits()], Durability::Memory);
         self.admit(&transaction).await?;
-        let _turn = self.turn_to_plan(&transaction).await?;
+        let _turn = self.acquire_plan_permit(&transaction).await?;
         block_in_place(|| {
             let (resolved, planned) = self.plan_on_copies(&transaction)?;
             let current = |replica: &Replica| replica.state().document(address.as_str()).cloned().unwrap_or_default();
             self.inner.with_replica(|replica, now| {
-                if !replica.is_current(&planned) || !current(replica).is_same(copy) {
+                if !replica.is_plan_current(&planned) || !current(replica).ptr_eq(copy) {
                     return Ok(None);
                 }
-                self.commit(replica, &transaction, Plan::Ready(&resolved, planned), now)?;
+                self.apply_to_replica(replica, &transaction, PlanSource::Ready(&resolved, planned), now)?;
                 Ok(Some(current(replica)))
             })?
         })
@@ -168,107 +169,115 @@ impl DataNode {
 
     /// Plans under the lock. That is too slow if the writes read or replace `bytes_max` or more, contain a slow edit
     /// that `drafts` lacks, or delete a VM.
-    pub(super) fn attempt(
+    pub(super) fn try_apply_under_lock(
         &self,
         replica: &mut Replica,
         transaction: &Transaction,
         bytes_max: usize,
-        drafts: &Drafts,
+        drafts: &EditDrafts,
         now: Now,
-    ) -> Result<Attempt, WriteError> {
+    ) -> Result<ApplyOutcome, WriteError> {
         if !transaction.is_quick(replica, bytes_max) {
-            return Ok(Attempt::TooSlow);
+            return Ok(ApplyOutcome::TooSlow);
         }
-        match self.commit(replica, transaction, Plan::Here(drafts), now) {
-            Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => Ok(Attempt::TooSlow),
-            outcome => outcome.map(Attempt::Applied),
+        match self.apply_to_replica(replica, transaction, PlanSource::UnderLock(drafts), now) {
+            Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => Ok(ApplyOutcome::TooSlow),
+            outcome => outcome.map(ApplyOutcome::Applied),
         }
     }
 
     /// Applies a plan that was made on copies. If a document has changed since, it tries again under the lock.
-    fn attempt_planned(
+    fn try_apply_planned(
         &self,
         transaction: &Transaction,
-        (resolved, planned): (Resolved, Box<Planned>),
-    ) -> Result<Attempt, WriteError> {
+        (resolved, planned): (EngineWrites, Box<PlannedWrite>),
+    ) -> Result<ApplyOutcome, WriteError> {
         // A stale plan is large, so it is dropped after the lock.
         let mut planned = Some(planned);
         let applied = self.inner.with_replica(|replica, now| {
-            let planned = planned.take_if(|planned| replica.is_current(planned))?;
-            Some(self.commit(replica, transaction, Plan::Ready(&resolved, planned), now))
+            let planned = planned.take_if(|planned| replica.is_plan_current(planned))?;
+            Some(self.apply_to_replica(replica, transaction, PlanSource::Ready(&resolved, planned), now))
         })?;
         if let Some(applied) = applied {
-            return applied.map(Attempt::Applied);
+            return applied.map(ApplyOutcome::Applied);
         }
-        let drafts = planned.map_or_else(Drafts::quick, |planned| planned.into_drafts());
-        self.inner.with_replica(|replica, now| self.attempt(replica, transaction, LOCKED_BYTES_MAX, &drafts, now))?
+        let drafts = planned.map_or_else(EditDrafts::quick, |planned| planned.into_drafts());
+        self.inner.with_replica(|replica, now| {
+            self.try_apply_under_lock(replica, transaction, LOCKED_BYTES_MAX, &drafts, now)
+        })?
     }
 
     /// Waits until the transaction may be planned on copies.
-    async fn turn_to_plan(&self, transaction: &Transaction) -> Result<SemaphorePermit<'_>, WriteError> {
-        let (stored, has_texts) = self.stored(&transaction.writes);
-        let turn = self.state.drafting.turn(transaction.bytes, stored, has_texts).await?;
+    async fn acquire_plan_permit(&self, transaction: &Transaction) -> Result<SemaphorePermit<'_>, WriteError> {
+        let (stored, has_texts) = self.stored_size_and_texts(&transaction.writes);
+        let turn = self.state.plan_queues.acquire(transaction.bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed or filled, during the wait.
-        self.check_node()?;
-        self.check_room(&transaction.writes).map(|()| turn)
+        self.check_accepts_writes()?;
+        self.check_disk_space(&transaction.writes).map(|()| turn)
     }
 
-    fn plan_on_copies(&self, Transaction { writes, .. }: &Transaction) -> Result<(Resolved, Box<Planned>), WriteError> {
+    fn plan_on_copies(
+        &self,
+        Transaction { writes, .. }: &Transaction,
+    ) -> Result<(EngineWrites, Box<PlannedWrite>), WriteError> {
         let (copies, snapshot) = {
             let replica = self.inner.replica.read();
             let copy = |write: &DocumentWrite| {
                 let name = write.address.as_str();
                 let schema = replica.schemas().of(write.address.collection()).0;
                 let document = write.reads_the_document().then(|| replica.state().document(name)).flatten();
-                let copied = document.map(|document| Copied::new(&replica, name, document));
+                let copied = document.map(|document| DetachedDocument::new(&replica, name, document));
                 (replica.state().is_visible(name), schema.clone(), copied)
             };
             let copies: Vec<_> = writes.iter().map(copy).collect();
             (copies, replica.write_snapshot(writes.iter().map(|write| &write.address)))
         };
         // If a VM starts after this check, its document changes, and the plan is not current anymore.
-        self.check_vms(writes)?;
-        let resolved = resolve_all(writes, |n| Before::copied(self, copies[n].0, &copies[n].1, copies[n].2.as_ref()))?;
+        self.check_vm_deletions(writes)?;
+        let resolved = to_engine_writes(writes, |n| {
+            DocumentBeforeWrite::from_copy(self, copies[n].0, &copies[n].1, copies[n].2.as_ref())
+        })?;
         let planned = snapshot.plan(&resolved).map_err(|error| WriteError::of(&resolved, error))?;
         Ok((resolved, Box::new(planned)))
     }
 
     /// Every transaction reaches the replica here.
-    pub(super) fn commit(
+    pub(super) fn apply_to_replica(
         &self,
         replica: &mut Replica,
         transaction: &Transaction,
-        plan: Plan<'_>,
+        plan: PlanSource<'_>,
         now: Now,
-    ) -> Result<Applied, WriteError> {
-        self.check_step(replica, transaction)?;
+    ) -> Result<AppliedTransaction, WriteError> {
+        self.check_under_lock(replica, transaction)?;
         let writes = &transaction.writes[..];
         let awaited = awaited(transaction.durability);
         let Written { seq } = match plan {
-            Plan::Here(drafts) => {
-                let resolved = resolve_all(writes, |n| Before::here(replica, &writes[n].address, now))?;
+            PlanSource::UnderLock(drafts) => {
+                let resolved =
+                    to_engine_writes(writes, |n| DocumentBeforeWrite::from_replica(replica, &writes[n].address, now))?;
                 replica.write_drafted(&resolved, drafts, awaited, now).map_err(|error| WriteError::of(&resolved, error))
             }
-            Plan::Ready(resolved, planned) => {
+            PlanSource::Ready(resolved, planned) => {
                 replica.write_planned(resolved, *planned, awaited, now).map_err(|error| WriteError::of(resolved, error))
             }
         }?;
         self.keyed.iter().for_each(|keyed| keyed.on_applied(writes));
         let sessions = replica.sessions();
         let stable = self.inner.stable.read();
-        let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
-        let mut ops = sessions.relied_on(names, &stable);
+        let names = writes.iter().filter(|write| !write.has_only_increments()).map(|write| write.address.as_str());
+        let mut ops = sessions.write_dependencies(names, &stable);
         let mut token = sessions.token_of_clock(&ops, &stable);
         match seq {
             Some(seq) => token.merge(&SessionToken::of_write(self.inner.id.key(), seq)),
             None => ops = replica.state().clock().clone(),
         }
-        Ok(Applied { seq, ops, token })
+        Ok(AppliedTransaction { seq, ops, token })
     }
 
     /// The size of the documents that the writes change. Also returns true if one of their schemas declares a field of
     /// the type `text` or `json`.
-    fn stored(&self, writes: &[DocumentWrite]) -> (usize, bool) {
+    fn stored_size_and_texts(&self, writes: &[DocumentWrite]) -> (usize, bool) {
         let replica = self.inner.replica.read();
         let bytes = |write: &DocumentWrite| replica.state().document(write.address.as_str()).map_or(0, Document::bytes);
         let is_text = |field: &Field| {
@@ -283,15 +292,21 @@ impl DataNode {
 
 /// Checks the preconditions of all writes, and applies their patches. `before(n)` returns the document as it was before
 /// write `n`.
-fn resolve_all<'a>(writes: &[DocumentWrite], before: impl Fn(usize) -> Before<'a>) -> Result<Resolved, WriteError> {
+fn to_engine_writes<'a>(
+    writes: &[DocumentWrite],
+    before: impl Fn(usize) -> DocumentBeforeWrite<'a>,
+) -> Result<EngineWrites, WriteError> {
     let mut done = FxHashMap::default();
     let mut resolved = Vec::with_capacity(writes.len());
     for (index, write) in writes.iter().enumerate() {
         let earlier = done.get(&write.address).copied().unwrap_or_default();
-        resolved.push((write.address.clone(), resolve(&before(index), index, write, earlier)?));
+        resolved.push((write.address.clone(), to_engine_write(&before(index), index, write, earlier)?));
         if index + 1 < writes.len() {
             let is_deleted = matches!(write.body, WriteBody::Delete);
-            done.insert(&write.address, if is_deleted { Earlier::Deleted } else { Earlier::Written });
+            done.insert(
+                &write.address,
+                if is_deleted { EarlierInTransaction::Deleted } else { EarlierInTransaction::Written },
+            );
         }
     }
     Ok(resolved)
@@ -324,7 +339,7 @@ mod tests {
     /// lock is applied or refused as soon as it is polled.
     async fn write_on_copies(node: &Node, body: WriteBody) -> Result<(), WriteError> {
         let before = stored(node);
-        let turn = node.data().state.drafting.turn(2 * QUICK_BYTES_MAX, 0, false).await.unwrap();
+        let turn = node.data().state.plan_queues.acquire(2 * QUICK_BYTES_MAX, 0, false).await.unwrap();
         let mut write = pin!(node.write(writes(body), Durability::Memory));
         assert!(write.as_mut().now_or_never().is_none() && stored(node) == before, "it was planned under the lock");
         drop(turn);
@@ -370,7 +385,7 @@ mod tests {
         let copies = (0..18).map(|n| json!({ "op": "copy", "from": "", "path": format!("/f{n}") }));
         let body = WriteBody::JsonPatch(serde_json::from_value(copies.collect()).unwrap());
         let writes = vec![DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
-        let transaction = Transaction::new(Origin::Client, writes, Durability::Memory);
+        let transaction = Transaction::new(WriteOrigin::Client, writes, Durability::Memory);
         assert!(!transaction.is_quick(&node.data().inner.replica.read(), QUICK_BYTES_MAX));
         node.shutdown().await;
     }
@@ -394,11 +409,12 @@ mod tests {
     async fn a_stale_plan_is_made_again_under_the_lock_only_if_the_write_is_not_too_large() {
         for (bytes, stored_bytes) in [(2 * QUICK_BYTES_MAX, 2 * QUICK_BYTES_MAX), (2 * LOCKED_BYTES_MAX, 1)] {
             let node = Node::builder().start().await.unwrap();
-            let transaction = Transaction::new(Origin::Client, writes(WriteBody::Put(text(bytes))), Durability::Memory);
+            let transaction =
+                Transaction::new(WriteOrigin::Client, writes(WriteBody::Put(text(bytes))), Durability::Memory);
             let plan = node.data().plan_on_copies(&transaction).unwrap();
             node.write(writes(WriteBody::Put(text(1))), Durability::Memory).await.unwrap();
-            let attempt = node.data().attempt_planned(&transaction, plan).unwrap();
-            assert_eq!(matches!(attempt, Attempt::TooSlow), bytes != stored_bytes, "{bytes} bytes");
+            let attempt = node.data().try_apply_planned(&transaction, plan).unwrap();
+            assert_eq!(matches!(attempt, ApplyOutcome::TooSlow), bytes != stored_bytes, "{bytes} bytes");
             assert!(stored(&node) == Some(text(stored_bytes)), "{bytes} bytes");
             node.shutdown().await;
         }

@@ -2,15 +2,15 @@
 //!
 //! | check | refuses a write if | exempt |
 //! |---|---|---|
-//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`Origin::Client`] and [`Origin::Forced`] |
-//! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but [`Origin::Client`] |
-//! | `check_node` | the node is stopping or locked out, or its disk has failed | |
-//! | `check_room` | the disk is full | deletions, and small essential writes |
+//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`WriteOrigin::Client`] and [`WriteOrigin::Forced`] |
+//! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but [`WriteOrigin::Client`] |
+//! | `check_accepts_writes` | the node is stopping or locked out, or its disk has failed | |
+//! | `check_disk_space` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
-//! | `check_vms` | it deletes a VM that runs | |
-//! | `check_step` | the node has begun to stop, or a repeat of the request came first | |
-//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but [`Origin::Client`] |
-//! | | it changes a frozen field | [`Origin::Upkeep`] |
+//! | `check_vm_deletions` | it deletes a VM that runs | |
+//! | `check_under_lock` | the node has begun to stop, or a repeat of the request came first | |
+//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but [`WriteOrigin::Client`] |
+//! | | it changes a frozen field | [`WriteOrigin::Upkeep`] |
 //!
 //! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
 //! and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the checks of the
@@ -18,7 +18,7 @@
 
 use std::sync::atomic::Ordering;
 
-use folkmoot_core::document::collections::{self, Property};
+use folkmoot_core::document::collections::{self, CollectionProperty};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
 use folkmoot_fleet::tasks;
@@ -27,8 +27,8 @@ use folkmoot_fleet::vms::{self, Vms};
 use super::apply::Transaction;
 use super::{DocumentWrite, WriteBody, WriteError};
 use crate::data::DataNode;
-use crate::data::plan::{refuse_false_stop, refuse_frozen, refuse_new_prerequisites};
-use crate::data::reserved::{check_plain, check_schema_change};
+use crate::data::plan::{refuse_frozen, refuse_new_prerequisites, refuse_stop_of_held_vm};
+use crate::data::reserved::{check_client_write, check_schema_change};
 
 /// The approximate size of a write in the log, without its values.
 const LOGGED_BYTES: usize = 64;
@@ -41,7 +41,7 @@ const LOCKED_OUT: &str = "this node has an old cluster key, so the key was rotat
 
 /// Who makes a write: a client, or the node's own code. This decides from which checks the write is exempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum WriteOrigin {
     /// A client, or the program that embeds the node.
     Client,
     /// A client that accepts what its schema or policy does to the documents.
@@ -67,12 +67,12 @@ impl Transaction {
 
 impl DataNode {
     /// Reads the replica, so the caller must not hold its lock.
-    pub(super) fn check_request(&self, origin: Origin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        if !matches!(origin, Origin::Client | Origin::Forced) {
+    pub(super) fn check_request(&self, origin: WriteOrigin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        if !matches!(origin, WriteOrigin::Client | WriteOrigin::Forced) {
             return Ok(());
         }
         writes.iter().enumerate().try_for_each(|(index, write)| {
-            check_plain(self, index, &write.address, (&write.body).into())?;
+            check_client_write(self, index, &write.address, (&write.body).into())?;
             check_schema_change(self, index, &write.address, (&write.body).into())
         })
     }
@@ -86,7 +86,7 @@ impl DataNode {
     }
 
     /// Fails if this node takes no writes at all: not even deletions and essential ones.
-    pub(crate) fn check_node(&self) -> Result<(), WriteError> {
+    pub(crate) fn check_accepts_writes(&self) -> Result<(), WriteError> {
         self.check_not_stopping()?;
         if self.inner.is_locked_out() {
             return Err(WriteError::Fenced(LOCKED_OUT.to_owned()));
@@ -100,11 +100,11 @@ impl DataNode {
 
     /// Refuses writes while the disk is full. Deletions and small essential writes may still use the reserve of the
     /// disk, because a limit must not block its own remedy.
-    pub(super) fn check_room(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    pub(super) fn check_disk_space(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         let may_use_reserve = |write: &DocumentWrite| {
             matches!(write.body, WriteBody::Delete) || is_essential(write) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
         };
-        match self.inner.shortage() {
+        match self.inner.disk_shortage() {
             Some(trouble) if !writes.iter().all(may_use_reserve) => Err(WriteError::Storage(trouble)),
             _ => Ok(()),
         }
@@ -113,9 +113,9 @@ impl DataNode {
     /// Checks the node and its disk, and then waits while the store is behind. Heartbeats, renewals and other small
     /// writes to built-in collections never wait.
     pub(super) async fn admit(&self, transaction: &Transaction) -> Result<(), WriteError> {
-        self.check_node()?;
-        self.check_room(&transaction.writes)?;
-        self.inner.bottleneck.note_writer();
+        self.check_accepts_writes()?;
+        self.check_disk_space(&transaction.writes)?;
+        self.inner.bottleneck.record_writer_thread();
         if transaction.is_urgent() {
             return Ok(());
         }
@@ -124,7 +124,7 @@ impl DataNode {
 
     /// Refuses to delete a VM that a worker holds. This check takes the replica's lock itself, so the deletion of a VM
     /// is never planned under that lock.
-    pub(super) fn check_vms(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    pub(super) fn check_vm_deletions(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
             // A node that restarted or is cut off does not know the lease. The VM may still run.
             let vm = Vms::on(self.clone()).get(write.address.id());
@@ -136,17 +136,17 @@ impl DataNode {
     }
 
     /// The checks that must run in the step that applies the writes.
-    pub(super) fn check_step(&self, replica: &Replica, transaction: &Transaction) -> Result<(), WriteError> {
+    pub(super) fn check_under_lock(&self, replica: &Replica, transaction: &Transaction) -> Result<(), WriteError> {
         let Transaction { writes, origin, .. } = transaction;
         self.check_not_stopping()?;
         self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))?;
-        if *origin == Origin::Upkeep {
+        if *origin == WriteOrigin::Upkeep {
             return Ok(());
         }
         writes.iter().enumerate().try_for_each(|(index, write)| {
             match (origin, write.address.collection()) {
-                (Origin::Client, vms::COLLECTION) => refuse_false_stop(replica, index, write)?,
-                (Origin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
+                (WriteOrigin::Client, vms::COLLECTION) => refuse_stop_of_held_vm(replica, index, write)?,
+                (WriteOrigin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
                 _ => {}
             }
             refuse_frozen(replica, index, write, writes)
@@ -156,7 +156,7 @@ impl DataNode {
     /// Fails if the node is stopping, leaving or broken. This check must run again under the replica's lock. Otherwise
     /// a write could come after the last flush.
     pub(in crate::data) fn check_not_stopping(&self) -> Result<(), WriteError> {
-        self.inner.supervisor.check()?;
+        self.inner.supervisor.check_intact()?;
         let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
@@ -166,7 +166,7 @@ impl DataNode {
 /// what it last wrote about its workers and agents. It must therefore be able to record that one of them has stopped
 /// its heartbeats, also in the collection of the tasks, where the agents are.
 fn is_essential(write: &DocumentWrite) -> bool {
-    Property::Essential.holds_for(write.address.collection())
+    CollectionProperty::Essential.holds_for(write.address.collection())
         || matches!(&write.body, WriteBody::Edits(edits) if changes_only_presence(write.address.as_str(), edits))
 }
 
@@ -178,14 +178,14 @@ mod tests {
     use folkmoot_core::document::{Address, Edit, Write};
     use folkmoot_core::engine::Now;
     use folkmoot_fleet::Host;
-    use folkmoot_fleet::presence::Presence;
+    use folkmoot_fleet::presence::PresenceFields;
     use folkmoot_fleet::workers::WorkerSpec;
     use futures::FutureExt;
     use serde_json::{Map, Value as Json};
 
     use super::*;
     use crate::{Durability, Missing, Node};
-    use folkmoot_fleet::upkeep::sweep::{Step, delete, sweep_step};
+    use folkmoot_fleet::upkeep::sweep::{SweepStep, delete, sweep_step};
 
     fn address(name: &str) -> Address {
         name.parse().unwrap()
@@ -211,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_large_write_is_refused_if_the_disk_fills_while_it_waits_for_its_turn() {
         let node = Node::builder().start().await.unwrap();
-        let turn = node.data().state.drafting.turn(1 << 20, 0, false).await.unwrap();
+        let turn = node.data().state.plan_queues.acquire(1 << 20, 0, false).await.unwrap();
         let mut write = pin!(node.write(put("docs/a", 1 << 20), Durability::Memory));
         assert!(write.as_mut().now_or_never().is_none());
         node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
@@ -225,7 +225,7 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         node.write(put("docs/old", 1), Durability::Memory).await.unwrap();
         node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
-        let write = |name: &str, write: Write| node.data().write_by(|_| vec![(address(name), write)]);
+        let write = |name: &str, write: Write| node.data().write_with(|_| vec![(address(name), write)]);
         assert_full(write("docs/new", Write::Put(fields(1))));
         assert_full(write("locks/large", Write::Put(fields(ESSENTIAL_BYTES_MAX))));
         assert_eq!(write("locks/small", Write::Put(fields(1))), Ok(()));
@@ -239,16 +239,19 @@ mod tests {
         node.agents("job").join("a", None).await.unwrap();
         let data = node.data();
         let held = || {
-            let both = [(Presence::WORKER, "workers/w"), (Presence::AGENT, "tasks/job/agents/a")];
-            both.map(|(presence, name)| data.look(|replica| presence.is_held(replica, name)))
+            let both = [(PresenceFields::WORKER, "workers/w"), (PresenceFields::AGENT, "tasks/job/agents/a")];
+            both.map(|(presence, name)| data.read_replica(|replica| presence.has_live_receiver(replica, name)))
         };
         assert_eq!(held(), [true, true]);
         data.inner.disk_is_full.store(true, Ordering::Relaxed);
         let now = data.now();
         let later = Now { mono_us: now.mono_us + 60_000_000, ..now };
-        assert_eq!(data.write_by(|replica| data.state.tables.contacts.silences(replica, 10, later)), Ok(()));
+        assert_eq!(
+            data.write_with(|replica| data.state.tables.heartbeats.plan_silence_writes(replica, 10, later)),
+            Ok(())
+        );
         assert_eq!(held(), [false, false]);
-        assert_full(data.write_by(|_| vec![(address("tasks/job/agents/a"), Write::Put(fields(1)))]));
+        assert_full(data.write_with(|_| vec![(address("tasks/job/agents/a"), Write::Put(fields(1)))]));
     }
 
     #[tokio::test]
@@ -271,11 +274,11 @@ mod tests {
         let leave_calls = &node.data().inner.leave_calls;
         let selections = Cell::new(0);
         let select = |_: &Replica, _| {
-            // The second selection runs under the write lock, so the sweep has passed `check_node`.
+            // The second selection runs under the write lock, so the sweep has passed `check_accepts_writes`.
             if selections.replace(selections.get() + 1) == 1 {
                 leave_calls.store(1, Ordering::SeqCst);
             }
-            Step { selected: vec![address("docs/a")], next: None }
+            SweepStep { selected: vec![address("docs/a")], next: None }
         };
         sweep_step(node.data(), select, delete);
         assert_eq!((selections.get(), exists(&node, "docs/a")), (2, true));

@@ -19,7 +19,7 @@ pub type Decided = deciding::Decided<Instant>;
 impl DataNode {
     pub(crate) async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
         reserved::check_decision(address)?;
-        deciding::decide(self, self.draw(), address, decision).await
+        deciding::decide(self, self.new_request_id(), address, decision).await
     }
 }
 
@@ -31,13 +31,13 @@ impl DocumentWrite {
                 "a decision by a quorum cannot use the tag of the document: use a JSON Patch that tests the fields";
             return Err(DecideError::Invalid(detail.to_owned()));
         }
-        of_patch(&self.body)
+        decision_from_body(&self.body)
     }
 }
 
 /// Converts a merge patch, a list of edits or a JSON Patch into a decision. Edits may only set or unset fields. A JSON
 /// Patch may only use `test`, `add`, `replace` and `remove`.
-fn of_patch(body: &WriteBody) -> Result<Decision, DecideError> {
+fn decision_from_body(body: &WriteBody) -> Result<Decision, DecideError> {
     let mut decision = Decision::default();
     match body {
         WriteBody::MergePatch(Json::Object(fields)) => {
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     fn of(patch: Json) -> Result<Decision, DecideError> {
-        of_patch(&WriteBody::JsonPatch(serde_json::from_value(patch).unwrap()))
+        decision_from_body(&WriteBody::JsonPatch(serde_json::from_value(patch).unwrap()))
     }
 
     #[test]
@@ -108,7 +108,7 @@ mod tests {
         assert_eq!(decision.tests, [("host".to_owned(), Some(json!("ash"))), ("moving".to_owned(), None)]);
         let set = [("host", Some(json!({ "at": 1 }))), ("a/b", Some(Json::Null)), ("moving", None)];
         assert_eq!(decision.set, set.map(|(field, value)| (field.to_owned(), value)));
-        let merge = of_patch(&WriteBody::MergePatch(json!({ "host": "oak", "moving": null }))).unwrap();
+        let merge = decision_from_body(&WriteBody::MergePatch(json!({ "host": "oak", "moving": null }))).unwrap();
         assert_eq!(merge.set, [("host".to_owned(), Some(json!("oak"))), ("moving".to_owned(), None)]);
     }
 
@@ -122,6 +122,6 @@ mod tests {
             let refused = of(patch).unwrap_err().to_string();
             assert!(refused.contains(names), "{refused}");
         }
-        assert!(of_patch(&WriteBody::Delete).is_err());
+        assert!(decision_from_body(&WriteBody::Delete).is_err());
     }
 }

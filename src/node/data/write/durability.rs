@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use folkmoot_contract::Durability;
 use folkmoot_core::clock::Clock;
-use folkmoot_core::engine::{Awaited, Replica};
+use folkmoot_core::engine::{AwaitedDurability, Replica};
 
 use super::WriteError;
 use crate::data::DataNode;
@@ -13,41 +13,44 @@ use crate::runtime::handle::StorageTrouble;
 /// The maximum time to wait for the disks of other nodes.
 const REPLICAS_WAIT: Duration = Duration::from_secs(10);
 /// If the peers of this node are not enough, it asks the voters about the other members at this interval.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum time to wait for the local disk. After that, the write reports that its outcome is unknown.
 const DISK_WAIT: Duration = Duration::from_secs(30);
 
-pub(super) fn awaited(durability: Durability) -> Awaited {
+pub(super) fn awaited(durability: Durability) -> AwaitedDurability {
     match durability {
-        Durability::Memory => Awaited::No,
-        Durability::Replicas(2..) => Awaited::Members,
-        Durability::Local | Durability::Replicas(_) | Durability::Quorum => Awaited::Here,
+        Durability::Memory => AwaitedDurability::No,
+        Durability::Replicas(2..) => AwaitedDurability::Members,
+        Durability::Local | Durability::Replicas(_) | Durability::Quorum => AwaitedDurability::Here,
     }
 }
 
 impl DataNode {
     /// Waits until all ops that `clock` covers have reached `durability`.
-    pub(crate) async fn reach_clock(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
+    pub(crate) async fn wait_clock_durable(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
         let here = || self.inner.replica.read().disk().durable().covers_all(clock);
         if durability != Durability::Memory && !here() {
             self.inner.with_replica(Replica::commit_now)?;
         }
-        self.reach(durability, self.stored_by(self.inner.wait_durable(here, DISK_WAIT)), |_| clock.clone()).await
+        self.wait_for_durability(durability, self.await_storage(self.inner.wait_durable(here, DISK_WAIT)), |_| {
+            clock.clone()
+        })
+        .await
     }
 
     /// Waits until the local disk has this replica's ops up to `seq`.
-    pub(crate) async fn reach_disk(&self, seq: u64) -> Result<(), WriteError> {
-        self.stored_by(self.inner.wait_for_commit(seq, DISK_WAIT)).await
+    pub(crate) async fn wait_seq_on_disk(&self, seq: u64) -> Result<(), WriteError> {
+        self.await_storage(self.inner.wait_for_commit(seq, DISK_WAIT)).await
     }
 
-    async fn stored_by(&self, wait: impl Future<Output = Result<(), StorageTrouble>>) -> Result<(), WriteError> {
+    async fn await_storage(&self, wait: impl Future<Output = Result<(), StorageTrouble>>) -> Result<(), WriteError> {
         let stored = wait.await;
-        self.inner.supervisor.check()?;
+        self.inner.supervisor.check_intact()?;
         stored.map_err(WriteError::NotDurable)
     }
 
     /// Waits for `durability`. `here` waits for the local disk. `ops` returns a clock that covers the write.
-    pub(super) async fn reach(
+    pub(super) async fn wait_for_durability(
         &self,
         durability: Durability,
         here: impl Future<Output = Result<(), WriteError>>,
@@ -59,14 +62,14 @@ impl DataNode {
             Durability::Replicas(wanted) => wanted,
         };
         let clock = ops(&self.inner.replica.read());
-        let reached = || self.inner.replica.read().membership().replicated_clock(&clock);
-        for _ in 0..REPLICAS_WAIT.as_millis() / ASK_EVERY.as_millis() {
-            if self.inner.wait_until(ASK_EVERY, || reached() >= usize::from(wanted)).await {
+        let reached = || self.inner.replica.read().membership().copies_of_clock(&clock);
+        for _ in 0..REPLICAS_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
+            if self.inner.wait_until(POLL_INTERVAL, || reached() >= usize::from(wanted)).await {
                 return Ok(());
             }
-            self.inner.with_replica(|replica, now| replica.ask_for_copies(&clock, now))?;
+            self.inner.with_replica(|replica, now| replica.request_copy_count(&clock, now))?;
         }
-        self.inner.supervisor.check()?;
+        self.inner.supervisor.check_intact()?;
         Err(WriteError::NotReplicated { wanted, reached: reached().try_into().unwrap_or(u16::MAX) })
     }
 }

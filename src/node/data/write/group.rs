@@ -7,12 +7,12 @@
 
 use std::sync::{Arc, Weak};
 
-use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::draft::EditDrafts;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
-use super::apply::{Applied, Attempt, QUICK_BYTES_MAX, Transaction};
+use super::apply::{AppliedTransaction, ApplyOutcome, QUICK_BYTES_MAX, Transaction};
 use super::{Durability, WriteError};
 use crate::Broken;
 use crate::data::DataNode;
@@ -27,50 +27,50 @@ const WRITE_BYTES_MAX: usize = QUICK_BYTES_MAX / WRITES_MAX;
 /// Points to the group of writes that still takes new ones for its group commit. The pointer is weak and the group's
 /// task owns the group, so a group whose runtime has stopped takes no more writes.
 #[derive(Default)]
-pub(crate) struct OpenGroup(Mutex<Weak<Group>>);
+pub(crate) struct OpenCommitGroup(Mutex<Weak<CommitGroup>>);
 
 #[derive(Default)]
-struct Group {
-    writers: Mutex<Vec<Writer>>,
+struct CommitGroup {
+    queued: Mutex<Vec<QueuedTransaction>>,
     is_full: Notify,
 }
 
 /// A transaction that waits in a group, with the channel for its outcome.
-struct Writer {
+struct QueuedTransaction {
     /// The handle of the request, with its idempotency key.
     node: DataNode,
     transaction: Transaction,
-    answer: oneshot::Sender<Grouped>,
+    answer: oneshot::Sender<GroupCommitOutcome>,
 }
 
 /// The outcome of offering a transaction to a group commit with [`apply`]: it was applied or refused, or it is handed
 /// back.
-pub(super) enum Grouped {
+pub(super) enum GroupCommitOutcome {
     /// An applied write with the durability `local` is on the disk already.
-    Done(Result<Applied, WriteError>),
+    Done(Result<AppliedTransaction, WriteError>),
     /// Nothing was written. The caller must apply the transaction alone.
     Returned(Transaction),
 }
 
 /// Applies a transaction together with the others that are ready on this front thread.
-pub(super) async fn apply(node: &DataNode, transaction: Transaction) -> Grouped {
-    let Some(front) = front_thread::runtime() else { return Grouped::Returned(transaction) };
+pub(super) async fn apply(node: &DataNode, transaction: Transaction) -> GroupCommitOutcome {
+    let Some(front) = front_thread::runtime() else { return GroupCommitOutcome::Returned(transaction) };
     let (answer, answered) = oneshot::channel();
-    node.state.open_group.add(Writer { node: node.clone(), transaction, answer }, &front);
+    node.state.open_group.add(QueuedTransaction { node: node.clone(), transaction, answer }, &front);
     let stopped = |_| Broken { cause: "the thread that applies this write has stopped".to_owned() };
-    answered.await.map_err(stopped).unwrap_or_else(|broken| Grouped::Done(Err(broken.into())))
+    answered.await.map_err(stopped).unwrap_or_else(|broken| GroupCommitOutcome::Done(Err(broken.into())))
 }
 
-impl OpenGroup {
-    fn add(&self, writer: Writer, front: &Handle) {
+impl OpenCommitGroup {
+    fn add(&self, writer: QueuedTransaction, front: &Handle) {
         let mut open = self.0.lock();
         let group = open.upgrade().unwrap_or_else(|| {
-            let group = Arc::<Group>::default();
+            let group = Arc::<CommitGroup>::default();
             *open = Arc::downgrade(&group);
             front.spawn(run(writer.node.clone(), group.clone()));
             group
         });
-        let mut writers = group.writers.lock();
+        let mut writers = group.queued.lock();
         writers.push(writer);
         if writers.len() == WRITES_MAX {
             *open = Weak::new();
@@ -78,16 +78,16 @@ impl OpenGroup {
         }
     }
 
-    fn close(&self, group: &Arc<Group>) -> Vec<Writer> {
+    fn close(&self, group: &Arc<CommitGroup>) -> Vec<QueuedTransaction> {
         let mut open = self.0.lock();
         if open.as_ptr() == Arc::as_ptr(group) {
             *open = Weak::new();
         }
-        std::mem::take(&mut group.writers.lock())
+        std::mem::take(&mut group.queued.lock())
     }
 }
 
-async fn run(node: DataNode, group: Arc<Group>) {
+async fn run(node: DataNode, group: Arc<CommitGroup>) {
     tokio::select! {
         biased;
         () = group.is_full.notified() => {}
@@ -98,8 +98,8 @@ async fn run(node: DataNode, group: Arc<Group>) {
     writers.retain(|writer| !writer.answer.is_closed());
     let outcomes = node.inner.with_replica(|replica, now| {
         replica.write_together(now, |replica| {
-            let apply = |Writer { node, transaction, .. }: &Writer| {
-                node.attempt(replica, transaction, WRITE_BYTES_MAX, &Drafts::none(), now)
+            let apply = |QueuedTransaction { node, transaction, .. }: &QueuedTransaction| {
+                node.try_apply_under_lock(replica, transaction, WRITE_BYTES_MAX, &EditDrafts::none(), now)
             };
             Vec::from_iter(writers.iter().map(apply))
         })
@@ -107,20 +107,22 @@ async fn run(node: DataNode, group: Arc<Group>) {
     let outcomes = outcomes.unwrap_or_else(|broken| writers.iter().map(|_| Err(broken.clone().into())).collect());
     // The group waits for the disk in place of its writers. So each of them wakes only once, and needs no timer.
     let mut waiting = Vec::with_capacity(writers.len());
-    for (Writer { transaction, answer, .. }, outcome) in writers.into_iter().zip(outcomes) {
+    for (QueuedTransaction { transaction, answer, .. }, outcome) in writers.into_iter().zip(outcomes) {
         match outcome {
-            Ok(Attempt::Applied(applied)) if applied.seq.is_some() && transaction.durability == Durability::Local => {
+            Ok(ApplyOutcome::Applied(applied))
+                if applied.seq.is_some() && transaction.durability == Durability::Local =>
+            {
                 waiting.push((answer, applied));
             }
-            Ok(Attempt::Applied(applied)) => drop(answer.send(Grouped::Done(Ok(applied)))),
-            Ok(Attempt::TooSlow) => drop(answer.send(Grouped::Returned(transaction))),
-            Err(error) => drop(answer.send(Grouped::Done(Err(error)))),
+            Ok(ApplyOutcome::Applied(applied)) => drop(answer.send(GroupCommitOutcome::Done(Ok(applied)))),
+            Ok(ApplyOutcome::TooSlow) => drop(answer.send(GroupCommitOutcome::Returned(transaction))),
+            Err(error) => drop(answer.send(GroupCommitOutcome::Done(Err(error)))),
         }
     }
     let Some(seq) = waiting.last().and_then(|(_, applied)| applied.seq) else { return };
-    let stored = node.reach_disk(seq).await;
+    let stored = node.wait_seq_on_disk(seq).await;
     for (answer, applied) in waiting {
-        drop(answer.send(Grouped::Done(stored.clone().map(|()| applied))));
+        drop(answer.send(GroupCommitOutcome::Done(stored.clone().map(|()| applied))));
     }
 }
 
@@ -150,7 +152,7 @@ mod tests {
     async fn on_a_front<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Node) -> F) {
         let node = Node::builder().start().await.unwrap();
         let mut front = tokio::runtime::Builder::new_multi_thread();
-        let front = front.worker_threads(1).on_thread_start(front_thread::mark).enable_all().build().unwrap();
+        let front = front.worker_threads(1).on_thread_start(front_thread::mark_current).enable_all().build().unwrap();
         let outcome = front.spawn(test(node.clone())).await;
         front.shutdown_background();
         node.shutdown().await;

@@ -7,7 +7,7 @@
 //! | `checks` | the list of all checks, and who is exempt from them |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
-//! | `shared` | applies the writes of a shared request in one step |
+//! | `multi_write` | applies the writes of a shared request in one step |
 //! | `decision` | turns a write into a decision of the voters |
 //! | `durability` | waits for the disks |
 
@@ -16,16 +16,16 @@ mod checks;
 pub(crate) mod decision;
 mod durability;
 mod group;
+mod multi_write;
 mod request;
-mod shared;
 mod transaction;
 
-pub(crate) use checks::Origin;
+pub(crate) use checks::WriteOrigin;
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
-pub(crate) use group::OpenGroup;
+pub(crate) use group::OpenCommitGroup;
+pub use multi_write::{MultiWriteOutcomes, WriteOutcome, replayed_ids, write_each};
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
-pub use shared::{SharedOutcomes, WriteOutcome, replayed_ids, write_each};
 pub(crate) use transaction::TRIES_MAX;
 pub use transaction::{Receipt, decided_receipt};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::{Address, Document, Edit, Schema, Write};
 use folkmoot_fleet::vms;
@@ -39,12 +39,12 @@ impl DocumentWrite {
     }
 
     /// Converts a write of [`folkmoot_fleet`], which knows only the engine's type.
-    pub(crate) fn of_workflow((address, write): (Address, Write)) -> Self {
+    pub(crate) fn from_workflow((address, write): (Address, Write)) -> Self {
         match write {
             Write::Put(fields) => Self::new(address, WriteBody::Put(fields)),
             Write::Edits(edits) => Self::edit(address, edits),
             Write::Upsert(edits) => Self { missing: Missing::Create, ..Self::edit(address, edits) },
-            Write::Diff(write) => Self { diff: true, ..Self::of_workflow((address, *write)) },
+            Write::Diff(write) => Self { diff: true, ..Self::from_workflow((address, *write)) },
             Write::Delete => Self::new(address, WriteBody::Delete),
             Write::Revision(_) => unreachable!("only `resolve` turns a patch into a revision"),
         }
@@ -52,19 +52,19 @@ impl DocumentWrite {
 
     /// Returns this write with [`DocumentWrite::diff`] set, if it is a list of edits. The nodes repeat their own edits,
     /// and a repeat must write nothing if nothing has changed.
-    pub(crate) fn of_upkeep(self) -> Self {
+    pub(crate) fn with_diffed_edits(self) -> Self {
         Self { diff: self.diff || matches!(self.body, WriteBody::Edits(_)), ..self }
     }
 
     /// True if a put writes only what differs from the shown document. The put of a schema also ends its conflict.
-    pub(crate) fn is_edit(&self) -> bool {
-        self.diff || self.if_match.is_some() && !Property::System.holds_for(self.address.collection())
+    pub(crate) fn writes_only_differences(&self) -> bool {
+        self.diff || self.if_match.is_some() && !CollectionProperty::System.holds_for(self.address.collection())
     }
 
     /// True if the write depends on the current content of the document.
     pub(super) fn reads_the_document(&self) -> bool {
         let reads = match &self.body {
-            WriteBody::Put(_) => self.is_edit() || self.address.collection() == vms::COLLECTION,
+            WriteBody::Put(_) => self.writes_only_differences() || self.address.collection() == vms::COLLECTION,
             WriteBody::Edits(_) | WriteBody::Delete => false,
             _ => true,
         };
@@ -72,7 +72,7 @@ impl DocumentWrite {
     }
 
     /// True if the write has only increments. It then relies on no value of another writer.
-    pub(super) fn only_counts(&self) -> bool {
+    pub(super) fn has_only_increments(&self) -> bool {
         let counts = |edit: &Edit| matches!(edit, Edit::Incr { .. } | Edit::IncrKey { .. });
         matches!(&self.body, WriteBody::Edits(edits) if edits.iter().all(counts))
     }
@@ -82,7 +82,7 @@ impl DocumentWrite {
     }
 
     /// The size of everything in the document that the write reads or replaces.
-    pub(super) fn concerns(&self, document: &Document, schema: &Schema) -> usize {
+    pub(super) fn touched_bytes(&self, document: &Document, schema: &Schema) -> usize {
         let WriteBody::Edits(edits) = &self.body else { return document.live_bytes() };
         if self.reads_the_document() {
             return document.live_bytes();

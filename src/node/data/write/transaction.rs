@@ -5,11 +5,11 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
-use super::apply::{Applied, Transaction};
-use super::{DocumentWrite, Durability, IfMatch, Missing, Origin, WriteBody, WriteError, WriteId};
+use super::apply::{AppliedTransaction, Transaction};
+use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId, WriteOrigin};
 #[cfg(doc)]
 use crate::Node;
-use crate::data::{DataNode, effect};
+use crate::data::{DataNode, impact};
 use crate::{DecideError, Decided, ResolvedDocument, SessionToken};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -39,7 +39,7 @@ impl DataNode {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> impl Future<Output = Result<Receipt, WriteError>> {
-        self.write_as(Origin::Client, writes, durability)
+        self.write_as(WriteOrigin::Client, writes, durability)
     }
 
     /// See [`Node::write_forced`].
@@ -48,18 +48,20 @@ impl DataNode {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        self.write_as(Origin::Forced, writes, durability).await
+        self.write_as(WriteOrigin::Forced, writes, durability).await
     }
 
     /// Checks and applies the writes as one transaction, and waits for `durability`.
     pub(in crate::data) async fn write_as(
         &self,
-        origin: Origin,
+        origin: WriteOrigin,
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
         self.check_request(origin, &writes)?;
-        if origin == Origin::Client && writes.iter().any(|write| effect::is_checked(write.address.collection())) {
+        if origin == WriteOrigin::Client
+            && writes.iter().any(|write| impact::needs_effect_check(write.address.collection()))
+        {
             Box::pin(self.check_effects(&writes)).await?;
         }
         if durability == Durability::Quorum {
@@ -70,32 +72,37 @@ impl DataNode {
             let decided = Box::pin(self.decide(&write.address, &write.decision()?)).await?;
             return Ok(decided_receipt(self, &decided));
         }
-        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(self.wall_ms())));
+        writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
         let applied = self.apply(Transaction::new(origin, writes, durability)).await?;
         self.finish_write(applied, durability).await
     }
 
     /// Like [`Node::write`], for the edits of applications. They write only differences.
-    pub(crate) async fn keep_up(
+    pub(crate) async fn write_differences(
         &self,
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        self.write(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
+        self.write(writes.into_iter().map(DocumentWrite::with_diffed_edits).collect(), durability).await
     }
 
-    /// Like `DataNode::keep_up`, for the code that owns a built-in collection.
+    /// Like `DataNode::write_differences`, for the code that owns a built-in collection.
     pub(crate) async fn write_as_owner(
         &self,
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        self.write_as(Origin::Owner, writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
+        self.write_as(
+            WriteOrigin::Owner,
+            writes.into_iter().map(DocumentWrite::with_diffed_edits).collect(),
+            durability,
+        )
+        .await
     }
 
     /// Like `DataNode::write_as_owner`, for small writes that depend on the state. `plan` runs under the replica's
     /// lock, so nothing changes until its writes are applied.
-    pub(crate) async fn write_planned<E: From<WriteError>>(
+    pub(crate) async fn write_from_state<E: From<WriteError>>(
         &self,
         durability: Durability,
         plan: impl FnOnce(&Replica, Now) -> Result<Vec<DocumentWrite>, E>,
@@ -104,26 +111,30 @@ impl DataNode {
             let detail = "a quorum does not decide this write: choose the durability `replicas:N`".to_owned();
             return Err(WriteError::from(DecideError::Invalid(detail)).into());
         }
-        let applied = self.apply_now(Origin::Owner, durability, |replica, now| {
+        let applied = self.apply_now(WriteOrigin::Owner, durability, |replica, now| {
             let mut writes = plan(replica, now)?;
-            writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
+            writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(now.wall_ms)));
             Ok::<_, E>(writes)
         })?;
         Ok(self.finish_write(applied, durability).await?)
     }
 
     /// Waits until an applied transaction has reached `durability`.
-    pub(super) async fn finish_write(&self, applied: Applied, durability: Durability) -> Result<Receipt, WriteError> {
-        let Applied { seq, mut ops, token } = applied;
+    pub(super) async fn finish_write(
+        &self,
+        applied: AppliedTransaction,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        let AppliedTransaction { seq, mut ops, token } = applied;
         match seq {
             Some(seq) => {
                 let with_own = |replica: &Replica| {
-                    ops.join(&replica.membership().own_ops(seq));
+                    ops.join(&replica.membership().own_ops_clock(seq));
                     ops
                 };
-                self.reach(durability, self.reach_disk(seq), with_own).await?;
+                self.wait_for_durability(durability, self.wait_seq_on_disk(seq), with_own).await?;
             }
-            None => Box::pin(self.reach_clock(&ops, durability)).await?,
+            None => Box::pin(self.wait_clock_durable(&ops, durability)).await?,
         }
         Ok(Receipt {
             dot: seq.map(|seq| self.inner.first_write.with_seq(seq)),
@@ -135,7 +146,7 @@ impl DataNode {
     }
 
     /// Creates a document as its owner. Returns `None` if it exists already.
-    pub(crate) async fn create(
+    pub(crate) async fn create_if_absent(
         &self,
         address: Address,
         fields: Map<String, Json>,
@@ -149,7 +160,7 @@ impl DataNode {
 
     /// Reads a document, and writes the result of `change`. If another writer on this node changes the document first,
     /// `change` runs again. It runs at most [`TRIES_MAX`] times.
-    pub(crate) async fn change<E: From<WriteError>>(
+    pub(crate) async fn read_modify_write<E: From<WriteError>>(
         &self,
         address: &Address,
         missing: Missing,

@@ -9,7 +9,7 @@ use folkmoot_contract::InstanceStatus;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::services::{Instance, OwnInstances, instance};
 
-use super::hosts::{Hosts, MemberHost};
+use super::hosts::{MemberHost, MemberHosts};
 use crate::data::DataNode;
 
 pub(super) const PREFIX: &str = "instances/";
@@ -41,11 +41,11 @@ pub enum CatalogPart<'a> {
 
 /// The service instances of all members, grouped by service, with the version numbers that watchers wait on.
 #[derive(Debug, Default)]
-pub(super) struct Catalog {
-    pub hosts: Hosts,
+pub(super) struct InstanceCatalog {
+    pub hosts: MemberHosts,
     pub own: OwnInstances,
     /// The services, by their names in lower case.
-    services: BTreeMap<String, Group>,
+    services: BTreeMap<String, ServiceInstances>,
     /// The positions in the ring for instances and for members. `None` before the first read.
     positions: Option<(u64, u64)>,
     index: u64,
@@ -55,12 +55,12 @@ pub(super) struct Catalog {
     /// How often this node had expired at the last update.
     own_expiries: u64,
     /// The documents that cannot be read as an instance now. The return of their member can change that.
-    unread: BTreeSet<Arc<str>>,
+    unreadable: BTreeSet<Arc<str>>,
 }
 
 /// The instances of one service, and the index of their last change.
 #[derive(Debug, Default)]
-struct Group {
+struct ServiceInstances {
     index: u64,
     /// By the names of their documents.
     instances: BTreeMap<Arc<str>, Arc<Instance>>,
@@ -92,7 +92,7 @@ impl From<&ListedInstance> for InstanceStatus {
     }
 }
 
-impl Catalog {
+impl InstanceCatalog {
     pub fn index(&self, part: CatalogPart<'_>) -> u64 {
         match part {
             CatalogPart::All => self.index,
@@ -123,7 +123,7 @@ impl Catalog {
         instances.append(&mut self.own.take_unwritten_changes());
         if !members.is_empty() {
             self.read_hosts(node);
-            instances.append(&mut self.unread);
+            instances.append(&mut self.unreadable);
         }
         instances.into_iter().for_each(|name| self.read(node, name));
     }
@@ -131,20 +131,22 @@ impl Catalog {
     /// Registers this node's instances again after it has expired. The cluster removes the instances of an ephemeral
     /// member that has expired, but the programs still run. Returns true if this node has just learned of its expiry.
     fn register_again(&mut self, node: &DataNode) -> bool {
-        let (expiries, is_ephemeral) =
-            node.look(|replica| (replica.membership().own_expiries(), replica.config().expiry.is_ephemeral));
+        let (expiries, is_ephemeral) = node
+            .read_replica(|replica| (replica.membership().own_expiry_count(), replica.config().expiry.is_ephemeral));
         if std::mem::replace(&mut self.own_expiries, expiries) == expiries || !is_ephemeral {
             return false;
         }
-        let mut writes = self.own.all().filter_map(|own| instance::register(own, None).ok());
-        if let Err(error) = writes.try_for_each(|writes| node.write_by(|replica| instance::own(replica, writes))) {
+        let mut writes = self.own.all().filter_map(|own| instance::plan_registration(own, None).ok());
+        if let Err(error) =
+            writes.try_for_each(|writes| node.write_with(|replica| instance::take_ownership(replica, writes)))
+        {
             tracing::error!(%error, "cannot register the instances of this node again");
         }
         true
     }
 
     pub fn read_hosts(&mut self, node: &DataNode) {
-        let changed = node.look(|replica| self.hosts.read(replica));
+        let changed = node.read_replica(|replica| self.hosts.reload(replica));
         if changed.is_empty() {
             return;
         }
@@ -158,7 +160,7 @@ impl Catalog {
     }
 
     fn read_all(&mut self, node: &DataNode) {
-        if self.positions.replace((node.changes(), node.changes())).is_none() {
+        if self.positions.replace((node.change_count(), node.change_count())).is_none() {
             // A client may come with the index of an earlier run. Microseconds still fit into a number of JavaScript.
             self.index = node.wall_ms().saturating_mul(1_000).max(1);
             self.definitions_index = self.index;
@@ -166,25 +168,25 @@ impl Catalog {
         }
         self.read_hosts(node);
         let mut names: BTreeSet<_> = self.services.values().flat_map(|group| group.instances.keys().cloned()).collect();
-        names.extend(node.names(PREFIX));
+        names.extend(node.document_names(PREFIX));
         names.into_iter().for_each(|name| self.read(node, name));
     }
 
     fn read(&mut self, node: &DataNode, name: Arc<str>) {
         let (is_visible, mut new) =
-            node.look(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
+            node.read_replica(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
         // The catch-up that has removed this document may have come during this update.
         if new.is_none() && self.register_again(node) {
             return self.read(node, name);
         }
         match is_visible && new.is_none() {
-            true => self.unread.insert(name.clone()),
-            false => self.unread.remove(&name),
+            true => self.unreadable.insert(name.clone()),
+            false => self.unreadable.remove(&name),
         };
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
         if old.or(new.as_ref()).is_some_and(|instance| instance.node == node.name()) {
-            self.own.replace(old, new.as_ref());
+            self.own.on_document_changed(old, new.as_ref());
             new = new.map(|stored| self.own.with_latest_results(stored));
         }
         if old == new.as_ref() {
@@ -206,12 +208,12 @@ impl Catalog {
         }
     }
 
-    fn group(&self, service: &str) -> Option<&Group> {
+    fn group(&self, service: &str) -> Option<&ServiceInstances> {
         self.services.get(&service.to_ascii_lowercase())
     }
 
     /// Leaves out the instances of nodes that are no longer members.
-    fn select(&self, group: &Group, tags: &[&str]) -> Vec<ListedInstance> {
+    fn select(&self, group: &ServiceInstances, tags: &[&str]) -> Vec<ListedInstance> {
         // A service may need no ports. But if it does, an instance without one cannot work.
         let works = |it: &Instance| {
             it.status.is_passing() && self.hosts.by_name.get(&it.node).is_some_and(|host| !host.is_lost)

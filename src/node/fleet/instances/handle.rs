@@ -19,18 +19,18 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
-use super::catalog::{Catalog, CatalogPart, ListedInstance, PREFIX};
+use super::catalog::{CatalogPart, InstanceCatalog, ListedInstance, PREFIX};
 use super::hosts::MemberHost;
 use crate::data::DataNode;
-use crate::data::watch::watch_any;
+use crate::data::watch::watch_change_signal;
 use crate::fleet::services::{NodeProber, Services};
 use crate::runtime::metrics::{Metric, gauge, labelled};
 use crate::runtime::supervisor::run_blocking;
 
 /// After a change of the members, the node looks at their liveness at this interval.
-const LOOK: Duration = Duration::from_millis(500);
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval once the hosts have settled.
-const IDLE_LOOK: Duration = Duration::from_secs(30);
+const IDLE_LIVENESS_INTERVAL: Duration = Duration::from_secs(30);
 /// After a start, the node answers after this time at the latest, if it has the data of its cluster.
 const START_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ const START_WAIT_MAX: Duration = Duration::from_secs(10);
 struct Discovery {
     /// Keeps the ids of this node's instances unique.
     registering: Mutex<()>,
-    catalog: Mutex<Catalog>,
+    catalog: Mutex<InstanceCatalog>,
     index: watch::Sender<u64>,
     started: Instant,
     is_ready: AtomicBool,
@@ -66,7 +66,7 @@ impl Instances {
     pub(crate) fn new(services: &Services) -> Self {
         let new = Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() };
         // An ephemeral node must know its instances before a catch-up removes them, so that it can register them again.
-        if new.node.look(|replica| replica.config().expiry.is_ephemeral) {
+        if new.node.read_replica(|replica| replica.config().expiry.is_ephemeral) {
             drop(new.catalog());
         }
         new
@@ -77,22 +77,22 @@ impl Instances {
         let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
-        self.node.durable().await?;
+        self.node.wait_durable().await?;
         Ok(registered)
     }
 
     /// Removes an instance of any node, and returns it.
     pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, ServiceError> {
         let (address, instance) = self.read(service, node, id)?;
-        self.node.write_by(|_| vec![(address, Write::Delete)])?;
-        self.node.durable().await?;
+        self.node.write_with(|_| vec![(address, Write::Delete)])?;
+        self.node.wait_durable().await?;
         Ok(instance)
     }
 
     /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
     /// have a TTL. Writes only if the health changes. If that write fails, the heartbeat still counts at this node.
     pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServiceError> {
-        let own = self.catalog().own.with_id(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
+        let own = self.catalog().own.get(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
         let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
         let meant = checks.filter(|(_, (check, id))| check.ttl_ms.is_some() && check_id.is_none_or(|it| it == id));
         let indexes: Vec<_> = meant.map(|(index, _)| index).collect();
@@ -111,12 +111,12 @@ impl Instances {
 
     /// The instance of this node with this id.
     pub fn own(&self, id: &str) -> Option<Instance> {
-        self.catalog().own.with_id(id).map(|own| own.current())
+        self.catalog().own.get(id).map(|own| own.current())
     }
 
     /// The instance of this node whose check has this id.
     pub fn own_by_check(&self, check_id: &str) -> Option<Instance> {
-        self.catalog().own.with_check(check_id).map(|own| own.current())
+        self.catalog().own.get_by_check(check_id).map(|own| own.current())
     }
 
     /// The names under which the instances of a service are registered. They differ only in case.
@@ -127,7 +127,7 @@ impl Instances {
     /// The latest changes of an instance, oldest first.
     pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
         let (address, _) = self.read(service, node, id)?;
-        Ok(self.node.look(|replica| events(replica, &address)))
+        Ok(self.node.read_replica(|replica| events(replica, &address)))
     }
 
     /// The instances of one service, or of all services, that have all these tags. Names and tags ignore case.
@@ -168,8 +168,8 @@ impl Instances {
         }
         let catalog = self.catalog();
         let now = self.node.now();
-        let is_ready = self.node.look(|replica| {
-            let knows_members = replica.membership().synced(now).is_some() && catalog.hosts.is_settled(replica);
+        let is_ready = self.node.read_replica(|replica| {
+            let knows_members = replica.membership().synced_until(now).is_some() && catalog.hosts.is_settled(replica);
             replica.membership().has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
         });
         state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
@@ -206,10 +206,12 @@ impl Instances {
         if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {
             return refuse(format!("a node can have {INSTANCES_MAX} instances: remove one with `folkmoot service rm`"));
         }
-        let is_inherited = self.node.look(|replica| instance::is_inherited(replica, &instance));
+        let is_inherited = self.node.read_replica(|replica| instance::is_inherited(replica, &instance));
         let old = old.filter(|old| !is_inherited || old.service != instance.service);
-        let writes = instance::register(instance, old.as_ref())?;
-        Ok(self.node.write_by(|replica| if is_inherited { instance::own(replica, writes) } else { writes })?)
+        let writes = instance::plan_registration(instance, old.as_ref())?;
+        Ok(self
+            .node
+            .write_with(|replica| if is_inherited { instance::take_ownership(replica, writes) } else { writes })?)
     }
 
     fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServiceError> {
@@ -220,7 +222,7 @@ impl Instances {
     }
 
     fn withdraw_results_before(&self, boot_ms: u64) {
-        let checked = self.catalog().own.checked();
+        let checked = self.catalog().own.with_checks();
         for own in checked {
             if let Err(error) = own.withdraw_results_before(&self.node, boot_ms) {
                 tracing::warn!(instance = %own.instance, %error, "cannot withdraw a result from before the boot");
@@ -233,7 +235,7 @@ impl Instances {
     }
 
     /// The catalog with all changes so far. So a client reads its own writes.
-    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+    fn catalog(&self) -> MutexGuard<'_, InstanceCatalog> {
         let mut catalog = self.state().catalog.lock();
         catalog.update(&self.node);
         let index = catalog.index(CatalogPart::All);
@@ -242,14 +244,14 @@ impl Instances {
     }
 
     /// Updates which hosts are reachable. Returns true if the next look will find the same, unless the members change.
-    fn look_at_hosts(&self) -> bool {
+    fn update_reachability(&self) -> bool {
         let mut catalog = self.catalog();
-        if self.node.look(|replica| catalog.hosts.look(replica, self.node.now())) {
+        if self.node.read_replica(|replica| catalog.hosts.update_liveness(replica, self.node.now())) {
             catalog.read_hosts(&self.node);
         }
         // Without the voters, no event tells of a member to which this node has no link.
-        let is_settled = !catalog.hosts.may_lose_one()
-            && self.node.look(|replica| replica.membership().has_quorum() && catalog.hosts.is_settled(replica));
+        let is_settled = !catalog.hosts.has_pending_loss()
+            && self.node.read_replica(|replica| replica.membership().has_quorum() && catalog.hosts.is_settled(replica));
         drop(catalog);
         // Readiness must not depend on the moment of the first request.
         self.check_ready().is_ok() && is_settled
@@ -257,11 +259,11 @@ impl Instances {
 }
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
-pub(crate) async fn follow(instances: Instances) {
+pub(crate) async fn run_discovery(instances: Instances) {
     let own = instances.clone();
     let boot_ms = instances.node.wall_ms().saturating_sub(boot_time().as_millis() as u64);
     run_blocking(move || own.withdraw_results_before(boot_ms)).await;
-    let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
+    let checks = instances.discovery.catalog.lock().own.run_checks(instances.node.clone(), instances.prober.clone());
     let changes = either(follow_documents(&instances), follow_unwritten(&instances));
     // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
     let _ = either(either(changes, follow_hosts(&instances)), unconstrained(checks)).await;
@@ -269,7 +271,7 @@ pub(crate) async fn follow(instances: Instances) {
 
 async fn follow_documents(instances: &Instances) {
     // This fails only on a broken node.
-    let Ok(mut changes) = watch_any(&instances.node, PREFIX, |_| true) else { return };
+    let Ok(mut changes) = watch_change_signal(&instances.node, PREFIX, |_| true) else { return };
     while changes.next().await.is_some() {
         let instances = instances.clone();
         // A start or a catch-up can bring thousands of documents.
@@ -290,23 +292,26 @@ async fn follow_unwritten(instances: &Instances) {
 /// while other documents change.
 async fn follow_hosts(instances: &Instances) {
     let inner = &instances.node.inner;
-    let mut due = tokio::time::interval(LOOK);
+    let mut due = tokio::time::interval(LIVENESS_INTERVAL);
     // The time of the look at which the hosts had settled, and the changes of the members until then.
     let mut settled: Option<(Instant, u64)> = None;
     while inner.tick(&mut due).await {
-        let activity = inner.activity();
-        let members = inner.member_changes();
+        let activity = inner.activity_count();
+        let members = inner.member_change_count();
         let instances = instances.clone();
-        let known = settled.filter(|(at, before)| at.elapsed() < IDLE_LOOK && *before == members);
+        let known = settled.filter(|(at, before)| at.elapsed() < IDLE_LIVENESS_INTERVAL && *before == members);
         let look = move || {
-            let settled = known.or_else(|| instances.look_at_hosts().then(|| (Instant::now(), members)));
+            let settled = known.or_else(|| instances.update_reachability().then(|| (Instant::now(), members)));
             drop(instances.catalog());
             settled
         };
         settled = run_blocking(look).await;
-        if settled.is_some() && inner.rest(activity, IDLE_LOOK).await && inner.member_changes() != members {
+        if settled.is_some()
+            && inner.wait_for_activity(activity, IDLE_LIVENESS_INTERVAL).await
+            && inner.member_change_count() != members
+        {
             // The tick after this one can come early, and a host must not count as lost too soon.
-            due.reset_after(LOOK / 2);
+            due.reset_after(LIVENESS_INTERVAL / 2);
         }
     }
 }
@@ -332,7 +337,7 @@ mod tests {
         node.instances().register("web", "a", spec).await.unwrap();
         node.instances().heartbeat("a", None, true).unwrap();
         assert!(is_offered(&node) && is_stored_as_passing(&node));
-        *node.data().inner.trouble.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
+        *node.data().inner.store_error.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
         node
     }
 
@@ -394,7 +399,7 @@ mod tests {
     async fn a_result_is_written_when_the_disk_works_again_without_a_further_check() {
         let node = with_failed_disk().await;
         assert!(node.instances().heartbeat("a", None, false).is_err());
-        *node.data().inner.trouble.lock() = None;
+        *node.data().inner.store_error.lock() = None;
         let written = async {
             while is_stored_as_passing(&node) {
                 assert!(!is_offered(&node));

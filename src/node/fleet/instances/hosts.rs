@@ -9,7 +9,7 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 /// A member is unreachable after it was down at this many looks in a row. A short stall must not reload every proxy.
-const DOWN_LOOKS: u32 = 4;
+const DOWN_CHECKS: u32 = 4;
 /// A member is lost when the voters have not reached it for this long, in ms. Its address may belong to another host.
 const LOST_MS: u64 = 60_000;
 
@@ -36,7 +36,7 @@ pub struct MemberHost {
 
 /// All members as hosts of instances, with the state that keeps a short stall from making one unreachable.
 #[derive(Debug, Default)]
-pub(super) struct Hosts {
+pub(super) struct MemberHosts {
     pub by_name: BTreeMap<String, Arc<MemberHost>>,
     /// The members that are down, and at how many looks.
     down: BTreeMap<NodeId, u32>,
@@ -46,14 +46,15 @@ pub(super) struct Hosts {
     unwritable: BTreeSet<NodeId>,
 }
 
-impl Hosts {
+impl MemberHosts {
     /// Looks at the liveness of all members. Returns true if a host has changed.
-    pub fn look(&mut self, replica: &Replica, now: Now) -> bool {
+    pub fn update_liveness(&mut self, replica: &Replica, now: Now) -> bool {
         let members = replica.members();
         let membership = replica.membership();
         let now_ms = now.mono_ms();
         let down = members.present().filter(|node| membership.liveness(node) == Liveness::Down);
-        let down = down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_LOOKS.min(looks + 1)))).collect();
+        let down =
+            down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_CHECKS.min(looks + 1)))).collect();
         let before = std::mem::replace(&mut self.down, down);
         let missed = self.down.keys().filter(|node| membership.has_quorum() && !membership.is_reached(node));
         self.missed = missed.map(|node| (*node, self.missed.get(node).copied().unwrap_or(now_ms))).collect();
@@ -64,7 +65,7 @@ impl Hosts {
         };
         let lost: BTreeSet<_> = self.down.keys().copied().filter(is_lost).collect();
         let unwritable: BTreeSet<_> = members.present().filter(|node| membership.cannot_write(node)).collect();
-        let is_unreachable = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
+        let is_unreachable = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_CHECKS;
         let is_same = before.iter().filter(is_unreachable).eq(self.down.iter().filter(is_unreachable))
             && (&lost, &unwritable) == (&self.lost, &self.unwritable);
         self.lost = lost;
@@ -73,7 +74,7 @@ impl Hosts {
     }
 
     /// True if a member becomes lost unless it returns.
-    pub fn may_lose_one(&self) -> bool {
+    pub fn has_pending_loss(&self) -> bool {
         self.missed.keys().any(|node| !self.lost.contains(node))
     }
 
@@ -86,8 +87,8 @@ impl Hosts {
     }
 
     /// Reads the members again. Returns the names of those that have changed, in order.
-    pub fn read(&mut self, replica: &Replica) -> Vec<String> {
-        let members = || replica.members().current().map(|(id, member)| (*id, member));
+    pub fn reload(&mut self, replica: &Replica) -> Vec<String> {
+        let members = || replica.members().present_entries().map(|(id, member)| (*id, member));
         let mut users: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
         // The address of a terminated host goes to the next one.
         for (id, member) in members().filter(|(id, _)| self.reaches(id)) {
@@ -116,7 +117,7 @@ impl Hosts {
     }
 
     fn reaches(&self, node: &NodeId) -> bool {
-        self.down.get(node) != Some(&DOWN_LOOKS)
+        self.down.get(node) != Some(&DOWN_CHECKS)
     }
 }
 

@@ -10,5 +10,5 @@ mod hosts;
 
 pub use catalog::{CatalogPart, ListedInstance};
 pub use handle::Instances;
-pub(crate) use handle::follow;
+pub(crate) use handle::run_discovery;
 pub use hosts::MemberHost;

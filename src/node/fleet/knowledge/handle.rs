@@ -6,24 +6,24 @@ use std::sync::Arc;
 use folkmoot_contract::{KnowledgeIndex, NearestQuery, Scope};
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::{Address, AddressError};
-use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, Statements};
+use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, KnowledgeView};
 use folkmoot_fleet::knowledge::statement::COLLECTION;
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
 use folkmoot_fleet::messages::{MessageError, OutgoingMessage, Recipient};
 use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::Value as Json;
 
-use super::state::{Known, State, with_state};
+use super::state::{KnowledgeState, SharedKnowledge, with_state};
 use super::statement::{origins, read};
 use super::upkeep::check;
-use super::vectors::{Vector, try_embed};
+use super::vectors::{ModelEmbedding, try_embed};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
 use crate::data::find::{FindError, Nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::fleet::messages::{Messages, Sent, of_knowledge};
+use crate::fleet::messages::{Messages, Sent, knowledge_message};
 
 /// The result of adding a statement to the shared knowledge: its id, the receipt of the write, and the existing
 /// statements that it is related to.
@@ -66,14 +66,14 @@ broken_as_write_error!(KnowledgeError);
 #[derive(Clone, Debug)]
 pub struct Knowledge {
     pub(super) node: DataNode,
-    pub(super) known: Arc<Known>,
+    pub(super) shared: Arc<SharedKnowledge>,
     /// The documents that the caller may read. `None` stands for all.
     scopes: Option<Arc<[Scope]>>,
 }
 
 impl Knowledge {
     pub(crate) fn new(node: &DataNode, endpoint: Option<EmbeddingsEndpoint>) -> Self {
-        Self { node: node.clone(), known: Arc::new(Known::new(endpoint)), scopes: None }
+        Self { node: node.clone(), shared: Arc::new(SharedKnowledge::new(endpoint)), scopes: None }
     }
 
     /// The same handle, for the request that `node` belongs to.
@@ -93,11 +93,11 @@ impl Knowledge {
 
     /// See [`Node::nearest`].
     pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
-        self.node.nearest(collection, query, self.known.embedder.as_ref(), self.superseded_in(collection)).await
+        self.node.nearest(collection, query, self.shared.embedder.as_ref(), self.superseded_in(collection)).await
     }
 
-    pub(crate) fn known(&self) -> &Known {
-        &self.known
+    pub(crate) fn shared(&self) -> &SharedKnowledge {
+        &self.shared
     }
 
     /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
@@ -109,9 +109,9 @@ impl Knowledge {
         durability: Durability,
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields).await?;
-        self.node.remember_id(&item.id);
+        self.node.record_created_id(&item.id);
         let receipt = self.node.write(vec![write], durability).await?;
-        added_knowledge(self, Sent { id: item.id, dropped: Vec::new(), receipt }).await
+        with_findings(self, Sent { id: item.id, dropped: Vec::new(), receipt }).await
     }
 
     /// Like [`Knowledge::add`]. The same transaction sends the item as a message, with a priority that follows
@@ -125,9 +125,9 @@ impl Knowledge {
         durability: Durability,
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields).await?;
-        let outgoing = OutgoingMessage { token, ..of_knowledge(&item, to) };
+        let outgoing = OutgoingMessage { token, ..knowledge_message(&item, to) };
         let sent = Messages::of(&self.node).send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
-        added_knowledge(self, sent).await
+        with_findings(self, sent).await
     }
 
     async fn new_knowledge(&self, id: Option<String>, fields: &Json) -> Result<(Item, DocumentWrite), KnowledgeError> {
@@ -168,28 +168,28 @@ impl Knowledge {
         let fields = shown.ok_or_else(|| KnowledgeError::NotFound(id.to_owned()))?.view.fields;
         let at_ms = origins(&self.node, &name, "content").get(&name).map_or(0, |(at_ms, _)| *at_ms);
         let item = Item::from_json(id, at_ms, &Json::Object(fields.clone()))?;
-        let (embedding, model) = Vector::of(&fields, &item.content).map(|it| (it.embedding, it.model)).unzip();
+        let (embedding, model) = ModelEmbedding::of(&fields, &item.content).map(|it| (it.embedding, it.model)).unzip();
         Ok(Item { embedding, model: model.flatten(), ..item })
     }
 
     /// The number of statements that this node compares, and the state of its embeddings endpoint.
     pub async fn index_status(&self) -> KnowledgeIndex {
         let (items, all) = with_state(self, |_, state| (state.index.len(), state.statements.len())).await;
-        let embedder = self.known.embedder.as_ref();
+        let embedder = self.shared.embedder.as_ref();
         let warning = embedder.and_then(Embedder::failure).map(|error| error.to_string());
         KnowledgeIndex { items, left_out: all - items, model: embedder.map(|it| it.model().to_owned()), warning }
     }
 
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Knowledge, &State) -> T + Send + 'static,
+        work: impl FnOnce(&Knowledge, &KnowledgeState) -> T + Send + 'static,
     ) -> Result<T, KnowledgeError> {
         Ok(with_state(self, |knowledge, state| knowledge.node.if_intact(|| work(knowledge, state))).await?)
     }
 }
 
 /// Completes the answer for an item that was written.
-pub async fn added_knowledge(
+pub async fn with_findings(
     knowledge: &Knowledge,
     Sent { id, dropped, receipt }: Sent,
 ) -> Result<Added, KnowledgeError> {
@@ -202,7 +202,7 @@ pub async fn added_knowledge(
                 None => findings,
             };
             // A policy may have superseded the other statement before this check.
-            let others = state.conflicts.of(&name).flat_map(|(_, conflict)| &conflict.pair);
+            let others = state.conflicts.involving(&name).flat_map(|(_, conflict)| &conflict.pair);
             let missed = others.filter(|it| it.name() != name && findings.iter().all(|found| found.id != it.name()));
             let missed: Vec<Finding> = missed.filter_map(|it| state.index.compare(&name, it.name())).collect();
             describe(knowledge, state, &name, [findings, missed].concat())
@@ -212,7 +212,7 @@ pub async fn added_knowledge(
 }
 
 /// Adds the other statement and the conflict to each finding about the statement `name`.
-fn describe(knowledge: &Knowledge, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
+fn describe(knowledge: &Knowledge, state: &KnowledgeState, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
     let describe = |finding: Finding| {
         let other = state.statement(&finding.id).filter(|other| knowledge.may_read(other))?;
         let pair_name = state.statement(name).map(|own| KnowledgeConflict::name_of([own, other]));

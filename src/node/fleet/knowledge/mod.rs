@@ -24,6 +24,6 @@ mod upkeep;
 mod vectors;
 
 pub use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES, OBSERVATIONS};
-pub use handle::{Added, Knowledge, KnowledgeError, added_knowledge};
+pub use handle::{Added, Knowledge, KnowledgeError, with_findings};
 pub use statement::MEMORY_DEFAULT;
-pub(crate) use upkeep::{follow, replacement_writes};
+pub(crate) use upkeep::{replacement_writes, run_upkeep};

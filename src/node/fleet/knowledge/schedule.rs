@@ -1,10 +1,10 @@
-//! An async delay queue for the background work on knowledge, built on a [`Timetable`]. Each member delays the work
+//! An async delay queue for the background work on knowledge, built on a [`DelayQueue`]. Each member delays the work
 //! according to its place among the members, so that usually only the first one does it.
 
 use std::time::Duration;
 
-use folkmoot_fleet::knowledge::schedule::{TURN_WAIT, Timetable};
-use folkmoot_fleet::upkeep::sweep::turn;
+use folkmoot_fleet::knowledge::schedule::{DelayQueue, STAGGER_DELAY};
+use folkmoot_fleet::upkeep::sweep::stagger_rank;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -18,12 +18,12 @@ pub(super) const COLLECT_EVERY: Duration = Duration::from_millis(20);
 
 /// A queue of names that need work, from which a background task takes each name when it is due.
 #[derive(Debug, Default)]
-pub(super) struct Schedule {
-    waiting: Mutex<Timetable<Instant>>,
+pub(super) struct AsyncDelayQueue {
+    waiting: Mutex<DelayQueue<Instant>>,
     added: Notify,
 }
 
-impl Schedule {
+impl AsyncDelayQueue {
     /// If the name already waits, the earlier time applies.
     pub fn add(&self, name: &str, delay: Duration) {
         if self.waiting.lock().add(name, Instant::now() + delay) {
@@ -32,9 +32,9 @@ impl Schedule {
     }
 
     /// Waits until names are due, and removes at most `limit` of them.
-    pub async fn next(&self, limit: usize) -> Vec<String> {
+    pub async fn next_due(&self, limit: usize) -> Vec<String> {
         loop {
-            let first = self.waiting.lock().first();
+            let first = self.waiting.lock().next_due();
             match first {
                 None => self.added.notified().await,
                 Some(due) if due > Instant::now() => _ = tokio::time::timeout_at(due, self.added.notified()).await,
@@ -43,13 +43,13 @@ impl Schedule {
         }
         let mut waiting = self.waiting.lock();
         let now = Instant::now();
-        std::iter::from_fn(move || waiting.pop(now)).take(limit).collect()
+        std::iter::from_fn(move || waiting.pop_due(now)).take(limit).collect()
     }
 }
 
 /// How long this member waits before it does shared work, so that the members before it can do the work first.
-pub(super) fn turn_delay(node: &DataNode) -> Duration {
-    TURN_WAIT * turn(&node.inner.replica.read()) as u32
+pub(super) fn stagger_delay(node: &DataNode) -> Duration {
+    STAGGER_DELAY * stagger_rank(&node.inner.replica.read()) as u32
 }
 
 /// False after a start or a freeze. Another member may have done the work meanwhile.
@@ -59,7 +59,7 @@ pub(super) fn is_up_to_date(node: &DataNode) -> bool {
 }
 
 pub(super) async fn until_ready(node: &DataNode) {
-    while !is_up_to_date(node) || node.check_node().is_err() || node.inner.shortage().is_some() {
+    while !is_up_to_date(node) || node.check_accepts_writes().is_err() || node.inner.disk_shortage().is_some() {
         tokio::time::sleep(RETRY / 4).await;
     }
 }

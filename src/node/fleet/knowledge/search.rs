@@ -8,16 +8,16 @@ use folkmoot_contract::{KnowledgeFilter, KnowledgeListing, MemoryQuestion, Memor
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
-use folkmoot_fleet::knowledge::conflicts::Statements;
+use folkmoot_fleet::knowledge::conflicts::KnowledgeView;
 use folkmoot_fleet::knowledge::statement::{COLLECTION, ENTITIES};
-use folkmoot_fleet::knowledge::{Query, Words};
+use folkmoot_fleet::knowledge::{TermFrequencies, TextQuery};
 use serde_json::{Map, Value as Json, json};
 
 use super::handle::{Knowledge, KnowledgeError};
-use super::state::{State, with_state};
+use super::state::{KnowledgeState, with_state};
 use super::statement::read;
 use super::upkeep::check;
-use super::vectors::{Vector, try_embed};
+use super::vectors::{ModelEmbedding, try_embed};
 
 /// A page ends when it has this many bytes of texts.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -40,7 +40,7 @@ impl Knowledge {
             let after = filter.after.as_deref().unwrap_or_default();
             // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
             let start = after.parse::<usize>().unwrap_or_default();
-            let found: Box<dyn Iterator<Item = Match<'_>>> = match text.is_empty() {
+            let found: Box<dyn Iterator<Item = StatementMatch<'_>>> = match text.is_empty() {
                 true => Box::new(selected(knowledge, state, &filter, after).map(|(it, _)| (it, None))),
                 false => Box::new(ranked(knowledge, state, &filter, &text, vector).into_iter().skip(start)),
             };
@@ -109,19 +109,19 @@ impl Knowledge {
 
 /// One result of a search: a statement, and the cosine similarity of its embedding to the query if it was found by its
 /// meaning.
-type Match<'a> = (&'a Statement, Option<f64>);
+type StatementMatch<'a> = (&'a Statement, Option<f64>);
 
 /// The statements that match a text, the best first. Matches by words and matches by meaning alternate. Only the
 /// statements that pass the filter influence the order.
 fn ranked<'a>(
     caller: &'a Knowledge,
-    state: &'a State,
+    state: &'a KnowledgeState,
     filter: &'a KnowledgeFilter,
     text: &str,
-    vector: Option<Vector>,
-) -> Vec<Match<'a>> {
-    let (statements, words): (Vec<&Statement>, Vec<&Words>) = selected(caller, state, filter, "").unzip();
-    let mut found: Vec<Match<'_>> = match Query::of(text) {
+    vector: Option<ModelEmbedding>,
+) -> Vec<StatementMatch<'a>> {
+    let (statements, words): (Vec<&Statement>, Vec<&TermFrequencies>) = selected(caller, state, filter, "").unzip();
+    let mut found: Vec<StatementMatch<'_>> = match TextQuery::of(text) {
         Some(query) => {
             let hits = query.rank(&words).into_iter().enumerate();
             let hits = hits.filter(|(rank, hit)| *rank < PARTIAL_MAX || hit.is_complete);
@@ -144,10 +144,10 @@ fn ranked<'a>(
 /// The statements that pass the filter, behind the one with the id `after`.
 fn selected<'a>(
     caller: &'a Knowledge,
-    state: &'a State,
+    state: &'a KnowledgeState,
     filter: &'a KnowledgeFilter,
     after: &str,
-) -> impl Iterator<Item = (&'a Statement, &'a Words)> + use<'a> {
+) -> impl Iterator<Item = (&'a Statement, &'a TermFrequencies)> + use<'a> {
     let after = after.to_owned();
     let item = format!("{COLLECTION}/{after}");
     let memory = filter.memory.as_ref().filter(|it| *it != COLLECTION);
@@ -169,15 +169,19 @@ fn is_in_scope(filter: &KnowledgeFilter, statement: &Statement) -> bool {
     statement.entity.is_none() || filter.memory.as_deref() == Some(collection_of(&statement.document))
 }
 
-fn is_selected(caller: &Knowledge, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> bool {
+fn is_selected(caller: &Knowledge, state: &KnowledgeState, filter: &KnowledgeFilter, statement: &Statement) -> bool {
     is_in_scope(filter, statement)
         && filter.kind.as_ref().is_none_or(|kind| *kind == statement.kind)
         && filter.source.as_ref().is_none_or(|source| statement.sources.contains(source))
         && (filter.superseded || state.successor_for(caller, statement.name()).is_none())
 }
 
-fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) -> bool) -> Vec<(f64, &Statement)> {
-    let Some(Vector { embedding, model }) = vector else { return Vec::new() };
+fn near(
+    state: &KnowledgeState,
+    vector: Option<ModelEmbedding>,
+    is_wanted: impl Fn(&Statement) -> bool,
+) -> Vec<(f64, &Statement)> {
+    let Some(ModelEmbedding { embedding, model }) = vector else { return Vec::new() };
     let all = state.index.nearest(&embedding, model.as_deref(), NEAR_COSINE_MIN);
     let all = all.filter_map(|(score, item)| Some((score, state.statement(&item.id).filter(|it| is_wanted(it))?)));
     let mut best: Vec<_> = all.take(NEAR_MAX).collect();
@@ -185,7 +189,12 @@ fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) ->
     best
 }
 
-fn shown(knowledge: &Knowledge, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> Map<String, Json> {
+fn shown(
+    knowledge: &Knowledge,
+    state: &KnowledgeState,
+    filter: &KnowledgeFilter,
+    statement: &Statement,
+) -> Map<String, Json> {
     let stored = statement.entity.is_none().then(|| read(&knowledge.node, &statement.document)).flatten();
     let mut fields = stored.map(|resolved| resolved.view.fields).unwrap_or_default();
     fields.retain(|name, _| !EMBEDDING_FIELDS.contains(&name.as_str()));

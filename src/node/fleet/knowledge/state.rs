@@ -11,19 +11,21 @@ use folkmoot_core::conflict::knowledge::{self, Statement};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
-use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, KnowledgeConflicts, Statements};
-use folkmoot_fleet::knowledge::statement::{EMBEDDINGS, ENTITIES, OBSERVATIONS, is_entity, is_followed, statements_in};
-use folkmoot_fleet::knowledge::{Finding, Index, Item, Options, Words};
+use folkmoot_fleet::knowledge::conflicts::{KnowledgeConflict, KnowledgeConflicts, KnowledgeView};
+use folkmoot_fleet::knowledge::statement::{
+    EMBEDDINGS, ENTITIES, OBSERVATIONS, is_entity, is_knowledge_document, statements_in,
+};
+use folkmoot_fleet::knowledge::{Finding, Item, Options, SimilarityIndex, TermFrequencies};
 use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
 
 use super::Knowledge;
-use super::schedule::{RETRY, Schedule, turn_delay};
-use super::statement::{Origin, indexed, origins, read};
-use super::vectors::{self, Vector};
+use super::schedule::{AsyncDelayQueue, RETRY, stagger_delay};
+use super::statement::{StatementOrigin, origins, read, to_index_item};
+use super::vectors::{self, ModelEmbedding};
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
 use crate::runtime::supervisor::run_blocking;
-use crate::runtime::watchers::Follower;
+use crate::runtime::watchers::RingFollower;
 
 /// The maximum number of statements in the index. Comparing one with a full index takes about 3 ms.
 const ITEMS_MAX: usize = 100_000;
@@ -38,27 +40,27 @@ const RECHECK_EVERY: Duration = Duration::from_millis(30);
 /// The in-memory state that all [`Knowledge`] handles of a node share: the indexed copy of the statements, the client
 /// of the embeddings endpoint, and the queues of background work.
 #[derive(Debug, Default)]
-pub(crate) struct Known {
-    state: Arc<tokio::sync::Mutex<State>>,
-    follower: OnceLock<Arc<Follower>>,
+pub(crate) struct SharedKnowledge {
+    state: Arc<tokio::sync::Mutex<KnowledgeState>>,
+    follower: OnceLock<Arc<RingFollower>>,
     /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
     size: Mutex<(usize, usize)>,
     pub(super) embedder: Option<Embedder>,
     /// The statements to compare, and the conflicts to inspect.
-    pub(super) checks: Schedule,
+    pub(super) checks: AsyncDelayQueue,
     /// The texts that lack a vector.
-    pub(super) vectors: Schedule,
+    pub(super) vectors: AsyncDelayQueue,
     /// Held from the plan of a check until its write.
     pub(super) checking: tokio::sync::Mutex<()>,
 }
 
-impl Known {
+impl SharedKnowledge {
     pub fn new(endpoint: Option<EmbeddingsEndpoint>) -> Self {
         Self { embedder: endpoint.map(Embedder::new), ..Self::default() }
     }
 
     /// The condition of the alert for an endpoint that fails.
-    pub fn condition(&self) -> Option<Condition> {
+    pub fn alert_condition(&self) -> Option<Condition> {
         Some(Condition::new("embeddings_failed", self.embedder.as_ref()?.failure()?.to_string()))
     }
 
@@ -71,11 +73,11 @@ impl Known {
 
 /// The copy of all statements and their conflicts, with the index, as of one position in the node's changes.
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct KnowledgeState {
     /// All statements by name, also those that do not fit into the index.
-    pub statements: BTreeMap<String, (Statement, Origin, Words)>,
+    pub statements: BTreeMap<String, (Statement, StatementOrigin, TermFrequencies)>,
     pub conflicts: KnowledgeConflicts,
-    pub index: Index,
+    pub index: SimilarityIndex,
     bytes: usize,
     /// The position in the ring of changes. `None` until all documents were read.
     position: Option<u64>,
@@ -84,9 +86,9 @@ pub(super) struct State {
 /// Runs `work` on the current state, on a thread that may block.
 pub(super) async fn with_state<T: Send + 'static>(
     knowledge: &Knowledge,
-    work: impl FnOnce(&Knowledge, &State) -> T + Send + 'static,
+    work: impl FnOnce(&Knowledge, &KnowledgeState) -> T + Send + 'static,
 ) -> T {
-    let mut state = knowledge.known.state.clone().lock_owned().await;
+    let mut state = knowledge.shared.state.clone().lock_owned().await;
     let knowledge = knowledge.clone();
     run_blocking(move || {
         // The first pass can read a conflict that names a statement from after its position.
@@ -97,11 +99,11 @@ pub(super) async fn with_state<T: Send + 'static>(
     .await
 }
 
-pub(super) fn follower(knowledge: &Knowledge) -> &Follower {
-    knowledge.known.follower.get_or_init(|| knowledge.node.inner.ring.follow(is_followed))
+pub(super) fn follower(knowledge: &Knowledge) -> &RingFollower {
+    knowledge.shared.follower.get_or_init(|| knowledge.node.inner.ring.add_follower(is_knowledge_document))
 }
 
-impl Statements for State {
+impl KnowledgeView for KnowledgeState {
     fn statement(&self, name: &str) -> Option<&Statement> {
         self.statements.get(name).map(|(statement, ..)| statement)
     }
@@ -111,9 +113,9 @@ impl Statements for State {
     }
 }
 
-impl State {
+impl KnowledgeState {
     /// The statements whose names start with `prefix`.
-    pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Statement> {
+    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Statement> {
         let all = self.statements.range(prefix.to_owned()..);
         all.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, (statement, ..))| statement)
     }
@@ -123,7 +125,7 @@ impl State {
         self.successor(name, |conflict| conflict.pair.iter().all(|statement| caller.may_read(statement)))
     }
 
-    /// Like [`Statements::is_current`], as far as the caller may know.
+    /// Like [`KnowledgeView::is_current`], as far as the caller may know.
     pub fn is_current_for(&self, caller: &Knowledge, name: &str) -> bool {
         self.statement(name).is_some_and(|it| caller.may_read(it)) && self.successor_for(caller, name).is_none()
     }
@@ -131,7 +133,7 @@ impl State {
     /// The ids of the statement's conflicts that wait for a decision.
     pub fn open_conflicts(&self, knowledge: &Knowledge, name: &str) -> Vec<String> {
         let matters = |conflict: &KnowledgeConflict| {
-            conflict.pair.iter().all(|it| self.has(it) && self.is_current_for(knowledge, it.name()))
+            conflict.pair.iter().all(|it| self.has_unchanged(it) && self.is_current_for(knowledge, it.name()))
         };
         let open = |(name, _): (&String, _)| {
             knowledge
@@ -145,7 +147,7 @@ impl State {
                 .find(|it| it.status.waits())
                 .map(|it| it.id.clone())
         };
-        self.conflicts.of(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
+        self.conflicts.involving(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
     }
 
     /// Compares an item with the current statements. The ids of the item and of the findings are names.
@@ -162,7 +164,7 @@ impl State {
 
     fn refresh(&mut self, knowledge: &Knowledge) {
         let (position, changed) = knowledge.node.inner.ring.documents_since(self.position, follower(knowledge));
-        let known = &knowledge.known;
+        let known = &knowledge.shared;
         let mut due = BTreeSet::new();
         for name in changed.unwrap_or_else(|| self.all_documents(knowledge)) {
             match collection_of(&name) {
@@ -174,11 +176,11 @@ impl State {
         *known.size.lock() = (self.index.len(), self.bytes);
         let is_start = self.position.replace(position).is_none();
         let mut due = Vec::from_iter(due);
-        let mut delay = turn_delay(&knowledge.node);
+        let mut delay = stagger_delay(&knowledge.node);
         due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _), _)| Reverse(*at_ms)));
         for name in due {
             known.checks.add(&name, delay);
-            self.conflicts.of(&name).for_each(|(conflict, _)| known.checks.add(conflict, delay));
+            self.conflicts.involving(&name).for_each(|(conflict, _)| known.checks.add(conflict, delay));
             if is_start && self.statements.contains_key(&name) {
                 delay += RECHECK_EVERY;
             }
@@ -191,10 +193,12 @@ impl State {
         let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.conflicts.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
         let followed = |(collection, _): (&str, usize)| {
-            [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it))
+            [format!("{collection}/"), format!("{collection}/{ENTITIES}")]
+                .into_iter()
+                .find(|it| is_knowledge_document(it))
         };
-        let prefixes = knowledge.node.look(|it| Vec::from_iter(it.state().collections().filter_map(followed)));
-        names.extend(prefixes.iter().flat_map(|prefix| knowledge.node.names(prefix)));
+        let prefixes = knowledge.node.read_replica(|it| Vec::from_iter(it.state().collections().filter_map(followed)));
+        names.extend(prefixes.iter().flat_map(|prefix| knowledge.node.document_names(prefix)));
         names.into_iter().collect()
     }
 
@@ -206,10 +210,11 @@ impl State {
         }
         let old = self.conflicts.remove(name);
         if old.iter().chain(&new).any(|it| it.successor.is_some()) {
-            due.extend(old.iter().chain(&new).flat_map(KnowledgeConflict::names).map(str::to_owned));
+            due.extend(old.iter().chain(&new).flat_map(KnowledgeConflict::statement_names).map(str::to_owned));
         } else if let Some(old) = &old {
             // The pair may have room for more conflicts now. Its other conflicts are not affected.
-            old.names().for_each(|it| knowledge.known.checks.add(it, turn_delay(&knowledge.node) + RETRY));
+            old.statement_names()
+                .for_each(|it| knowledge.shared.checks.add(it, stagger_delay(&knowledge.node) + RETRY));
         }
         due.insert(name.to_owned());
         if let Some(new) = new {
@@ -218,7 +223,7 @@ impl State {
     }
 
     fn load_vector(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
-        let owner = vectors::owner(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned());
+        let owner = vectors::observation_of(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned());
         if let Some((statement, origin, _)) = owner {
             let vector = vectors::of_observation(knowledge, &statement);
             self.put(statement, origin, vector, due);
@@ -229,18 +234,18 @@ impl State {
         let fields = read(&knowledge.node, document).map(|resolved| resolved.view.fields).unwrap_or_default();
         let origins = origins(&knowledge.node, document, if is_entity(document) { OBSERVATIONS } else { "content" });
         let keys = format!("{document}#");
-        let before = self.under(&keys).chain(self.statement(document)).filter(|it| it.document == document);
+        let before = self.with_prefix(&keys).chain(self.statement(document)).filter(|it| it.document == document);
         let mut gone: BTreeSet<String> = before.map(|it| it.name().to_owned()).collect();
         for statement in statements_in(document, &fields) {
             let Some(&origin) = origins.get(statement.name()) else { continue };
             gone.remove(statement.name());
             if statement.entity.is_none() {
-                let vector = Vector::of(&fields, &statement.content);
+                let vector = ModelEmbedding::of(&fields, &statement.content);
                 self.put(statement, origin, vector, due);
             } else if self.statement(statement.name()) != Some(&statement) {
                 let vector = vectors::of_observation(knowledge, &statement);
-                if vector.is_none() || self.position.is_none() && vectors::is_lacking(knowledge, vector.as_ref()) {
-                    vectors::request(knowledge, statement.name(), Some(origin));
+                if vector.is_none() || self.position.is_none() && vectors::needs_embedding(knowledge, vector.as_ref()) {
+                    vectors::queue_embedding(knowledge, statement.name(), Some(origin));
                 }
                 self.put(statement, origin, vector, due);
             }
@@ -251,14 +256,20 @@ impl State {
         }
     }
 
-    fn put(&mut self, statement: Statement, origin: Origin, vector: Option<Vector>, due: &mut BTreeSet<String>) {
-        let item = indexed(&statement, origin.0, vector);
+    fn put(
+        &mut self,
+        statement: Statement,
+        origin: StatementOrigin,
+        vector: Option<ModelEmbedding>,
+        due: &mut BTreeSet<String>,
+    ) {
+        let item = to_index_item(&statement, origin.0, vector);
         if self.index.get(&item.id) == Some(&item) && self.statement(&item.id) == Some(&statement) {
             return;
         }
         self.remove(&item.id);
         due.insert(item.id.clone());
-        let words = Words::of_statement(&statement);
+        let words = TermFrequencies::of_statement(&statement);
         self.statements.insert(item.id.clone(), (statement, origin, words));
         let bytes = bytes_of(&item);
         if self.index.len() < ITEMS_MAX && self.bytes + bytes <= BYTES_MAX && self.index.insert(item).is_ok() {
@@ -286,7 +297,7 @@ mod tests {
     #[tokio::test]
     async fn a_statement_that_does_not_fit_the_index_is_listed_and_counted() {
         let node = Node::builder().name("k").store(crate::store::StoreKind::Memory).start().await.unwrap();
-        node.knowledge().known.state.lock().await.bytes = BYTES_MAX - 10;
+        node.knowledge().shared.state.lock().await.bytes = BYTES_MAX - 10;
         for content in ["short", "too long to fit"] {
             let fields = json!({ "type": "fact", "content": content });
             node.knowledge().add(None, &fields, Durability::Local).await.unwrap();

@@ -11,7 +11,7 @@ use folkmoot_core::document::{Address, CellKey};
 use folkmoot_fleet::knowledge::Item;
 use folkmoot_fleet::knowledge::statement::{COLLECTION, compared_text};
 
-use super::vectors::Vector;
+use super::vectors::ModelEmbedding;
 use crate::ResolvedDocument;
 use crate::data::DataNode;
 
@@ -19,27 +19,28 @@ use crate::data::DataNode;
 pub const MEMORY_DEFAULT: &str = "memory";
 
 /// When and where a statement was last written: the time of the write in milliseconds, and the replica that made it.
-pub(super) type Origin = (u64, ReplicaId);
+pub(super) type StatementOrigin = (u64, ReplicaId);
 
 pub(super) fn read(node: &DataNode, name: &str) -> Option<ResolvedDocument> {
     node.read(&Address::parse(name).ok()?).ok()?.document
 }
 
 /// The newest write of a field, by the name of the document. For a map, the names are `document#key`.
-pub(super) fn origins(node: &DataNode, document: &str, field: &str) -> BTreeMap<String, Origin> {
+pub(super) fn origins(node: &DataNode, document: &str, field: &str) -> BTreeMap<String, StatementOrigin> {
     let replica = node.inner.replica.read();
     let mut origins = BTreeMap::new();
     for cell in replica.state().document(document).into_iter().flat_map(|it| it.cells_of(field)) {
         let key = CellKey::decode(cell.key).and_then(|key| decode_key(key.sub));
         let name = key.map_or_else(|| document.to_owned(), |(_, key)| format!("{document}#{key}"));
-        let writes = cell.valued().map(|entry| (entry.at.ms(), *replica.state().replica_table().id(entry.dot.slot())));
+        let writes =
+            cell.live_entries().map(|entry| (entry.at.ms(), *replica.state().replica_table().id(entry.dot.slot())));
         origins.extend(writes.max().map(|newest| (name, newest)));
     }
     origins
 }
 
 /// The statement as the index compares it.
-pub(super) fn indexed(statement: &Statement, at_ms: u64, vector: Option<Vector>) -> Item {
+pub(super) fn to_index_item(statement: &Statement, at_ms: u64, vector: Option<ModelEmbedding>) -> Item {
     let (embedding, model) = vector.map_or((None, None), |it| (Some(it.embedding), it.model));
     let kind = match collection_of(&statement.document) {
         COLLECTION | MEMORY_DEFAULT => statement.kind.clone(),

@@ -7,17 +7,17 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::conflict::knowledge::{self, PAIR, Pair, Statement, is_knowledge_conflict, statements};
+use folkmoot_core::conflict::knowledge::{self, PAIR, Statement, StatementPair, is_knowledge_conflict, statements};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Edit, Sibling};
-use folkmoot_fleet::knowledge::conflicts::{Fate, KnowledgeConflict, Statements};
-use folkmoot_fleet::knowledge::statement::replace;
+use folkmoot_fleet::knowledge::conflicts::{DisputeAction, KnowledgeConflict, KnowledgeView};
+use folkmoot_fleet::knowledge::statement::plan_replacement;
 use folkmoot_fleet::knowledge::{Class, Finding, Options};
 use serde_json::{Value as Json, json};
 
 use super::Knowledge;
 use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
-use super::state::{State, follower, with_state};
+use super::state::{KnowledgeState, follower, with_state};
 use super::vectors;
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing};
 
@@ -28,12 +28,12 @@ const CONTRADICTIONS_MAX: usize = 4;
 const REPEATS_MAX: usize = 2;
 
 /// Runs until the node stops.
-pub(crate) async fn follow(knowledge: Knowledge) {
+pub(crate) async fn run_upkeep(knowledge: Knowledge) {
     tokio::select! {
         () = knowledge.node.stopping() => {}
         () = follow_documents(&knowledge) => {}
         () = check_when_due(&knowledge) => {}
-        () = vectors::keep_up(&knowledge) => {}
+        () = vectors::embed_missing(&knowledge) => {}
     }
 }
 
@@ -47,7 +47,7 @@ async fn follow_documents(knowledge: &Knowledge) {
 
 async fn check_when_due(knowledge: &Knowledge) {
     loop {
-        for name in knowledge.known.checks.next(1).await {
+        for name in knowledge.shared.checks.next_due(1).await {
             until_ready(&knowledge.node).await;
             check(knowledge, &name).await;
         }
@@ -56,7 +56,7 @@ async fn check_when_due(knowledge: &Knowledge) {
 
 /// Checks a statement or a conflict. For a statement, it returns the findings.
 pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
-    let known = &knowledge.known;
+    let known = &knowledge.shared;
     let owned = name.to_owned();
     let _checking = known.checking.lock().await;
     let (findings, writes) = with_state(knowledge, move |knowledge, state| plan(knowledge, state, &owned)).await;
@@ -67,7 +67,7 @@ pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
     let unkeyed = knowledge.node.with_request(None);
     if !is_up_to_date(&knowledge.node) {
         known.checks.add(name, RETRY);
-    } else if let Err(error) = unkeyed.keep_up(writes, Durability::Memory).await {
+    } else if let Err(error) = unkeyed.write_differences(writes, Durability::Memory).await {
         tracing::debug!(%error, name, "cannot update the conflicts in knowledge yet");
         known.checks.add(name, 30 * RETRY);
     }
@@ -80,7 +80,7 @@ pub(crate) fn replacement_writes(conflict: &Conflict, value: &Json) -> Vec<Docum
     pair.and_then(|pair| write_replacement(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
 }
 
-fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
+fn plan(knowledge: &Knowledge, state: &KnowledgeState, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
     let mut findings = Vec::new();
     let writes = match collection_of(name) {
         knowledge::DISPUTES => state.conflicts.by_name.get(name).and_then(|conflict| {
@@ -97,9 +97,9 @@ fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<
     (findings, writes.unwrap_or_default())
 }
 
-fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWrite> {
+fn plan_pairs(state: &KnowledgeState, name: &str, findings: &[Finding]) -> Vec<DocumentWrite> {
     let mut counts = BTreeMap::<&str, usize>::new();
-    for (_, conflict) in state.conflicts.of(name).filter(|(_, it)| !it.is_decided && state.are_current(it)) {
+    for (_, conflict) in state.conflicts.involving(name).filter(|(_, it)| !it.is_decided && state.are_current(it)) {
         *counts.entry(&conflict.class).or_default() += 1;
     }
     let plan = |finding: &Finding| {
@@ -124,7 +124,7 @@ fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWr
         }
         let mut siblings = [sibling(state, one)?, sibling(state, other)?];
         siblings.sort_by_key(|it| Reverse((it.at, it.dot.clone())));
-        let pair = Pair { class: class.to_owned(), opposed: finding.why.opposed.clone(), siblings };
+        let pair = StatementPair { class: class.to_owned(), opposed: finding.why.opposed.clone(), siblings };
         Some(DocumentWrite { missing: Missing::Create, ..write_pair(&conflict, &pair)? })
     };
     findings.iter().filter_map(plan).collect()
@@ -132,42 +132,47 @@ fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWr
 
 fn plan_conflict(
     knowledge: &Knowledge,
-    state: &State,
+    state: &KnowledgeState,
     name: &str,
     conflict: &KnowledgeConflict,
 ) -> Option<Vec<DocumentWrite>> {
-    match state.fate(conflict) {
-        Fate::Replace(text) => write_replacement(name, &conflict.pair, text),
-        Fate::Undecided => renew_pair(knowledge, state, name, conflict).map(|write| vec![write]),
-        Fate::Withdraw(_) | Fate::Delete | Fate::Done => None,
+    match state.next_action(conflict) {
+        DisputeAction::Replace(text) => write_replacement(name, &conflict.pair, text),
+        DisputeAction::Undecided => renew_pair(knowledge, state, name, conflict).map(|write| vec![write]),
+        DisputeAction::Withdraw(_) | DisputeAction::Delete | DisputeAction::Done => None,
     }
 }
 
 /// Updates the copies of the two statements in a conflict's document. Resolvers read these copies, so they must follow
 /// a change of the confidence, for example.
-fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, conflict: &KnowledgeConflict) -> Option<DocumentWrite> {
+fn renew_pair(
+    knowledge: &Knowledge,
+    state: &KnowledgeState,
+    name: &str,
+    conflict: &KnowledgeConflict,
+) -> Option<DocumentWrite> {
     if conflict.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
         return None;
     }
-    let mut pair = Pair::of(&super::statement::read(&knowledge.node, name)?.view.fields)?;
+    let mut pair = StatementPair::from_fields(&super::statement::read(&knowledge.node, name)?.view.fields)?;
     for (sibling, old) in pair.siblings.iter_mut().zip(&conflict.pair) {
         sibling.value = json!(state.statement(old.name())?);
     }
     write_pair(name, &pair)
 }
 
-fn sibling(state: &State, statement: &Statement) -> Option<Sibling> {
+fn sibling(state: &KnowledgeState, statement: &Statement) -> Option<Sibling> {
     let (at, replica) = state.statements.get(statement.name())?.1;
     let value = json!(statement);
     let dot = statement.id.clone();
     Some(Sibling { value, dot, replica: replica.to_string(), at, base: None, no_base: None })
 }
 
-fn write_pair(conflict: &str, pair: &Pair) -> Option<DocumentWrite> {
+fn write_pair(conflict: &str, pair: &StatementPair) -> Option<DocumentWrite> {
     let edit = Edit::Set { field: PAIR.to_owned(), value: json!(pair) };
     Some(DocumentWrite::edit(Address::parse(conflict).ok()?, vec![edit]))
 }
 
 fn write_replacement(conflict: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
-    Some(replace(conflict, pair, text)?.into_iter().map(DocumentWrite::of_workflow).collect())
+    Some(plan_replacement(conflict, pair, text)?.into_iter().map(DocumentWrite::from_workflow).collect())
 }

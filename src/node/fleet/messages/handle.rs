@@ -14,11 +14,11 @@ use futures::future::select_all;
 use futures::stream::BoxStream;
 
 use crate::data::DataNode;
-use crate::data::idempotency::Replay;
-use crate::data::watch::Open;
+use crate::data::idempotency::ReplayedAnswer;
+use crate::data::watch::WatchRegistration;
 use crate::fleet::agents::Agents;
 use crate::runtime::ring::WATCHES_MAX;
-use crate::runtime::watchers::Wants;
+use crate::runtime::watchers::WatchInterest;
 use crate::{DataSources, DocumentWrite, Receipt, WatchError};
 
 /// Sends messages, and reads the inboxes of receivers.
@@ -87,11 +87,11 @@ impl Messages {
             sent_id = id.map_or(sending.id, str::to_owned);
             dropped = sending.dropped;
             // The answer to a repeat must also report the drops. No id contains a line break.
-            self.node.remember_id(&dropped.iter().fold(sent_id.clone(), |text, id| text + "\n" + id));
-            writes.extend(sending.writes.into_iter().map(DocumentWrite::of_workflow));
+            self.node.record_created_id(&dropped.iter().fold(sent_id.clone(), |text, id| text + "\n" + id));
+            writes.extend(sending.writes.into_iter().map(DocumentWrite::from_workflow));
             Ok::<_, MessageError>(writes)
         };
-        let receipt = self.node.write_planned(durability, plan).await?;
+        let receipt = self.node.write_from_state(durability, plan).await?;
         Ok(Sent { id: sent_id, dropped, receipt })
     }
 
@@ -103,7 +103,7 @@ impl Messages {
         // If a crash lost a message after the receiver got it, the sender's repeat would be a second message. A node
         // with a failed disk still delivers.
         if page.messages().next().is_some() {
-            let _ = Host::durable(&self.node).await;
+            let _ = Host::wait_durable(&self.node).await;
         }
         Ok(page)
     }
@@ -122,9 +122,9 @@ impl Messages {
         durability: Durability,
     ) -> Result<Receipt, MessageError> {
         check_names(inbox)?;
-        let written = self.node.write_planned(durability, |replica, _| {
+        let written = self.node.write_from_state(durability, |replica, _| {
             let write = inbox.plan_acknowledgement(replica, position)?;
-            Ok(write.into_iter().map(DocumentWrite::of_workflow).collect())
+            Ok(write.into_iter().map(DocumentWrite::from_workflow).collect())
         });
         written.await
     }
@@ -137,7 +137,10 @@ impl Messages {
         check_names(&inbox)?;
         let mut watches = Vec::new();
         for prefix in inbox.prefixes()? {
-            watches.push((Open::new(&self.node, &prefix, Wants::Documents)?, self.node.inner.ring.count()));
+            watches.push((
+                WatchRegistration::new(&self.node, &prefix, WatchInterest::Documents)?,
+                self.node.inner.ring.newest_position(),
+            ));
         }
         let messages = self.clone();
         let mut position = since;
@@ -147,7 +150,7 @@ impl Messages {
                 // The changes only wake the stream. It reads the mailboxes themselves, so it may skip any change.
                 for (watch, count) in &mut watches {
                     while watch.next_document(count) != Ok(None) {
-                        *count = messages.node.inner.ring.count();
+                        *count = messages.node.inner.ring.newest_position();
                     }
                 }
                 // `prefixes` has accepted the inbox, so the read fails only on a broken node.
@@ -170,8 +173,8 @@ impl fmt::Debug for Messages {
     }
 }
 
-impl From<Replay> for Sent {
-    fn from(Replay { receipt, created_id }: Replay) -> Self {
+impl From<ReplayedAnswer> for Sent {
+    fn from(ReplayedAnswer { receipt, created_id }: ReplayedAnswer) -> Self {
         let mut ids = created_id.split('\n').map(str::to_owned);
         Self { id: ids.next().unwrap_or_default(), dropped: ids.collect(), receipt }
     }

@@ -14,5 +14,5 @@ mod quoting;
 mod reports;
 
 pub use handle::{InboxEvent, Messages, Sent};
-pub(crate) use quoting::of_knowledge;
+pub(crate) use quoting::knowledge_message;
 pub(crate) use reports::send_reports;

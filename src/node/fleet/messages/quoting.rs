@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::conflict::knowledge::{Pair, Statement, is_knowledge_conflict, statements};
+use folkmoot_core::conflict::knowledge::{Statement, StatementPair, is_knowledge_conflict, statements};
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::DocumentView;
@@ -25,7 +25,7 @@ const NODES: &str = "folkmoot";
 const OVERDUE_GROUP: &str = "conflicts";
 /// This field of any document names further receivers.
 const NOTIFY: &str = "notify";
-/// The collections whose documents have a holder or a source. See [`concerned`].
+/// The collections whose documents have a holder or a source. See [`affected_recipients`].
 const WITH_HOLDERS: [&str; 4] = [tasks::COLLECTION, vms::COLLECTION, workers::COLLECTION, knowledge::COLLECTION];
 /// The quoted texts and values of one message share this size. The rest of the body has room for names.
 const QUOTED_BYTES_MAX: usize = BODY_BYTES_MAX / 2;
@@ -36,7 +36,7 @@ const VALUES_MAX: usize = 7;
 const OPPOSED_MAX: usize = 8;
 
 /// The message that broadcasts an item of knowledge.
-pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> OutgoingMessage {
+pub(crate) fn knowledge_message(item: &Item, to: Recipient) -> OutgoingMessage {
     let from = if is_name(&item.source) { &item.source } else { NODES };
     OutgoingMessage {
         from: from.to_owned(),
@@ -50,8 +50,12 @@ pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> OutgoingMessage {
 }
 
 /// The messages to the sources of two items that contradict each other.
-fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentView) -> Option<Vec<OutgoingMessage>> {
-    let pair = Pair::of(&view.fields)?;
+fn contradiction_messages(
+    conflict: &Conflict,
+    about: &DataSources,
+    view: &DocumentView,
+) -> Option<Vec<OutgoingMessage>> {
+    let pair = StatementPair::from_fields(&view.fields)?;
     let mut items = statements(&conflict.siblings)?;
     items.sort_by(|a, b| a.id.cmp(&b.id));
     let opposed: Json = pair.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
@@ -75,7 +79,7 @@ fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentVie
     Some(sources.into_iter().take(RECIPIENTS_MAX).map(to).collect())
 }
 
-/// False if [`of_conflict`] has no reports. Most conflicts concern nobody, and this tells so without a view of the
+/// False if [`conflict_messages`] has no reports. Most conflicts concern nobody, and this tells so without a view of the
 /// document.
 pub(super) fn may_have_reports(conflict: &Conflict, replica: &Replica) -> bool {
     let collection = collection_of(&conflict.document);
@@ -88,12 +92,16 @@ pub(super) fn may_have_reports(conflict: &Conflict, replica: &Replica) -> bool {
 }
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
-pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<OutgoingMessage> {
+pub(super) fn conflict_messages(
+    conflict: &Conflict,
+    sources: &DataSources,
+    view: &DocumentView,
+) -> Vec<OutgoingMessage> {
     let is_overdue = conflict.escalated == Some(To::Notify);
     if conflict.class == Class::Contradiction && !is_overdue {
-        return of_contradiction(conflict, sources, view).unwrap_or_default();
+        return contradiction_messages(conflict, sources, view).unwrap_or_default();
     }
-    let mut recipients = concerned(&conflict.document, view);
+    let mut recipients = affected_recipients(&conflict.document, view);
     if is_overdue {
         let sources = statements(&conflict.siblings).into_iter().flatten().flat_map(|it| it.sources);
         let is_knowledge = is_knowledge_conflict(&conflict.document);
@@ -133,7 +141,7 @@ pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &Doc
 }
 
 /// The mailboxes that a document names, each with its task. Concurrent values of a field count too.
-fn concerned(document: &str, view: &DocumentView) -> BTreeSet<(Option<String>, Recipient)> {
+fn affected_recipients(document: &str, view: &DocumentView) -> BTreeSet<(Option<String>, Recipient)> {
     let names = |field: &str| -> Vec<String> {
         let siblings = view.siblings.get(field).into_iter().flatten().map(|sibling| &sibling.value);
         let values = view.fields.get(field).into_iter().chain(siblings);

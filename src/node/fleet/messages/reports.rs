@@ -18,26 +18,26 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::quoting::{may_have_reports, of_conflict};
+use super::quoting::{conflict_messages, may_have_reports};
 use crate::WatchEvent;
 use crate::data::DataNode;
 use crate::data::conflicts::COLLECTION as NOTES;
 use crate::data::watch::{conflict_notes, watch_conflicts};
 use crate::fleet::messages::Messages;
-use folkmoot_fleet::upkeep::sweep::turn;
+use folkmoot_fleet::upkeep::sweep::stagger_rank;
 
 /// The pause before a new watch, and before a conflict from before the watch is reported. Its report may be on its way.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The first member reports at once. Each further member waits this much longer.
-const TURN_WAIT: Duration = Duration::from_secs(3);
+const STAGGER_DELAY: Duration = Duration::from_secs(3);
 /// The number of members that take a turn.
-const TURNS_MAX: u64 = 3;
+const REPORTERS_MAX: u64 = 3;
 /// The maximum number of waiting reports. Each takes a few hundred bytes.
 const WAITING_MAX: usize = 100_000;
 
 /// A conflict about which this node may have to send messages.
 #[derive(Debug)]
-struct Report {
+struct PendingReport {
     /// The id of the conflict.
     conflict: String,
     /// False if this node or another one may have sent the report before.
@@ -45,23 +45,23 @@ struct Report {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingReports {
     /// The key is the time and a serial number.
-    reports: BTreeMap<(Instant, u64), Report>,
+    reports: BTreeMap<(Instant, u64), PendingReport>,
     serial: u64,
 }
 
 /// The queue of conflicts that this node may have to report in messages. Each waits until it is this node's turn, so
 /// that usually only the first member sends the report.
 #[derive(Debug, Default)]
-struct Reports {
-    waiting: Mutex<Waiting>,
+struct ReportQueue {
+    waiting: Mutex<PendingReports>,
     added: Notify,
 }
 
 /// Reports conflicts to their receivers, until the node stops.
 pub(crate) async fn send_reports(node: DataNode) {
-    let reports = Reports::default();
+    let reports = ReportQueue::default();
     tokio::select! {
         () = node.stopping() => {}
         () = follow_conflicts(&node, &reports) => {}
@@ -69,7 +69,7 @@ pub(crate) async fn send_reports(node: DataNode) {
     }
 }
 
-async fn follow_conflicts(node: &DataNode, reports: &Reports) {
+async fn follow_conflicts(node: &DataNode, reports: &ReportQueue) {
     loop {
         if let Ok(mut events) = watch_conflicts(node, "", node.newest_position()) {
             // The list has the conflicts from before the start of the watch.
@@ -92,7 +92,7 @@ async fn follow_conflicts(node: &DataNode, reports: &Reports) {
     }
 }
 
-async fn send_when_due(node: &DataNode, reports: &Reports) {
+async fn send_when_due(node: &DataNode, reports: &ReportQueue) {
     let started_ms = node.wall_ms();
     loop {
         let due = reports.waiting.lock().reports.first_key_value().map(|((due, _), _)| *due);
@@ -118,21 +118,25 @@ async fn send_when_due(node: &DataNode, reports: &Reports) {
 }
 
 fn delay(turn: u64, is_new: bool) -> Duration {
-    TURN_WAIT * turn as u32 + if is_new { Duration::ZERO } else { PAUSE }
+    STAGGER_DELAY * turn as u32 + if is_new { Duration::ZERO } else { PAUSE }
 }
 
-fn queue_report(node: &DataNode, reports: &Reports, conflict: String, is_new: bool) {
+fn queue_report(node: &DataNode, reports: &ReportQueue, conflict: String, is_new: bool) {
     let turn = {
         let replica = node.inner.replica.read();
-        replica.conflicts().get(&conflict).is_some_and(|it| may_have_reports(it, &replica)).then(|| turn(&replica))
+        replica
+            .conflicts()
+            .get(&conflict)
+            .is_some_and(|it| may_have_reports(it, &replica))
+            .then(|| stagger_rank(&replica))
     };
-    let Some(turn) = turn.filter(|turn| *turn < TURNS_MAX) else { return };
-    let Waiting { reports: waiting, serial } = &mut *reports.waiting.lock();
+    let Some(turn) = turn.filter(|turn| *turn < REPORTERS_MAX) else { return };
+    let PendingReports { reports: waiting, serial } = &mut *reports.waiting.lock();
     if waiting.len() >= WAITING_MAX {
         return tracing::debug!(conflict, "too many reports wait, so this node leaves one out");
     }
     *serial += 1;
-    let report = Report { conflict, is_first: is_new && turn == 0 };
+    let report = PendingReport { conflict, is_first: is_new && turn == 0 };
     waiting.insert((Instant::now() + delay(turn, is_new), *serial), report);
     if waiting.len() == WAITING_MAX {
         tracing::warn!("{WAITING_MAX} conflicts and contradictions wait to be sent; this node sends no further ones");
@@ -148,7 +152,7 @@ fn messages_about(node: &DataNode, id: &str) -> Option<(u64, Vec<OutgoingMessage
     let replica = node.inner.replica.read();
     let conflict = replica.conflicts().get(id)?;
     let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
-    let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
+    let written_ms = || cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.at.ms()).max();
     let noted_ms = || replica.view(&format!("{NOTES}/{id}"))?.fields.get("at_ms")?.as_u64();
     let at_ms = match conflict.escalated {
         Some(To::Notify) => noted_ms(),
@@ -156,7 +160,7 @@ fn messages_about(node: &DataNode, id: &str) -> Option<(u64, Vec<OutgoingMessage
     };
     let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
     let sources = node.state.conflicts.sources(&replica, conflict);
-    Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
+    Some((at_ms, conflict_messages(conflict, &sources, &replica.view(&conflict.document)?)))
 }
 
 #[cfg(test)]

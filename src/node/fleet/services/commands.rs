@@ -68,7 +68,7 @@ impl NamedCommand {
 
 /// Decides what happens to the background processes of a command that has ended by itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leftovers {
+pub(super) enum BackgroundProcesses {
     Kill,
     Keep,
 }
@@ -84,7 +84,7 @@ pub(super) async fn run(
     name: &str,
     service: &str,
     instance: Option<&str>,
-    leftovers: Leftovers,
+    leftovers: BackgroundProcesses,
 ) -> Answer {
     let Some(named) = find(commands, name, service) else { return CheckOutcome::UnknownCommand.into() };
     let inherited = INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
@@ -92,10 +92,12 @@ pub(super) async fn run(
     command.args(["-c", &named.line]).env_clear().envs(inherited).env(SERVICE_VARIABLE, service);
     command.envs(instance.map(|id| (INSTANCE_VARIABLE, id)));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    let Ok(mut child) = huge_pages::restored_for(|| command.spawn()) else { return CheckOutcome::NotStarted.into() };
-    let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    let Ok(mut child) = huge_pages::with_original_setting(|| command.spawn()) else {
+        return CheckOutcome::NotStarted.into();
+    };
+    let mut group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let status = child.wait().await;
-    if leftovers == Leftovers::Keep {
+    if leftovers == BackgroundProcesses::Keep {
         group.0 = None;
     }
     match status {
@@ -109,9 +111,9 @@ pub(super) async fn run(
 }
 
 /// A guard that kills the process group of a command when it is dropped, for example after a timeout.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         // The kill fails if all processes of the group have ended.
         let Some(group) = self.0.filter(|group| kill_process_group(*group, Signal::KILL).is_ok()) else { return };

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use folkmoot_contract::Durability;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::services::{
-    BreakerState, COLLECTION, Health, SERVICES_MAX, Service, ServiceError, ServiceEvent, ServiceSpec, address, define,
-    events, is_service, names, read_service,
+    BreakerState, COLLECTION, Health, SERVICES_MAX, Service, ServiceError, ServiceEvent, ServiceSpec, address, events,
+    is_service, names, plan_definition, read_service,
 };
 
 use super::commands::NamedCommand;
@@ -61,15 +61,15 @@ impl Services {
     pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServiceError> {
         let address = address(name)?;
         let now = self.node.now();
-        let edit = self.node.look(|replica| define(replica, &address, spec, now))?;
+        let edit = self.node.read_replica(|replica| plan_definition(replica, &address, spec, now))?;
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address, vec![edit]) };
-        Ok(self.node.keep_up(vec![write], Durability::Local).await?)
+        Ok(self.node.write_differences(vec![write], Durability::Local).await?)
     }
 
     /// Deletes the document of a service. This ends its checks.
     pub async fn remove(&self, name: &str) -> Result<Receipt, ServiceError> {
         let address = address(name)?;
-        if !self.node.look(|replica| is_service(replica, address.as_str())) {
+        if !self.node.read_replica(|replica| is_service(replica, address.as_str())) {
             return Err(ServiceError::NotFound(name.to_owned()));
         }
         Ok(self.node.write(vec![DocumentWrite::new(address, WriteBody::Delete)], Durability::Local).await?)
@@ -86,8 +86,9 @@ impl Services {
     pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
         self.node.if_intact(|| {
             let address = address(name)?;
-            let found =
-                self.node.look(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
+            let found = self
+                .node
+                .read_replica(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
             found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))
         })?
     }
@@ -96,7 +97,7 @@ impl Services {
     /// page. A service with an invalid definition is left out.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), ServiceError> {
         Ok(self.node.if_intact(|| {
-            let documents = self.node.look(names);
+            let documents = self.node.read_replica(names);
             let names = documents.iter().filter_map(|document| document.get(COLLECTION.len() + 1..));
             let mut rest = names.filter(|name| Some(*name) > after).filter_map(|name| self.get(name).ok());
             let page: Vec<Service> = rest.by_ref().take(limit).collect();
@@ -162,15 +163,15 @@ mod tests {
         node.services().add("db", &spec).await.unwrap();
         let (mut first, _) = timeout(WAIT, service.accept()).await.unwrap().unwrap();
 
-        *node.data().inner.trouble.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
-        let cannot_write = || node.data().look(|replica| replica.membership().cannot_write(&node.id()));
+        *node.data().inner.store_error.lock() = Some(StorageTrouble { is_full: false, cause: "it has failed".into() });
+        let cannot_write = || node.data().read_replica(|replica| replica.membership().cannot_write(&node.id()));
         assert!(node.data().inner.wait_until(WAIT, cannot_write).await);
         // The check fails, and the node closes the connection.
         first.shutdown().await.unwrap();
         let _ = timeout(WAIT, first.read_to_end(&mut Vec::new())).await.unwrap();
         assert!(!node.services().get("db").unwrap().is_available());
 
-        *node.data().inner.trouble.lock() = None;
+        *node.data().inner.store_error.lock() = None;
         timeout(WAIT, service.accept()).await.unwrap().unwrap();
     }
 }

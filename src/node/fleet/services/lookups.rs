@@ -19,31 +19,31 @@ const LOOKUPS_MAX: usize = CHECKS_AT_ONCE_MAX;
 const NO_SUCH_NAME: [&str; 5] =
     ["service not known", "No address associated", "does not resolve", "no usable address", "nodename nor servname"];
 
-type Found = Result<Vec<IpAddr>, CheckOutcome>;
+type DnsResult = Result<Vec<IpAddr>, CheckOutcome>;
 
 /// The DNS lookups that are in flight, by host name, so that concurrent checks of one name share one lookup.
 #[derive(Clone, Default)]
-pub(super) struct Lookups(Arc<Mutex<HashMap<String, Lookup>>>);
+pub(super) struct DnsLookups(Arc<Mutex<HashMap<String, DnsLookup>>>);
 
-struct Lookup {
+struct DnsLookup {
     began: Instant,
-    found: watch::Receiver<Option<Found>>,
+    found: watch::Receiver<Option<DnsResult>>,
 }
 
-impl Lookups {
-    pub async fn addresses(&self, name: &str) -> Found {
-        let mut found = self.join(name, ask_system)?;
+impl DnsLookups {
+    pub async fn resolve(&self, name: &str) -> DnsResult {
+        let mut found = self.join(name, resolve_with_system)?;
         let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
         found.unwrap_or(Err(CheckOutcome::NotStarted))
     }
 
     /// True if a lookup of this name has had no answer for this time.
-    pub fn hangs(&self, name: &str, time: Duration) -> bool {
+    pub fn is_stalled(&self, name: &str, time: Duration) -> bool {
         self.0.lock().get(name).is_some_and(|lookup| lookup.began.elapsed() >= time)
     }
 
     /// Joins the running lookup of a name, or starts one.
-    fn join(&self, name: &str, ask: fn(&str) -> Found) -> Result<watch::Receiver<Option<Found>>, CheckOutcome> {
+    fn join(&self, name: &str, ask: fn(&str) -> DnsResult) -> Result<watch::Receiver<Option<DnsResult>>, CheckOutcome> {
         let mut running = self.0.lock();
         if let Some(lookup) = running.get(name) {
             return Ok(lookup.found.clone());
@@ -61,12 +61,12 @@ impl Lookups {
             sender.send_replace(Some(found));
         });
         thread.map_err(|_| CheckOutcome::NotStarted)?;
-        running.insert(name.to_owned(), Lookup { began: Instant::now(), found: found.clone() });
+        running.insert(name.to_owned(), DnsLookup { began: Instant::now(), found: found.clone() });
         Ok(found)
     }
 }
 
-fn ask_system(name: &str) -> Found {
+fn resolve_with_system(name: &str) -> DnsResult {
     let addresses = (name, 0_u16).to_socket_addrs().map_err(|error| outcome_of(&error))?;
     Ok(addresses.map(|address| address.ip()).collect())
 }
@@ -88,21 +88,21 @@ mod tests {
     #[tokio::test]
     async fn a_name_without_an_answer_does_not_block_other_names() {
         static GATE: Mutex<()> = Mutex::new(());
-        let lookups = Lookups::default();
+        let lookups = DnsLookups::default();
         let closed = GATE.lock();
-        let hang: fn(&str) -> Found = |_| {
+        let hang: fn(&str) -> DnsResult = |_| {
             drop(GATE.lock());
             Err(CheckOutcome::Unreachable)
         };
         let mut waiting: Vec<_> = (0..=LOOKUPS_MAX).map(|_| lookups.join("dead", hang).unwrap()).collect();
         assert!(lookups.join("other", |_| Ok(Vec::new())).is_ok());
-        assert!(lookups.hangs("dead", Duration::ZERO));
+        assert!(lookups.is_stalled("dead", Duration::ZERO));
         drop(closed);
         assert_eq!(
             *waiting[LOOKUPS_MAX].wait_for(Option::is_some).await.unwrap(),
             Some(Err(CheckOutcome::Unreachable))
         );
-        assert!(!lookups.hangs("dead", Duration::ZERO));
+        assert!(!lookups.is_stalled("dead", Duration::ZERO));
     }
 
     #[test]

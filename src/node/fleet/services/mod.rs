@@ -11,5 +11,5 @@ mod targets;
 
 pub use commands::NamedCommand;
 pub use handle::{CheckSettings, Services};
-pub(crate) use prober::{NodeProber, check};
+pub(crate) use prober::{NodeProber, run_checks};
 pub use targets::CheckTarget;

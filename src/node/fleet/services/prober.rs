@@ -21,9 +21,9 @@ use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
 use super::Services;
-use super::commands::{self, Leftovers};
+use super::commands::{self, BackgroundProcesses};
 use super::handle::CheckSettings;
-use super::lookups::Lookups;
+use super::lookups::DnsLookups;
 
 /// The maximum number of addresses of one name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -45,7 +45,7 @@ const OWN_ERRORS: [Errno; 9] = [
 const VIA_CHECK: &str = "1.1 folkmoot-check";
 
 /// Checks services until the node stops. Commands that still run are then killed.
-pub(crate) async fn check(services: Services) {
+pub(crate) async fn run_checks(services: Services) {
     tokio::select! {
         () = monitor(services.node.clone(), NodeProber::new(&services)) => {}
         () = services.node.stopping() => {}
@@ -58,15 +58,15 @@ pub(crate) struct NodeProber {
     services: Services,
     /// The id of the checked instance, if the service has instances.
     instance: Option<String>,
-    lookups: Lookups,
+    lookups: DnsLookups,
     /// How to request a URL that begins with `https`.
-    https: Tls,
-    /// The six HTTP clients: for each kind of [`Tls`], with or without access to loopback addresses.
+    https: TlsMode,
+    /// The six HTTP clients: for each kind of [`TlsMode`], with or without access to loopback addresses.
     clients: Arc<[[OnceCell<Client>; 2]; 3]>,
 }
 
 #[derive(Clone, Copy)]
-enum Tls {
+enum TlsMode {
     Off,
     Verified,
     Unverified,
@@ -77,7 +77,7 @@ enum Tls {
 #[derive(Clone)]
 struct Resolver {
     services: Services,
-    lookups: Lookups,
+    lookups: DnsLookups,
     allows_loopback: bool,
 }
 
@@ -99,7 +99,7 @@ impl Prober for NodeProber {
                     name,
                     service,
                     self.instance.as_deref(),
-                    Leftovers::Kill,
+                    BackgroundProcesses::Kill,
                 )
                 .await;
             }
@@ -110,11 +110,18 @@ impl Prober for NodeProber {
     async fn recover(&self, service: &str, command: &str) -> Answer {
         let settings = settings(&self.services);
         // The command may have started the service in the background.
-        commands::run(&settings.recovery_commands, command, service, self.instance.as_deref(), Leftovers::Keep).await
+        commands::run(
+            &settings.recovery_commands,
+            command,
+            service,
+            self.instance.as_deref(),
+            BackgroundProcesses::Keep,
+        )
+        .await
     }
 
     fn for_instance(&self, id: &str, verifies_tls: bool) -> Self {
-        let https = if verifies_tls { Tls::Verified } else { Tls::Unverified };
+        let https = if verifies_tls { TlsMode::Verified } else { TlsMode::Unverified };
         Self { instance: Some(id.to_owned()), https, ..self.clone() }
     }
 
@@ -129,7 +136,7 @@ impl Prober for NodeProber {
             Check::Tcp(target) => split_host(target).map(|(host, _)| host.to_owned()),
             Check::Command(_) => None,
         };
-        let hangs = name.is_some_and(|name| self.lookups.hangs(&name, timeout / 2));
+        let hangs = name.is_some_and(|name| self.lookups.is_stalled(&name, timeout / 2));
         if hangs { CheckOutcome::NotStarted } else { CheckOutcome::TimedOut }
     }
 }
@@ -145,8 +152,8 @@ impl NodeProber {
         Self {
             services: services.clone(),
             instance: None,
-            lookups: Lookups::default(),
-            https: Tls::Verified,
+            lookups: DnsLookups::default(),
+            https: TlsMode::Verified,
             clients: Arc::default(),
         }
     }
@@ -156,7 +163,7 @@ impl NodeProber {
         let url = Url::parse(url).map_err(|_| CheckOutcome::Forbidden)?;
         let host = url.host_str().ok_or(CheckOutcome::Forbidden)?;
         let resolver = self.resolver(is_owner);
-        let tls = if url.scheme() == "https" { self.https } else { Tls::Off };
+        let tls = if url.scheme() == "https" { self.https } else { TlsMode::Off };
         // The client asks the resolver only for names. `Url` has already turned forms like `0x7f.1` into addresses.
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
             resolver.keep_allowed(vec![address])?;
@@ -188,7 +195,7 @@ impl NodeProber {
     }
 
     /// Reading the CAs can take longer than a check. So a task builds the client, and continues after a timeout.
-    async fn client(&self, resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome> {
+    async fn client(&self, resolver: Resolver, tls: TlsMode) -> Result<Client, CheckOutcome> {
         let clients = self.clients.clone();
         let loopback = resolver.allows_loopback;
         if let Some(client) = clients[tls as usize][usize::from(loopback)].get() {
@@ -210,7 +217,7 @@ impl Resolver {
         if let Ok(address) = host.parse() {
             return self.keep_allowed(vec![address]);
         }
-        self.keep_allowed(self.lookups.addresses(&host).await?)
+        self.keep_allowed(self.lookups.resolve(&host).await?)
     }
 
     fn keep_allowed(&self, mut addresses: Vec<IpAddr>) -> Result<Vec<IpAddr>, CheckOutcome> {
@@ -240,7 +247,7 @@ fn settings(services: &Services) -> Arc<CheckSettings> {
 
 /// A redirect or a proxy would lead to an address that the resolver has not tested. Each check opens a new connection,
 /// because an old connection can still work while the service accepts no new ones.
-async fn new_client(resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome> {
+async fn new_client(resolver: Resolver, tls: TlsMode) -> Result<Client, CheckOutcome> {
     let build = move || {
         // This fails if the program has already chosen a provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -248,9 +255,9 @@ async fn new_client(resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome
         let builder = builder.pool_max_idle_per_host(0).user_agent("folkmoot-check");
         // Only a client that verifies reads the CAs of the system. A host may have none.
         match tls {
-            Tls::Off => builder.tls_certs_only([]).build(),
-            Tls::Verified => builder.build(),
-            Tls::Unverified => builder.tls_danger_accept_invalid_certs(true).build(),
+            TlsMode::Off => builder.tls_certs_only([]).build(),
+            TlsMode::Verified => builder.build(),
+            TlsMode::Unverified => builder.tls_danger_accept_invalid_certs(true).build(),
         }
     };
     let built = tokio::task::spawn_blocking(build).await.map_err(|_| CheckOutcome::NotStarted)?;
@@ -268,7 +275,7 @@ fn outcome_of(error: &(dyn Error + 'static)) -> CheckOutcome {
         }
         if let Some(error) = error.downcast_ref::<io::Error>() {
             match error.kind() {
-                _ if is_own(error) => return CheckOutcome::NotStarted,
+                _ if is_local_error(error) => return CheckOutcome::NotStarted,
                 ErrorKind::ConnectionRefused => return CheckOutcome::Refused,
                 ErrorKind::TimedOut => return CheckOutcome::TimedOut,
                 ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown => {
@@ -282,6 +289,6 @@ fn outcome_of(error: &(dyn Error + 'static)) -> CheckOutcome {
     CheckOutcome::Broken
 }
 
-fn is_own(error: &io::Error) -> bool {
+fn is_local_error(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| OWN_ERRORS.contains(&errno))
 }

@@ -11,25 +11,25 @@ use folkmoot_core::clock::{ClusterId, Millis};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::policy::{Escalate, To};
 use folkmoot_core::engine::{Input, Now, Replica};
-use folkmoot_fleet::alerts::{Alert, BUILT_INS, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
+use folkmoot_fleet::alerts::{Alert, AlertSample, BUILT_INS, Condition, Evaluator, HostFacts, MetricRule, Sampler};
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
-use super::limits::Gauges;
+use super::limits::LimitGauges;
 use super::settings::AlertSettings;
-use super::timeline::Timeline;
-use super::views::{health, rule_view, view};
-use super::webhook::Outbox;
+use super::timeline::TimelineRecorder;
+use super::views::{alert_view, health_score, rule_view};
+use super::webhook::WebhookQueue;
 use crate::Metric;
-use crate::cluster::membership::shared_names;
+use crate::cluster::membership::duplicate_names;
 use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
 use crate::monitoring::measurements::{WORKER_METRIC, without_worker_metrics};
 use crate::monitoring::scrape::Scrape;
 use crate::runtime::driver::{ConflictEvent, ConflictListener};
-use crate::runtime::log_budget::LogBudget;
+use crate::runtime::log_limiter::LogRateLimiter;
 use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 const EVALUATE_EVERY: Duration = Duration::from_secs(1);
 /// The kind of the notification about a conflict that a policy has escalated. It is no alert of the node.
@@ -44,33 +44,33 @@ pub struct Alerts {
 /// The state that all [`Alerts`] handles of a node share: the evaluator of the rules, the queue for the webhook, and
 /// the latest measurements of the limits.
 #[derive(Debug, Default)]
-pub(crate) struct Alerting {
+pub(crate) struct SharedAlerts {
     /// Lock it before the replica, and never while you hold the replica's lock.
-    state: Mutex<State>,
+    state: Mutex<EvaluationState>,
     /// The metrics of the API. They include those of the node.
     metrics: Mutex<MetricsReader>,
-    pub(super) outbox: Outbox,
-    pub(super) limits: Gauges,
+    pub(super) webhook_queue: WebhookQueue,
+    pub(super) limits: LimitGauges,
     /// How often somebody has listed the alerts or changed the rules. The inspections do not slow down meanwhile.
     pub(super) requests: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct EvaluationState {
     sampler: Sampler,
     evaluator: Evaluator,
-    timeline: Timeline,
-    log_budget: LogBudget,
+    timeline: TimelineRecorder,
+    log_limiter: LogRateLimiter,
     /// The measurements of the last sample.
     lag_ms: u64,
     clock_ahead_ms: u64,
     /// The number in the id of the last notification.
     notifications: u64,
     /// Caches whether two members have the same name, with the count of membership changes at which that was checked.
-    namesakes: Option<(u64, bool)>,
+    duplicate_names: Option<(u64, bool)>,
 }
 
-impl Alerting {
+impl SharedAlerts {
     /// Calls the webhook if the conflict's policy asks for it. Does not block, so the replica may be locked.
     pub fn conflict_listener(self: Arc<Self>) -> ConflictListener {
         Box::new(move |runtime, event, conflict, replica| {
@@ -101,7 +101,7 @@ impl Alerting {
             details: details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
             ..AlertView::default()
         };
-        self.outbox.push_event(AlertNotification {
+        self.webhook_queue.push_event(AlertNotification {
             // Both sides of a partition can escalate the conflict. They use the same id.
             id: format!("{OVERDUE}/{id}"),
             text: format!("[{}] {OVERDUE} on {name}: {}", alert.severity, alert.text),
@@ -126,10 +126,10 @@ impl Alerts {
         let rules = state.evaluator.rules();
         AlertList {
             name: self.monitor.node.inner.name.clone(),
-            health: health(&active),
-            alerts: active.iter().map(|alert| view(alert, rules)).collect(),
-            resolved: state.evaluator.resolved().map(|alert| view(alert, rules)).collect(),
-            webhook: self.alerting().outbox.status(),
+            health: health_score(&active),
+            alerts: active.iter().map(|alert| alert_view(alert, rules)).collect(),
+            resolved: state.evaluator.resolved().map(|alert| alert_view(alert, rules)).collect(),
+            webhook: self.alerting().webhook_queue.status(),
         }
     }
 
@@ -137,7 +137,7 @@ impl Alerts {
     pub fn firing(&self) -> Vec<AlertView> {
         let state = self.evaluate();
         let firing = state.evaluator.active().into_iter().filter(|alert| alert.state == AlertState::Firing);
-        firing.map(|alert| view(&alert, state.evaluator.rules())).collect()
+        firing.map(|alert| alert_view(&alert, state.evaluator.rules())).collect()
     }
 
     /// All rules, with their current values.
@@ -147,7 +147,7 @@ impl Alerts {
         let active = state.evaluator.active();
         let rules = evaluator.rules().iter();
         AlertRules {
-            rules: rules.map(|(kind, rule)| rule_view(kind, rule, evaluator.reading(kind), &active)).collect(),
+            rules: rules.map(|(kind, rule)| rule_view(kind, rule, evaluator.metric_status(kind), &active)).collect(),
         }
     }
 
@@ -156,14 +156,14 @@ impl Alerts {
         let mut state = self.alerting().state.lock();
         state.evaluator.set_rules(settings.rules);
         self.alerting().requests.fetch_add(1, Ordering::Relaxed);
-        self.alerting().outbox.configure(settings.webhook);
+        self.alerting().webhook_queue.configure(settings.webhook);
     }
 
     /// Reports the last evaluation.
     pub(crate) fn metrics(&self) -> Vec<Metric> {
         let state = self.alerting().state.lock();
         let active = state.evaluator.active();
-        let health = health(&active);
+        let health = health_score(&active);
         let lag = state.lag_ms as f64 / 1e3;
         let ahead = state.clock_ahead_ms as f64 / 1e3;
         let mut metrics = vec![
@@ -182,7 +182,7 @@ impl Alerts {
             let metric = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
             labelled(metric, [("kind", kind), ("severity", rule.severity.name())])
         }));
-        let status = self.alerting().outbox.status().unwrap_or_default();
+        let status = self.alerting().webhook_queue.status().unwrap_or_default();
         let outcomes = [("delivered", status.delivered), ("failed", status.failed), ("dropped", status.dropped)];
         metrics.extend(outcomes.map(|(outcome, count)| {
             let metric = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
@@ -197,11 +197,11 @@ impl Alerts {
         self.alerting().state.lock().evaluator.set_findings(inspection, conditions, self.monitor.node.now())
     }
 
-    pub(super) fn alerting(&self) -> &Alerting {
+    pub(super) fn alerting(&self) -> &SharedAlerts {
         &self.monitor.alerting
     }
 
-    fn evaluate(&self) -> MutexGuard<'_, State> {
+    fn evaluate(&self) -> MutexGuard<'_, EvaluationState> {
         let mut state = self.alerting().state.lock();
         // A node that stops closes its links. That is no reason for an alert.
         if self.monitor.node.inner.is_stopping() {
@@ -215,31 +215,35 @@ impl Alerts {
             // The user's own rules must not crowd out the built-in alerts.
             let is_built_in = BUILT_INS.iter().any(|built_in| built_in.kind == alert.condition.kind);
             let notice = "further alerts of your own rules are not logged in this minute: see `folkmoot alerts`";
-            if is_built_in || state.log_budget.take(self.monitor.node.inner.started.elapsed(), notice) {
+            if is_built_in || state.log_limiter.try_acquire(self.monitor.node.inner.started.elapsed(), notice) {
                 log(alert);
             }
             state.timeline.on_alert(alert, self.monitor.node.id(), self.monitor.node.now());
         }
         let resolved = changes.into_iter().filter(|alert| alert.state == AlertState::Resolved);
-        let unsent = state.evaluator.active().into_iter().filter(|alert| self.alerting().outbox.lacks(alert));
+        let unsent = state
+            .evaluator
+            .active()
+            .into_iter()
+            .filter(|alert| self.alerting().webhook_queue.needs_notification(alert));
         for alert in resolved.chain(unsent) {
             state.notifications += 1;
-            self.announce(view(&alert, state.evaluator.rules()), state.notifications, cluster_id);
+            self.announce(alert_view(&alert, state.evaluator.rules()), state.notifications, cluster_id);
         }
         state
     }
 
-    fn sample(&self, state: &mut State) -> (Sample, Option<ClusterId>) {
+    fn sample(&self, state: &mut EvaluationState) -> (AlertSample, Option<ClusterId>) {
         let monitor = &self.monitor;
         let inner = &self.monitor.node.inner;
         // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
-        let misses_voters = !inner.replica.read().ballots().gone().is_empty();
+        let misses_voters = !inner.replica.read().consensus().down_voters().is_empty();
         let key = misses_voters.then(|| monitor.members.keys().status().ok()).flatten();
         let storage_trouble = inner.storage_trouble();
         let checkpoint = monitor.checkpoints.age();
         let replica = inner.replica.read();
         let now = monitor.node.now();
-        let locked_out = monitor.members.keys().condition();
+        let locked_out = monitor.members.keys().locked_out_condition();
         let unreachable = replica.membership().unreachable().iter().copied();
         let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
         let facts = HostFacts {
@@ -248,16 +252,17 @@ impl Alerts {
             is_locked_out: locked_out.is_some(),
             missed_rotation: missed.collect(),
         };
-        state.timeline.look(&replica, now);
+        state.timeline.record_changes(&replica, now);
         let mut sample = state.sampler.sample(&replica, &facts, now);
-        let of_host = [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.condition()];
+        let of_host =
+            [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.alert_condition()];
         sample.conditions.extend(of_host.into_iter().flatten().chain(monitor.members.keys().old_key_condition()));
-        let changes = inner.member_changes();
-        state.namesakes.take_if(|(before, _)| *before != changes);
-        if state.namesakes.get_or_insert_with(|| (changes, has_namesakes(&replica))).1 {
+        let changes = inner.member_change_count();
+        state.duplicate_names.take_if(|(before, _)| *before != changes);
+        if state.duplicate_names.get_or_insert_with(|| (changes, has_duplicate_names(&replica))).1 {
             sample.conditions.extend(name_conditions(&replica));
         }
-        sample.conditions.extend(inner.effects.history.conditions(&inner.watchdog));
+        sample.conditions.extend(inner.io.history.alert_conditions(&inner.watchdog));
         (sample, replica.cluster())
     }
 
@@ -273,18 +278,18 @@ impl Alerts {
         let id = format!("{}/{number}", self.monitor.node.inner.id);
         let node = self.monitor.node.id().to_string();
         let cluster_id = cluster_id.map(|id| id.to_string());
-        self.alerting().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
+        self.alerting().webhook_queue.push(AlertNotification { id, name, node, cluster_id, text, alert });
     }
 
     /// `None` if no rule needs the metrics.
     fn sample_every(&self) -> Option<Duration> {
         let state = self.alerting().state.lock();
         let rules = state.evaluator.rules();
-        (rules.over_metrics().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
+        (rules.metric_rules().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
     }
 
     fn has_rule_over(&self, name: &str) -> bool {
-        self.alerting().state.lock().evaluator.rules().over_metrics().any(|(_, _, metric)| metric.name == name)
+        self.alerting().state.lock().evaluator.rules().metric_rules().any(|(_, _, metric)| metric.name == name)
     }
 
     /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
@@ -304,7 +309,7 @@ impl Alerts {
 }
 
 /// Lets the rules use the metrics of an API, for as long as this API runs.
-pub fn use_metrics(alerts: &Alerts, metrics: &Metrics) {
+pub fn attach_api_metrics(alerts: &Alerts, metrics: &Metrics) {
     *alerts.alerting().metrics.lock() = metrics.reader();
 }
 
@@ -319,7 +324,7 @@ pub(crate) async fn evaluate_regularly(monitor: Arc<Monitor>) {
             sampled = Some(Instant::now());
             alerts.sample_metrics().await;
         }
-        let events = alerts.evaluate().timeline.take();
+        let events = alerts.evaluate().timeline.take_events();
         if !events.is_empty() {
             let _ = monitor.node.inner.with_replica(|replica, now| replica.handle(Input::Observed(events), now));
         }
@@ -344,14 +349,14 @@ fn title(kind: &str, subject: &str) -> String {
     if subject.is_empty() { kind.to_owned() } else { format!("{kind} ({subject})") }
 }
 
-fn has_namesakes(replica: &Replica) -> bool {
+fn has_duplicate_names(replica: &Replica) -> bool {
     let mut names = BTreeSet::new();
-    !replica.members().current().all(|(_, member)| names.insert(&member.name))
+    !replica.members().present_entries().all(|(_, member)| names.insert(&member.name))
 }
 
 /// A condition for each name that several live members have.
 fn name_conditions(replica: &Replica) -> impl Iterator<Item = Condition> {
-    shared_names(replica).into_iter().map(|(name, members)| {
+    duplicate_names(replica).into_iter().map(|(name, members)| {
         let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
         let text = format!(
             "the members {} have the same name `{name}`. Set another `name` on one of these hosts, and restart its \

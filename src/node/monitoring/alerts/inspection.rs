@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use folkmoot_fleet::alerts::Condition;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{jobs, limits, work};
+use super::{jobs, limits, workload};
 use crate::monitoring::Monitor;
 use crate::monitoring::alerts::Alerts;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 const EVERY: Duration = Duration::from_secs(1);
 /// An inspection takes at most 0.2 % of one core, unless it needs more than 60 ms.
@@ -28,66 +28,65 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// A periodic check that returns the conditions for alerts that hold now. It returns `None` if this node cannot tell at
 /// the moment, and the earlier conditions then stay.
-type Inspection = fn(&Monitor, &mut Notes) -> Option<Vec<Condition>>;
+type Inspection = fn(&Monitor, &mut InspectionState) -> Option<Vec<Condition>>;
 
 const INSPECTIONS: [(&str, Inspection); 9] = [
-    ("conflicts", |monitor, _| Some(work::conflicts(monitor))),
-    ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurring(monitor.node.now()))),
-    ("vms", |monitor, _| work::vms_down(monitor)),
-    ("services", |monitor, _| work::services(monitor)),
-    ("queues", |monitor, _| work::queues(monitor)),
+    ("conflicts", |monitor, _| Some(workload::inspect_conflicts(monitor))),
+    ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurrence_conditions(monitor.node.now()))),
+    ("vms", |monitor, _| workload::inspect_vms(monitor)),
+    ("services", |monitor, _| workload::inspect_services(monitor)),
+    ("queues", |monitor, _| workload::inspect_queues(monitor)),
     ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),
-    ("embeddings", |monitor, _| Some(Vec::from_iter(monitor.fleet.knowledge.known().condition()))),
-    ("tokens", |monitor, notes| work::tokens(monitor, &mut notes.counts.tokens)),
+    ("embeddings", |monitor, _| Some(Vec::from_iter(monitor.fleet.knowledge.shared().alert_condition()))),
+    ("tokens", |monitor, notes| workload::inspect_tokens(monitor, &mut notes.counts.tokens)),
     ("limits", |monitor, notes| Some(limits::inspect(monitor, &mut notes.counts))),
 ];
 
 /// The state that the periodic checks for alerts keep from one run to the next.
 #[derive(Default)]
-struct Notes {
-    jobs: jobs::Jobs,
-    counts: limits::Counts,
+struct InspectionState {
+    jobs: jobs::JobInspector,
+    counts: limits::CachedUsageCounts,
 }
 
 /// The time at which an inspection, one of the periodic checks for alerts, runs again.
 #[derive(Clone, Copy)]
-struct Due {
+struct InspectionDeadline {
     at: Instant,
     /// Set if the inspection found nothing: a later time, and the count of the node's activity. The inspection then
     /// waits until that time, unless the count changes.
     quiet: Option<(Instant, u64)>,
 }
 
-impl Due {
-    fn has_come(&self, now: Instant, activity: u64) -> bool {
+impl InspectionDeadline {
+    fn is_due(&self, now: Instant, activity: u64) -> bool {
         self.at <= now && self.quiet.is_none_or(|(until, before)| until <= now || before != activity)
     }
 }
 
 /// Inspects the node until it stops.
 pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
-    let mut notes = Notes::default();
-    let mut due = [Due { at: Instant::now(), quiet: None }; INSPECTIONS.len()];
+    let mut notes = InspectionState::default();
+    let mut due = [InspectionDeadline { at: Instant::now(), quiet: None }; INSPECTIONS.len()];
     let mut ticks = tokio::time::interval(EVERY);
     while monitor.node.tick(&mut ticks).await {
         let now = Instant::now();
-        let activity = monitor.node.inner.activity() + monitor.alerting.requests.load(Ordering::Relaxed);
-        if !due.iter().any(|due| due.has_come(now, activity)) {
+        let activity = monitor.node.inner.activity_count() + monitor.alerting.requests.load(Ordering::Relaxed);
+        if !due.iter().any(|due| due.is_due(now, activity)) {
             continue;
         }
         block_in_place(|| {
-            for ((name, inspect), due) in INSPECTIONS.iter().zip(&mut due).filter(|(_, it)| it.has_come(now, activity))
-            {
+            for ((name, inspect), due) in INSPECTIONS.iter().zip(&mut due).filter(|(_, it)| it.is_due(now, activity)) {
                 let before = processor_time();
                 let found = inspect(&monitor, &mut notes).map(|it| Alerts::of(&monitor).set_findings(name, it));
                 let cost = processor_time().saturating_sub(before);
                 let until = now + (cost * QUIET_PAUSE_PER_COST).clamp(QUIET_PAUSE_MIN, PAUSE_MAX);
-                let quiet = (found == Some(false) && !notes.jobs.has_suspicions()).then_some((until, activity));
-                *due = Due { at: Instant::now() + (cost * PAUSE_PER_COST).min(PAUSE_MAX), quiet };
+                let quiet = (found == Some(false) && !notes.jobs.has_unconfirmed_losses()).then_some((until, activity));
+                *due = InspectionDeadline { at: Instant::now() + (cost * PAUSE_PER_COST).min(PAUSE_MAX), quiet };
             }
         });
         tokio::select! {
-            _ = tokio::time::timeout(CONFIRM_TIME_MAX, notes.jobs.confirm(&monitor)) => {}
+            _ = tokio::time::timeout(CONFIRM_TIME_MAX, notes.jobs.confirm_lost_locks(&monitor)) => {}
             () = monitor.node.stopping() => return,
         }
     }
@@ -105,12 +104,12 @@ pub(super) fn condition(kind: &str, subject: &str, text: String, advice: String)
 
 /// Converts a time for the text of an alert. Texts name times instead of ages, because subscribers get an event for
 /// each new text.
-pub(super) fn time(wall_ms: u64) -> jiff::Timestamp {
+pub(super) fn to_timestamp(wall_ms: u64) -> jiff::Timestamp {
     jiff::Timestamp::from_second((wall_ms / 1_000).cast_signed()).unwrap_or_default()
 }
 
 /// Quotes a name for a shell. Clients choose the names, and an operator pastes the advice.
-pub(super) fn quoted(name: &str) -> String {
+pub(super) fn shell_quote(name: &str) -> String {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+".contains(c));
     if is_plain { name.to_owned() } else { format!("'{}'", name.replace('`', "?").replace('\'', r"'\''")) }
 }

@@ -7,10 +7,10 @@ use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
-use folkmoot_fleet::runs::{COLLECTION, FIELD, Run, RunState, Runs};
+use folkmoot_fleet::runs::{COLLECTION, FIELD, JobRun, RunHistory, RunState};
 use serde::Deserialize;
 
-use super::inspection::{condition, quoted, time};
+use super::inspection::{condition, shell_quote, to_timestamp};
 use crate::cluster::lock::Lock;
 use crate::monitoring::Monitor;
 
@@ -22,28 +22,28 @@ const AHEAD_MS_MAX: u64 = 86_400_000;
 /// dies, it reports no end, and the run stays recorded as running. Only the voters see that the lease of its lock is
 /// over.
 #[derive(Default)]
-pub(super) struct Jobs {
+pub(super) struct JobInspector {
     /// The locks and tokens of runs that seem to have lost their lock. The value is true if a quorum has confirmed it.
     lost: BTreeMap<(String, u64), bool>,
 }
 
-impl Jobs {
+impl JobInspector {
     pub fn inspect(&mut self, monitor: &Monitor) -> Option<Vec<Condition>> {
         // Without a quorum, this node does not learn of new runs.
-        let now = monitor.node.look(|replica| {
-            replica.membership().synced(monitor.node.now()).filter(|_| replica.membership().has_quorum())
+        let now = monitor.node.read_replica(|replica| {
+            replica.membership().synced_until(monitor.node.now()).filter(|_| replica.membership().has_quorum())
         })?;
         let known = std::mem::take(&mut self.lost);
         let mut conditions = Vec::new();
         for (name, resolved) in monitor.node.documents(COLLECTION, None) {
-            let Some(Ok(mut runs)) = resolved.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
+            let Some(Ok(mut runs)) = resolved.view.fields.get(FIELD).map(RunHistory::deserialize) else { continue };
             for run in runs.items.iter_mut().filter(|run| run.state == RunState::Running) {
                 let key = (name.clone(), run.token);
                 let is_lost = known.get(&key) == Some(&true);
                 if is_lost {
                     run.state = RunState::Unknown;
                 }
-                if is_lost || monitor.node.look(|replica| seems_free(replica, &name, now)) {
+                if is_lost || monitor.node.read_replica(|replica| seems_free(replica, &name, now)) {
                     self.lost.insert(key, is_lost);
                 }
             }
@@ -53,13 +53,13 @@ impl Jobs {
         Some(conditions)
     }
 
-    /// True if [`Jobs::confirm`] has a question for a quorum.
-    pub fn has_suspicions(&self) -> bool {
+    /// True if [`JobInspector::confirm_lost_locks`] has a question for a quorum.
+    pub fn has_unconfirmed_losses(&self) -> bool {
         self.lost.values().any(|is_lost| !is_lost)
     }
 
     /// Asks a quorum, because this voter may have missed a grant or a renewal.
-    pub async fn confirm(&mut self, monitor: &Monitor) {
+    pub async fn confirm_lost_locks(&mut self, monitor: &Monitor) {
         for ((name, token), is_lost) in self.lost.iter_mut().filter(|(_, is_lost)| !**is_lost) {
             let Ok(lock) = Lock::of(&monitor.node, name).read().await else { continue };
             *is_lost = lock.token != *token || lock.lease.is_none_or(|lease| lease == LeaseState::Expired);
@@ -68,14 +68,14 @@ impl Jobs {
 }
 
 fn seems_free(replica: &Replica, lock: &str, now: Now) -> bool {
-    let ballots = replica.ballots();
+    let ballots = replica.consensus();
     ballots.is_voter(&replica.id().node)
-        && (!ballots.is_lock_held(lock) || replica.membership().lease(lock, now) == LeaseState::Expired)
+        && (!ballots.is_lock_held(lock) || replica.membership().lease_state(lock, now) == LeaseState::Expired)
 }
 
 /// A run by a host whose clock was far ahead would hide all later runs. If all runs are ahead, this clock is behind.
-fn drop_future(runs: &mut Runs, now: Now) {
-    let is_past = |run: &Run| run.started_ms <= now.wall_ms.saturating_add(AHEAD_MS_MAX);
+fn drop_future(runs: &mut RunHistory, now: Now) {
+    let is_past = |run: &JobRun| run.started_ms <= now.wall_ms.saturating_add(AHEAD_MS_MAX);
     if runs.items.iter().any(is_past) {
         runs.items.retain(is_past);
     }
@@ -83,14 +83,14 @@ fn drop_future(runs: &mut Runs, now: Now) {
 
 /// The run of the newest period, even if somebody has repeated an older one since. Only periods of one length sort by
 /// time. Without this rule, a period such as `test` would hide all later dates.
-fn newest<'r>(runs: impl Iterator<Item = &'r Run> + Clone) -> Option<&'r Run> {
+fn newest<'r>(runs: impl Iterator<Item = &'r JobRun> + Clone) -> Option<&'r JobRun> {
     let len = runs.clone().max_by_key(|run| run.started_ms)?.period.len();
     runs.filter(|run| run.period.len() == len).max_by_key(|run| &run.period)
 }
 
-fn failed(name: &str, runs: &Runs) -> Option<Condition> {
+fn failed(name: &str, runs: &RunHistory) -> Option<Condition> {
     let ended = runs.items.iter().filter(|run| run.state != RunState::Running);
-    let Run { period, holder, state, code, .. } = newest(ended)?;
+    let JobRun { period, holder, state, code, .. } = newest(ended)?;
     let outcome = match state {
         RunState::Running | RunState::Done => return None,
         RunState::Failed => format!("has failed with exit code {}", code.unwrap_or_default()),
@@ -101,23 +101,23 @@ fn failed(name: &str, runs: &Runs) -> Option<Condition> {
     let advice = format!(
         "Read the output of the job on {holder}, and remove the cause. Then wait for the next period, or run \
          `folkmoot lock run {} --once {} --again -- COMMAND`",
-        quoted(name),
-        quoted(period)
+        shell_quote(name),
+        shell_quote(period)
     );
     Some(condition("job_failed", name, text, advice))
 }
 
-fn missed(name: &str, runs: &Runs, now: Now) -> Option<Condition> {
+fn missed(name: &str, runs: &RunHistory, now: Now) -> Option<Condition> {
     let every_ms = runs.every_ms?.max(1);
     let last = newest(runs.items.iter())?;
-    let Run { period, holder, started_ms, .. } = last;
-    let due = time(started_ms.saturating_add(every_ms));
+    let JobRun { period, holder, started_ms, .. } = last;
+    let due = to_timestamp(started_ms.saturating_add(every_ms));
     let text = format!("the job {name} was due at {due}, but has not started. Its last period is {period}");
     let advice = match last.state {
         RunState::Running => format!("The last run has not ended. Check whether it hangs on {holder}"),
         _ => format!(
             "Check the timer of the job on each host. If the job is retired, run `folkmoot rm {}`",
-            quoted(&format!("{COLLECTION}/{name}"))
+            shell_quote(&format!("{COLLECTION}/{name}"))
         ),
     };
     let intervals = now.wall_ms.saturating_sub(*started_ms) as f64 / every_ms as f64;
@@ -138,7 +138,7 @@ mod tests {
             })
         };
         let items = [run("2026", "failed", 1_000 * AHEAD_MS_MAX), run("2099", "done", 9_000 * AHEAD_MS_MAX)];
-        let mut runs = Runs::deserialize(json!({ "items": items })).unwrap();
+        let mut runs = RunHistory::deserialize(json!({ "items": items })).unwrap();
         drop_future(&mut runs, Now { wall_ms: 0, mono_us: 0 });
         assert_eq!(runs.items.len(), 2, "this node has started in 1970");
         drop_future(&mut runs, Now { wall_ms: 1_001 * AHEAD_MS_MAX, mono_us: 0 });

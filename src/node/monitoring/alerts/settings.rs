@@ -62,7 +62,7 @@ pub enum AlertSettingsError {
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-struct File {
+struct AlertsFile {
     webhook: Option<String>,
     webhook_authorization: Option<String>,
     webhook_severity: Option<AlertSeverity>,
@@ -83,7 +83,7 @@ impl std::str::FromStr for AlertSettings {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let file: File =
+        let file: AlertsFile =
             from_toml(text).map_err(|error| format!("line {}: {}", error.line, without_value(&error.cause)))?;
         let every = file.sample_every.as_deref().map(str::parse::<Millis>).transpose();
         let every = every.map_err(|cause| format!("`sample_every`: {cause}"))?;
@@ -105,7 +105,7 @@ fn without_value(message: &str) -> String {
     }
 }
 
-impl File {
+impl AlertsFile {
     fn into_webhook(self) -> Result<Option<Webhook>, String> {
         let Some(url) = self.webhook else {
             let is_half_set = self.webhook_authorization.is_some() || self.webhook_severity.is_some();

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::{Now, Replica};
-use folkmoot_core::history::audit::{Entry, HOSTS, Kind};
+use folkmoot_core::history::audit::{AuditEntry, HOSTS, Kind};
 use folkmoot_fleet::alerts::{Alert, Condition, State};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::lag::silent_since_ms;
-use crate::runtime::names::{name_of, names_of};
+use crate::runtime::names::{member_name, sorted_member_names};
 
 /// A member counts as lost after it was unreachable for this long, in ms. A link that is dialled again takes less.
 const LOST_MS: u64 = 1_500;
@@ -23,20 +23,20 @@ const TEXT_BYTES_MAX: usize = 200;
 /// Compares the members and the voters with their last known state, and collects their changes and those of the alerts
 /// as entries for the audit log.
 #[derive(Debug, Default)]
-pub(super) struct Timeline {
+pub(super) struct TimelineRecorder {
     /// The unreachable members that are not recorded yet, each with the monotonic time of its first absence.
     missed: BTreeMap<NodeId, u64>,
     /// The members that are recorded as lost, each with the beginning of its silence.
     lost: BTreeMap<NodeId, Option<u64>>,
     voters: Option<BTreeSet<NodeId>>,
-    events: Vec<Entry>,
+    events: Vec<AuditEntry>,
 }
 
-impl Timeline {
+impl TimelineRecorder {
     /// Call it before the alerts are evaluated, so that a cause comes before its alerts.
-    pub fn look(&mut self, replica: &Replica, now: Now) {
-        self.look_at_members(replica, now);
-        self.look_at_voters(replica, now);
+    pub fn record_changes(&mut self, replica: &Replica, now: Now) {
+        self.record_member_changes(replica, now);
+        self.record_voter_changes(replica, now);
     }
 
     /// Notes that an alert has begun to fire, or has ended.
@@ -51,19 +51,19 @@ impl Timeline {
             detail["change"] = "fired".into();
             detail["severity"] = alert.severity.name().into();
         }
-        self.events.push(Entry::new(Kind::Alert, node.to_string(), now.wall_ms).detail(detail));
+        self.events.push(AuditEntry::new(Kind::Alert, node.to_string(), now.wall_ms).detail(detail));
     }
 
     /// The events since the last call.
-    pub fn take(&mut self) -> Vec<Entry> {
+    pub fn take_events(&mut self) -> Vec<AuditEntry> {
         std::mem::take(&mut self.events)
     }
 
-    fn look_at_members(&mut self, replica: &Replica, now: Now) {
+    fn record_member_changes(&mut self, replica: &Replica, now: Now) {
         let members = replica.members();
         let unreachable = replica.membership().unreachable();
         // An ephemeral host usually ends without a word. Its expiry is recorded anyway.
-        let runs_vms = |node: &NodeId| replica.vms().on(&name_of(replica, node)).next().is_some();
+        let runs_vms = |node: &NodeId| replica.vms().vms_on(&member_name(replica, node)).next().is_some();
         let new = unreachable.iter().filter(|node| !self.lost.contains_key(*node));
         let new = new.filter(|node| !members.is_ephemeral(node) || runs_vms(node));
         self.missed = new.map(|node| (*node, self.missed.get(node).copied().unwrap_or(now.mono_ms()))).collect();
@@ -77,30 +77,30 @@ impl Timeline {
         self.lost.extend(lost.iter().copied());
         for (change, all) in [("unreachable", lost), ("reachable", back)] {
             for some in all.chunks(HOSTS_MAX) {
-                let hosts = names_of(replica, some.iter().map(|(node, _)| *node));
+                let hosts = sorted_member_names(replica, some.iter().map(|(node, _)| *node));
                 let since_ms = some.iter().filter_map(|(_, since_ms)| *since_ms).max();
                 let detail = json!({ "change": change, HOSTS: hosts, "silent_since_ms": since_ms });
                 let document = (some.len() == 1).then(|| format!("members/{}", some[0].0));
-                self.events.push(Entry { document, ..of_members(replica, detail, now) });
+                self.events.push(AuditEntry { document, ..of_members(replica, detail, now) });
             }
         }
     }
 
-    fn look_at_voters(&mut self, replica: &Replica, now: Now) {
-        let Some(voters) = replica.ballots().voters().filter(|voters| voters.next.is_none()) else { return };
+    fn record_voter_changes(&mut self, replica: &Replica, now: Now) {
+        let Some(voters) = replica.consensus().voters().filter(|voters| voters.next.is_none()) else { return };
         let new = voters.nodes();
         // The names of new members can arrive after the voters.
         if !new.iter().all(|node| replica.members().get(node).is_some()) {
             return;
         }
         let Some(old) = self.voters.replace(new.clone()).filter(|old| *old != new) else { return };
-        let [added, removed] = [&new - &old, &old - &new].map(|nodes| names_of(replica, nodes.into_iter()));
+        let [added, removed] = [&new - &old, &old - &new].map(|nodes| sorted_member_names(replica, nodes.into_iter()));
         let hosts = [&added[..], &removed].concat();
         let detail = json!({ "change": "voters", "added": added, "removed": removed, HOSTS: hosts });
         self.events.push(of_members(replica, detail, now));
     }
 }
 
-fn of_members(replica: &Replica, detail: Json, now: Now) -> Entry {
-    Entry::new(Kind::MemberChanged, replica.id().node.to_string(), now.wall_ms).detail(detail)
+fn of_members(replica: &Replica, detail: Json, now: Now) -> AuditEntry {
+    AuditEntry::new(Kind::MemberChanged, replica.id().node.to_string(), now.wall_ms).detail(detail)
 }

@@ -2,9 +2,11 @@
 
 use folkmoot_contract::{AlertRuleView, AlertView, HealthScore, HealthScorePart};
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::alerts::{Alert, Area, Check, MetricRule, Part, Reading, Rule, Rules, parts};
+use folkmoot_fleet::alerts::{
+    Alert, AlertRule, Area, AreaScore, MetricRule, MetricStatus, MetricTest, Rules, area_scores,
+};
 
-pub(super) fn view(alert: &Alert, rules: &Rules) -> AlertView {
+pub(super) fn alert_view(alert: &Alert, rules: &Rules) -> AlertView {
     let condition = alert.condition.clone();
     let own_link = rules.get(&condition.kind).and_then(|rule| rule.runbook.as_deref());
     let of_rule = || Some(rules.get(&condition.kind)?.advice.clone());
@@ -23,24 +25,24 @@ pub(super) fn view(alert: &Alert, rules: &Rules) -> AlertView {
     }
 }
 
-pub(super) fn health(active: &[Alert]) -> HealthScore {
-    let part = |Part { area, points, causes }| HealthScorePart {
+pub(super) fn health_score(active: &[Alert]) -> HealthScore {
+    let part = |AreaScore { area, points, causes }| HealthScorePart {
         name: area.name().to_owned(),
         points,
-        points_max: area.points(),
+        points_max: area.points_max(),
         alerts: causes,
     };
-    let parts: Vec<HealthScorePart> = parts(active).into_iter().map(part).collect();
+    let parts: Vec<HealthScorePart> = area_scores(active).into_iter().map(part).collect();
     HealthScore { score: parts.iter().map(|part| part.points).sum(), parts }
 }
 
 /// `active` has the firing alerts first.
-pub(super) fn rule_view(kind: &str, rule: &Rule, reading: Reading, active: &[Alert]) -> AlertRuleView {
+pub(super) fn rule_view(kind: &str, rule: &AlertRule, reading: MetricStatus, active: &[Alert]) -> AlertRuleView {
     let status = match (active.iter().find(|alert| alert.condition.kind == kind), &reading) {
         _ if !rule.enabled => "off",
         (Some(alert), _) => alert.state.name(),
-        (None, Reading::WarmingUp) if rule.metric.is_some() => "warming_up",
-        (None, Reading::NoData) => "no_data",
+        (None, MetricStatus::WarmingUp) if rule.metric.is_some() => "warming_up",
+        (None, MetricStatus::NoData) => "no_data",
         (None, _) => "ok",
     };
     let condition = match (&rule.metric, rule.above) {
@@ -59,8 +61,8 @@ pub(super) fn rule_view(kind: &str, rule: &Rule, reading: Reading, active: &[Ale
         for_ms: rule.for_ms,
         keep_ms: rule.keep_ms,
         value: match reading {
-            Reading::Normal(value) | Reading::Broken(value, _) => Some(value),
-            Reading::WarmingUp | Reading::NoData => None,
+            MetricStatus::Normal(value) | MetricStatus::Breached(value, _) => Some(value),
+            MetricStatus::WarmingUp | MetricStatus::NoData => None,
         },
         runbook: runbook(kind, rule.area, rule.runbook.as_deref()),
     }
@@ -70,9 +72,11 @@ fn describe(rule: &MetricRule) -> String {
     let window = Millis(rule.window_ms);
     let over = if rule.window_ms == 0 { String::new() } else { format!(" on average over {window}") };
     match rule.check {
-        Check::Above(limit) => format!("{rule} is above {limit}{over}"),
-        Check::Below(limit) => format!("{rule} is below {limit}{over}"),
-        Check::Deviation { sigmas, .. } => format!("{rule} is more than {sigmas} σ away from its mean over {window}"),
+        MetricTest::Above(limit) => format!("{rule} is above {limit}{over}"),
+        MetricTest::Below(limit) => format!("{rule} is below {limit}{over}"),
+        MetricTest::Deviation { sigmas, .. } => {
+            format!("{rule} is more than {sigmas} σ away from its mean over {window}")
+        }
     }
 }
 

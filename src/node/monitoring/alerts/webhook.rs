@@ -28,39 +28,39 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The bounded queue of notifications that wait for delivery to the webhook.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
-    queue: Mutex<Queue>,
+pub(super) struct WebhookQueue {
+    queue: Mutex<WebhookQueueState>,
     filled: Notify,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct WebhookQueueState {
     webhook: Option<Webhook>,
     waiting: VecDeque<AlertNotification>,
     /// The id of the notification that is on its way.
     sending: Option<String>,
     /// The last notification of each firing alert, by the alert's kind and subject.
-    queued: HashMap<(String, String), Queued>,
+    queued: HashMap<(String, String), LastNotification>,
     status: WebhookStatus,
 }
 
 #[derive(Debug)]
-struct Queued {
+struct LastNotification {
     id: String,
     severity: AlertSeverity,
 }
 
 /// A failed attempt to post a notification to the webhook. The cause contains no part of the URL's path or query,
 /// because these can be secret.
-struct Failure {
+struct DeliveryFailure {
     cause: String,
     is_temporary: bool,
 }
 
-impl Outbox {
+impl WebhookQueue {
     /// A new webhook gets the waiting notifications and the firing alerts. So a reload can correct a wrong URL.
     pub fn configure(&self, new: Option<Webhook>) {
-        let Queue { webhook, waiting, sending, queued, .. } = &mut *self.queue.lock();
+        let WebhookQueueState { webhook, waiting, sending, queued, .. } = &mut *self.queue.lock();
         let receiver = |webhook: &Webhook| (webhook.url.clone(), webhook.authorization.clone());
         if webhook.as_ref().map(receiver) != new.as_ref().map(receiver) {
             let waits = |id: &String| sending.as_ref() == Some(id) || waiting.iter().any(|other| other.id == *id);
@@ -70,7 +70,7 @@ impl Outbox {
     }
 
     /// True if this alert fires, and the webhook still needs a notification with its current severity.
-    pub fn lacks(&self, alert: &Alert) -> bool {
+    pub fn needs_notification(&self, alert: &Alert) -> bool {
         let queue = self.queue.lock();
         let key = (alert.condition.kind.clone(), alert.condition.subject.clone());
         let is_new = queue.queued.get(&key).is_none_or(|queued| queued.severity < alert.severity);
@@ -86,7 +86,7 @@ impl Outbox {
             return;
         }
         if alert.state == AlertState::Firing {
-            queue.queued.insert(key, Queued { id: id.clone(), severity: alert.severity });
+            queue.queued.insert(key, LastNotification { id: id.clone(), severity: alert.severity });
         }
         self.enqueue(&mut queue, notification);
     }
@@ -99,7 +99,7 @@ impl Outbox {
         }
     }
 
-    fn enqueue(&self, queue: &mut Queue, notification: AlertNotification) {
+    fn enqueue(&self, queue: &mut WebhookQueueState, notification: AlertNotification) {
         queue.waiting.push_back(notification);
         if queue.waiting.len() > QUEUE_MAX {
             queue.drop_one();
@@ -144,7 +144,7 @@ impl Outbox {
             let Some(webhook) = self.queue.lock().webhook.clone() else { return };
             let failure = post(webhook, notification).await.err();
             self.queue.lock().status.last_error = failure.as_ref().map(|failure| failure.cause.clone());
-            let Some(Failure { cause, is_temporary }) = failure else {
+            let Some(DeliveryFailure { cause, is_temporary }) = failure else {
                 self.queue.lock().status.delivered += 1;
                 return;
             };
@@ -165,7 +165,7 @@ impl Outbox {
     }
 }
 
-impl Queue {
+impl WebhookQueueState {
     fn wants(&self, severity: AlertSeverity) -> bool {
         self.webhook.as_ref().is_some_and(|webhook| severity >= webhook.severity)
     }
@@ -186,8 +186,8 @@ impl Queue {
 }
 
 /// Sends notifications until the node stops.
-pub(crate) async fn notify(monitor: Arc<Monitor>) {
-    let outbox = &monitor.alerting.outbox;
+pub(crate) async fn deliver_notifications(monitor: Arc<Monitor>) {
+    let outbox = &monitor.alerting.webhook_queue;
     let send_all = async {
         loop {
             outbox.deliver(&outbox.next().await).await;
@@ -199,11 +199,11 @@ pub(crate) async fn notify(monitor: Arc<Monitor>) {
     }
 }
 
-async fn post(webhook: Webhook, notification: &AlertNotification) -> Result<(), Failure> {
+async fn post(webhook: Webhook, notification: &AlertNotification) -> Result<(), DeliveryFailure> {
     let has_tls = webhook.url.scheme() == "https";
     // Reading the CAs blocks. Notifications are rare, so the node keeps no client and no connection between them.
     let client = tokio::task::spawn_blocking(move || new_client(has_tls)).await;
-    let client = client.map_err(|error| Failure { cause: error.to_string(), is_temporary: true })??;
+    let client = client.map_err(|error| DeliveryFailure { cause: error.to_string(), is_temporary: true })??;
     let mut request = client.post(webhook.url).json(notification);
     if let Some(value) = webhook.authorization {
         request = request.header(AUTHORIZATION, value);
@@ -213,7 +213,10 @@ async fn post(webhook: Webhook, notification: &AlertNotification) -> Result<(), 
         return Ok(());
     }
     let is_busy = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status);
-    Err(Failure { cause: format!("the webhook answered {status}"), is_temporary: is_busy || status.is_server_error() })
+    Err(DeliveryFailure {
+        cause: format!("the webhook answered {status}"),
+        is_temporary: is_busy || status.is_server_error(),
+    })
 }
 
 /// The client follows no redirect. A redirect could send the notification to another host, or turn it into a `GET`.
@@ -226,7 +229,7 @@ fn new_client(has_tls: bool) -> reqwest::Result<Client> {
     if has_tls { builder.build() } else { builder.tls_certs_only([]).build() }
 }
 
-impl From<reqwest::Error> for Failure {
+impl From<reqwest::Error> for DeliveryFailure {
     fn from(error: reqwest::Error) -> Self {
         let error = error.without_url();
         let causes = std::iter::successors(Some(&error as &dyn Error), |cause| (*cause).source());
@@ -245,7 +248,7 @@ mod tests {
 
     #[test]
     fn the_queue_drops_its_oldest_notification_and_skips_low_severities() {
-        let outbox = Outbox::default();
+        let outbox = WebhookQueue::default();
         outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
         for n in 0..QUEUE_MAX + 2 {
             outbox.push(AlertNotification { id: n.to_string(), ..AlertNotification::default() });
@@ -261,7 +264,7 @@ mod tests {
     fn a_full_queue_does_not_lose_a_firing_alert() {
         let fired = Evaluator::default().evaluate(vec![Condition::new("fenced", "")], Now { wall_ms: 0, mono_us: 0 });
         for (subjects, first, is_queued_again) in [(1, "fenced", false), (QUEUE_MAX, "lag", true)] {
-            let outbox = Outbox::default();
+            let outbox = WebhookQueue::default();
             outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
             let others = (0..QUEUE_MAX).map(|n| ("lag", (n % subjects).to_string()));
             for (id, (kind, subject)) in [("fenced", String::new())].into_iter().chain(others).enumerate() {
@@ -269,14 +272,14 @@ mod tests {
                 outbox.push(AlertNotification { id: id.to_string(), alert, ..AlertNotification::default() });
             }
             assert_eq!(outbox.take().unwrap().alert.kind, first);
-            assert_eq!(outbox.lacks(&fired[0]), is_queued_again);
+            assert_eq!(outbox.needs_notification(&fired[0]), is_queued_again);
         }
     }
 
     #[test]
     fn a_full_queue_drops_a_resolved_notification_last() {
         for (others, first) in [(AlertState::Firing, "0"), (AlertState::Resolved, "1")] {
-            let outbox = Outbox::default();
+            let outbox = WebhookQueue::default();
             outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
             for n in 0..=QUEUE_MAX {
                 let state = if n == 0 { AlertState::Resolved } else { others };
@@ -290,14 +293,14 @@ mod tests {
 
     #[test]
     fn a_firing_alert_is_sent_again_only_after_a_temporary_failure() {
-        let outbox = Outbox::default();
+        let outbox = WebhookQueue::default();
         outbox.configure("webhook = 'http://127.0.0.1:1/'".parse::<AlertSettings>().unwrap().webhook);
         let fired = Evaluator::default().evaluate(vec![Condition::new("fenced", "")], Now { wall_ms: 0, mono_us: 0 });
         let alert = AlertView { kind: "fenced".into(), ..AlertView::default() };
         outbox.push(AlertNotification { id: "2".into(), alert, ..AlertNotification::default() });
         for (id, is_temporary, is_sent_again) in [("1", true, false), ("2", false, false), ("2", true, true)] {
             outbox.give_up(id, is_temporary);
-            assert_eq!(outbox.lacks(&fired[0]), is_sent_again, "{id}, {is_temporary}");
+            assert_eq!(outbox.needs_notification(&fired[0]), is_sent_again, "{id}, {is_temporary}");
         }
     }
 }

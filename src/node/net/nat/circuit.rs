@@ -14,7 +14,7 @@ use libp2p::multiaddr::{Multiaddr, Protocol};
 use libp2p::{PeerId, Stream};
 use tokio::sync::mpsc;
 
-use super::request::{self, Request, Requester};
+use super::request::{self, NatRequest, NatRequester};
 use crate::net::key;
 
 pub fn address(relay: PeerId) -> Multiaddr {
@@ -28,13 +28,13 @@ pub fn relay_of(address: &Multiaddr) -> Option<NodeId> {
     key::node_id(&relay)
 }
 
-pub struct Circuits {
-    pub requester: Requester,
+pub struct CircuitTransport {
+    pub requester: NatRequester,
     /// The circuits that others have opened, each with its relay. They need no listener.
     pub incoming: mpsc::Receiver<(PeerId, Stream)>,
 }
 
-impl Transport for Circuits {
+impl Transport for CircuitTransport {
     type Output = Stream;
     type Error = io::Error;
     type ListenerUpgrade = Ready<io::Result<Stream>>;
@@ -70,8 +70,8 @@ impl Transport for Circuits {
     }
 }
 
-async fn open(requester: Requester, relay: NodeId, target: NodeId) -> io::Result<Stream> {
-    let mut stream = requester.send(relay, &Request::Relay(target)).await?;
+async fn open(requester: NatRequester, relay: NodeId, target: NodeId) -> io::Result<Stream> {
+    let mut stream = requester.send(relay, &NatRequest::Relay(target)).await?;
     let answer: Result<(), String> = request::read(&mut stream).await?;
     answer.map_err(|reason| io::Error::other(format!("the relay refused: {reason:.200}")))?;
     Ok(stream)

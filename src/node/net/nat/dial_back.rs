@@ -25,13 +25,13 @@ pub const KNOCKED: &str = "the peer only tested this address";
 /// Enough for two round trips and one lost packet.
 const KNOCK_MAX: Duration = Duration::from_secs(3);
 
-pub type Token = [u8; 16];
+pub type DialBackToken = [u8; 16];
 
 /// A request that asks a peer to dial the sender back at these addresses, so that the sender learns whether it is
 /// behind a NAT. The random token lets the peer check that it has reached the sender, and not another host.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DialBack {
-    pub token: Token,
+    pub token: DialBackToken,
     pub addresses: Vec<String>,
 }
 
@@ -40,7 +40,7 @@ impl DialBack {
     /// router forwards the port, that address works with the port of the listener.
     pub async fn run(self, seen_at: &Multiaddr) -> Option<Multiaddr> {
         let named = self.addresses.iter().filter_map(|text| Some(address::parse(text).ok()?.0));
-        let (mut tcp, mut quic): (Vec<_>, Vec<_>) = address::worth_dialling(named, None).into_iter().partition(is_tcp);
+        let (mut tcp, mut quic): (Vec<_>, Vec<_>) = address::filter_dialable(named, None).into_iter().partition(is_tcp);
         if tcp.is_empty() {
             // A knock cannot test QUIC, so believe the sender.
             return quic.pop();
@@ -62,7 +62,7 @@ fn is_tcp(address: &Multiaddr) -> bool {
     address.iter().any(|part| matches!(part, Protocol::Tcp(_)))
 }
 
-async fn knock(at: Multiaddr, token: Token) -> Option<Multiaddr> {
+async fn knock(at: Multiaddr, token: DialBackToken) -> Option<Multiaddr> {
     let mut socket = probe::connect(&at).await?;
     socket.write_all(&[&MAGIC[..], &token[..]].concat()).await.ok()?;
     let mut answer = [0; ANSWER.len()];
@@ -71,8 +71,8 @@ async fn knock(at: Multiaddr, token: Token) -> Option<Multiaddr> {
 }
 
 /// Waits for the first bytes of an incoming connection. Fails if they are a knock, and otherwise leaves them unread.
-pub async fn intercept(socket: &mut TcpStream, token: &Token) -> io::Result<()> {
-    let mut first = [0; MAGIC.len() + size_of::<Token>()];
+pub async fn intercept(socket: &mut TcpStream, token: &DialBackToken) -> io::Result<()> {
+    let mut first = [0; MAGIC.len() + size_of::<DialBackToken>()];
     socket.peek(&mut first).await?;
     if !first.starts_with(&MAGIC) {
         return Ok(());

@@ -10,14 +10,14 @@
 //! | | |
 //! |---|---|
 //! | [`request`] | streams beside the link, each with one request |
-//! | [`dial_back`], [`reach`] | the test of a node's addresses; when to ask for it, and what the results mean |
+//! | [`dial_back`], [`reachability`] | the test of a node's addresses; when to ask for it, and what the results mean |
 //! | [`circuit`], [`relay`] | the two ends of a circuit; its middle |
 //! | [`routes`] | which circuits to open, when, and through which relay |
 //! | [`traversal`] | connects these parts with the swarm |
 
 pub(super) mod circuit;
 pub(super) mod dial_back;
-pub(super) mod reach;
+pub(super) mod reachability;
 mod relay;
 pub(super) mod request;
 pub(super) mod routes;

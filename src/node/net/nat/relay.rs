@@ -10,8 +10,8 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use libp2p::Stream;
 use parking_lot::Mutex;
 
-use super::request::{self, Request, Requester};
-use crate::net::shared::Shared;
+use super::request::{self, NatRequest, NatRequester};
+use crate::net::shared::TransportState;
 
 /// The most circuits of one member at one relay. A member has up to 64 neighbours. Both ends may dial at once, and
 /// before the relay has noticed that their old circuits are dead.
@@ -21,18 +21,18 @@ const BUFFER_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub(super) struct Relay {
-    shared: Arc<Shared>,
-    requester: Requester,
+    shared: Arc<TransportState>,
+    requester: NatRequester,
     /// The number of circuits of each member.
     circuits: Mutex<BTreeMap<NodeId, usize>>,
 }
 
 /// A permit for one relayed connection (a circuit). Until it is dropped, it counts towards the relay's limit for each
 /// of the two members.
-struct Permit<'a>(&'a Relay, [NodeId; 2]);
+struct CircuitPermit<'a>(&'a Relay, [NodeId; 2]);
 
 impl Relay {
-    pub fn new(shared: Arc<Shared>, requester: Requester) -> Self {
+    pub fn new(shared: Arc<TransportState>, requester: NatRequester) -> Self {
         Self { shared, requester, circuits: Mutex::default() }
     }
 
@@ -54,13 +54,13 @@ impl Relay {
         }
     }
 
-    async fn connect(&self, from: NodeId, to: NodeId) -> Result<(Permit<'_>, Stream), String> {
+    async fn connect(&self, from: NodeId, to: NodeId) -> Result<(CircuitPermit<'_>, Stream), String> {
         let permit = self.admit([from, to])?;
-        let far = self.requester.send(to, &Request::Circuit).await.map_err(|error| error.to_string())?;
+        let far = self.requester.send(to, &NatRequest::Circuit).await.map_err(|error| error.to_string())?;
         Ok((permit, far))
     }
 
-    fn admit(&self, ends: [NodeId; 2]) -> Result<Permit<'_>, String> {
+    fn admit(&self, ends: [NodeId; 2]) -> Result<CircuitPermit<'_>, String> {
         if let Some(end) = ends.iter().find(|end| !self.shared.planner.lock().is_linked_member(end)) {
             return Err(format!("{} is not a member with a direct link to it", end.short()));
         }
@@ -72,7 +72,7 @@ impl Relay {
             return Err(reason);
         }
         ends.iter().for_each(|end| *circuits.entry(*end).or_default() += 1);
-        Ok(Permit(self, ends))
+        Ok(CircuitPermit(self, ends))
     }
 
     async fn copy(&self, mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
@@ -86,7 +86,7 @@ impl Relay {
     }
 }
 
-impl Drop for Permit<'_> {
+impl Drop for CircuitPermit<'_> {
     fn drop(&mut self) {
         let mut circuits = self.0.circuits.lock();
         for end in self.1 {

@@ -32,7 +32,7 @@ const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/nat/1");
 const MESSAGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
+pub enum NatRequest {
     /// Asks for a circuit to this member. The answer is a `Result<(), String>`. After `Ok`, the stream is the circuit.
     Relay(NodeId),
     /// From a relay: the rest of this stream is a circuit. There is no answer.
@@ -62,14 +62,14 @@ pub async fn read<T: DeserializeOwned>(stream: &mut Stream) -> io::Result<T> {
 /// A handle with which any task can send a request of NAT traversal to a peer. The swarm loop opens a stream for each
 /// request, on the connection that carries the peer's link.
 #[derive(Debug, Clone)]
-pub struct Requester(pub mpsc::Sender<(NodeId, Open)>);
+pub struct NatRequester(pub mpsc::Sender<(NodeId, OpenStream)>);
 
-impl Requester {
+impl NatRequester {
     /// Sends the request on a new stream.
-    pub async fn send(&self, peer: NodeId, request: &Request) -> io::Result<Stream> {
+    pub async fn send(&self, peer: NodeId, request: &NatRequest) -> io::Result<Stream> {
         let (opened, stream) = oneshot::channel();
         // A failure drops `opened`.
-        let _ = self.0.send((peer, Open(opened))).await;
+        let _ = self.0.send((peer, OpenStream(opened))).await;
         let mut stream = stream.await.map_err(|_| io::Error::other(format!("no link with {}", peer.short())))?;
         write(&mut stream, request).await?;
         Ok(stream)
@@ -79,9 +79,9 @@ impl Requester {
 /// An order to open a stream for a request, in the form of a libp2p upgrade. When the stream is open, the upgrade hands
 /// it to the task that waits for it.
 #[derive(Debug)]
-pub struct Open(oneshot::Sender<Stream>);
+pub struct OpenStream(oneshot::Sender<Stream>);
 
-impl UpgradeInfo for Open {
+impl UpgradeInfo for OpenStream {
     type Info = StreamProtocol;
     type InfoIter = Once<StreamProtocol>;
 
@@ -90,7 +90,7 @@ impl UpgradeInfo for Open {
     }
 }
 
-impl OutboundUpgrade<Stream> for Open {
+impl OutboundUpgrade<Stream> for OpenStream {
     type Output = Option<Stream>;
     type Error = Infallible;
     type Future = Ready<Result<Option<Stream>, Infallible>>;
@@ -103,7 +103,7 @@ impl OutboundUpgrade<Stream> for Open {
 
 /// The libp2p handler that opens and accepts the request streams of NAT traversal on one connection. Its event carries
 /// a stream only if the peer has opened that stream.
-type Handler = OneShotHandler<ReadyUpgrade<StreamProtocol>, Open, Option<Stream>>;
+type Handler = OneShotHandler<ReadyUpgrade<StreamProtocol>, OpenStream, Option<Stream>>;
 
 fn handler() -> Handler {
     // The handler never stops counting a stream that failed to open. So any limit would be reached in the end.
@@ -114,18 +114,18 @@ fn handler() -> Handler {
 /// The libp2p behaviour that opens the streams for the requests of NAT traversal (relaying and dial-backs). Its events
 /// are the streams that peers open.
 #[derive(Default)]
-pub struct Requests {
+pub struct NatRequestBehaviour {
     /// Commands and events for libp2p. They need no waker, because the same task queues them and then polls the swarm.
-    orders: VecDeque<ToSwarm<(ConnectionId, Stream), Open>>,
+    orders: VecDeque<ToSwarm<(ConnectionId, Stream), OpenStream>>,
 }
 
-impl Requests {
-    pub fn open(&mut self, peer_id: PeerId, connection: ConnectionId, event: Open) {
+impl NatRequestBehaviour {
+    pub fn open_stream(&mut self, peer_id: PeerId, connection: ConnectionId, event: OpenStream) {
         self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler: NotifyHandler::One(connection), event });
     }
 }
 
-impl NetworkBehaviour for Requests {
+impl NetworkBehaviour for NatRequestBehaviour {
     type ConnectionHandler = Handler;
     type ToSwarm = (ConnectionId, Stream);
 
@@ -158,7 +158,7 @@ impl NetworkBehaviour for Requests {
         }
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Self::ToSwarm, Open>> {
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Self::ToSwarm, OpenStream>> {
         self.orders.pop_front().map_or(Poll::Pending, Poll::Ready)
     }
 }

@@ -33,15 +33,15 @@ pub enum RelayRank {
 }
 
 #[derive(Debug)]
-pub(super) struct Routes {
+pub(super) struct CircuitPlanner {
     local: NodeId,
     backoff: Backoff,
     relays: BTreeMap<NodeId, RelayRank>,
-    targets: BTreeMap<NodeId, Target>,
+    targets: BTreeMap<NodeId, CircuitAttempts>,
 }
 
 #[derive(Debug)]
-struct Target {
+struct CircuitAttempts {
     attempts: usize,
     due_at: u64,
     is_dialling: bool,
@@ -49,7 +49,7 @@ struct Target {
     wanted_at: u64,
 }
 
-impl Routes {
+impl CircuitPlanner {
     pub fn new(local: NodeId, backoff: Backoff) -> Self {
         Self { local, backoff, relays: BTreeMap::new(), targets: BTreeMap::new() }
     }
@@ -67,14 +67,18 @@ impl Routes {
 
     /// Takes the members without a connection, and for each whether a direct dial has failed. Returns the members to
     /// dial now, each with its relay.
-    pub fn due(&mut self, wanted: &[(NodeId, bool)], now: u64) -> Vec<(NodeId, NodeId)> {
+    pub fn start_due_dials(&mut self, wanted: &[(NodeId, bool)], now: u64) -> Vec<(NodeId, NodeId)> {
         self.targets.retain(|_, target| target.is_dialling || now < target.wanted_at + STABLE_MS);
         let room = DIALS_MAX.saturating_sub(self.targets.values().filter(|target| target.is_dialling).count());
         let mut dials = Vec::new();
         for (id, has_failed) in wanted {
             let due_at = if *has_failed { now } else { now + HEAD_START_MS };
-            let target =
-                self.targets.entry(*id).or_insert(Target { attempts: 0, due_at, is_dialling: false, wanted_at: now });
+            let target = self.targets.entry(*id).or_insert(CircuitAttempts {
+                attempts: 0,
+                due_at,
+                is_dialling: false,
+                wanted_at: now,
+            });
             target.wanted_at = now;
             if target.is_dialling || target.due_at > now || self.relays.is_empty() || dials.len() == room {
                 continue;
@@ -86,26 +90,26 @@ impl Routes {
             target.attempts += 1;
             let rounds = if target.attempts.is_multiple_of(relays.len()) { target.attempts / relays.len() } else { 0 };
             target.is_dialling = true;
-            target.due_at = now + self.backoff.wait(rounds as u32, Urgency::None);
+            target.due_at = now + self.backoff.next_delay_ms(rounds as u32, Urgency::None);
         }
         dials
     }
 
     /// An attempt has ended, with or without a connection.
-    pub fn on_ended(&mut self, id: &NodeId) {
+    pub fn on_dial_ended(&mut self, id: &NodeId) {
         if let Some(target) = self.targets.get_mut(id) {
             target.is_dialling = false;
         }
     }
 
-    /// False while a member needs a circuit, or has just got one. [`due`](Self::due) must then run more often than
+    /// False while a member needs a circuit, or has just got one. [`start_due_dials`](Self::due) must then run more often than
     /// every [`STABLE_MS`], or it forgets the failed attempts.
     pub fn is_settled(&self) -> bool {
         self.targets.is_empty()
     }
 
-    /// The time of the next call to [`due`](Self::due), if nothing else happens.
-    pub fn next_at(&self, now: u64) -> Option<u64> {
+    /// The time of the next call to [`start_due_dials`](Self::due), if nothing else happens.
+    pub fn next_due_ms(&self, now: u64) -> Option<u64> {
         self.targets.values().map(|target| target.due_at).filter(|at| *at > now).min()
     }
 }

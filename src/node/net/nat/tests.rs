@@ -7,8 +7,8 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::message::Reachability::{BehindNat, Reachable, Unknown};
 
 use super::dial_back::DialBack;
-use super::reach::Reach;
-use super::routes::Routes;
+use super::reachability::ReachabilityTracker;
+use super::routes::CircuitPlanner;
 use crate::net::backoff::Backoff;
 use crate::net::own_addresses::OwnAddresses;
 use crate::net::tests::{Node, config, key, noise, wait_until};
@@ -26,11 +26,13 @@ fn leaf(seed: u8, key_byte: u8, hubs: &[&Node]) -> Node {
     let (handle, events) =
         start(Config { listen: Vec::new(), seeds, keys: Some(key(key_byte)), ..config(seed) }).unwrap();
     handle.set_relays(BTreeMap::from([(hubs[0].id, RelayRank::Near)]));
-    Node { id: handle.local(), handle, events, address: String::new() }
+    Node { id: handle.local_id(), handle, events, address: String::new() }
 }
 
 fn introduce(members: &[&Node]) {
-    members.iter().for_each(|node| node.handle.set_book(members.iter().map(|it| (it.id, Vec::new())).collect()));
+    members
+        .iter()
+        .for_each(|node| node.handle.set_address_book(members.iter().map(|it| (it.id, Vec::new())).collect()));
 }
 
 fn has_peer(node: &Node, peer: &Node, holds: impl Fn(&PeerInfo) -> bool) -> bool {
@@ -50,7 +52,10 @@ async fn two_nodes_that_cannot_be_dialled_link_through_a_relay_and_leave_it_when
     alice.handle.send(bob.id, link, noise(600_000)).unwrap();
     assert!(bob.message().await.1[..] == noise(600_000)[..]);
     assert!(first.handle.statistics().relayed_bytes > 600_000);
-    wait_until(|| [&first, &alice].map(|node| *node.handle.reachability().borrow()) == [Reachable, BehindNat]).await;
+    wait_until(|| {
+        [&first, &alice].map(|node| *node.handle.subscribe_reachability().borrow()) == [Reachable, BehindNat]
+    })
+    .await;
     alice.handle.set_relays(BTreeMap::from([(first.id, RelayRank::Down), (second.id, RelayRank::Far)]));
     wait_until(|| has_peer(&bob, &alice, |row| row.relay == Some(second.id))).await;
 }
@@ -62,7 +67,7 @@ async fn a_relay_serves_only_its_members() {
     let stranger = leaf(3, 1, &[&relay]);
     introduce(&[&relay, &member]);
     member.link_up(relay.id).await;
-    stranger.handle.set_book([relay.id, member.id].map(|id| (id, Vec::new())).into());
+    stranger.handle.set_address_book([relay.id, member.id].map(|id| (id, Vec::new())).into());
     let refusal = format!("the relay refused: {} is not a member", stranger.id.short());
     wait_until(|| has_peer(&stranger, &member, |row| row.last_error.iter().any(|it| it.contains(&refusal)))).await;
     assert_eq!(relay.handle.statistics().relayed_bytes, 0);
@@ -90,7 +95,7 @@ async fn a_direct_link_replaces_a_relayed_one() {
     let dialler = leaf(3, 1, &[&relay]);
     introduce(&[&relay, &target, &dialler]);
     wait_until(|| has_peer(&dialler, &target, |row| row.relay.is_some())).await;
-    dialler.handle.set_book([&relay, &target].map(|node| (node.id, vec![node.address.clone()])).into());
+    dialler.handle.set_address_book([&relay, &target].map(|node| (node.id, vec![node.address.clone()])).into());
     wait_until(|| target.handle.shared.planner.lock().is_linked_member(&dialler.id)).await;
     assert!(has_peer(&target, &dialler, |row| row.relay.is_none()));
 }
@@ -100,7 +105,7 @@ async fn a_knock_finds_the_observed_address_and_does_not_mistake_another_node() 
     let node = hub(1).await;
     let other = hub(2).await;
     let request = |at: &Node| DialBack {
-        token: node.handle.shared.token,
+        token: node.handle.shared.dial_back_token,
         addresses: vec![at.address.replace("127.0.0.1", "127.0.0.2")],
     };
     let seen_at = "/ip4/127.0.0.1/tcp/1".parse().unwrap();
@@ -126,31 +131,31 @@ fn advertised_addresses_replace_the_others_and_observed_ones_are_added() {
 #[test]
 fn one_peer_that_fails_twice_means_nat_until_it_has_been_away_for_long() {
     let [near, far] = [1, 2].map(|n| (NodeId([n; 32]), LinkId(n.into())));
-    let mut reach = Reach::default();
+    let mut reach = ReachabilityTracker::default();
     let both = BTreeMap::from([near, far]);
-    assert_eq!(reach.due(&both, 0), [near, far]);
+    assert_eq!(reach.take_due_requests(&both, 0), [near, far]);
     reach.on_answer(&near.0, near.1, Some(true), 0);
     for (now, answer, expected) in [(0, Some(false), Unknown), (5_000, None, Unknown), (10_000, Some(false), BehindNat)]
     {
         reach.on_answer(&far.0, far.1, answer, now);
-        assert_eq!((reach.reachability(), reach.due(&both, now)), (expected, vec![]));
-        assert!(reach.next_at(now).is_some_and(|at| at <= now + 5_000));
-        assert_eq!(reach.due(&both, now + 5_000), [far]);
+        assert_eq!((reach.reachability(), reach.take_due_requests(&both, now)), (expected, vec![]));
+        assert!(reach.next_due_ms(now).is_some_and(|at| at <= now + 5_000));
+        assert_eq!(reach.take_due_requests(&both, now + 5_000), [far]);
     }
     for (now, expected) in [(100_000, BehindNat), (700_000, Reachable)] {
-        assert_eq!((reach.due(&BTreeMap::from([near]), now), reach.reachability()), (vec![], expected));
+        assert_eq!((reach.take_due_requests(&BTreeMap::from([near]), now), reach.reachability()), (vec![], expected));
     }
 }
 
 #[test]
 fn an_absent_member_is_tried_at_each_relay_and_then_rarely() {
     let [own, absent, far, near] = [1, 2, 3, 4].map(|n| NodeId([n; 32]));
-    let mut routes = Routes::new(own, Backoff::new(200, 30_000, 1));
+    let mut routes = CircuitPlanner::new(own, Backoff::new(200, 30_000, 1));
     routes.set_relays(BTreeMap::from([(far, RelayRank::Far), (near, RelayRank::Near)]), 0);
     let mut tried = Vec::new();
     for now in (0..600_000).step_by(500) {
-        tried.extend(routes.due(&[(absent, true)], now).into_iter().map(|(_, relay)| relay));
-        routes.on_ended(&absent);
+        tried.extend(routes.start_due_dials(&[(absent, true)], now).into_iter().map(|(_, relay)| relay));
+        routes.on_dial_ended(&absent);
     }
     assert!(tried.starts_with(&[near, far, near, far]) && (40..100).contains(&tried.len()), "{}", tried.len());
 }

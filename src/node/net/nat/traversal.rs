@@ -14,92 +14,101 @@ use libp2p::swarm::{ConnectionId, Swarm};
 use libp2p::{PeerId, Stream};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::circuit::{self, Circuits};
+use super::circuit::{self, CircuitTransport};
 use super::dial_back::DialBack;
 use super::relay::Relay;
-use super::request::{self, Open, Request, Requester};
-use super::routes::{RelayRank, Routes};
+use super::request::{self, NatRequest, NatRequester, OpenStream};
+use super::routes::{CircuitPlanner, RelayRank};
 use crate::net::backoff::Backoff;
 use crate::net::config::PENDING_MAX;
 use crate::net::key;
-use crate::net::pairing::{Pairing, Remote};
-use crate::net::shared::Shared;
+use crate::net::pairing::{Pairing, RemotePeer};
+use crate::net::shared::TransportState;
 use crate::net::transport::Behaviour;
 
 /// The most peers that this node dials back at once. Each needs a socket for each of its addresses. Others wait.
 const DIAL_BACKS_MAX: usize = 64;
 
-pub(in crate::net) struct Traversal {
-    tasks: Arc<Tasks>,
-    routes: Routes,
+pub(in crate::net) struct NatTraversal {
+    task_context: Arc<NatTaskContext>,
+    circuit_planner: CircuitPlanner,
     /// The target of each circuit that is being opened.
     dials: HashMap<ConnectionId, NodeId>,
     /// The streams that tasks wait for.
-    pub opens: mpsc::Receiver<(NodeId, Open)>,
+    pub stream_requests: mpsc::Receiver<(NodeId, OpenStream)>,
 }
 
 /// The state that the async tasks of NAT traversal share. Each task sends or answers one request, for a dial-back or a
 /// relayed connection, and ends with the stream of that request.
-struct Tasks {
-    shared: Arc<Shared>,
-    requester: Requester,
+struct NatTaskContext {
+    shared: Arc<TransportState>,
+    requester: NatRequester,
     relay: Relay,
     circuits: mpsc::Sender<(PeerId, Stream)>,
     dial_backs: Semaphore,
 }
 
-impl Traversal {
+impl NatTraversal {
     /// Also returns the transport for circuits.
-    pub fn new(shared: Arc<Shared>) -> (Self, Circuits) {
+    pub fn new(shared: Arc<TransportState>) -> (Self, CircuitTransport) {
         let (open, opens) = mpsc::channel(PENDING_MAX as usize);
         let (circuits, incoming) = mpsc::channel(PENDING_MAX as usize);
-        let requester = Requester(open);
+        let requester = NatRequester(open);
         let limits = &shared.config.limits;
-        let routes =
-            Routes::new(shared.local, Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, rand::random()));
+        let routes = CircuitPlanner::new(
+            shared.local,
+            Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, rand::random()),
+        );
         let relay = Relay::new(shared.clone(), requester.clone());
         let dial_backs = Semaphore::new(DIAL_BACKS_MAX);
-        let tasks = Arc::new(Tasks { shared, requester: requester.clone(), relay, circuits, dial_backs });
-        (Self { tasks, routes, dials: HashMap::new(), opens }, Circuits { requester, incoming })
+        let tasks = Arc::new(NatTaskContext { shared, requester: requester.clone(), relay, circuits, dial_backs });
+        (
+            Self { task_context: tasks, circuit_planner: routes, dials: HashMap::new(), stream_requests: opens },
+            CircuitTransport { requester, incoming },
+        )
     }
 
     /// Starts the tests and the circuits that are due.
     pub fn start_due(&mut self, swarm: &mut Swarm<Behaviour>, now: u64) {
         let pairing = &mut swarm.behaviour_mut().pairing;
-        let due = self.tasks.shared.reach.lock().due(&pairing.links(), now);
+        let due = self.task_context.shared.reachability_tracker.lock().take_due_requests(&pairing.links(), now);
         for (peer, link) in due {
-            tokio::spawn(self.tasks.clone().test_addresses(peer, link));
+            tokio::spawn(self.task_context.clone().test_addresses(peer, link));
         }
         self.update_relays(pairing, now);
-        let wanted = self.wanted(pairing);
-        for (target, relay) in self.routes.due(&wanted, now) {
+        let wanted = self.members_needing_circuit(pairing);
+        for (target, relay) in self.circuit_planner.start_due_dials(&wanted, now) {
             match dial(swarm, &target, &relay) {
                 Some(id) => drop(self.dials.insert(id, target)),
-                None => self.routes.on_ended(&target),
+                None => self.circuit_planner.on_dial_ended(&target),
             }
         }
     }
 
-    pub fn next_at(&self, now: u64) -> Option<u64> {
-        self.routes.next_at(now).into_iter().chain(self.tasks.shared.reach.lock().next_at(now)).min()
+    pub fn next_due_ms(&self, now: u64) -> Option<u64> {
+        self.circuit_planner
+            .next_due_ms(now)
+            .into_iter()
+            .chain(self.task_context.shared.reachability_tracker.lock().next_due_ms(now))
+            .min()
     }
 
     pub fn is_settled(&self) -> bool {
-        self.routes.is_settled()
+        self.circuit_planner.is_settled()
     }
 
     /// A dial has ended. If it was for a circuit, returns its target.
-    pub fn on_dialled(&mut self, id: &ConnectionId) -> Option<NodeId> {
-        self.dials.remove(id).inspect(|target| self.routes.on_ended(target))
+    pub fn on_dial_ended(&mut self, id: &ConnectionId) -> Option<NodeId> {
+        self.dials.remove(id).inspect(|target| self.circuit_planner.on_dial_ended(target))
     }
 
     /// A peer has opened a stream.
-    pub fn on_stream(&self, remote: Remote, stream: Stream) {
-        tokio::spawn(self.tasks.clone().answer(remote, stream));
+    pub fn on_stream(&self, remote: RemotePeer, stream: Stream) {
+        tokio::spawn(self.task_context.clone().answer(remote, stream));
     }
 
     fn update_relays(&mut self, pairing: &mut Pairing, now: u64) {
-        let shared = &self.tasks.shared;
+        let shared = &self.task_context.shared;
         let mut relays = shared.relays.lock().clone();
         relays.retain(|relay, _| shared.planner.lock().is_linked_member(relay));
         // The connection of a relay that has lost its power would time out only after several seconds.
@@ -107,18 +116,18 @@ impl Traversal {
             pairing.close_circuits(|relay| relays.get(relay) == Some(&RelayRank::Down));
         }
         relays.retain(|_, rank| *rank != RelayRank::Down);
-        self.routes.set_relays(relays, now);
+        self.circuit_planner.set_relays(relays, now);
     }
 
     /// The members that need a circuit, and for each whether a direct dial has failed. Usually the members can dial a
     /// reachable node, so one without a link is off. That is not so if a voter reaches it.
-    fn wanted(&self, pairing: &Pairing) -> Vec<(NodeId, bool)> {
-        let reachability = self.tasks.shared.reach.lock().reachability();
-        let hidden = self.tasks.shared.hidden.lock().clone();
+    fn members_needing_circuit(&self, pairing: &Pairing) -> Vec<(NodeId, bool)> {
+        let reachability = self.task_context.shared.reachability_tracker.lock().reachability();
+        let hidden = self.task_context.shared.relay_only_members.lock().clone();
         if reachability == Reachability::Reachable && hidden.is_empty() {
             return Vec::new();
         }
-        let mut wanted = self.tasks.shared.planner.lock().unlinked_members();
+        let mut wanted = self.task_context.shared.planner.lock().unlinked_members();
         let connected = pairing.connected_peers();
         wanted.retain(|(member, has_failed)| {
             let needs_circuit = match reachability {
@@ -138,11 +147,11 @@ fn dial(swarm: &mut Swarm<Behaviour>, target: &NodeId, relay: &NodeId) -> Option
     swarm.dial(opts).ok().map(|()| id)
 }
 
-impl Tasks {
+impl NatTaskContext {
     async fn test_addresses(self: Arc<Self>, peer: NodeId, link: LinkId) {
         let shared = &self.shared;
-        let addresses = shared.addresses.lock().to_test();
-        let request = Request::DialBack(DialBack { token: shared.token, addresses });
+        let addresses = shared.addresses.lock().dial_back_candidates();
+        let request = NatRequest::DialBack(DialBack { token: shared.dial_back_token, addresses });
         let asking = async {
             let mut stream = self.requester.send(peer, &request).await?;
             request::read::<Option<String>>(&mut stream).await
@@ -152,20 +161,20 @@ impl Tasks {
         if let Ok(Some(address)) = &answer {
             shared.addresses.lock().on_observed(address);
         }
-        shared.reach.lock().on_answer(&peer, link, answer.ok().map(|at| at.is_some()), shared.now_ms());
+        shared.reachability_tracker.lock().on_answer(&peer, link, answer.ok().map(|at| at.is_some()), shared.now_ms());
         shared.wake.notify_one();
     }
 
-    async fn answer(self: Arc<Self>, remote: Remote, mut stream: Stream) -> io::Result<()> {
+    async fn answer(self: Arc<Self>, remote: RemotePeer, mut stream: Stream) -> io::Result<()> {
         let request = request::read(&mut stream).await?;
         match request {
-            Request::Relay(to) => self.relay.serve(remote.peer, to, stream).await,
-            Request::Circuit => {
+            NatRequest::Relay(to) => self.relay.serve(remote.peer, to, stream).await,
+            NatRequest::Circuit => {
                 // This fails only if the transport has ended.
                 let _ = self.circuits.send((remote.peer_id, stream)).await;
                 Ok(())
             }
-            Request::DialBack(request) => {
+            NatRequest::DialBack(request) => {
                 let reached = if remote.was_dialled {
                     Some(remote.address)
                 } else {

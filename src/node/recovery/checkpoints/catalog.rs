@@ -6,27 +6,27 @@
 
 use folkmoot_contract::CheckpointView;
 use folkmoot_core::clock::{ClusterId, NodeId};
-use folkmoot_core::engine::checkpoint::{HEADER_BYTES_MAX, Header};
+use folkmoot_core::engine::checkpoint::{CheckpointHeader, HEADER_BYTES_MAX};
 use futures::future::{join_all, try_join_all};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::destination::{Destination, Listing};
+use super::destination::{Destination, FileListing};
 use super::error::{CheckpointsError, Result};
-use super::reading::Reading;
+use super::reader::ChainReader;
 use crate::store::{CheckpointKeys, EnvelopeError};
 
 /// The end of the name of a verified file.
-pub(super) const VERIFIED: &str = ".checkpoint";
+pub(super) const VERIFIED_SUFFIX: &str = ".checkpoint";
 /// The end of the name of a file that is being written or verified.
-pub(super) const PARTIAL: &str = ".partial";
+pub(super) const PARTIAL_SUFFIX: &str = ".partial";
 /// The end of the name of a file of shipped changes.
-pub(super) const CHANGES: &str = ".changes";
+pub(super) const CHANGES_SUFFIX: &str = ".changes";
 /// The maximum number of checkpoints in a chain: four hours of the default schedule.
 pub(super) const CHAIN_FILES_MAX: usize = 48;
 pub(super) const REQUESTS_AT_ONCE: usize = 16;
 
 /// True if the text has the form of a checkpoint's id. Such a text is safe as the name of a file.
-pub fn is_id(text: &str) -> bool {
+pub fn is_checkpoint_id(text: &str) -> bool {
     parse_id(text).is_some()
 }
 
@@ -42,7 +42,7 @@ pub(super) fn new_id(ms: u64, series: &str) -> String {
     format!("cp-{ms:013}-{series}")
 }
 
-pub(super) fn new_series(cluster: ClusterId, node: NodeId) -> String {
+pub(super) fn series_id(cluster: ClusterId, node: NodeId) -> String {
     format!("{:012x}", xxh3_64(format!("{cluster}{node}").as_bytes()) >> 16)
 }
 
@@ -52,40 +52,40 @@ pub(super) fn series_of(id: &str) -> &str {
 
 /// The file of a checkpoint. Ids come from clients and from headers, so this function refuses all other text.
 pub(super) fn file_name(id: &str) -> Result<String> {
-    is_id(id).then(|| format!("{id}{VERIFIED}")).ok_or_else(|| unknown(id))
+    is_checkpoint_id(id).then(|| format!("{id}{VERIFIED_SUFFIX}")).ok_or_else(|| not_found_error(id))
 }
 
-pub(super) fn unknown(id: &str) -> CheckpointsError {
+pub(super) fn not_found_error(id: &str) -> CheckpointsError {
     CheckpointsError::NotFound(format!("there is no checkpoint `{id:.64}`: `folkmoot checkpoint ls` lists them"))
 }
 
 /// The ids of the files whose names end in `suffix`, the newest first.
-pub(super) fn ids_in(files: &Listing, suffix: &str) -> Vec<String> {
-    let ids = files.keys().rev().filter_map(|name| name.strip_suffix(suffix)).filter(|id| is_id(id));
+pub(super) fn ids_in(files: &FileListing, suffix: &str) -> Vec<String> {
+    let ids = files.keys().rev().filter_map(|name| name.strip_suffix(suffix)).filter(|id| is_checkpoint_id(id));
     ids.map(str::to_owned).collect()
 }
 
 impl Destination {
     /// The ids of all checkpoints, the newest first.
     pub async fn ids(&self) -> Result<Vec<String>> {
-        Ok(ids_in(&self.list("").await?, VERIFIED))
+        Ok(ids_in(&self.list("").await?, VERIFIED_SUFFIX))
     }
 
     /// Reads the header of a file. A damaged header or a missing key is not an error: the result describes it.
     pub async fn describe(&self, name: &str) -> Result<CheckpointView> {
-        Ok(self.header(name).await?.0)
+        Ok(self.read_header(name).await?.0)
     }
 
     /// Like [`Destination::describe`], and also returns the header. For merged changes, this is the first header.
-    pub async fn header(&self, name: &str) -> Result<(CheckpointView, Option<Header>)> {
-        let (start, bytes) = self.read(name, 0..CheckpointKeys::start_bytes(HEADER_BYTES_MAX) as u64).await?;
-        let id = name.trim_end_matches(VERIFIED).trim_end_matches(CHANGES).to_owned();
-        let file = self.place(name);
+    pub async fn read_header(&self, name: &str) -> Result<(CheckpointView, Option<CheckpointHeader>)> {
+        let (start, bytes) = self.read(name, 0..CheckpointKeys::stored_prefix_bytes(HEADER_BYTES_MAX) as u64).await?;
+        let id = name.trim_end_matches(VERIFIED_SUFFIX).trim_end_matches(CHANGES_SUFFIX).to_owned();
+        let file = self.location_of(name);
         let encrypted = CheckpointKeys::is_encrypted(&start);
-        let header = self.keys.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
+        let header = self.keys.decrypt_prefix(start, bytes as usize).map(|start| CheckpointHeader::read(&start));
         let needs_key = matches!(header, Err(EnvelopeError::NoKey | EnvelopeError::WrongKey));
         let reason = match header {
-            Ok(Ok(header)) if is_id(&id) && header.id != id && !name.ends_with(CHANGES) => {
+            Ok(Ok(header)) if is_checkpoint_id(&id) && header.id != id && !name.ends_with(CHANGES_SUFFIX) => {
                 format!("the file contains {}", header.id)
             }
             Ok(Ok(header)) => {
@@ -128,30 +128,30 @@ impl Destination {
     /// Deletes files of shipped changes.
     pub async fn delete_changes(&self, ids: &[String]) -> Result<()> {
         for ids in ids.chunks(REQUESTS_AT_ONCE) {
-            let names = Vec::from_iter(ids.iter().map(|id| format!("{id}{CHANGES}")));
+            let names = Vec::from_iter(ids.iter().map(|id| format!("{id}{CHANGES_SUFFIX}")));
             try_join_all(names.iter().map(|name| self.delete(name))).await?;
         }
         Ok(())
     }
 
     /// Prepares to read the chain that ends with a described checkpoint.
-    pub async fn reading(&self, view: &CheckpointView) -> Result<Reading> {
-        let reading = Reading::new(self, name_in(view), &view.id);
+    pub async fn chain_reader(&self, view: &CheckpointView) -> Result<ChainReader> {
+        let reading = ChainReader::new(self, file_name_of(view), &view.id);
         let Some(reason) = &view.unreadable else { return Ok(reading) };
         // A missing key or an older cipher is no damage. The decryption reports them with their own errors.
-        reading.check_alone(u64::MAX).await?;
+        reading.verify_single_file(u64::MAX).await?;
         Err(CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file)))
     }
 }
 
 /// The name of the file in its destination.
-pub(super) fn name_in(view: &CheckpointView) -> &str {
+pub(super) fn file_name_of(view: &CheckpointView) -> &str {
     view.file.rsplit('/').next().unwrap_or_default()
 }
 
 /// Describes a file by its header, name and size.
-pub(super) fn view_of(header: Header, file: String, bytes: u64) -> CheckpointView {
-    let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
+pub(super) fn view_of(header: CheckpointHeader, file: String, bytes: u64) -> CheckpointView {
+    let CheckpointHeader { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
     let cluster = header.cluster.to_string();
     let quorum = header.quorum;
     CheckpointView {

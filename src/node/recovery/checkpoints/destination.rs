@@ -18,7 +18,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::error::{CheckpointsError, Result};
-use super::threads::{LONG, SHORT, Threads};
+use super::threads::{FileIoPool, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::store::{CheckpointKeys, durable};
 
@@ -27,15 +27,15 @@ const RESERVE_BYTES: Range<u64> = 2 * FREE_BYTES_MIN..4 * FREE_BYTES_MIN;
 /// The size of one write to a file.
 const WRITE_BYTES: usize = 2 << 20;
 /// [`Destination::replace`] adds this to the name of an unfinished file.
-pub(super) const TEMPORARY: &str = ".tmp";
+pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 
 /// The content of a file that is being written, as a stream of chunks, so that the whole file is never in memory.
-pub(super) type Pieces<'a> = BoxStream<'a, io::Result<Vec<u8>>>;
+pub(super) type ContentStream<'a> = BoxStream<'a, io::Result<Vec<u8>>>;
 /// The files in a checkpoint directory or bucket by their names, each with its size and modification time.
-pub(super) type Listing = BTreeMap<String, Listed>;
+pub(super) type FileListing = BTreeMap<String, FileMetadata>;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Listed {
+pub(super) struct FileMetadata {
     pub bytes: u64,
     pub modified: Option<SystemTime>,
 }
@@ -50,21 +50,21 @@ pub(super) struct Destination {
 
 #[derive(Clone, Debug)]
 enum Storage {
-    Directory(PathBuf, Threads),
+    Directory(PathBuf, FileIoPool),
     #[cfg(feature = "s3")]
     S3(super::s3::Bucket),
 }
 
 impl Destination {
     pub fn directory(path: PathBuf) -> Self {
-        Self { storage: Storage::Directory(path, Threads::default()), keys: CheckpointKeys::default() }
+        Self { storage: Storage::Directory(path, FileIoPool::default()), keys: CheckpointKeys::default() }
     }
 
     /// Takes a path or `s3://BUCKET/PREFIX`. Does no I/O.
     pub fn parse(location: &str) -> Result<Self> {
         let wrong = |cause: &str| CheckpointsError::Location(format!("{location}: {cause}"));
         let storage = match location.split_once("://") {
-            None => Ok(Storage::Directory(location.into(), Threads::default())),
+            None => Ok(Storage::Directory(location.into(), FileIoPool::default())),
             #[cfg(feature = "s3")]
             Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Storage::S3).map_err(|cause| wrong(&cause)),
             #[cfg(not(feature = "s3"))]
@@ -77,7 +77,7 @@ impl Destination {
     }
 
     /// The path or URL of a file.
-    pub fn place(&self, name: &str) -> String {
+    pub fn location_of(&self, name: &str) -> String {
         format!("{}/{name}", self.to_string().trim_end_matches('/'))
     }
 
@@ -94,7 +94,7 @@ impl Destination {
             Storage::Directory(dir, threads) => {
                 let dir = dir.clone();
                 let file = file.to_owned();
-                threads.run(SHORT, move || check_mount(&dir, &file)).await
+                threads.run(SHORT_TIMEOUT, move || check_mount(&dir, &file)).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(_) => Ok(()),
@@ -103,12 +103,12 @@ impl Destination {
     }
 
     /// The files whose names sort after `after`. A directory that does not exist has none.
-    pub async fn list(&self, after: &str) -> Result<Listing> {
+    pub async fn list(&self, after: &str) -> Result<FileListing> {
         let names = match &self.storage {
             Storage::Directory(dir, threads) => {
                 let dir = dir.clone();
                 let after = after.to_owned();
-                threads.run(SHORT, move || files_in(&dir, &after)).await
+                threads.run(SHORT_TIMEOUT, move || files_in(&dir, &after)).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.list(after).await,
@@ -121,7 +121,7 @@ impl Destination {
         let read = match &self.storage {
             Storage::Directory(dir, threads) => {
                 let path = dir.join(name);
-                threads.run(SHORT, move || read_file(&path, range)).await
+                threads.run(SHORT_TIMEOUT, move || read_file(&path, range)).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.read(name, range).await,
@@ -129,14 +129,14 @@ impl Destination {
         read.map_err(|error| match error.kind() {
             ErrorKind::NotFound => CheckpointsError::NotFound(format!(
                 "{} does not exist: check the path or the id. `folkmoot checkpoint ls [DIR]` lists the checkpoints",
-                self.place(name)
+                self.location_of(name)
             )),
             _ => self.failed("read", name)(error),
         })
     }
 
     /// Creates a file, and makes its content durable. Returns its size.
-    pub async fn write(&self, name: &str, pieces: Pieces<'_>) -> Result<u64> {
+    pub async fn write(&self, name: &str, pieces: ContentStream<'_>) -> Result<u64> {
         let mut bytes = 0;
         let pieces = pieces.inspect(|piece| bytes += piece.as_ref().map_or(0, Vec::len) as u64).fuse().boxed();
         let written = match &self.storage {
@@ -148,12 +148,12 @@ impl Destination {
     }
 
     /// Like [`Destination::write`], but the file appears at once, and takes the place of a file with the same name.
-    pub async fn replace(&self, name: &str, pieces: Pieces<'_>) -> Result<u64> {
+    pub async fn replace(&self, name: &str, pieces: ContentStream<'_>) -> Result<u64> {
         #[cfg(feature = "s3")]
         if let Storage::S3(_) = self.storage {
             return self.write(name, pieces).await;
         }
-        let temporary = format!("{name}{TEMPORARY}");
+        let temporary = format!("{name}{TEMPORARY_SUFFIX}");
         let written = match self.write(&temporary, pieces).await {
             Ok(bytes) => self.rename(&temporary, name).await.map(|()| bytes),
             failed => failed,
@@ -170,7 +170,7 @@ impl Destination {
                 let from = dir.join(from);
                 let to = dir.join(to);
                 let dir = dir.clone();
-                threads.run(SHORT, move || fs::rename(from, to).and_then(|()| durable::sync_dir(&dir))).await
+                threads.run(SHORT_TIMEOUT, move || fs::rename(from, to).and_then(|()| durable::sync_dir(&dir))).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.rename(from, to).await,
@@ -183,7 +183,7 @@ impl Destination {
         let deleted = match &self.storage {
             Storage::Directory(dir, threads) => {
                 let path = dir.join(name);
-                threads.run(SHORT, move || durable::remove_if_present(&path)).await
+                threads.run(SHORT_TIMEOUT, move || durable::remove_if_present(&path)).await
             }
             #[cfg(feature = "s3")]
             Storage::S3(bucket) => bucket.delete(name).await,
@@ -194,9 +194,11 @@ impl Destination {
     fn failed(&self, action: &'static str, name: &str) -> impl FnOnce(io::Error) -> CheckpointsError {
         move |error| match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => CheckpointsError::Full(format!("{self}: {error}")),
-            ErrorKind::TimedOut => CheckpointsError::NoAnswer(format!("cannot {action} {}: {error}", self.place(name))),
-            ErrorKind::ReadOnlyFilesystem => CheckpointsError::ReadOnly(self.place(name)),
-            _ => CheckpointsError::Io { action, place: self.place(name), cause: error.to_string() },
+            ErrorKind::TimedOut => {
+                CheckpointsError::NoAnswer(format!("cannot {action} {}: {error}", self.location_of(name)))
+            }
+            ErrorKind::ReadOnlyFilesystem => CheckpointsError::ReadOnly(self.location_of(name)),
+            _ => CheckpointsError::Io { action, place: self.location_of(name), cause: error.to_string() },
         }
     }
 }
@@ -212,7 +214,7 @@ impl fmt::Display for Destination {
 }
 
 /// Joins pieces until they have at least `len` bytes. The result is shorter only at the end.
-pub(super) async fn gather(pieces: &mut Pieces<'_>, len: usize) -> io::Result<Vec<u8>> {
+pub(super) async fn read_at_least(pieces: &mut ContentStream<'_>, len: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     while bytes.len() < len
         && let Some(piece) = pieces.next().await
@@ -239,8 +241,8 @@ fn check_mount(dir: &Path, file: &Path) -> io::Result<()> {
     }
 }
 
-fn files_in(dir: &Path, after: &str) -> io::Result<Listing> {
-    let mut files = Listing::new();
+fn files_in(dir: &Path, after: &str) -> io::Result<FileListing> {
+    let mut files = FileListing::new();
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(files),
         entries => entries?,
@@ -250,7 +252,8 @@ fn files_in(dir: &Path, after: &str) -> io::Result<Listing> {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.as_str() > after {
             // A read of the file reports the error.
-            let listed = entry.metadata().map(|file| Listed { bytes: file.len(), modified: file.modified().ok() });
+            let listed =
+                entry.metadata().map(|file| FileMetadata { bytes: file.len(), modified: file.modified().ok() });
             files.insert(name, listed.unwrap_or_default());
         }
     }
@@ -269,13 +272,13 @@ fn read_file(path: &Path, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {
     Ok((bytes, size))
 }
 
-async fn write_file(threads: &Threads, dir: &Path, name: &str, mut pieces: Pieces<'_>) -> io::Result<()> {
+async fn write_file(threads: &FileIoPool, dir: &Path, name: &str, mut pieces: ContentStream<'_>) -> io::Result<()> {
     let place = Arc::new((dir.to_owned(), dir.join(name)));
     let mut file = None;
     loop {
-        let bytes = gather(&mut pieces, WRITE_BYTES).await?;
+        let bytes = read_at_least(&mut pieces, WRITE_BYTES).await?;
         let place = place.clone();
-        file = threads.run(LONG, move || write_piece(&place.0, &place.1, file, &bytes)).await?;
+        file = threads.run(LONG_TIMEOUT, move || write_piece(&place.0, &place.1, file, &bytes)).await?;
         if file.is_none() {
             return Ok(());
         }
@@ -285,7 +288,7 @@ async fn write_file(threads: &Threads, dir: &Path, name: &str, mut pieces: Piece
 /// Creates the file for the first piece. Returns it, unless this is the last piece.
 fn write_piece(dir: &Path, path: &Path, file: Option<File>, bytes: &[u8]) -> io::Result<Option<File>> {
     durable::create_dir(dir, 0o700)?;
-    check_reserve(durable::space(dir)?, bytes.len() as u64)?;
+    check_reserve(durable::free_and_total_bytes(dir)?, bytes.len() as u64)?;
     let file = file.map_or_else(|| File::options().write(true).create_new(true).mode(0o600).open(path), Ok)?;
     durable::write_behind(&file, bytes)?;
     if bytes.len() >= WRITE_BYTES {

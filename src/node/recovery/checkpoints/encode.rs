@@ -5,11 +5,11 @@ use std::num::NonZero;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use folkmoot_core::engine::checkpoint::{Part, Snapshot};
+use folkmoot_core::engine::checkpoint::{CheckpointSnapshot, SnapshotPart};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
-use super::destination::Pieces;
+use super::destination::ContentStream;
 use crate::data::DataNode;
 use crate::runtime::supervisor::run_blocking;
 use crate::store::CheckpointKeys;
@@ -18,14 +18,16 @@ use crate::store::CheckpointKeys;
 static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get).min(4));
 
 /// The content of the file. The work pauses while the clients of `yields_to` write.
-pub(super) fn encode(snapshot: Snapshot, yields_to: Option<DataNode>) -> BoxStream<'static, Vec<u8>> {
-    let compress = move |part: Part| {
+pub(super) fn encode(snapshot: CheckpointSnapshot, yields_to: Option<DataNode>) -> BoxStream<'static, Vec<u8>> {
+    let compress = move |part: SnapshotPart| {
         let node = yields_to.clone();
         run_blocking(move || {
             let started = Instant::now();
             let blocks = part.compress();
             // All threads together use half a core.
-            node.iter().for_each(|node| node.inner.pressure.pace(started.elapsed() * (2 * *THREADS as u32 - 1)));
+            node.iter().for_each(|node| {
+                node.inner.pressure.throttle_background(started.elapsed() * (2 * *THREADS as u32 - 1))
+            });
             blocks
         })
     };
@@ -40,7 +42,7 @@ pub(super) fn encode(snapshot: Snapshot, yields_to: Option<DataNode>) -> BoxStre
     })
 }
 
-pub(super) fn encrypt<'a>(keys: &CheckpointKeys, mut content: BoxStream<'a, Vec<u8>>) -> Pieces<'a> {
+pub(super) fn encrypt<'a>(keys: &CheckpointKeys, mut content: BoxStream<'a, Vec<u8>>) -> ContentStream<'a> {
     let mut encryptor = keys.encryptor();
     Box::pin(async_stream::stream! {
         while let Some(piece) = content.next().await {

@@ -58,7 +58,7 @@ pub enum CheckpointsError {
 pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;
 
 impl CheckpointsError {
-    pub(crate) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
+    pub(crate) fn from_envelope_error(file: &str, error: EnvelopeError) -> Self {
         match error {
             EnvelopeError::Damaged => Self::Unusable(format!("{file} cannot be restored: {error}")),
             EnvelopeError::OlderFormat => Self::OlderEncryption(format!("{file}: {error}")),

@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use folkmoot_contract::{CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::checkpoint::{Chain, Header};
+use folkmoot_core::engine::checkpoint::{CheckpointChain, CheckpointHeader};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::{CheckpointAge, Condition};
 
-use super::catalog::{series_of, unknown};
+use super::catalog::{not_found_error, series_of};
 use super::error::{CheckpointsError, Result};
-use super::reading::{Export, Reading};
-use super::retention::expired;
-use super::writer::{Series, Writer};
+use super::reader::{ChainReader, Export};
+use super::retention::expired_ids;
+use super::writer::{CheckpointWriter, OwnCheckpoints};
 use crate::Metric;
 use crate::data::DataNode;
-use crate::data::read::page;
+use crate::data::read::paginate;
 use crate::runtime::metrics::{counter, gauge};
-use crate::runtime::names::name_of;
+use crate::runtime::names::member_name;
 
 /// The handle that creates, lists, verifies, exports and deletes checkpoints (backups of the whole state). It covers
 /// all checkpoints in the node's backup directory or bucket, including those of other nodes.
 #[derive(Clone)]
 pub struct Checkpoints {
     node: DataNode,
-    writer: Option<Arc<Writer>>,
+    writer: Option<Arc<CheckpointWriter>>,
 }
 
 impl std::fmt::Debug for Checkpoints {
@@ -37,7 +37,7 @@ impl std::fmt::Debug for Checkpoints {
 }
 
 impl Checkpoints {
-    pub(crate) fn new(node: &DataNode, writer: Option<Arc<Writer>>) -> Self {
+    pub(crate) fn new(node: &DataNode, writer: Option<Arc<CheckpointWriter>>) -> Self {
         Self { node: node.clone(), writer }
     }
 
@@ -46,13 +46,13 @@ impl Checkpoints {
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
         let node = self.node.clone();
         let writer = self.writer()?.clone();
-        node.inner.wait_until(wait, || writer.may_checkpoint(&node).is_ok()).await;
-        writer.may_checkpoint(&node)?;
+        node.inner.wait_until(wait, || writer.check_can_checkpoint(&node).is_ok()).await;
+        writer.check_can_checkpoint(&node)?;
         let mut series = writer.series.clone().lock_owned().await;
         if full {
             series.chain = None;
         }
-        self.node.to_end(async move { writer.create(&node, &mut series, Some(wait)).await }).await
+        self.node.run_to_completion(async move { writer.create(&node, &mut series, Some(wait)).await }).await
     }
 
     /// Lists checkpoints, the newest first. The page starts after the id `after`.
@@ -60,7 +60,7 @@ impl Checkpoints {
         let destination = &self.writer()?.destination;
         let mut ids = destination.ids().await?;
         ids.retain(|id| after.is_none_or(|after| id.as_str() < after));
-        let (ids, next) = page(ids, limit, String::as_str);
+        let (ids, next) = paginate(ids, limit, String::as_str);
         Ok(CheckpointPage { items: destination.describe_all(&ids).await?, next })
     }
 
@@ -80,12 +80,16 @@ impl Checkpoints {
         Ok(reading.export(header))
     }
 
-    async fn check(&self, id: &str, series: &mut Series) -> Result<(CheckpointView, Reading, Header)> {
+    async fn check(
+        &self,
+        id: &str,
+        series: &mut OwnCheckpoints,
+    ) -> Result<(CheckpointView, ChainReader, CheckpointHeader)> {
         let writer = self.writer()?;
         let view = writer.destination.describe_id(id).await?;
         let check = async {
-            let reading = writer.destination.reading(&view).await?.yielding_to(&self.node);
-            Ok((reading.chain(Chain::verify).await?, reading))
+            let reading = writer.destination.chain_reader(&view).await?.yielding_to(&self.node);
+            Ok((reading.with_chain(CheckpointChain::verify).await?, reading))
         };
         let checked = check.await;
         if matches!(checked, Err(CheckpointsError::Unusable(_))) && series.files.iter().any(|own| own.id == id) {
@@ -102,28 +106,28 @@ impl Checkpoints {
         let mut series = writer.series.lock().await;
         let cluster = self.node.inner.replica.read().cluster().map(|id| id.to_string()).unwrap_or_default();
         let all = writer.destination.describe_all(&writer.destination.ids().await?).await?;
-        let chosen = choose(&all, &cluster, request)?;
+        let chosen = ids_to_forget(&all, &cluster, request)?;
         let (gone, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|view| chosen.contains(&view.id));
         if !gone.is_empty() {
-            self.check_rest(&kept, &cluster, &chosen, &mut series).await?;
+            self.check_kept_suffice(&kept, &cluster, &chosen, &mut series).await?;
         }
         let bytes = gone.iter().map(|view| view.bytes).sum();
         let ids: Vec<String> = gone.into_iter().map(|view| view.id).collect();
         if !request.dry_run {
             writer.delete_changes_of(&ids).await?;
             writer.delete(&ids).await?;
-            writer.survey(&self.node, &mut series).await?;
+            writer.scan_destination(&self.node, &mut series).await?;
         }
         Ok(ForgottenCheckpoints { ids, bytes })
     }
 
     /// Checks that the `kept` checkpoints are enough to restore the cluster.
-    async fn check_rest(
+    async fn check_kept_suffice(
         &self,
         kept: &[CheckpointView],
         cluster: &str,
         gone: &BTreeSet<String>,
-        series: &mut Series,
+        series: &mut OwnCheckpoints,
     ) -> Result<()> {
         let refused = |reason: &str| CheckpointsError::Refused(format!("nothing was deleted: {reason}"));
         for view in kept {
@@ -145,8 +149,11 @@ impl Checkpoints {
 
     pub(crate) fn status_in(&self, replica: &Replica) -> Option<CheckpointStatus> {
         let writer = self.writer().ok()?;
-        let shipper =
-            writer.shipping.shipper(self.node.id()).filter(|_| writer.ships()).map(|id| name_of(replica, &id));
+        let shipper = writer
+            .shipping
+            .current_shipper(self.node.id())
+            .filter(|_| writer.is_shipping_enabled())
+            .map(|id| member_name(replica, &id));
         Some(CheckpointStatus {
             destination: writer.destination.to_string(),
             last: writer.health.lock().last.clone(),
@@ -160,7 +167,7 @@ impl Checkpoints {
         self.writer().ok()?.health.lock().write_time
     }
 
-    pub(crate) fn condition(&self) -> Option<Condition> {
+    pub(crate) fn alert_condition(&self) -> Option<Condition> {
         let writer = self.writer().ok()?;
         let failure = writer.health.lock().failure.as_ref().map(|error| format!("checkpoints fail: {error}"));
         let text =
@@ -169,7 +176,7 @@ impl Checkpoints {
     }
 
     /// Returns when a stopping node has shipped its last changes, or has given up.
-    pub(crate) async fn shipped(&self) {
+    pub(crate) async fn wait_for_last_shipment(&self) {
         if let Ok(writer) = self.writer() {
             drop(writer.shipping.running.lock().await);
         }
@@ -190,8 +197,8 @@ impl Checkpoints {
         let mut all = vec![counter("folkmoot_checkpoint_failures", help, health.failures)];
         let help = "Time since this node's last verified checkpoint was known to have the current state";
         all.extend(health.age().map(|age| gauge("folkmoot_checkpoint_age_seconds", help, age.as_secs_f64())));
-        if writer.ships() {
-            let (waited, bytes) = writer.shipping.progress();
+        if writer.is_shipping_enabled() {
+            let (waited, bytes) = writer.shipping.lag_and_shipped_bytes();
             let help = "Age of the changes that this node must ship";
             all.push(gauge("folkmoot_shipping_lag_seconds", help, waited.as_secs_f64()));
             all.push(counter("folkmoot_shipped_bytes", "Bytes of changes that this node has shipped", bytes));
@@ -199,23 +206,23 @@ impl Checkpoints {
         all
     }
 
-    fn writer(&self) -> Result<&Arc<Writer>> {
+    fn writer(&self) -> Result<&Arc<CheckpointWriter>> {
         let reason = "this node has no place for checkpoints: start it with a data directory or a destination";
         self.writer.as_ref().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
     }
 }
 
 /// The ids that a request names, and the ids of this cluster that its rule does not keep.
-fn choose(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) -> Result<BTreeSet<String>> {
+fn ids_to_forget(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoints) -> Result<BTreeSet<String>> {
     let mut chosen: BTreeSet<String> = request.ids.iter().cloned().collect();
     if let Some(id) = chosen.difference(&all.iter().map(|view| view.id.clone()).collect()).next() {
-        return Err(unknown(id));
+        return Err(not_found_error(id));
     }
     let Some(keep) = request.keep else { return Ok(chosen) };
     let mut by_series: BTreeMap<&str, Vec<CheckpointView>> = BTreeMap::new();
     for view in all.iter().filter(|view| view.cluster == cluster || view.unreadable.is_some()) {
         by_series.entry(series_of(&view.id)).or_default().push(view.clone());
     }
-    chosen.extend(by_series.values().flat_map(|series| expired(series, &series[0].id, keep)));
+    chosen.extend(by_series.values().flat_map(|series| expired_ids(series, &series[0].id, keep)));
     Ok(chosen)
 }

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::catalog::CHANGES;
-use super::destination::Listing;
+use super::catalog::CHANGES_SUFFIX;
+use super::destination::FileListing;
 
 /// Files up to this size are merged. Their content stays in memory until then.
 pub(super) const SMALL_BYTES: usize = 512 << 10;
@@ -22,14 +22,14 @@ const RUN_BYTES_MAX: u64 = 512 << 20;
 /// The incremental files that this node has uploaded (*shipped*) on top of one checkpoint, the oldest first. It keeps
 /// the content of small files in memory, so that they can be merged.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Run {
+pub(super) struct ShippedFiles {
     /// The id of the checkpoint.
     pub base: String,
-    files: Vec<Shipped>,
+    files: Vec<ShippedFile>,
 }
 
 #[derive(Clone, Debug)]
-struct Shipped {
+struct ShippedFile {
     id: String,
     bytes: u64,
     level: u32,
@@ -38,13 +38,13 @@ struct Shipped {
 
 /// A planned merge of consecutive incremental backup files: their concatenated content, the id of the last file, which
 /// this content replaces, and the ids of the others, which are then deleted.
-pub(super) struct Merge {
+pub(super) struct FileMergePlan {
     pub replaced: String,
     pub deleted: Vec<String>,
     pub content: Vec<u8>,
 }
 
-impl Run {
+impl ShippedFiles {
     pub fn new(base: &str) -> Self {
         Self { base: base.to_owned(), files: Vec::new() }
     }
@@ -53,28 +53,29 @@ impl Run {
     pub fn push(&mut self, id: &str, bytes: u64, content: &[u8]) {
         let kept: usize = self.files.iter().flat_map(|file| &file.content).map(|content| content.len()).sum();
         let content = (content.len() <= SMALL_BYTES && kept < CONTENT_BYTES_MAX).then(|| content.into());
-        self.files.push(Shipped { id: id.to_owned(), bytes, level: 0, content });
+        self.files.push(ShippedFile { id: id.to_owned(), bytes, level: 0, content });
     }
 
     pub fn has_files(&self) -> bool {
         !self.files.is_empty()
     }
 
-    pub fn is_long(&self) -> bool {
+    pub fn is_too_long(&self) -> bool {
         self.files.len() > RUN_FILES_MAX || self.files.iter().map(|file| file.bytes).sum::<u64>() > RUN_BYTES_MAX
     }
 
     /// The first file that is missing, or has another size.
-    pub fn lost_file(&self, listing: &Listing) -> Option<String> {
-        let mut files = self.files.iter().map(|file| (format!("{}{CHANGES}", file.id), file.bytes));
+    pub fn lost_file(&self, listing: &FileListing) -> Option<String> {
+        let mut files = self.files.iter().map(|file| (format!("{}{CHANGES_SUFFIX}", file.id), file.bytes));
         files.find(|(name, bytes)| listing.get(name).is_none_or(|listed| listed.bytes != *bytes)).map(|(name, _)| name)
     }
 
     /// The next files to merge, if any. The newest file is never merged, so that its first header shows other members
     /// how far this node has shipped.
-    pub fn next_merge(&mut self) -> Option<Merge> {
+    pub fn next_merge(&mut self) -> Option<FileMergePlan> {
         let (_, older) = self.files.split_last_mut()?;
-        let fits = |parts: &&[Shipped]| parts.iter().all(|part| part.content.is_some() && part.level == parts[0].level);
+        let fits =
+            |parts: &&[ShippedFile]| parts.iter().all(|part| part.content.is_some() && part.level == parts[0].level);
         let Some(parts) = older.windows(FAN_IN).find(fits) else {
             // No merge reaches across a large file.
             let large = older.iter().rposition(|file| file.content.is_none())?;
@@ -83,10 +84,10 @@ impl Run {
         };
         let mut deleted = Vec::from_iter(parts.iter().map(|part| part.id.clone()));
         let content = Vec::from_iter(parts.iter().filter_map(|part| part.content.as_deref())).concat();
-        Some(Merge { replaced: deleted.pop()?, deleted, content })
+        Some(FileMergePlan { replaced: deleted.pop()?, deleted, content })
     }
 
-    pub fn on_merged(&mut self, merge: &Merge, bytes: u64) {
+    pub fn on_merged(&mut self, merge: &FileMergePlan, bytes: u64) {
         self.files.retain(|file| !merge.deleted.contains(&file.id));
         if let Some(file) = self.files.iter_mut().find(|file| file.id == merge.replaced) {
             let content = (merge.content.len() <= SMALL_BYTES).then(|| merge.content[..].into());
@@ -103,7 +104,7 @@ mod tests {
 
     #[test]
     fn five_minutes_of_small_changes_end_in_few_files_in_their_order() {
-        let mut run = Run::default();
+        let mut run = ShippedFiles::default();
         let all = Vec::from_iter((0..1_200u16).flat_map(u16::to_le_bytes));
         for (number, content) in all.chunks(2).enumerate() {
             run.push(&number.to_string(), 2, content);

@@ -30,7 +30,7 @@ mod error;
 mod handle;
 mod merging;
 mod pruning;
-mod reading;
+mod reader;
 mod rescue;
 mod retention;
 #[cfg(feature = "s3")]
@@ -42,11 +42,11 @@ mod threads;
 mod writer;
 
 pub use capture::capture;
-pub use catalog::is_id;
+pub use catalog::is_checkpoint_id;
 pub use error::CheckpointsError;
 pub use handle::Checkpoints;
-pub use reading::Export;
-pub use rescue::{Rescued, rescue};
+pub use reader::Export;
+pub use rescue::{RescuedStore, rescue};
 pub use source::Source;
+pub(crate) use writer::CheckpointWriter;
 pub use writer::Schedule;
-pub(crate) use writer::Writer;

@@ -8,22 +8,22 @@ use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 use folkmoot_core::clock::Slot;
 use folkmoot_fleet::wall_clock::plausible_ms;
 
-use super::catalog::{CHANGES, VERIFIED, ids_in, new_series, parse_id, series_of};
+use super::catalog::{CHANGES_SUFFIX, VERIFIED_SUFFIX, ids_in, parse_id, series_id, series_of};
 use super::error::{CheckpointsError, Result};
-use super::retention::{DAY_MS, HOUR_MS, expired};
-use super::writer::{Series, Writer};
+use super::retention::{DAY_MS, HOUR_MS, expired_ids};
+use super::writer::{CheckpointWriter, OwnCheckpoints};
 use crate::data::DataNode;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 /// A checkpoint that does not fit waits at most this long for the history to shrink.
 const HISTORY_WAIT: Duration = Duration::from_secs(30);
 /// With a short `forget_after`, a member is forgotten before its files are old enough to delete. To find its id, the
 /// node then searches this many of the most recent incarnations.
-const RECENT_STARTS: usize = 4_096;
+const RECENT_INCARNATIONS: usize = 4_096;
 
-impl Writer {
+impl CheckpointWriter {
     /// Shipped changes stay as long as their checkpoint is one of the last `keep.last`.
-    pub(super) async fn apply_retention(&self, series: &mut Series, latest: &str) -> Result<()> {
+    pub(super) async fn apply_retention(&self, series: &mut OwnCheckpoints, latest: &str) -> Result<()> {
         let needed = self.shipping.oldest_needed();
         let in_use = needed.map_or(0, |needed| series.files.partition_point(|view| view.id >= needed));
         let keep = KeepCheckpoints { last: self.keep.last.max(in_use).max(1), ..self.keep };
@@ -38,7 +38,7 @@ impl Writer {
             }
             self.destination.delete_changes(&series.changes[kept..]).await?;
         }
-        let expired = expired(&series.files, latest, keep);
+        let expired = expired_ids(&series.files, latest, keep);
         series.files.retain(|view| !expired.contains(&view.id));
         self.delete(&expired).await
     }
@@ -55,19 +55,19 @@ impl Writer {
             let kept_ms = |is_ephemeral| if is_ephemeral { HOUR_MS } else { permanent_ms };
             let departed = departed.map(|(id, member)| (*id, member.expiry.is_ephemeral));
             let state = replica.state();
-            let recent = (0..state.replica_table().len() as u32).rev().take(RECENT_STARTS);
+            let recent = (0..state.replica_table().len() as u32).rev().take(RECENT_INCARNATIONS);
             let recent = recent.map(|slot| state.replica_table().id(Slot(slot)).node);
             let forgotten = recent.filter(|id| replica.members().is_forgotten(id)).map(|id| (id, true));
             let former = Vec::from_iter(departed.chain(forgotten));
             drop(replica);
-            former.into_iter().map(|(id, is_ephemeral)| (new_series(cluster, id), kept_ms(is_ephemeral))).collect()
+            former.into_iter().map(|(id, is_ephemeral)| (series_id(cluster, id), kept_ms(is_ephemeral))).collect()
         };
         if kept_ms.is_empty() {
             return Ok(());
         }
         let listing = self.destination.list("").await?;
-        let mut changes = ids_in(&listing, CHANGES);
-        let mut files = ids_in(&listing, VERIFIED);
+        let mut changes = ids_in(&listing, CHANGES_SUFFIX);
+        let mut files = ids_in(&listing, VERIFIED_SUFFIX);
         let now_ms = latest.at.min(plausible_ms(&node.inner.replica.read(), node.now()));
         let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > now_ms);
         let ids = changes.iter().chain(&files).filter_map(|id| parse_id(id));
@@ -82,7 +82,7 @@ impl Writer {
     /// Deletes the shipped changes that build on these checkpoints.
     pub(super) async fn delete_changes_of(&self, checkpoints: &[String]) -> Result<()> {
         let series = BTreeSet::from_iter(checkpoints.iter().map(|id| series_of(id)));
-        let mut ids = ids_in(&self.destination.list("").await?, CHANGES);
+        let mut ids = ids_in(&self.destination.list("").await?, CHANGES_SUFFIX);
         let mut gone = Vec::new();
         ids.retain(|id| series.contains(series_of(id)));
         while let Some(id) = ids.pop() {
@@ -96,14 +96,14 @@ impl Writer {
     }
 
     async fn parent_of_changes(&self, id: &str) -> Result<Option<String>> {
-        match self.destination.describe(&format!("{id}{CHANGES}")).await {
+        match self.destination.describe(&format!("{id}{CHANGES_SUFFIX}")).await {
             // The file was merged into another one.
             Err(CheckpointsError::NotFound(_)) => Ok(None),
             view => Ok(view?.parent),
         }
     }
 
-    pub(super) async fn follow_budget(&self, node: &DataNode) {
+    pub(super) async fn enforce_disk_budget(&self, node: &DataNode) {
         if !self.is_local {
             return;
         }
@@ -112,7 +112,7 @@ impl Writer {
         loop {
             tokio::select! {
                 Ok(()) = shortage.changed() => if *shortage.borrow() {
-                    self.yield_space(node, &mut *self.series.lock().await).await;
+                    self.delete_while_space_is_short(node, &mut *self.series.lock().await).await;
                 },
                 Ok(()) = shrunk.changed() => self.replace_large(node, &mut *self.series.lock().await).await,
                 else => return,
@@ -122,33 +122,33 @@ impl Writer {
 
     /// Writes a new full checkpoint if the state has become much smaller than the last one, as it does after many
     /// deletions. The newest checkpoint always stays, so only a new one can free its space.
-    async fn replace_large(&self, node: &DataNode, series: &mut Series) {
+    async fn replace_large(&self, node: &DataNode, series: &mut OwnCheckpoints) {
         let state_bytes = node.inner.replica.read().state().bytes() as u64;
         let newest_full = series.files.iter().find(|view| view.parent.is_none());
         if self.every.is_some() && newest_full.is_some_and(|view| view.bytes > 2 * state_bytes) {
             series.chain = None;
             if self.create(node, series, None).await.is_ok() {
-                self.yield_space(node, series).await;
+                self.delete_while_space_is_short(node, series).await;
             }
         }
     }
 
     /// Frees space for a checkpoint that did not fit. Returns false if the disk budget does not cover the destination.
-    pub(super) async fn make_room(&self, node: &DataNode, series: &mut Series) -> bool {
+    pub(super) async fn make_room(&self, node: &DataNode, series: &mut OwnCheckpoints) -> bool {
         if self.is_local {
             let mut shortage = node.inner.disk_budget.shortage.subscribe();
             // The first report can be from before the failure.
             let _ = tokio::time::timeout(HISTORY_WAIT, async { (shortage.changed().await, shortage.changed().await) })
                 .await;
-            self.yield_space(node, series).await;
+            self.delete_while_space_is_short(node, series).await;
         }
         self.is_local
     }
 
     /// Deletes old checkpoints while space is short. Those that every retention rule keeps stay.
-    async fn yield_space(&self, node: &DataNode, series: &mut Series) {
+    async fn delete_while_space_is_short(&self, node: &DataNode, series: &mut OwnCheckpoints) {
         let Some(latest) = self.health.lock().last.as_ref().map(|last| last.id.clone()) else { return };
-        let mut old = expired(&series.files, &latest, KeepCheckpoints::default());
+        let mut old = expired_ids(&series.files, &latest, KeepCheckpoints::default());
         while let Some(oldest) = old.iter().rposition(|id| series.files.iter().all(|it| it.parent.as_ref() != Some(id)))
             && block_in_place(|| node.inner.disk_budget.space()).is_some_and(|space| space.spare_bytes < 0)
         {

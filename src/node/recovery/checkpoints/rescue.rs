@@ -5,9 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
-use folkmoot_core::engine::checkpoint::Snapshot;
-use folkmoot_core::engine::disk::replay::Replay;
-use folkmoot_core::engine::rows::log::intact_start;
+use folkmoot_core::engine::checkpoint::CheckpointSnapshot;
+use folkmoot_core::engine::disk::replay::LogReplay;
+use folkmoot_core::engine::rows::log::intact_prefix;
 
 use crate::RunError;
 use crate::runtime::handle::wall_ms;
@@ -17,9 +17,9 @@ use crate::store::{self, Cipher, DataDir, LogDir, OpenError};
 /// What could be rescued from a store whose write-ahead log is damaged: a snapshot of the readable state, and how many
 /// commits it lacks at least.
 #[derive(Debug)]
-pub struct Rescued {
+pub struct RescuedStore {
     /// The state that could be read.
-    pub snapshot: Snapshot,
+    pub snapshot: CheckpointSnapshot,
     /// The snapshot lacks at least this many acknowledged commits. `None` if the watermark of the log is damaged.
     pub lost_commits: Option<u64>,
     /// False if the store never got the data of its cluster.
@@ -30,7 +30,7 @@ pub struct Rescued {
 
 /// Reads the store in `dir`, and its log up to the first damage that cannot be corrected. Changes nothing in `dir`.
 /// The parent of `dir` must be the data directory. `key` is the encryption key of the node.
-pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<Rescued, RunError> {
+pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<RescuedStore, RunError> {
     let shown = dir.display();
     let unusable = |cause: &dyn std::fmt::Display| {
         RunError::Integrity(format!("{shown} cannot be rescued ({cause}): restore the last checkpoint instead"))
@@ -47,21 +47,23 @@ pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<Rescued, RunError> {
     let copy = store::open_copy(&dir, kind, data_dir.cipher()).map_err(unopened)?;
     let mut replay = read_store(&copy.0).map_err(|error| unopened(error.into()))?;
     let log = LogDir::of(&dir, data_dir.cipher());
-    let flushed = replay.needed_from().saturating_sub(1);
+    let flushed = replay.first_needed_file().saturating_sub(1);
     replay_until_damage(&mut replay, &log);
     let loaded = replay.finish(0).map_err(|error| unusable(&error))?;
-    let lost_commits = log.durable().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
+    let lost_commits = log.read_watermark().map(|durable| durable.saturating_sub(flushed + loaded.log.replayed));
     let has_data = loaded.has_data();
-    let snapshot = Snapshot::of_store(loaded, "rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
-    let replaced = store::quarantined(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
-    Ok(Rescued { snapshot, lost_commits, has_data, replaced })
+    let snapshot =
+        CheckpointSnapshot::of_store(loaded, "rescue", wall_ms()).map_err(|_| unusable(&"it has no data"))?;
+    let replaced = store::quarantined_stores(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
+    Ok(RescuedStore { snapshot, lost_commits, has_data, replaced })
 }
 
 /// The replay refuses a file if earlier records are missing. So it never applies a record that follows a lost one.
-fn replay_until_damage(replay: &mut Replay, log: &LogDir) {
-    let needed_from = replay.needed_from();
-    for first in log.files().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {
-        if !log.read(first).is_ok_and(|file| replay.file_with(first, &intact_start(&file), log.cipher()).is_ok()) {
+fn replay_until_damage(replay: &mut LogReplay, log: &LogDir) {
+    let needed_from = replay.first_needed_file();
+    for first in log.file_numbers().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {
+        if !log.read(first).is_ok_and(|file| replay.apply_file_with(first, &intact_prefix(&file), log.cipher()).is_ok())
+        {
             return;
         }
     }

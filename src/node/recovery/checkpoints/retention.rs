@@ -12,7 +12,7 @@ pub(super) const DAY_MS: u64 = 24 * HOUR_MS;
 /// The rule counts back from `latest`, and always keeps it. Later ids stay, and so do unreadable files, which a newer
 /// version of this program may have written. The newest checkpoint with a quorum stays too: a node without a quorum
 /// may have lost its data.
-pub(super) fn expired(series: &[CheckpointView], latest: &str, keep: KeepCheckpoints) -> Vec<String> {
+pub(super) fn expired_ids(series: &[CheckpointView], latest: &str, keep: KeepCheckpoints) -> Vec<String> {
     let (counted, exempt): (Vec<_>, Vec<_>) =
         series.iter().partition(|view| view.unreadable.is_none() && view.id.as_str() <= latest);
     let mut kept: BTreeSet<&str> =
@@ -47,7 +47,7 @@ mod tests {
             CheckpointView { id: id(n), at: n * HOUR_MS / 2, parent, ..CheckpointView::default() }
         };
         let series: Vec<_> = (0..100).rev().map(view).collect();
-        let expired = expired(&series, &id(latest), KeepCheckpoints { last, hourly, daily });
+        let expired = expired_ids(&series, &id(latest), KeepCheckpoints { last, hourly, daily });
         (0..100).filter(|n| !expired.contains(&id(*n))).collect()
     }
 
@@ -71,7 +71,7 @@ mod tests {
             change(&mut view, n);
             view
         };
-        let expired = expired(&Vec::from_iter((0..6).rev().map(view)), &id(5), KeepCheckpoints::default());
+        let expired = expired_ids(&Vec::from_iter((0..6).rev().map(view)), &id(5), KeepCheckpoints::default());
         (0..6).filter(|n| expired.contains(&id(*n))).collect()
     }
 

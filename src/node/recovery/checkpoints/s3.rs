@@ -9,7 +9,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 
-use super::destination::{Listed, Listing, Pieces, gather};
+use super::destination::{ContentStream, FileListing, FileMetadata, read_at_least};
 
 /// The time limit of one request.
 const TIMEOUT: &str = "10m";
@@ -43,14 +43,14 @@ impl Bucket {
         })
     }
 
-    pub async fn list(&self, after: &str) -> io::Result<Listing> {
+    pub async fn list(&self, after: &str) -> io::Result<FileListing> {
         let objects = match after {
             "" => self.store.list_with_delimiter(Some(&self.prefix)).await?.objects,
             _ => self.store.list_with_offset(Some(&self.prefix), &self.path(after)).try_collect().await?,
         };
         let files = objects.into_iter().filter_map(|object| {
             let name = object.location.filename().filter(|name| self.path(name) == object.location)?;
-            Some((name.to_owned(), Listed { bytes: object.size, modified: Some(object.last_modified.into()) }))
+            Some((name.to_owned(), FileMetadata { bytes: object.size, modified: Some(object.last_modified.into()) }))
         });
         Ok(files.collect())
     }
@@ -69,8 +69,8 @@ impl Bucket {
     }
 
     /// The file appears completely or not at all.
-    pub async fn write(&self, name: &str, mut pieces: Pieces<'_>) -> io::Result<()> {
-        let mut part = gather(&mut pieces, PART_BYTES).await?;
+    pub async fn write(&self, name: &str, mut pieces: ContentStream<'_>) -> io::Result<()> {
+        let mut part = read_at_least(&mut pieces, PART_BYTES).await?;
         if part.len() < PART_BYTES {
             self.store.put(&self.path(name), part.into()).await?;
             return Ok(());
@@ -80,7 +80,8 @@ impl Bucket {
             while !part.is_empty() {
                 let rest = part.split_off(part.len().min(PART_BYTES));
                 let sent = upload.put_part(std::mem::replace(&mut part, rest).into());
-                let (sent, more) = tokio::join!(sent, gather(&mut pieces, PART_BYTES.saturating_sub(part.len())));
+                let (sent, more) =
+                    tokio::join!(sent, read_at_least(&mut pieces, PART_BYTES.saturating_sub(part.len())));
                 sent?;
                 part.extend(more?);
             }

@@ -7,23 +7,23 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::checkpoint::{Baseline, Mark};
+use folkmoot_core::engine::checkpoint::{CheckpointMark, ShippingBaseline};
 use folkmoot_core::engine::{Liveness, Replica};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::capture::{Answers, has_quorum};
-use super::catalog::{CHANGES, file_name, ids_in, new_id, new_series, parse_id, series_of};
-use super::destination::Listing;
+use super::capture::{ClusterSurvey, is_caught_up_with_quorum};
+use super::catalog::{CHANGES_SUFFIX, file_name, ids_in, new_id, parse_id, series_id, series_of};
+use super::destination::FileListing;
 use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
-use super::merging::{Run, SMALL_BYTES};
-use super::standby::{Findings, Standby};
-use super::writer::{Writer, checkpoint_series};
+use super::merging::{SMALL_BYTES, ShippedFiles};
+use super::standby::{OtherShippers, ShipperElection};
+use super::writer::{CheckpointWriter, checkpoint_series};
 use crate::data::DataNode;
-use crate::runtime::shared::block_in_place;
+use crate::runtime::replica_lock::block_in_place;
 
 /// The interval between two uploads. A disaster loses the writes of this time, and those of an upload that has not
 /// finished.
@@ -42,8 +42,8 @@ const LAST_WAIT: Duration = Duration::from_secs(2);
 /// The state of the continuous upload of changes between checkpoints. The task that uploads them shares it with the
 /// writer of the checkpoints.
 #[derive(Debug, Default)]
-pub(super) struct Shipping {
-    state: Mutex<State>,
+pub(super) struct ShippingHandle {
+    state: Mutex<ShippingState>,
     checkpoint_due: Notify,
     check_due: Notify,
     /// The series that have had files in the destination.
@@ -53,47 +53,49 @@ pub(super) struct Shipping {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ShippingState {
     /// The last checkpoint of this process.
-    checkpoint: Option<Mark>,
+    checkpoint: Option<CheckpointMark>,
     /// The id of the full checkpoint on which it builds.
     full: Option<String>,
-    run: Run,
+    shipped_files: ShippedFiles,
     /// The last file of the run.
-    last: Option<Mark>,
+    last: Option<CheckpointMark>,
     /// The checkpoint on which this node's newest shipped file builds. It must not be deleted.
     needed: Option<String>,
-    standby: Standby,
+    standby: ShipperElection,
     /// True if this node's own files lack changes.
-    has_news: bool,
+    has_unshipped_changes: bool,
     /// Since when these changes have been waiting for this node to ship them.
     waiting_since: Option<Instant>,
     /// The number of ops before the latest change. A file with more ops is newer.
-    ops_before_news: u64,
+    ops_before_last_change: u64,
     ship_failure: Option<String>,
     check_failure: Option<String>,
     shipped_bytes: u64,
 }
 
-impl State {
+impl ShippingState {
     fn needs_checkpoint(&self) -> bool {
-        self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id == self.run.base && self.run.is_long())
+        self.checkpoint
+            .as_ref()
+            .is_none_or(|checkpoint| checkpoint.id == self.shipped_files.base && self.shipped_files.is_too_long())
     }
 
     /// The next file has all changes since the checkpoint.
-    fn restart_run(&mut self) {
+    fn restart_from_checkpoint(&mut self) {
         let base = self.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.id);
         // A restore begins at the newest file. So that file must not stay in a run that will be deleted.
-        self.has_news |= self.last.take().is_some_and(|last| last.id.as_str() > base);
-        self.run = Run::new(base);
+        self.has_unshipped_changes |= self.last.take().is_some_and(|last| last.id.as_str() > base);
+        self.shipped_files = ShippedFiles::new(base);
     }
 
     /// The parent of the next file, if this node must write one now.
-    fn next_parent(&mut self) -> Option<Mark> {
-        if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != self.run.base) {
-            self.restart_run();
+    fn next_parent(&mut self) -> Option<CheckpointMark> {
+        if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != self.shipped_files.base) {
+            self.restart_from_checkpoint();
         }
-        if !self.has_news || self.standby.follows.is_some() {
+        if !self.has_unshipped_changes || self.standby.other_shipper.is_some() {
             self.waiting_since = None;
             self.ship_failure = None;
             self.needed.take_if(|_| self.last.is_none());
@@ -101,13 +103,13 @@ impl State {
         }
         self.waiting_since.get_or_insert_with(Instant::now);
         let parent = self.last.clone().or_else(|| self.checkpoint.clone())?;
-        self.needed.get_or_insert_with(|| self.run.base.clone());
+        self.needed.get_or_insert_with(|| self.shipped_files.base.clone());
         Some(parent)
     }
 }
 
-impl Shipping {
-    pub fn on_checkpoint(&self, mark: Mark, is_full: bool) {
+impl ShippingHandle {
+    pub fn on_checkpoint(&self, mark: CheckpointMark, is_full: bool) {
         let mut state = self.state.lock();
         if is_full {
             state.full = Some(mark.id.clone());
@@ -121,7 +123,7 @@ impl Shipping {
     }
 
     /// Returns when the shipper needs a checkpoint before the schedule writes one.
-    pub async fn needs_checkpoint(&self) {
+    pub async fn until_checkpoint_needed(&self) {
         loop {
             self.checkpoint_due.notified().await;
             if self.state.lock().needs_checkpoint() {
@@ -134,13 +136,13 @@ impl Shipping {
         self.state.lock().needed.clone()
     }
 
-    pub fn shipper(&self, own: NodeId) -> Option<NodeId> {
+    pub fn current_shipper(&self, own: NodeId) -> Option<NodeId> {
         let state = self.state.lock();
-        state.standby.follows.or(state.checkpoint.as_ref().map(|_| own))
+        state.standby.other_shipper.or(state.checkpoint.as_ref().map(|_| own))
     }
 
     /// The time for which changes have waited, and the size of all files so far.
-    pub fn progress(&self) -> (Duration, u64) {
+    pub fn lag_and_shipped_bytes(&self) -> (Duration, u64) {
         let state = self.state.lock();
         (state.waiting_since.map_or(Duration::ZERO, |since| since.elapsed()), state.shipped_bytes)
     }
@@ -156,7 +158,7 @@ impl Shipping {
     }
 }
 
-pub(super) async fn ship(writer: Arc<Writer>, node: DataNode) {
+pub(super) async fn ship(writer: Arc<CheckpointWriter>, node: DataNode) {
     let _running = writer.shipping.running.lock().await;
     let shipper = Shipper { writer: &writer, state: &writer.shipping.state, node: &node };
     let stopped = async {
@@ -171,16 +173,16 @@ pub(super) async fn ship(writer: Arc<Writer>, node: DataNode) {
 }
 
 struct Shipper<'a> {
-    writer: &'a Writer,
-    state: &'a Mutex<State>,
+    writer: &'a CheckpointWriter,
+    state: &'a Mutex<ShippingState>,
     node: &'a DataNode,
 }
 
 /// What the task that uploads incremental backups last read from the replica. It uses this to notice new changes, and
 /// to record in each file whether the node had a quorum, and which members it could not reach.
 #[derive(Default)]
-struct Observed {
-    baseline: Baseline,
+struct ReplicaObservation {
+    baseline: ShippingBaseline,
     quorum: bool,
     at_ms: u64,
     /// The number of changes of the members. `None` before the first look.
@@ -191,11 +193,11 @@ struct Observed {
     last_seen_ms: BTreeMap<String, u64>,
 }
 
-impl Observed {
+impl ReplicaObservation {
     fn read_members(&mut self, replica: &Replica) {
         let earlier = std::mem::take(&mut self.last_seen_ms);
         (self.alive, self.missing) = Default::default();
-        for (id, member) in replica.members().current() {
+        for (id, member) in replica.members().present_entries() {
             let is_alive = replica.membership().liveness(id) == Liveness::Alive;
             self.alive.extend(is_alive.then_some(*id));
             let seen_ms =
@@ -209,7 +211,7 @@ impl Observed {
 impl Shipper<'_> {
     async fn ship_regularly(&self) {
         let mut due = tokio::time::interval(SHIP_EVERY);
-        let mut observed = Observed::default();
+        let mut observed = ReplicaObservation::default();
         let mut runs = true;
         while runs {
             runs = self.node.tick(&mut due).await;
@@ -223,31 +225,31 @@ impl Shipper<'_> {
                 // Each attempt takes all changes since the last success. That must not keep writers waiting.
                 due.reset_after((4 * started.elapsed()).clamp(SHIP_EVERY, CHECK_AFTER));
             }
-            note_failure(&mut self.state.lock().ship_failure, shipped);
+            record_failure(&mut self.state.lock().ship_failure, shipped);
         }
     }
 
-    fn observe(&self, observed: &mut Observed) -> Result<()> {
+    fn observe(&self, observed: &mut ReplicaObservation) -> Result<()> {
         let ops = observed.baseline.ops;
         let had_quorum = observed.quorum;
         let has_news = self.node.inner.with_replica(|replica, now| {
-            let changes = self.node.inner.member_changes();
-            observed.quorum = has_quorum(replica);
+            let changes = self.node.inner.member_change_count();
+            observed.quorum = is_caught_up_with_quorum(replica);
             // Without a quorum, read the members each time, because no event then tells of a member to which this node
             // has no link.
             if observed.member_changes.replace(changes) != Some(changes) || !observed.quorum || !had_quorum {
                 observed.read_members(replica);
             }
             observed.at_ms = now.wall_ms;
-            replica.has_news(&mut observed.baseline)
+            replica.has_changed_since(&mut observed.baseline)
         })?;
         let mut state = self.state.lock();
         state.standby.on_members(&observed.alive);
         // Ship a file when the quorum returns, because a restore may ask the operator to choose if the newest file has
         // no quorum.
-        state.has_news |= has_news || observed.quorum && !had_quorum;
+        state.has_unshipped_changes |= has_news || observed.quorum && !had_quorum;
         if has_news {
-            state.ops_before_news = ops.min(observed.baseline.ops.saturating_sub(1));
+            state.ops_before_last_change = ops.min(observed.baseline.ops.saturating_sub(1));
             self.writer.shipping.check_due.notify_one();
         }
         if state.needs_checkpoint() {
@@ -256,10 +258,10 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    async fn ship_once(&self, parent: &Mark, observed: &Observed) -> Result<()> {
+    async fn ship_once(&self, parent: &CheckpointMark, observed: &ReplicaObservation) -> Result<()> {
         // A survey of the voters would take too long. The documents have the decided fields a moment later.
-        let answers = Answers { registers: None, quorum: observed.quorum, missing: observed.missing.clone() };
-        let mut snapshot = self.writer.take(self.node, answers, Some(parent))?;
+        let answers = ClusterSurvey { registers: None, quorum: observed.quorum, missing: observed.missing.clone() };
+        let mut snapshot = self.writer.take_snapshot(self.node, answers, Some(parent))?;
         if snapshot.header.parent.is_none() {
             self.writer.shipping.on_lost_checkpoint();
             return Ok(());
@@ -276,11 +278,11 @@ impl Shipper<'_> {
         let bytes = self.upload(&mark.id, content.boxed(), raw_bytes).await?;
         let mut state = self.state.lock();
         // A check may have restarted the run meanwhile.
-        if state.last.as_ref().map_or(&state.run.base, |last| &last.id) == &parent.id {
-            state.run.push(&mark.id, bytes, &start);
+        if state.last.as_ref().map_or(&state.shipped_files.base, |last| &last.id) == &parent.id {
+            state.shipped_files.push(&mark.id, bytes, &start);
             state.last = Some(mark);
-            state.needed = Some(state.run.base.clone());
-            state.has_news = false;
+            state.needed = Some(state.shipped_files.base.clone());
+            state.has_unshipped_changes = false;
             state.waiting_since = None;
         }
         self.writer.shipping.check_due.notify_one();
@@ -289,13 +291,13 @@ impl Shipper<'_> {
 
     async fn upload(&self, id: &str, content: BoxStream<'_, Vec<u8>>, len: usize) -> Result<u64> {
         let destination = &self.writer.destination;
-        let name = format!("{id}{CHANGES}");
-        let bytes = self.in_time(len, destination.replace(&name, encrypt(&destination.keys, content))).await?;
+        let name = format!("{id}{CHANGES_SUFFIX}");
+        let bytes = self.with_timeout(len, destination.replace(&name, encrypt(&destination.keys, content))).await?;
         self.state.lock().shipped_bytes += bytes;
         Ok(bytes)
     }
 
-    async fn in_time<T>(&self, len: usize, work: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn with_timeout<T>(&self, len: usize, work: impl Future<Output = Result<T>>) -> Result<T> {
         let limit = PATIENCE + Duration::from_secs(len as u64 / BYTES_PER_S_MIN);
         let late =
             |_| CheckpointsError::NoAnswer(format!("{} did not answer within {limit:?}", self.writer.destination));
@@ -305,26 +307,26 @@ impl Shipper<'_> {
     async fn check_after_changes(&self) {
         loop {
             self.writer.shipping.check_due.notified().await;
-            let ops = self.state.lock().ops_before_news;
+            let ops = self.state.lock().ops_before_last_change;
             tokio::time::sleep(CHECK_AFTER).await;
-            let checked = match self.in_time(0, self.check(ops)).await {
+            let checked = match self.with_timeout(0, self.check(ops)).await {
                 Ok(()) => self.merge().await,
                 failed => failed,
             };
             if checked.is_err() || self.state.lock().standby.misses > 0 {
                 self.writer.shipping.check_due.notify_one();
             }
-            note_failure(&mut self.state.lock().check_failure, checked);
+            record_failure(&mut self.state.lock().check_failure, checked);
         }
     }
 
     /// Checks that this node's files are still there, and whether another member has shipped more than `ops`.
     async fn check(&self, ops: u64) -> Result<()> {
-        let run = self.state.lock().run.clone();
+        let run = self.state.lock().shipped_files.clone();
         let since_ms = parse_id(&run.base).map_or(self.node.wall_ms(), |(ms, _)| ms);
         let listing = self.writer.destination.list(&new_id(since_ms.saturating_sub(LISTED_MS), "")).await?;
-        self.writer.note_ids(&checkpoint_series(self.node)?, &listing);
-        let found = self.look_at_others(&listing, ops).await?;
+        self.writer.record_listed_ids(&checkpoint_series(self.node)?, &listing);
+        let found = self.check_other_shippers(&listing, ops).await?;
         let lacks_full = run.has_files() && self.lacks_full_checkpoint().await?;
         let mut state = self.state.lock();
         let can_ship = state.checkpoint.is_some();
@@ -337,7 +339,7 @@ impl Shipper<'_> {
             state.checkpoint = None;
         } else if let Some(file) = run.lost_file(&listing) {
             tracing::warn!(file, "a file of shipped changes is missing or torn; this node ships its changes again");
-            state.restart_run();
+            state.restart_from_checkpoint();
         }
         Ok(())
     }
@@ -352,9 +354,9 @@ impl Shipper<'_> {
         }
     }
 
-    async fn look_at_others(&self, listing: &Listing, ops: u64) -> Result<Findings> {
-        let ids = ids_in(listing, CHANGES);
-        let mut found = Findings::default();
+    async fn check_other_shippers(&self, listing: &FileListing, ops: u64) -> Result<OtherShippers> {
+        let ids = ids_in(listing, CHANGES_SUFFIX);
+        let mut found = OtherShippers::default();
         for (member, series) in self.others() {
             found.earlier.extend((member < self.node.id()).then_some(member));
             let Some(id) = ids.iter().find(|id| series_of(id) == series) else { continue };
@@ -368,7 +370,7 @@ impl Shipper<'_> {
 
     /// If the file has just been merged, its writer has shipped newer ones.
     async fn has_more_ops(&self, id: &str, ops: u64) -> Result<bool> {
-        match self.writer.destination.header(&format!("{id}{CHANGES}")).await {
+        match self.writer.destination.read_header(&format!("{id}{CHANGES_SUFFIX}")).await {
             Err(CheckpointsError::NotFound(_)) => Ok(true),
             read => Ok(read?.1.is_some_and(|header| header.ops > ops || header.id != id)),
         }
@@ -382,21 +384,21 @@ impl Shipper<'_> {
         let cluster = replica.cluster();
         drop(replica);
         let known = self.writer.shipping.series.lock();
-        alive.into_iter().filter_map(|id| Some((id, known.get(&new_series(cluster?, id))?.clone()))).collect()
+        alive.into_iter().filter_map(|id| Some((id, known.get(&series_id(cluster?, id))?.clone()))).collect()
     }
 
     async fn merge(&self) -> Result<()> {
         loop {
-            let Some(merge) = self.state.lock().run.next_merge() else { return Ok(()) };
+            let Some(merge) = self.state.lock().shipped_files.next_merge() else { return Ok(()) };
             let content = futures::stream::iter([merge.content.clone()]).boxed();
             let bytes = self.upload(&merge.replaced, content, merge.content.len()).await?;
-            self.state.lock().run.on_merged(&merge, bytes);
-            self.in_time(0, self.writer.destination.delete_changes(&merge.deleted)).await?;
+            self.state.lock().shipped_files.on_merged(&merge, bytes);
+            self.with_timeout(0, self.writer.destination.delete_changes(&merge.deleted)).await?;
         }
     }
 }
 
-fn note_failure(last: &mut Option<String>, result: Result<()>) {
+fn record_failure(last: &mut Option<String>, result: Result<()>) {
     match (&result, &*last) {
         (Err(error), None) => tracing::error!(%error, "the shipping of changes fails"),
         (Ok(()), Some(_)) => tracing::info!("the shipping of changes works again"),

@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use folkmoot_contract::CheckpointView;
-use folkmoot_core::engine::checkpoint::{Chain, Checkpoint, CheckpointError, Header};
+use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointChain, CheckpointError, CheckpointHeader};
 
-use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_id, series_of, view_of};
+use super::catalog::{
+    CHAIN_FILES_MAX, CHANGES_SUFFIX, VERIFIED_SUFFIX, file_name_of, ids_in, parse_id, series_of, view_of,
+};
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
-use super::reading::{Export, Input, Reading};
+use super::reader::{BlockingFileReader, ChainReader, Export};
 use crate::data::past::was_clock_behind;
 use crate::runtime::handle::wall_ms;
 use crate::store::{CheckpointKeys, Cipher};
@@ -32,13 +34,13 @@ pub struct Source {
     until_ms: u64,
 }
 
-type Work<T> = fn(Chain<Input>) -> std::result::Result<T, CheckpointError>;
+type Work<T> = fn(CheckpointChain<BlockingFileReader>) -> std::result::Result<T, CheckpointError>;
 
 impl Source {
     /// Takes a path or an `s3://` URL. A URL names a file if it ends in `.checkpoint` or `.changes`.
     pub fn open(location: &str) -> Result<Self> {
         let is_file = if location.contains("://") {
-            location.ends_with(VERIFIED) || location.ends_with(CHANGES)
+            location.ends_with(VERIFIED_SUFFIX) || location.ends_with(CHANGES_SUFFIX)
         } else {
             !Path::new(location).is_dir()
         };
@@ -79,7 +81,7 @@ impl Source {
             all.extend(self.newest_changes().await?);
             all.sort_by(|a, b| b.id.cmp(&a.id));
         }
-        let oldest = all.last().map(choice);
+        let oldest = all.last().map(describe_candidate);
         all.retain(|view| self.is_in_time(view));
         if let Some(oldest) = oldest.filter(|_| all.is_empty()) {
             let text = format!("nothing was saved up to that time: give a later --at. The oldest state is {oldest}");
@@ -88,7 +90,7 @@ impl Source {
         self.drop_covered(&mut all).await;
         match candidates(&all)[..] {
             [] => Err(CheckpointsError::NotFound(format!(
-                "{} has no checkpoints: name a checkpoint file, or the directory with the files cp-…{VERIFIED}",
+                "{} has no checkpoints: name a checkpoint file, or the directory with the files cp-…{VERIFIED_SUFFIX}",
                 self.destination
             ))),
             [newest] => Ok(newest.clone()),
@@ -96,40 +98,42 @@ impl Source {
                 "{} has checkpoints of several clusters, or the newest one has no quorum and may lack data. Name one \
                  of these files, which are listed newest first:\n{}",
                 self.destination,
-                several.iter().map(|view| choice(view)).collect::<Vec<_>>().join("\n")
+                several.iter().map(|view| describe_candidate(view)).collect::<Vec<_>>().join("\n")
             ))),
         }
     }
 
     /// Restores the checkpoint into memory.
     pub async fn load(&self) -> Result<(CheckpointView, Checkpoint)> {
-        self.read(Chain::load).await
+        self.read(CheckpointChain::load).await
     }
 
     /// Makes all checks of a restore. It needs little memory.
     pub async fn verify(&self) -> Result<CheckpointView> {
-        Ok(self.read(Chain::verify).await?.0)
+        Ok(self.read(CheckpointChain::verify).await?.0)
     }
 
     /// Verifies the checkpoint, and returns it as one full file. The file is not encrypted.
     pub async fn export(&self) -> Result<Export> {
-        let (view, header) = self.read(Chain::verify).await?;
-        Ok(self.destination.reading(&view).await?.export(header))
+        let (view, header) = self.read(CheckpointChain::verify).await?;
+        Ok(self.destination.chain_reader(&view).await?.export(header))
     }
 
     fn is_in_time(&self, view: &CheckpointView) -> bool {
         latest_ms(view) <= self.until_ms
     }
 
-    async fn last_header(&self, name: &str) -> Result<Header> {
-        Reading::new(&self.destination, name, "").check_alone(self.until_ms).await
+    async fn last_header(&self, name: &str) -> Result<CheckpointHeader> {
+        ChainReader::new(&self.destination, name, "").verify_single_file(self.until_ms).await
     }
 
     /// Describes a file. For merged changes, it describes the last part that is not later than `until_ms`.
     async fn describe_file(&self, name: &str) -> Result<CheckpointView> {
         let first = self.destination.describe(name).await?;
         let is_pending = first.unreadable.is_none() && self.is_in_time(&first);
-        let Some(id) = name.strip_suffix(CHANGES).filter(|id| is_pending && *id != first.id) else { return Ok(first) };
+        let Some(id) = name.strip_suffix(CHANGES_SUFFIX).filter(|id| is_pending && *id != first.id) else {
+            return Ok(first);
+        };
         let reason = match self.last_header(name).await {
             Ok(last) if last.id != id && self.until_ms == u64::MAX => format!("it ends before {id}"),
             Err(CheckpointsError::Unusable(reason)) => reason,
@@ -143,11 +147,11 @@ impl Source {
     /// For each series, the newest file of shipped changes that is not later than `until_ms`.
     async fn newest_changes(&self) -> Result<Vec<CheckpointView>> {
         let mut newest = BTreeMap::new();
-        for id in ids_in(&self.destination.list("").await?, CHANGES) {
+        for id in ids_in(&self.destination.list("").await?, CHANGES_SUFFIX) {
             if newest.contains_key(series_of(&id)) {
                 continue;
             }
-            match self.describe_file(&format!("{id}{CHANGES}")).await {
+            match self.describe_file(&format!("{id}{CHANGES_SUFFIX}")).await {
                 Ok(view) if self.is_in_time(&view) => _ = newest.insert(series_of(&id).to_owned(), view),
                 Ok(_) | Err(CheckpointsError::NotFound(_)) => {}
                 Err(error) => return Err(error),
@@ -164,17 +168,22 @@ impl Source {
     }
 
     /// `None` if the newest file is a checkpoint, and no changes are ahead of it. The restore reports any damage.
-    async fn best_changes(&self, all: &[CheckpointView]) -> Option<Header> {
-        let is_shipped = |view: &CheckpointView| view.file.ends_with(CHANGES);
+    async fn best_changes(&self, all: &[CheckpointView]) -> Option<CheckpointHeader> {
+        let is_shipped = |view: &CheckpointView| view.file.ends_with(CHANGES_SUFFIX);
         let (first, others) = all.split_first().filter(|(first, _)| first.unreadable.is_none())?;
         let mut best = match is_shipped(first) {
-            true => self.last_header(name_in(first)).await.ok()?,
-            false => self.destination.header(name_in(first)).await.ok()?.1?,
+            true => self.last_header(file_name_of(first)).await.ok()?,
+            false => self.destination.read_header(file_name_of(first)).await.ok()?.1?,
         };
         for other in others {
             let is_concurrent = other.cluster == first.cluster && other.at.saturating_add(CONCURRENT_MS) > first.at;
             if is_concurrent && is_shipped(other) && other.quorum {
-                best = self.last_header(name_in(other)).await.ok().filter(|other| other.ops > best.ops).unwrap_or(best);
+                best = self
+                    .last_header(file_name_of(other))
+                    .await
+                    .ok()
+                    .filter(|other| other.ops > best.ops)
+                    .unwrap_or(best);
             }
         }
         (is_shipped(first) || best.id != first.id).then_some(best)
@@ -193,7 +202,7 @@ impl Source {
     }
 
     async fn read_chain<T: Send + 'static>(&self, view: &CheckpointView, work: Work<T>) -> Result<T> {
-        self.destination.reading(view).await?.chain(work).await
+        self.destination.chain_reader(view).await?.with_chain(work).await
     }
 
     /// Never falls back to an older checkpoint, because only a person can accept the loss of more data.
@@ -202,13 +211,16 @@ impl Source {
             Err(CheckpointsError::Unusable(reason)) => reason,
             Err(CheckpointsError::NeedsKey(reason)) => {
                 let older = self.intact_before(view).await;
-                let hint = older.map(|older| format!(". To use an older checkpoint, name {}", choice(&older)));
+                let hint =
+                    older.map(|older| format!(". To use an older checkpoint, name {}", describe_candidate(&older)));
                 return Err(CheckpointsError::NeedsKey(reason + &hint.unwrap_or_default()));
             }
             verified => return verified,
         };
         Err(CheckpointsError::Unusable(match self.intact_before(view).await {
-            Some(older) => format!("{reason}. To use an older checkpoint that is intact, name {}", choice(&older)),
+            Some(older) => {
+                format!("{reason}. To use an older checkpoint that is intact, name {}", describe_candidate(&older))
+            }
             None => format!("{reason}. `folkmoot checkpoint ls {}` lists the other checkpoints", self.destination),
         }))
     }
@@ -217,14 +229,14 @@ impl Source {
     async fn intact_before(&self, damaged: &CheckpointView) -> Option<CheckpointView> {
         let listing = self.destination.list("").await.ok()?;
         let mut names = BTreeSet::new();
-        for suffix in [VERIFIED, CHANGES] {
+        for suffix in [VERIFIED_SUFFIX, CHANGES_SUFFIX] {
             let older = ids_in(&listing, suffix).into_iter().filter(|id| *id < damaged.id);
             names.extend(older.take(2 * CHAIN_FILES_MAX).map(|id| id + suffix));
         }
         while let Some(name) = names.pop_last() {
             if let Ok(view) = self.describe_file(&name).await
                 && (view.cluster == damaged.cluster || damaged.unreadable.is_some())
-                && self.read_chain(&view, Chain::verify).await.is_ok()
+                && self.read_chain(&view, CheckpointChain::verify).await.is_ok()
             {
                 return Some(view);
             }
@@ -276,7 +288,9 @@ fn candidates(all: &[CheckpointView]) -> Vec<&CheckpointView> {
     chosen
 }
 
-fn choice(CheckpointView { file, cluster, at, documents, quorum, needs_key, .. }: &CheckpointView) -> String {
+fn describe_candidate(
+    CheckpointView { file, cluster, at, documents, quorum, needs_key, .. }: &CheckpointView,
+) -> String {
     if *needs_key {
         return format!("{file} (encrypted; needs its key)");
     }

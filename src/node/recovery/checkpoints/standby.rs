@@ -15,18 +15,18 @@ const CHECKS_PER_RANK: usize = 2;
 /// Decides whether this node uploads recent changes to the place where the checkpoints are kept. It need not, as long
 /// as the uploads of another member are up to date.
 #[derive(Debug, Default)]
-pub(super) struct Standby {
+pub(super) struct ShipperElection {
     /// The member that ships instead of this one.
-    pub follows: Option<NodeId>,
+    pub other_shipper: Option<NodeId>,
     /// The number of checks since anybody has shipped a file, if changes are missing.
     pub misses: usize,
-    last: Findings,
+    last: OtherShippers,
 }
 
 /// What one check of the backup destination has shown about the uploads of the other live members. From this, the node
 /// decides whether it must upload the changes itself.
 #[derive(Debug, Default)]
-pub(super) struct Findings {
+pub(super) struct OtherShippers {
     /// The first member that has shipped the expected change.
     pub keeps_up: Option<NodeId>,
     /// The id of the newest file that any of these members has shipped.
@@ -35,16 +35,16 @@ pub(super) struct Findings {
     pub earlier: Vec<NodeId>,
 }
 
-impl Standby {
-    pub fn on_check(&mut self, found: Findings, can_ship: bool) {
+impl ShipperElection {
+    pub fn on_check(&mut self, found: OtherShippers, can_ship: bool) {
         let has_progress = found.newest > self.last.newest;
         self.last = found;
         if let Some(other) = self.last.keeps_up {
-            let yields = self.follows.is_some() || !can_ship || self.last.earlier.contains(&other);
+            let yields = self.other_shipper.is_some() || !can_ship || self.last.earlier.contains(&other);
             self.follow(yields.then_some(other));
-        } else if self.follows.is_some() {
+        } else if self.other_shipper.is_some() {
             self.misses = if has_progress { 1 } else { self.misses + 1 };
-            let rank = self.last.earlier.iter().filter(|other| self.follows != Some(**other)).count();
+            let rank = self.last.earlier.iter().filter(|other| self.other_shipper != Some(**other)).count();
             if self.misses > CHECKS_PER_RANK * rank {
                 self.follow(None);
             }
@@ -54,7 +54,7 @@ impl Standby {
     /// `alive` is sorted.
     pub fn on_members(&mut self, alive: &[NodeId]) {
         let is_alive = |id: &&NodeId| alive.binary_search(id).is_ok();
-        if !self.follows.iter().all(|id| is_alive(&id))
+        if !self.other_shipper.iter().all(|id| is_alive(&id))
             && self.last.earlier.iter().filter(is_alive).count() < SUCCESSORS
         {
             self.follow(None);
@@ -63,7 +63,7 @@ impl Standby {
 
     fn follow(&mut self, other: Option<NodeId>) {
         self.misses = 0;
-        match (std::mem::replace(&mut self.follows, other), other) {
+        match (std::mem::replace(&mut self.other_shipper, other), other) {
             (Some(_), None) => tracing::info!("this node takes over the shipping of changes"),
             (None, Some(other)) => tracing::info!(member = %other.short(), "another member ships the changes"),
             _ => {}
@@ -76,14 +76,15 @@ mod tests {
     use super::*;
 
     /// The members 1 to 39 follow member 0. Returns how many of them ship after `event`.
-    fn shippers(event: impl Fn(&mut Standby, &dyn Fn(u8) -> Findings)) -> usize {
+    fn shippers(event: impl Fn(&mut ShipperElection, &dyn Fn(u8) -> OtherShippers)) -> usize {
         let ships = |own: &u8| {
             let earlier = Vec::from_iter((0..*own).map(|n| NodeId([n; 32])));
-            let late = |file: u8| Findings { keeps_up: None, newest: Some(file.to_string()), earlier: earlier.clone() };
-            let mut standby = Standby::default();
-            standby.on_check(Findings { keeps_up: Some(earlier[0]), ..late(0) }, true);
+            let late =
+                |file: u8| OtherShippers { keeps_up: None, newest: Some(file.to_string()), earlier: earlier.clone() };
+            let mut standby = ShipperElection::default();
+            standby.on_check(OtherShippers { keeps_up: Some(earlier[0]), ..late(0) }, true);
             event(&mut standby, &late);
-            standby.follows.is_none()
+            standby.other_shipper.is_none()
         };
         (1..40).filter(ships).count()
     }

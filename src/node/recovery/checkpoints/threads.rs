@@ -10,9 +10,9 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
 
 /// The time limit for an operation on names, or for reading a piece of a file.
-pub(super) const SHORT: Duration = Duration::from_secs(60);
+pub(super) const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a write or a sync, as for S3.
-pub(super) const LONG: Duration = Duration::from_secs(600);
+pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// This many threads are enough to list the checkpoints twice at once. A blocked thread counts until it returns.
 const THREADS_MAX: usize = 32;
 /// A thread waits this long for more work, so that the operations of one checkpoint share it.
@@ -23,15 +23,15 @@ static POOL: LazyLock<io::Result<Runtime>> =
     LazyLock::new(|| Builder::new_current_thread().thread_name("checkpoint-io").thread_keep_alive(KEEP_ALIVE).build());
 
 #[derive(Clone, Debug)]
-pub(super) struct Threads(Arc<Semaphore>);
+pub(super) struct FileIoPool(Arc<Semaphore>);
 
-impl Default for Threads {
+impl Default for FileIoPool {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(THREADS_MAX)))
     }
 }
 
-impl Threads {
+impl FileIoPool {
     /// After a timeout, `work` may still take effect.
     pub async fn run<T: Send + 'static>(
         &self,
@@ -58,7 +58,7 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_operations_time_out_and_use_a_bounded_number_of_threads() {
-        let threads = Threads::default();
+        let threads = FileIoPool::default();
         let server = Arc::new(std::sync::OnceLock::new());
         for _ in 0..=THREADS_MAX {
             let server = server.clone();
@@ -67,6 +67,6 @@ mod tests {
         }
         assert_eq!(Arc::strong_count(&server), 1 + THREADS_MAX);
         server.set(1).unwrap();
-        assert_eq!(threads.run(SHORT, || Ok(7)).await.unwrap(), 7);
+        assert_eq!(threads.run(SHORT_TIMEOUT, || Ok(7)).await.unwrap(), 7);
     }
 }

@@ -7,24 +7,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
-use folkmoot_core::engine::checkpoint::{self, Mark, Snapshot};
+use folkmoot_core::engine::checkpoint::{self, CheckpointMark, CheckpointSnapshot};
 use folkmoot_fleet::Host;
 use futures::StreamExt;
 use parking_lot::Mutex;
 
-use super::capture::{Answers, Saved, has_quorum, prepare};
+use super::capture::{ClusterSurvey, SavedBaseline, is_caught_up_with_quorum, survey_cluster};
 use super::catalog::{
-    CHAIN_FILES_MAX, CHANGES, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of,
+    CHAIN_FILES_MAX, CHANGES_SUFFIX, PARTIAL_SUFFIX, VERIFIED_SUFFIX, file_name, ids_in, new_id, parse_id, series_id,
+    series_of,
 };
-use super::destination::{Destination, Listed, Listing, TEMPORARY};
+use super::destination::{Destination, FileListing, FileMetadata, TEMPORARY_SUFFIX};
 use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
-use super::reading::Reading;
+use super::reader::ChainReader;
 use super::retention::DAY_MS;
-use super::shipper::{Shipping, ship};
+use super::shipper::{ShippingHandle, ship};
 use crate::data::{DataNode, FindCheckpoint};
-use crate::runtime::shared::block_in_place;
-use crate::runtime::supervisor::Ends;
+use crate::runtime::replica_lock::block_in_place;
+use crate::runtime::supervisor::TaskLifetime;
 use crate::store::CheckpointKeys;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
@@ -64,7 +65,7 @@ impl Default for Schedule {
 const MOUNT_FILE: &str = "checkpoint-mount";
 
 #[derive(Debug)]
-pub(crate) struct Writer {
+pub(crate) struct CheckpointWriter {
     pub(super) destination: Destination,
     pub(super) every: Option<Duration>,
     pub(super) keep: KeepCheckpoints,
@@ -72,44 +73,44 @@ pub(crate) struct Writer {
     pub(super) is_local: bool,
     /// The file that remembers the mount point of the destination.
     mount_file: Option<PathBuf>,
-    pub(super) shipping: Shipping,
+    pub(super) shipping: ShippingHandle,
     /// The lowest time for the next id. It is above the ids of all nodes in the destination.
     next_ms: Mutex<u64>,
     /// Locked by every operation that writes, verifies or deletes a checkpoint.
-    pub(super) series: Arc<tokio::sync::Mutex<Series>>,
-    pub(super) health: Mutex<Health>,
+    pub(super) series: Arc<tokio::sync::Mutex<OwnCheckpoints>>,
+    pub(super) health: Mutex<CheckpointHealth>,
 }
 
 /// The checkpoints and incremental files of changes that this node itself has written to the backup destination, and
 /// the chain that its next checkpoint continues.
 #[derive(Debug, Default)]
-pub(super) struct Series {
+pub(super) struct OwnCheckpoints {
     /// The newest first.
     pub files: Vec<CheckpointView>,
     /// The ids of the files of shipped changes, the newest first.
     pub changes: Vec<String>,
     /// `None` if the next checkpoint must be full.
-    pub chain: Option<Chain>,
+    pub chain: Option<CurrentChain>,
     /// `None` if the state has changed since the last checkpoint of this process.
-    saved: Option<Saved>,
+    saved: Option<SavedBaseline>,
 }
 
 /// The current chain of checkpoints: a full checkpoint and the incremental ones that build on it. The next checkpoint
 /// is added to it. When the chain has become too large or too old, the next checkpoint is a full one again.
 #[derive(Debug)]
-pub(super) struct Chain {
-    full: Mark,
-    last: Mark,
+pub(super) struct CurrentChain {
+    full: CheckpointMark,
+    last: CheckpointMark,
     /// The names of the files, the full checkpoint first.
-    files: Vec<(String, Listed)>,
+    files: Vec<(String, FileMetadata)>,
     bytes_left: u64,
     began: Instant,
     /// When to read the files again, if no new checkpoint comes first.
     verify_at: Instant,
 }
 
-impl Chain {
-    fn new(full: Mark, bytes: u64) -> Self {
+impl CurrentChain {
+    fn new(full: CheckpointMark, bytes: u64) -> Self {
         let last = full.clone();
         let bytes_left = bytes + bytes.max(CHAIN_BYTES_MIN);
         let began = Instant::now();
@@ -117,8 +118,8 @@ impl Chain {
     }
 
     /// Returns `None` if the chain ends with this file.
-    fn add(mut self, mark: Mark, bytes: u64) -> Option<Self> {
-        self.files.push((format!("{}{VERIFIED}", mark.id), Listed { bytes, modified: None }));
+    fn add(mut self, mark: CheckpointMark, bytes: u64) -> Option<Self> {
+        self.files.push((format!("{}{VERIFIED_SUFFIX}", mark.id), FileMetadata { bytes, modified: None }));
         self.last = mark;
         if self.files.len() == CHAIN_FILES_MAX {
             // The next file has all changes since the full one. A new full file would cost as much as the whole state.
@@ -130,7 +131,7 @@ impl Chain {
     }
 
     /// False if a file was deleted or changed.
-    fn is_in(&mut self, listing: &Listing) -> bool {
+    fn matches_listing(&mut self, listing: &FileListing) -> bool {
         self.files.iter_mut().all(|(name, known)| {
             known.modified = known.modified.or(listing.get(name).and_then(|listed| listed.modified));
             listing.get(name) == Some(known)
@@ -139,7 +140,7 @@ impl Chain {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct CheckpointHealth {
     pub last: Option<CheckpointView>,
     /// The age of `last` at one instant. From then on, a step of the wall clock does not change the age.
     measured: Option<(Duration, Instant)>,
@@ -150,14 +151,14 @@ pub(super) struct Health {
     pub write_time: Option<Duration>,
 }
 
-impl Health {
+impl CheckpointHealth {
     /// The time since the last verified checkpoint was known to have the current state.
     pub fn age(&self) -> Option<Duration> {
         self.measured.map(|(age, at)| age + at.elapsed())
     }
 }
 
-impl Writer {
+impl CheckpointWriter {
     /// Returns `None` if there is no destination. A node that keeps its data `in_memory` follows the schedule only if
     /// the schedule names a destination.
     pub fn new(schedule: &Schedule, data_dir: Option<&Path>, in_memory: bool) -> Result<Option<Self>> {
@@ -181,7 +182,7 @@ impl Writer {
     }
 
     /// Describes the checkpoints of this writer's destination, for reads of the past.
-    pub fn finder(writer: Option<Arc<Self>>) -> FindCheckpoint {
+    pub fn checkpoint_finder(writer: Option<Arc<Self>>) -> FindCheckpoint {
         Box::new(move |id| {
             let writer = writer.clone();
             Box::pin(async move { writer?.destination.describe_id(&id).await.ok() })
@@ -190,22 +191,22 @@ impl Writer {
 
     /// Follows the schedule until the node stops.
     pub fn start(writer: Arc<Self>, node: DataNode) {
-        if writer.ships() {
-            node.supervisor().spawn("shipping", Ends::WhenDone, ship(writer.clone(), node.clone()));
+        if writer.is_shipping_enabled() {
+            node.supervisor().spawn("shipping", TaskLifetime::UntilDone, ship(writer.clone(), node.clone()));
         }
-        node.supervisor().clone().spawn("checkpoints", Ends::WhenDone, async move {
+        node.supervisor().clone().spawn("checkpoints", TaskLifetime::UntilDone, async move {
             tokio::select! {
-                _ = futures::future::join(writer.follow_schedule(&node), writer.follow_budget(&node)) => {}
+                _ = futures::future::join(writer.follow_schedule(&node), writer.enforce_disk_budget(&node)) => {}
                 () = node.stopping() => {}
             }
         });
     }
 
-    pub(super) fn ships(&self) -> bool {
+    pub(super) fn is_shipping_enabled(&self) -> bool {
         !self.is_local && self.every.is_some()
     }
 
-    pub(super) fn may_checkpoint(&self, node: &DataNode) -> Result<()> {
+    pub(super) fn check_can_checkpoint(&self, node: &DataNode) -> Result<()> {
         self.check_state(node)?;
         let stopping = CheckpointsError::NotReady("this node is shutting down; ask another node");
         if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
@@ -219,9 +220,9 @@ impl Writer {
         let ships_alone = || {
             let has_waited = Duration::from_micros(node.inner.now().mono_us) > MEMBERS_WAIT;
             let is_alone = replica.peers().iter().all(|(_, peer)| peer.established().is_none());
-            self.ships()
+            self.is_shipping_enabled()
                 && replica.membership().has_data()
-                && !replica.membership().is_written_off()
+                && !replica.membership().is_marked_as_left()
                 && has_waited
                 && is_alone
         };
@@ -238,7 +239,7 @@ impl Writer {
 
     async fn follow_schedule(&self, node: &DataNode) {
         if checkpoint_series(node).is_ok()
-            && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
+            && let Err(error) = self.scan_destination(node, &mut *self.series.lock().await).await
         {
             self.on_failure(&error);
         }
@@ -247,9 +248,9 @@ impl Writer {
         let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
             let shortened = pause.saturating_sub(pause.mul_f64(rand::random_range(0.0..JITTER)));
-            let is_needed = tokio::time::timeout(shortened, self.shipping.needs_checkpoint()).await.is_ok();
+            let is_needed = tokio::time::timeout(shortened, self.shipping.until_checkpoint_needed()).await.is_ok();
             pause = every;
-            node.inner.wait_until(RETRY_AFTER, || self.may_checkpoint(node).is_ok()).await;
+            node.inner.wait_until(RETRY_AFTER, || self.check_can_checkpoint(node).is_ok()).await;
             // After a start, the links to the voters can take a moment.
             node.inner
                 .wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().membership().has_quorum())
@@ -259,7 +260,7 @@ impl Writer {
             }
             // For local checkpoints, only voters ask the cluster. If all members asked, each voter would send its
             // registers to each of them, for ever.
-            let is_voter = node.look(|replica| replica.ballots().is_voter(&node.id()));
+            let is_voter = node.read_replica(|replica| replica.consensus().is_voter(&node.id()));
             let wait = (is_voter || !self.is_local).then_some(MEMBERS_WAIT);
             let mut retry = Duration::from_secs(1);
             while self.create(node, &mut *self.series.lock().await, wait).await.is_err() {
@@ -270,15 +271,15 @@ impl Writer {
     }
 
     /// Returns true if the last checkpoint is as good as a new one. Its age then starts again.
-    async fn confirm_last(&self, node: &DataNode, series: &mut Series) -> bool {
+    async fn confirm_last(&self, node: &DataNode, series: &mut OwnCheckpoints) -> bool {
         let started = Instant::now();
-        series.saved.take_if(|saved| saved.advance(node).unwrap_or(true));
+        series.saved.take_if(|saved| saved.update_if_changed(node).unwrap_or(true));
         // The survey ends the chain if it has lost a file.
         let is_current = series.saved.is_some()
-            && self.may_checkpoint(node).is_ok()
-            && self.survey(node, series).await.is_ok()
+            && self.check_can_checkpoint(node).is_ok()
+            && self.scan_destination(node, series).await.is_ok()
             && self.has_sound_chain(node, series).await;
-        let quorum = node.look(has_quorum);
+        let quorum = node.read_replica(is_caught_up_with_quorum);
         let mut health = self.health.lock();
         // A restore may ask the operator to choose if the newest file has no quorum.
         let is_as_good = health.last.as_ref().is_some_and(|last| last.quorum || !quorum);
@@ -290,13 +291,13 @@ impl Writer {
     }
 
     /// A chain that never ends is read once a day, because a disk can damage a file and keep its size and time.
-    async fn has_sound_chain(&self, node: &DataNode, series: &mut Series) -> bool {
+    async fn has_sound_chain(&self, node: &DataNode, series: &mut OwnCheckpoints) -> bool {
         if let Some(chain) = series.chain.as_mut().filter(|chain| chain.verify_at <= Instant::now()) {
             chain.verify_at = Instant::now() + CHAIN_AGE_MAX;
-            let name = format!("{}{VERIFIED}", chain.last.id);
+            let name = format!("{}{VERIFIED_SUFFIX}", chain.last.id);
             let id = &chain.last.id;
-            let reading = Reading::new(&self.destination, &name, id).yielding_to(node);
-            if let Err(error) = reading.chain(checkpoint::Chain::verify).await {
+            let reading = ChainReader::new(&self.destination, &name, id).yielding_to(node);
+            if let Err(error) = reading.with_chain(checkpoint::CheckpointChain::verify).await {
                 tracing::warn!(%error, "the last checkpoint cannot be verified; the next one is full");
                 series.chain = None;
             }
@@ -309,7 +310,7 @@ impl Writer {
     pub(super) async fn create(
         &self,
         node: &DataNode,
-        series: &mut Series,
+        series: &mut OwnCheckpoints,
         wait: Option<Duration>,
     ) -> Result<CheckpointView> {
         let started = Instant::now();
@@ -328,40 +329,53 @@ impl Writer {
         Ok(view)
     }
 
-    async fn write(&self, node: &DataNode, series: &mut Series, wait: Option<Duration>) -> Result<CheckpointView> {
+    async fn write(
+        &self,
+        node: &DataNode,
+        series: &mut OwnCheckpoints,
+        wait: Option<Duration>,
+    ) -> Result<CheckpointView> {
         let started = Instant::now();
-        self.may_checkpoint(node)?;
-        self.survey(node, series).await?;
+        self.check_can_checkpoint(node)?;
+        self.scan_destination(node, series).await?;
         let answers = match wait {
-            Some(wait) => prepare(node, wait).await?,
-            None => node.look(Answers::known),
+            Some(wait) => survey_cluster(node, wait).await?,
+            None => node.read_replica(ClusterSurvey::from_local_state),
         };
         // This comes before the snapshot, so that no change in between is missed.
-        let mut saved = Saved::default();
-        saved.advance(node)?;
-        let snapshot = self.take(node, answers, series.chain.as_ref().map(|chain| &chain.last))?;
-        self.may_checkpoint(node)?;
+        let mut saved = SavedBaseline::default();
+        saved.update_if_changed(node)?;
+        let snapshot = self.take_snapshot(node, answers, series.chain.as_ref().map(|chain| &chain.last))?;
+        self.check_can_checkpoint(node)?;
         let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes() as u64));
         let stored = self.store(node, snapshot, started).await;
         match &stored {
-            Ok(view) if self.is_local && view.parent.is_none() => node.inner.disk_budget.expect_checkpoint(view.bytes),
-            Err(CheckpointsError::Full(_)) if self.is_local => node.inner.disk_budget.expect_checkpoint(raw_bytes),
+            Ok(view) if self.is_local && view.parent.is_none() => {
+                node.inner.disk_budget.reserve_for_checkpoint(view.bytes)
+            }
+            Err(CheckpointsError::Full(_)) if self.is_local => node.inner.disk_budget.reserve_for_checkpoint(raw_bytes),
             _ => {}
         }
         let view = stored?;
         series.saved = Some(saved);
         let chain = series.chain.take().filter(|_| view.parent.is_some());
-        series.chain = chain.unwrap_or_else(|| Chain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
+        series.chain =
+            chain.unwrap_or_else(|| CurrentChain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
         self.shipping.on_checkpoint(mark, view.parent.is_none());
         Ok(view)
     }
 
     /// Takes a snapshot, and gives it an id. A restore takes the highest id as the newest. So ids have the order of the
     /// snapshots, even if an earlier writer's clock was ahead.
-    pub(super) fn take(&self, node: &DataNode, answers: Answers, since: Option<&Mark>) -> Result<Snapshot> {
+    pub(super) fn take_snapshot(
+        &self,
+        node: &DataNode,
+        answers: ClusterSurvey,
+        since: Option<&CheckpointMark>,
+    ) -> Result<CheckpointSnapshot> {
         let series = checkpoint_series(node)?;
         let mut next_ms = self.next_ms.lock();
-        let mut snapshot = answers.take(node, since)?;
+        let mut snapshot = answers.take_snapshot(node, since)?;
         let ms = snapshot.header.at_ms.max(*next_ms);
         snapshot.header.id = new_id(ms, &series);
         *next_ms = ms.saturating_add(1);
@@ -369,18 +383,20 @@ impl Writer {
     }
 
     /// Makes new ids sort after those of these files, and notes their writers.
-    pub(super) fn note_ids(&self, own: &str, files: &Listing) {
-        let ids = files.keys().filter_map(|name| parse_id(name.strip_suffix(VERIFIED).or(name.strip_suffix(CHANGES))?));
+    pub(super) fn record_listed_ids(&self, own: &str, files: &FileListing) {
+        let ids = files
+            .keys()
+            .filter_map(|name| parse_id(name.strip_suffix(VERIFIED_SUFFIX).or(name.strip_suffix(CHANGES_SUFFIX))?));
         self.shipping.series.lock().extend(ids.clone().map(|(_, series)| series.to_owned()));
         let earlier = ids.filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
         let mut next_ms = self.next_ms.lock();
         *next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).fold(*next_ms, Ord::max);
     }
 
-    async fn store(&self, node: &DataNode, snapshot: Snapshot, started: Instant) -> Result<CheckpointView> {
+    async fn store(&self, node: &DataNode, snapshot: CheckpointSnapshot, started: Instant) -> Result<CheckpointView> {
         let id = snapshot.header.id.clone();
         let is_full = snapshot.header.parent.is_none();
-        let partial = format!("{id}{PARTIAL}");
+        let partial = format!("{id}{PARTIAL_SUFFIX}");
         let name = file_name(&id)?;
         let mut room = if self.is_local { node.inner.disk_budget.room_bytes() } else { u64::MAX };
         let pieces = encrypt(&self.destination.keys, encode(snapshot, Some(node.clone()))).map(move |piece| {
@@ -392,11 +408,11 @@ impl Writer {
         let steps = async {
             self.destination.write(&partial, pieces.boxed()).await?;
             self.health.lock().write_time = Some(started.elapsed());
-            let reading = Reading::new(&self.destination, &partial, &id).yielding_to(node);
+            let reading = ChainReader::new(&self.destination, &partial, &id).yielding_to(node);
             // The parents were verified when they were written.
             match is_full {
-                true => reading.chain(checkpoint::Chain::verify).await?,
-                false => reading.check_alone(u64::MAX).await?,
+                true => reading.with_chain(checkpoint::CheckpointChain::verify).await?,
+                false => reading.verify_single_file(u64::MAX).await?,
             };
             self.destination.rename(&partial, &name).await?;
             self.destination.describe(&name).await
@@ -410,36 +426,36 @@ impl Writer {
     }
 
     /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
-    pub(super) async fn survey(&self, node: &DataNode, series: &mut Series) -> Result<()> {
+    pub(super) async fn scan_destination(&self, node: &DataNode, series: &mut OwnCheckpoints) -> Result<()> {
         if let Some(file) = &self.mount_file {
             self.destination.check_mount(file).await?;
         }
         let own = checkpoint_series(node)?;
         let listing = self.destination.list("").await?;
-        for suffix in [PARTIAL.to_owned(), format!("{CHANGES}{TEMPORARY}")] {
+        for suffix in [PARTIAL_SUFFIX.to_owned(), format!("{CHANGES_SUFFIX}{TEMPORARY_SUFFIX}")] {
             for id in ids_in(&listing, &suffix) {
                 // The shipper or another node may still be writing its file.
                 let is_old = parse_id(&id).is_some_and(|(ms, _)| node.wall_ms().saturating_sub(ms) > DAY_MS);
-                let is_left = is_old || suffix == PARTIAL && series_of(&id) == own;
+                let is_left = is_old || suffix == PARTIAL_SUFFIX && series_of(&id) == own;
                 if is_left && let Err(error) = self.destination.delete(&format!("{id}{suffix}")).await {
                     tracing::warn!(%error, "an unfinished checkpoint was not deleted");
                 }
             }
         }
-        self.note_ids(&own, &listing);
-        if series.chain.take_if(|chain| !chain.is_in(&listing)).is_some() {
+        self.record_listed_ids(&own, &listing);
+        if series.chain.take_if(|chain| !chain.matches_listing(&listing)).is_some() {
             tracing::warn!("a file in the chain of checkpoints is missing or has changed; the next checkpoint is full");
         }
-        series.changes = ids_in(&listing, CHANGES);
+        series.changes = ids_in(&listing, CHANGES_SUFFIX);
         series.changes.retain(|id| series_of(id) == own);
-        let mut ids = ids_in(&listing, VERIFIED);
+        let mut ids = ids_in(&listing, VERIFIED_SUFFIX);
         ids.retain(|id| series_of(id) == own);
         // An unreadable file is read again, because the error may have passed.
         series.files.retain(|view| view.unreadable.is_none() && ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
         ids.retain(|id| !series.has(id));
         series.files.extend(self.destination.describe_all(&ids).await?);
         series.files.sort_by(|a, b| b.id.cmp(&a.id));
-        let Health { last, measured, .. } = &mut *self.health.lock();
+        let CheckpointHealth { last, measured, .. } = &mut *self.health.lock();
         if last.as_ref().is_none_or(|last| !series.has(&last.id)) {
             *last = series.files.iter().find(|view| view.unreadable.is_none()).cloned();
             let age = last.as_ref().map(|last| Duration::from_millis(node.wall_ms().saturating_sub(last.at)));
@@ -473,14 +489,14 @@ impl Writer {
     }
 }
 
-impl Series {
+impl OwnCheckpoints {
     fn has(&self, id: &str) -> bool {
         self.files.binary_search_by(|view| id.cmp(&view.id)).is_ok()
     }
 }
 
 pub(super) fn checkpoint_series(node: &DataNode) -> Result<String> {
-    let series = node.inner.replica.read().cluster().map(|cluster| new_series(cluster, node.id()));
+    let series = node.inner.replica.read().cluster().map(|cluster| series_id(cluster, node.id()));
     series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
 }
 

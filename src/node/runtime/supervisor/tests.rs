@@ -3,7 +3,7 @@ use std::time::Duration;
 use folkmoot_contract::Durability;
 use folkmoot_core::clock::{Incarnation, ReplicaId};
 use folkmoot_core::document::Write;
-use folkmoot_core::engine::Awaited;
+use folkmoot_core::engine::AwaitedDurability;
 use folkmoot_core::query::Filter;
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
@@ -70,19 +70,26 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
 #[tokio::test]
 async fn a_panic_of_a_task_breaks_the_node() {
     let task = run_blocking(|| panic!("planted"));
-    check("task `t` panicked (planted)", |node| drop(node.data().supervisor().spawn("t", Ends::WhenDone, task))).await;
+    check("task `t` panicked (planted)", |node| {
+        drop(node.data().supervisor().spawn("t", TaskLifetime::UntilDone, task))
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn a_panic_of_a_thread_breaks_the_node() {
-    let plant = |node: &Node| drop(node.data().supervisor().spawn_thread("t", Ends::WithNode, || panic!("planted")));
+    let plant = |node: &Node| {
+        drop(node.data().supervisor().spawn_thread("t", TaskLifetime::UntilNodeStops, || panic!("planted")))
+    };
     check("thread `t` panicked (planted)", plant).await;
 }
 
 #[tokio::test]
 async fn a_change_that_ends_in_a_panic_is_neither_read_nor_stored() {
     let step = |replica: &mut folkmoot_core::engine::Replica, now| {
-        replica.write(&[("notes/half".parse().unwrap(), Write::Put(Map::new()))], Awaited::Here, now).unwrap();
+        replica
+            .write(&[("notes/half".parse().unwrap(), Write::Put(Map::new()))], AwaitedDurability::Here, now)
+            .unwrap();
         panic!("planted")
     };
     check("(planted)", |node| assert_broken::<()>(node.data().inner.with_replica(step))).await;
@@ -104,8 +111,8 @@ async fn the_end_of_the_transport_breaks_the_node_but_a_shutdown_does_not() {
     let node = start().await.unwrap();
     put(&stopped, "notes/a", json!({})).await;
     stopped.shutdown().await;
-    node.data().inner.effects.net.clone().unwrap().shutdown().await;
+    node.data().inner.io.net.clone().unwrap().shutdown().await;
     let broken = tokio::time::timeout(Duration::from_secs(20), node.broken()).await.unwrap();
     assert_eq!(broken.cause, "the task `network` ended too early");
-    assert_eq!(stopped.data().supervisor().check(), Ok(()));
+    assert_eq!(stopped.data().supervisor().check_intact(), Ok(()));
 }

@@ -2,20 +2,22 @@
 //! sorted [runs](crate::store::runs), as in a log-structured merge tree.
 //!
 //! Up to version 0.3, each row of this tree was a record of its own. Such a *loose* row stays until a flush replaces
-//! it, or until [`Store::convert`] moves it. Each batch that puts a key into a run also removes its loose row. So no
+//! it, or until [`Store::convert_loose_cells`] moves it. Each batch that puts a key into a run also removes its loose row. So no
 //! key is in both places, and a start can read a store at any stage of its conversion.
 
 use std::ops::ControlFlow;
 
-use folkmoot_core::engine::rows::persist::{RowRef, Tree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, WriteBatch};
 
-use super::{FlatWrites, Order, Store, undecryptable, wrong_checksum};
-use crate::store::encryption::Place;
+use super::{FlatWrites, ScanDirection, Store, undecryptable, wrong_checksum};
+use crate::store::encryption::CipherContext;
 use crate::store::open::allows_runs;
 use crate::store::record::{checksum_of, flat_key, seal, unseal};
-use crate::store::runs::{CATALOG_KEY, Catalog, Compaction, Merge, Packs, Record, Row, RunWriter, STEP_BYTES};
+use crate::store::runs::{
+    CATALOG_KEY, Compaction, MergedRow, Packs, RunCatalog, RunMerger, RunRecord, RunWriter, STEP_BYTES,
+};
 use crate::store::tree_checksum::TreeChecksum;
-use crate::store::{StoreError, Visit};
+use crate::store::{ScanVisitor, StoreError};
 
 /// One step of a conversion moves at most this many rows. sled copies a page to remove each of them.
 const CONVERTED_ROWS_MAX: usize = 1_024;
@@ -23,7 +25,7 @@ const CONVERTED_ROWS_MAX: usize = 1_024;
 /// The store's in-memory bookkeeping for its sorted runs: whether its format allows runs, and the progress of their
 /// compaction. A restart may safely lose all of it.
 #[derive(Debug, Default)]
-pub(super) struct Runs {
+pub(super) struct CompactionState {
     /// True if the version in the file `FORMAT` makes older programs refuse the store. They could not read its runs.
     are_allowed: bool,
     /// The running compaction, with the estimate of the live rows at its start.
@@ -37,14 +39,15 @@ impl Store {
     /// no step was due. `live_bytes` is a high estimate of the size of the rows in `cells`. Neither an error nor a
     /// crash changes what a scan finds.
     pub fn compact(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
-        Ok(self.merge_runs(live_bytes)? || self.redo_end.is_none() && self.change(|backend| backend.clean())?)
+        Ok(self.merge_runs(live_bytes)?
+            || self.redo_end.is_none() && self.write_backend(|backend| backend.reclaim_space())?)
     }
 
     pub(super) fn merge_runs(&mut self, live_bytes: u64) -> Result<bool, StoreError> {
         if self.redo_end.is_some() {
             return Ok(false);
         }
-        self.prepare(0)?;
+        self.prepare_write(0)?;
         let running = self.runs.compaction.take();
         let mut seen = TreeChecksum::default();
         let catalog = self.catalog(&mut seen)?;
@@ -70,22 +73,22 @@ impl Store {
         self.runs.compaction.as_ref().map_or(0, |(compaction, _)| compaction.unread_bytes())
     }
 
-    /// True if rows are left that [`Store::convert`] would move.
+    /// True if rows are left that [`Store::convert_loose_cells`] would move.
     pub fn has_loose_cells(&self) -> bool {
-        self.has_records(Tree::Cells)
+        self.has_records(StoreTree::Cells)
     }
 
     /// Moves some loose rows into a run, in one atomic batch. Returns false if none is left, or if the store still has
     /// the format of an older version.
-    pub fn convert(&mut self) -> Result<bool, StoreError> {
+    pub fn convert_loose_cells(&mut self) -> Result<bool, StoreError> {
         if self.redo_end.is_some() || !self.has_loose_cells() || !self.uses_runs() {
             return Ok(false);
         }
-        self.prepare(0)?;
+        self.prepare_write(0)?;
         let mut batch = WriteBatch::default();
         let mut bytes = 0;
-        self.scan_loose(Tree::Cells, &mut |key, value| {
-            batch.put(Tree::Cells, key, value);
+        self.scan_loose(StoreTree::Cells, &mut |key, value| {
+            batch.put(StoreTree::Cells, key, value);
             bytes += (key.len() + value.len()) as u64;
             let has_room = bytes < STEP_BYTES && batch.writes.len() < CONVERTED_ROWS_MAX;
             if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
@@ -98,17 +101,17 @@ impl Store {
     }
 
     /// Sorts the rows, and keeps the last one of each key. Returns the writer of a new run, if the store uses runs.
-    pub(super) fn arrange(&mut self, rows: &mut Vec<RowRef<'_>>) -> Result<Option<RunWriter>, StoreError> {
-        rows.sort_by(|a, b| a.cmp_place(*b));
+    pub(super) fn sort_and_begin_run(&mut self, rows: &mut Vec<RowRef<'_>>) -> Result<Option<RunWriter>, StoreError> {
+        rows.sort_by(|a, b| a.cmp_by_key(*b));
         rows.dedup_by(|later, kept| {
-            let is_same = later.cmp_place(*kept).is_eq();
+            let is_same = later.cmp_by_key(*kept).is_eq();
             if is_same {
                 *kept = *later;
             }
             is_same
         });
         // After a failure, only the reopened backend knows its runs and its last batch.
-        self.prepare(0)?;
+        self.prepare_write(0)?;
         if !self.uses_runs() {
             return Ok(None);
         }
@@ -117,53 +120,62 @@ impl Store {
 
     fn uses_runs(&mut self) -> bool {
         self.runs.are_allowed = self.runs.are_allowed || self.dir.as_deref().is_some_and(allows_runs);
-        self.runs.are_allowed || self.has_records(Tree::Runs)
+        self.runs.are_allowed || self.has_records(StoreTree::Runs)
     }
 
     /// Visits the rows of all runs in key order. Returns `Break` if `visit` did.
-    pub(super) fn scan_runs(&self, visit: Visit<'_>) -> Result<ControlFlow<()>, StoreError> {
+    pub(super) fn scan_runs(&self, visit: ScanVisitor<'_>) -> Result<ControlFlow<()>, StoreError> {
         let mut seen = TreeChecksum::default();
         let catalog = self.catalog(&mut seen)?;
         let mut read = |from: &[u8], to: &[u8]| self.read_runs(from, to, &mut seen);
-        let mut merge = Merge::new(&catalog, 0, &mut read)?;
-        while let Some(Row { key, value, .. }) = merge.next_row(&mut read)? {
+        let mut merge = RunMerger::new(&catalog, 0, &mut read)?;
+        while let Some(MergedRow { key, value, .. }) = merge.next_row(&mut read)? {
             if value.is_some_and(|value| visit(key, value).is_break()) {
                 return Ok(ControlFlow::Break(()));
             }
         }
         if !self.stopped {
-            self.compare(Tree::Runs, seen)?;
+            self.verify_tree_checksum(StoreTree::Runs, seen)?;
         }
         Ok(ControlFlow::Continue(()))
     }
 
-    pub(super) fn seal_runs(&self, records: Vec<Record>) -> FlatWrites {
+    pub(super) fn seal_runs(&self, records: Vec<RunRecord>) -> FlatWrites {
         let sealed = |key: &[u8], value: Vec<u8>| match &self.cipher {
-            Some(cipher) => seal(Tree::Runs, key, &cipher.encrypt(Place::Row(Tree::Runs, key), &value)),
-            None => seal(Tree::Runs, key, &value),
+            Some(cipher) => {
+                seal(StoreTree::Runs, key, &cipher.encrypt(CipherContext::Row(StoreTree::Runs, key), &value))
+            }
+            None => seal(StoreTree::Runs, key, &value),
         };
-        let flat = |(key, value): Record| (flat_key(Tree::Runs, &key), value.map(|value| sealed(&key, value)));
+        let flat = |(key, value): RunRecord| (flat_key(StoreTree::Runs, &key), value.map(|value| sealed(&key, value)));
         records.into_iter().map(flat).collect()
     }
 
-    fn catalog(&self, seen: &mut TreeChecksum) -> Result<Catalog, StoreError> {
+    fn catalog(&self, seen: &mut TreeChecksum) -> Result<RunCatalog, StoreError> {
         let found = self.read_runs(CATALOG_KEY, &[CATALOG_KEY, &[0]].concat(), seen)?;
-        found.first().map_or_else(|| Ok(Catalog::default()), |(_, catalog)| Catalog::decode(catalog))
+        found.first().map_or_else(|| Ok(RunCatalog::default()), |(_, catalog)| RunCatalog::decode(catalog))
     }
 
     /// Checks and decrypts the records in `from..to`, and adds their checksums to `seen`.
     fn read_runs(&self, from: &[u8], to: &[u8], seen: &mut TreeChecksum) -> Result<Packs, StoreError> {
         let unsealed = |key: &[u8], sealed: &[u8]| -> Result<Vec<u8>, StoreError> {
-            let value = unseal(Tree::Runs, key, sealed).ok_or_else(|| wrong_checksum(Tree::Runs, key))?;
+            let value = unseal(StoreTree::Runs, key, sealed).ok_or_else(|| wrong_checksum(StoreTree::Runs, key))?;
             let Some(cipher) = &self.cipher else { return Ok(value.to_vec()) };
-            cipher.decrypt(Place::Row(Tree::Runs, key), value).ok_or_else(|| undecryptable(Tree::Runs))
+            cipher
+                .decrypt(CipherContext::Row(StoreTree::Runs, key), value)
+                .ok_or_else(|| undecryptable(StoreTree::Runs))
         };
         let mut records = Vec::new();
-        self.scan_between(&flat_key(Tree::Runs, from), &flat_key(Tree::Runs, to), Order::Up, &mut |key, sealed| {
-            checksum_of(sealed).into_iter().for_each(|sum| seen.add(sum));
-            records.push(unsealed(key, sealed).map(|value| (key.to_vec(), value)));
-            ControlFlow::Continue(())
-        })?;
+        self.scan_between(
+            &flat_key(StoreTree::Runs, from),
+            &flat_key(StoreTree::Runs, to),
+            ScanDirection::Up,
+            &mut |key, sealed| {
+                checksum_of(sealed).into_iter().for_each(|sum| seen.add(sum));
+                records.push(unsealed(key, sealed).map(|value| (key.to_vec(), value)));
+                ControlFlow::Continue(())
+            },
+        )?;
         records.into_iter().collect()
     }
 }

@@ -4,14 +4,14 @@
 use std::io;
 use std::path::Path;
 
-use folkmoot_core::engine::rows::persist::{RowRef, Tree};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreTree};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{RESERVE_BYTES, Store, check_free};
+use super::{RESERVE_BYTES, Store, check_free_space};
 use crate::store::encryption::rows;
 use crate::store::redo::{self, RedoReader, RedoWriter};
 use crate::store::runs::RunWriter;
-use crate::store::{Changed, StoreError, durable};
+use crate::store::{StoreError, WriteEffect, durable};
 
 /// The approximate maximum size of a batch.
 const BATCH_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ impl Store {
     /// Writes the rows durably. After a crash, the store opens with all of them or none. If a key comes twice, its last
     /// row counts. After an error, the next write must be the same flush.
     pub fn flush(&mut self, mut rows: Vec<RowRef<'_>>, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
-        let mut run = self.arrange(&mut rows)?;
+        let mut run = self.sort_and_begin_run(&mut rows)?;
         let Some(dir) = self.dir.clone().filter(|_| batches(&rows).nth(1).is_some()) else {
             return self.write(self.flatten(&rows, &mut run)?);
         };
@@ -45,10 +45,10 @@ impl Store {
             if let Some(cipher) = &self.cipher {
                 // In the order of the stored keys, each page of the backend is written only once. The rows of a run
                 // keep their order.
-                let is_in_run = |row: &RowRef<'_>| run.is_some() && row.tree() == Tree::Cells;
-                rows.sort_by_cached_key(
-                    |row| if is_in_run(row) { 0 } else { rows::rank(cipher, row.tree(), &row.key()) },
-                );
+                let is_in_run = |row: &RowRef<'_>| run.is_some() && row.tree() == StoreTree::Cells;
+                rows.sort_by_cached_key(|row| {
+                    if is_in_run(row) { 0 } else { rows::stored_key_prefix(cipher, row.tree(), &row.key()) }
+                });
             }
             self.write_redo(&dir, &rows, run, on_step)?;
         }
@@ -83,7 +83,7 @@ impl Store {
         mut run: Option<RunWriter>,
         on_step: &mut dyn FnMut(FlushStep),
     ) -> Result<(), StoreError> {
-        check_free(dir, RESERVE_BYTES + DISK_COPIES * rows.iter().map(|row| row.bytes() as u64).sum::<u64>())?;
+        check_free_space(dir, RESERVE_BYTES + DISK_COPIES * rows.iter().map(|row| row.bytes() as u64).sum::<u64>())?;
         let mut writer = RedoWriter::create(dir, self.number, self.hash()).map_err(unchanged)?;
         for batch in batches(rows) {
             writer.push(&self.flatten(batch, &mut run)?).map_err(unchanged)?;
@@ -97,12 +97,12 @@ impl Store {
 
     fn apply_redo(&mut self, dir: &Path, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
         // After a failure, only the reopened backend knows its last batch.
-        self.prepare(0)?;
+        self.prepare_write(0)?;
         let lost = || StoreError::Damaged { what: "its file REDO was deleted during a flush".to_owned() };
         for batch in RedoReader::open(dir).map_err(unknown)?.ok_or_else(lost)? {
             let (number, batch) = batch.map_err(unknown)?;
             if number > self.number + 1 {
-                return Err(self.condemn(format!("it lost the batches after {} during a flush", self.number)));
+                return Err(self.mark_damaged(format!("it lost the batches after {} during a flush", self.number)));
             }
             if number > self.number {
                 // Each batch needs its sync. Otherwise sled could reuse the space of a page before the disk has the new
@@ -139,9 +139,9 @@ fn batches<'a, 'b>(rows: &'a [RowRef<'b>]) -> impl Iterator<Item = &'a [RowRef<'
 }
 
 fn unchanged(cause: io::Error) -> StoreError {
-    StoreError::from_io(cause, Changed::Nothing)
+    StoreError::from_io(cause, WriteEffect::Nothing)
 }
 
 fn unknown(cause: io::Error) -> StoreError {
-    StoreError::from_io(cause, Changed::Unknown)
+    StoreError::from_io(cause, WriteEffect::Unknown)
 }

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
+use super::cipher::{Cipher, CipherContext, OVERHEAD_BYTES};
 
 /// The size of a block of the history. A read of one block decrypts one or two chunks.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -53,9 +53,9 @@ impl Encryptor {
     }
 }
 
-fn place(file: u64, index: usize, file_bytes: usize) -> Place<'static> {
+fn place(file: u64, index: usize, file_bytes: usize) -> CipherContext<'static> {
     let is_last = (index + 1) * STORED_BYTES >= file_bytes;
-    Place::Chunk { file, index: index as u64, file_bytes: if is_last { file_bytes as u64 } else { 0 } }
+    CipherContext::Chunk { file, index: index as u64, file_bytes: if is_last { file_bytes as u64 } else { 0 } }
 }
 
 /// The length of the content of a file that has `file_bytes` on the disk.

@@ -12,7 +12,7 @@ use std::fmt;
 use chacha20poly1305::aead::{Aead, Payload};
 use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use folkmoot_core::engine::rows::log::RecordCipher;
-use folkmoot_core::engine::rows::persist::Tree;
+use folkmoot_core::engine::rows::persist::StoreTree;
 use rand::TryRng;
 use zeroize::Zeroizing;
 
@@ -34,12 +34,12 @@ pub struct Cipher {
 /// The place where an encrypted message is stored, such as a row or a record of the log. It is the associated data of
 /// the encryption, so a message that was moved to another place cannot be decrypted.
 #[derive(Clone, Copy)]
-pub(in crate::store) enum Place<'a> {
+pub(in crate::store) enum CipherContext<'a> {
     DataKey,
     /// The key of one checkpoint file.
     FileKey,
     SecretFile(&'a str),
-    Row(Tree, &'a [u8]),
+    Row(StoreTree, &'a [u8]),
     LogRecord {
         file: u64,
         number: u64,
@@ -60,7 +60,7 @@ impl Cipher {
         }
     }
 
-    pub(in crate::store) fn encrypt(&self, place: Place<'_>, content: &[u8]) -> Vec<u8> {
+    pub(in crate::store) fn encrypt(&self, place: CipherContext<'_>, content: &[u8]) -> Vec<u8> {
         // Ask the kernel each time. A generator inside the process would repeat itself in a clone of a virtual machine.
         let mut nonce = [0; NONCE_BYTES];
         rand::rngs::SysRng.try_fill_bytes(&mut nonce).expect("the kernel provides random bytes");
@@ -69,24 +69,24 @@ impl Cipher {
     }
 
     /// Returns `None` if the message was changed, or was encrypted with another key or for another place.
-    pub(in crate::store) fn decrypt(&self, place: Place<'_>, message: &[u8]) -> Option<Vec<u8>> {
+    pub(in crate::store) fn decrypt(&self, place: CipherContext<'_>, message: &[u8]) -> Option<Vec<u8>> {
         let (nonce, sealed) = message.split_first_chunk::<NONCE_BYTES>()?;
         self.aead().decrypt(nonce.into(), Payload { msg: sealed, aad: &place.aad() }).ok()
     }
 
     /// Like [`Cipher::decrypt`], for a message that contains a key.
-    pub(super) fn decrypt_key(&self, place: Place<'_>, message: &[u8]) -> Option<Secret> {
+    pub(super) fn decrypt_key(&self, place: CipherContext<'_>, message: &[u8]) -> Option<Secret> {
         Secret::from_slice(&Zeroizing::new(self.decrypt(place, message)?))
     }
 
     /// A substitute for a name. It is always the same, and says nothing about the name without the key.
-    pub(super) fn hide(&self, name: &[u8]) -> [u8; 32] {
+    pub(super) fn keyed_hash(&self, name: &[u8]) -> [u8; 32] {
         blake3::keyed_hash(&self.names, name).into()
     }
 
     /// Identifies the key. It is not secret.
     pub(in crate::store) fn fingerprint(&self) -> String {
-        hex::encode(&self.hide(b"")[..8])
+        hex::encode(&self.keyed_hash(b"")[..8])
     }
 
     fn aead(&self) -> XChaCha20Poly1305 {
@@ -96,11 +96,11 @@ impl Cipher {
 
 impl RecordCipher for Cipher {
     fn encrypt_record(&self, file: u64, number: u64, record: &[u8]) -> Vec<u8> {
-        self.encrypt(Place::LogRecord { file, number }, record)
+        self.encrypt(CipherContext::LogRecord { file, number }, record)
     }
 
     fn decrypt_record(&self, file: u64, number: u64, stored: &[u8]) -> Option<Vec<u8>> {
-        self.decrypt(Place::LogRecord { file, number }, stored)
+        self.decrypt(CipherContext::LogRecord { file, number }, stored)
     }
 }
 
@@ -110,7 +110,7 @@ impl fmt::Debug for Cipher {
     }
 }
 
-impl Place<'_> {
+impl CipherContext<'_> {
     /// These bytes are part of the format on disk. Never change them.
     fn aad(self) -> Vec<u8> {
         match self {
@@ -128,7 +128,7 @@ impl Place<'_> {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::rows::log::{Append, Contents, Header, SECTOR_BYTES};
+    use folkmoot_core::engine::rows::log::{LogAppend, LogFileContents, LogFileHeader, SECTOR_BYTES};
 
     use super::*;
 
@@ -139,20 +139,20 @@ mod tests {
     #[test]
     fn a_message_opens_only_with_its_key_in_its_place() {
         let places = [
-            Place::DataKey,
-            Place::FileKey,
-            Place::SecretFile("a"),
-            Place::SecretFile("b"),
-            Place::Row(Tree::Cells, b"a"),
-            Place::Row(Tree::Cells, b"b"),
-            Place::Row(Tree::Meta, b"a"),
-            Place::LogRecord { file: 1, number: 1 },
-            Place::LogRecord { file: 1, number: 2 },
-            Place::LogRecord { file: 2, number: 2 },
-            Place::Chunk { file: 1, index: 1, file_bytes: 1 },
-            Place::Chunk { file: 1, index: 1, file_bytes: 2 },
-            Place::Chunk { file: 1, index: 2, file_bytes: 2 },
-            Place::Chunk { file: 2, index: 2, file_bytes: 2 },
+            CipherContext::DataKey,
+            CipherContext::FileKey,
+            CipherContext::SecretFile("a"),
+            CipherContext::SecretFile("b"),
+            CipherContext::Row(StoreTree::Cells, b"a"),
+            CipherContext::Row(StoreTree::Cells, b"b"),
+            CipherContext::Row(StoreTree::Meta, b"a"),
+            CipherContext::LogRecord { file: 1, number: 1 },
+            CipherContext::LogRecord { file: 1, number: 2 },
+            CipherContext::LogRecord { file: 2, number: 2 },
+            CipherContext::Chunk { file: 1, index: 1, file_bytes: 1 },
+            CipherContext::Chunk { file: 1, index: 1, file_bytes: 2 },
+            CipherContext::Chunk { file: 1, index: 2, file_bytes: 2 },
+            CipherContext::Chunk { file: 2, index: 2, file_bytes: 2 },
         ];
         for (written, place) in places.into_iter().enumerate() {
             let message = cipher().encrypt(place, b"text");
@@ -165,18 +165,18 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_found() {
-        let mut message = cipher().encrypt(Place::DataKey, b"text");
+        let mut message = cipher().encrypt(CipherContext::DataKey, b"text");
         for bit in 0..message.len() * 8 {
-            assert_eq!(cipher().decrypt(Place::DataKey, &message[..bit / 8]), None);
+            assert_eq!(cipher().decrypt(CipherContext::DataKey, &message[..bit / 8]), None);
             message[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(cipher().decrypt(Place::DataKey, &message), None, "bit {bit}");
+            assert_eq!(cipher().decrypt(CipherContext::DataKey, &message), None, "bit {bit}");
             message[bit / 8] ^= 1 << (bit % 8);
         }
     }
 
     #[test]
     fn the_same_content_in_the_same_place_gets_another_ciphertext() {
-        let [one, other] = [(); 2].map(|()| cipher().encrypt(Place::DataKey, &[0; 32]));
+        let [one, other] = [(); 2].map(|()| cipher().encrypt(CipherContext::DataKey, &[0; 32]));
         assert_ne!(one[NONCE_BYTES..][..32], other[NONCE_BYTES..][..32]);
     }
 
@@ -189,15 +189,15 @@ mod tests {
         assert_eq!(cipher().fingerprint(), "6fe1f651e79fbd66");
     }
 
-    const HEADER: Header = Header { store: [1; 16], acceptor: [2; 16], first: 7, cluster: None };
+    const HEADER: LogFileHeader = LogFileHeader { store: [1; 16], acceptor: [2; 16], first: 7, cluster: None };
 
     fn sectors(number: u64, len: usize) -> Vec<u8> {
-        Append { file: HEADER, number, record: vec![9; len] }.sectors_with(Some(&cipher()))
+        LogAppend { file: HEADER, number, record: vec![9; len] }.sectors_with(Some(&cipher()))
     }
 
     /// The lengths of the records, and the damage.
     fn read(file: &[u8]) -> (Vec<usize>, Option<String>) {
-        let contents = Contents::read_with(7, file, Some(&cipher()));
+        let contents = LogFileContents::read_with(7, file, Some(&cipher()));
         assert!(contents.records.iter().all(|record| record.iter().all(|byte| *byte == 9)));
         (contents.records.iter().map(|record| record.len()).collect(), contents.damage)
     }
@@ -226,10 +226,10 @@ mod tests {
 
     #[test]
     fn a_forged_log_record_with_correct_checksums_is_damage() {
-        let forged = Append { file: HEADER, number: 8, record: vec![9; 100] }.sectors();
+        let forged = LogAppend { file: HEADER, number: 8, record: vec![9; 100] }.sectors();
         let (records, damage) = read(&[sectors(7, 10), forged.clone()].concat());
         assert_eq!((records, damage.unwrap().as_str()), (vec![10], "record 8 cannot be decrypted"));
         assert_eq!(read(&[sectors(7, 10), forged, sectors(9, 20)].concat()).0, [10, 20]);
-        assert!(read(&Append { file: HEADER, number: 7, record: vec![9] }.sectors()).1.is_some());
+        assert!(read(&LogAppend { file: HEADER, number: 7, record: vec![9] }.sectors()).1.is_some());
     }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64;
 use zeroize::Zeroizing;
 
-use super::cipher::{Cipher, Place};
+use super::cipher::{Cipher, CipherContext};
 use crate::secret::{self, Secret};
 use crate::store::datadir::{DataDirError, ENCRYPTED_MAGIC, NODE_KEY};
 use crate::store::{durable, open};
@@ -29,7 +29,7 @@ const FILE_BYTES_MAX: u64 = 256;
 
 /// The reason why the user's encryption key, or the lack of one, does not fit the data directory. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-pub enum KeyError {
+pub enum DataKeyError {
     /// The directory is encrypted, and no key was given.
     #[error(
         "{0} is encrypted, but no key was given; nothing was changed. Give the key with --encryption-key-file, \
@@ -68,7 +68,7 @@ pub enum KeyError {
 /// Refuses a directory of an older version. It only reads, so it needs no lock. [`unlock`] reports all other problems.
 pub(in crate::store) fn check_format(dir: &Path) -> Result<(), DataDirError> {
     match read(dir) {
-        Err(error @ DataDirError::Encryption(KeyError::OlderFormat(_))) => Err(error),
+        Err(error @ DataDirError::Encryption(DataKeyError::OlderFormat(_))) => Err(error),
         _ => Ok(()),
     }
 }
@@ -78,9 +78,9 @@ pub(in crate::store) fn check_format(dir: &Path) -> Result<(), DataDirError> {
 pub(in crate::store) fn unlock(dir: &Path, user: Option<&Cipher>) -> Result<Option<Cipher>, DataDirError> {
     let key = match (read(dir)?, user) {
         (None, None) => return Ok(None),
-        (Some(_), None) => return Err(KeyError::Missing(dir.into()).into()),
+        (Some(_), None) => return Err(DataKeyError::Missing(dir.into()).into()),
         (Some(message), Some(user)) => decrypt(dir, &message, user)?,
-        (None, Some(_)) if has_data(dir)? => return Err(KeyError::NotEncrypted(dir.into()).into()),
+        (None, Some(_)) if has_data(dir)? => return Err(DataKeyError::NotEncrypted(dir.into()).into()),
         (None, Some(user)) => {
             let key = Secret::random();
             write(dir, &key, user).map_err(failed("write", dir))?;
@@ -95,8 +95,8 @@ pub(in crate::store) fn exists(dir: &Path) -> Result<bool, DataDirError> {
 }
 
 /// Encrypts the data key with a new key of the user. After a crash, either the old or the new key works.
-pub(in crate::store) fn change(dir: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
-    let message = read(dir)?.ok_or_else(|| KeyError::NothingToChange(dir.into()))?;
+pub(in crate::store) fn rewrap(dir: &Path, old: &Cipher, new: &Cipher) -> Result<(), DataDirError> {
+    let message = read(dir)?.ok_or_else(|| DataKeyError::NothingToChange(dir.into()))?;
     let key = decrypt(dir, &message, old)?;
     let path = dir.join(NAME);
     let replace = || {
@@ -110,7 +110,7 @@ pub(in crate::store) fn change(dir: &Path, old: &Cipher, new: &Cipher) -> Result
 
 /// The message in the file. `None` if the directory is not encrypted.
 fn read(dir: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
-    let lost = || KeyError::Lost(dir.join(NAME)).into();
+    let lost = || DataKeyError::Lost(dir.join(NAME)).into();
     let file = match read_start(&dir.join(NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let has_secret = read_start(&dir.join(NODE_KEY)).is_ok_and(|start| start.starts_with(ENCRYPTED_MAGIC));
@@ -120,7 +120,7 @@ fn read(dir: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
     };
     let intact = file.split_last_chunk().filter(|(body, checksum)| **checksum == xxh3_64(body).to_le_bytes());
     if intact.is_some_and(|(body, _)| body.starts_with(OLDER_MAGIC)) {
-        return Err(KeyError::OlderFormat(dir.into()).into());
+        return Err(DataKeyError::OlderFormat(dir.into()).into());
     }
     intact.and_then(|(body, _)| body.strip_prefix(MAGIC)).map(|message| Some(message.to_vec())).ok_or_else(lost)
 }
@@ -129,12 +129,12 @@ fn read_start(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
     secret::read(File::open(path)?, FILE_BYTES_MAX)
 }
 
-fn decrypt(dir: &Path, message: &[u8], user: &Cipher) -> Result<Secret, KeyError> {
-    user.decrypt_key(Place::DataKey, message).ok_or_else(|| KeyError::Wrong(dir.into()))
+fn decrypt(dir: &Path, message: &[u8], user: &Cipher) -> Result<Secret, DataKeyError> {
+    user.decrypt_key(CipherContext::DataKey, message).ok_or_else(|| DataKeyError::Wrong(dir.into()))
 }
 
 fn write(dir: &Path, key: &[u8; 32], user: &Cipher) -> io::Result<()> {
-    let mut file = [MAGIC, &user.encrypt(Place::DataKey, key)].concat();
+    let mut file = [MAGIC, &user.encrypt(CipherContext::DataKey, key)].concat();
     file.extend(xxh3_64(&file).to_le_bytes());
     durable::write_file(&dir.join(NAME), &file, 0o600)
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
     use crate::store::{DataDir, StoreKind};
 
-    fn refusal(dir: &Path, user: Option<&Cipher>) -> KeyError {
+    fn refusal(dir: &Path, user: Option<&Cipher>) -> DataKeyError {
         match unlock(dir, user) {
             Err(DataDirError::Encryption(error)) => error,
             other => panic!("{other:?}"),
@@ -186,7 +186,7 @@ mod tests {
             flipped[at] ^= 1;
             for bad in [&flipped, &good[..at]] {
                 fs::write(dir.path().join(NAME), bad).unwrap();
-                assert!(matches!(refusal(dir.path(), Some(&user)), KeyError::Lost(_)), "byte {at}");
+                assert!(matches!(refusal(dir.path(), Some(&user)), DataKeyError::Lost(_)), "byte {at}");
             }
         }
     }
@@ -200,7 +200,7 @@ mod tests {
         fs::write(dir.path().join(NAME), &file).unwrap();
         let lock = |user| DataDir::lock(dir.path(), user).map(drop);
         for result in [lock(Some(&user)), lock(None), DataDir::change_key(dir.path(), &user, &user)] {
-            assert!(matches!(result, Err(DataDirError::Encryption(KeyError::OlderFormat(_)))), "{result:?}");
+            assert!(matches!(result, Err(DataDirError::Encryption(DataKeyError::OlderFormat(_)))), "{result:?}");
         }
         assert_eq!((fs::read_dir(dir.path()).unwrap().count(), fs::read(dir.path().join(NAME)).unwrap()), (1, file));
     }
@@ -216,7 +216,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             fill(&DataDir::lock(dir.path(), Some(&user)).unwrap());
             fs::remove_file(dir.path().join(NAME)).unwrap();
-            assert!([Some(&user), None].into_iter().all(|user| matches!(refusal(dir.path(), user), KeyError::Lost(_))));
+            assert!(
+                [Some(&user), None].into_iter().all(|user| matches!(refusal(dir.path(), user), DataKeyError::Lost(_)))
+            );
         }
     }
 }

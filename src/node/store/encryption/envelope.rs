@@ -12,7 +12,7 @@ use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::chunks::{self, Encryptor};
-use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
+use super::cipher::{Cipher, CipherContext, OVERHEAD_BYTES};
 use crate::secret::Secret;
 
 /// Starts like a plain checkpoint, with a format number that no plain checkpoint has.
@@ -62,7 +62,7 @@ impl CheckpointKeys {
     }
 
     /// To get the first `len` bytes of the content, read this many bytes of the file.
-    pub fn start_bytes(len: usize) -> usize {
+    pub fn stored_prefix_bytes(len: usize) -> usize {
         HEAD_BYTES + chunks::stored_range(0, len, usize::MAX).end
     }
 
@@ -77,7 +77,7 @@ impl CheckpointKeys {
         let key = Secret::random();
         let mut file = MAGIC.to_vec();
         for cipher in [user, self.data.as_ref().unwrap_or(user)] {
-            file.extend(cipher.encrypt(Place::FileKey, key.as_slice()));
+            file.extend(cipher.encrypt(CipherContext::FileKey, key.as_slice()));
         }
         file.extend(xxh3_64(&file).to_le_bytes());
         Encryptor::new(Some(Cipher::new(&key)), 0, file)
@@ -86,16 +86,16 @@ impl CheckpointKeys {
     /// Returns the content of a file. An unencrypted file stays as it is.
     pub fn decrypt(&self, file: Vec<u8>) -> Result<Vec<u8>, EnvelopeError> {
         let file_bytes = file.len();
-        self.decrypt_start(file, file_bytes)
+        self.decrypt_prefix(file, file_bytes)
     }
 
-    /// Like [`CheckpointKeys::decrypt`], for the first [`CheckpointKeys::start_bytes`] of a file.
-    pub fn decrypt_start(&self, start: Vec<u8>, file_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
+    /// Like [`CheckpointKeys::decrypt`], for the first [`CheckpointKeys::stored_prefix_bytes`] of a file.
+    pub fn decrypt_prefix(&self, start: Vec<u8>, file_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
         self.decryptor(&start, file_bytes)?.push(start)
     }
 
     /// Decrypts a file in pieces. Its first piece is `start`, which must have a length from
-    /// [`CheckpointKeys::start_bytes`], or be the whole file.
+    /// [`CheckpointKeys::stored_prefix_bytes`], or be the whole file.
     pub fn decryptor(&self, start: &[u8], file_bytes: usize) -> Result<Decryptor, EnvelopeError> {
         let plain = Decryptor { cipher: None, file_bytes, stored: 0, content: 0 };
         if !Self::is_encrypted(start) {
@@ -110,7 +110,7 @@ impl CheckpointKeys {
             return Err(EnvelopeError::OlderFormat);
         }
         let mut slots = head[MAGIC.len()..].chunks(SLOT_BYTES).zip([&self.user, &self.data]);
-        let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt_key(Place::FileKey, slot));
+        let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt_key(CipherContext::FileKey, slot));
         let key = key.ok_or(if self.user.is_some() { EnvelopeError::WrongKey } else { EnvelopeError::NoKey })?;
         Ok(Decryptor { cipher: Some(Cipher::new(&key)), ..plain })
     }
@@ -158,7 +158,8 @@ mod tests {
         let file = checkpoint_keys(1, Some(2)).encrypt(content.clone());
         for keys in [checkpoint_keys(1, None), checkpoint_keys(1, Some(3)), checkpoint_keys(3, Some(2))] {
             assert!(keys.decrypt(file.clone()).unwrap() == content);
-            let start = keys.decrypt_start(file[..CheckpointKeys::start_bytes(100)].to_vec(), file.len()).unwrap();
+            let start =
+                keys.decrypt_prefix(file[..CheckpointKeys::stored_prefix_bytes(100)].to_vec(), file.len()).unwrap();
             assert_eq!(start[..100], content[..100]);
         }
         assert_eq!(checkpoint_keys(3, Some(4)).decrypt(file.clone()), Err(EnvelopeError::WrongKey));
@@ -180,7 +181,7 @@ mod tests {
     #[test]
     fn damage_never_looks_like_a_wrong_key() {
         let keys = checkpoint_keys(1, None);
-        let whole_chunks = CheckpointKeys::start_bytes(1);
+        let whole_chunks = CheckpointKeys::stored_prefix_bytes(1);
         let mut file = keys.encrypt(vec![5; 20_000]);
         for at in (MAGIC.len()..HEAD_BYTES + 50).chain([whole_chunks, file.len() - 1]) {
             assert_eq!(keys.decrypt(file[..at].to_vec()), Err(EnvelopeError::Damaged), "cut at {at}");

@@ -21,6 +21,6 @@ pub(super) mod rows;
 
 pub use chunks::Encryptor;
 pub use cipher::Cipher;
-pub(super) use cipher::Place;
-pub use data_key::KeyError;
+pub(super) use cipher::CipherContext;
+pub use data_key::DataKeyError;
 pub use envelope::{CheckpointKeys, Decryptor, EnvelopeError};

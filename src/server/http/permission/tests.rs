@@ -86,7 +86,7 @@ impl Server {
     /// Writes as a workflow, because some built-in collections take no plain write.
     fn plant(&self, name: &str) {
         let write = Write::Put(json!({ "note": format!("planted in {name}") }).as_object().unwrap().clone());
-        self.node.data().write_by(|_| vec![(name.parse().unwrap(), write)]).unwrap();
+        self.node.data().write_with(|_| vec![(name.parse().unwrap(), write)]).unwrap();
     }
 
     /// Gives the field `note` two concurrent values, and returns the id of the conflict.
@@ -516,7 +516,7 @@ async fn a_token_of_one_vm_cannot_move_a_worker_off_its_drained_host() {
     server.json("POST", "/v1/vms/a", json!({ "cpus": 1, "memory_mb": 1 })).await;
     // A worker that has sent no request yet, so that the first one counts.
     let fields = json!({ "automatic": { "host": "drained" }, "status": "active" }).as_object().unwrap().clone();
-    server.node.data().write_by(|_| vec![("workers/w".parse().unwrap(), Write::Put(fields))]).unwrap();
+    server.node.data().write_with(|_| vec![("workers/w".parse().unwrap(), Write::Put(fields))]).unwrap();
     let moved = json!({ "worker": "w", "host": "other" });
     let host = || server.node.workers().get("w").unwrap().host;
     assert_eq!(holder.ask("POST", "/v1/vms/a/heartbeat", moved.clone()).await.status, 200);

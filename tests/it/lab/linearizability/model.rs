@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use folkmoot_lab::chaos::history::{Answer, Record, Request};
+use folkmoot_lab::chaos::history::{Answer, Record, RecordedRequest};
 use porcupine_rs::{CheckResult, Model, Operation, check_operations_timeout};
 
 /// Returns the objects whose history is not linearizable.
@@ -24,7 +24,7 @@ fn operations(records: &[&Record]) -> Vec<Operation<Register>> {
     let operation = |record: &&Record| {
         let return_time = match (&record.request, &record.answer) {
             // It can take effect at any later time. If it comes last in the order, it has no visible effect.
-            (Request::Write { .. } | Request::Release { .. }, Answer::Unknown { .. }) => i64::MAX,
+            (RecordedRequest::Write { .. } | RecordedRequest::Release { .. }, Answer::Unknown { .. }) => i64::MAX,
             // `Register::show` covers unknown grants. An unknown renewal promises nothing.
             (_, Answer::Unknown { .. } | Answer::NotDone { .. } | Answer::Voters { .. }) => return None,
             _ => record.return_us.cast_signed(),
@@ -43,7 +43,7 @@ fn rank(record: &Record) -> Option<(u64, bool)> {
     match (&record.request, &record.answer) {
         (_, Answer::Granted { token, .. }) => Some((*token, false)),
         (_, Answer::Lock { token, holder }) => Some((*token, holder.is_none())),
-        (Request::Release { token }, Answer::Released) => Some((*token, true)),
+        (RecordedRequest::Release { token }, Answer::Released) => Some((*token, true)),
         _ => None,
     }
 }
@@ -52,7 +52,7 @@ fn rank(record: &Record) -> Option<(u64, bool)> {
 fn holders_have_asked(records: &[&Record]) -> bool {
     let mut first_us = BTreeMap::new();
     for record in records.iter().filter(|record| !matches!(record.answer, Answer::NotDone { .. })) {
-        if let Request::Acquire(request) = &record.request {
+        if let RecordedRequest::Acquire(request) = &record.request {
             let first = first_us.entry(&request.holder).or_insert(u64::MAX);
             *first = record.call_us.min(*first);
         }
@@ -96,29 +96,29 @@ impl Register {
     fn apply(&mut self, Record { request, answer, call_us, return_us, .. }: &Record) -> bool {
         let may_pass = self.lease_until_us.is_none_or(|until_us| until_us <= *return_us);
         match (request, answer) {
-            (Request::Read { .. }, Answer::Value { value }) => self.value == *value,
-            (Request::Write { test: test @ Some(_), .. }, Answer::TestFailed) => self.value != *test,
-            (Request::Write { value, test }, Answer::Written { .. } | Answer::Unknown { .. }) => {
+            (RecordedRequest::Read { .. }, Answer::Value { value }) => self.value == *value,
+            (RecordedRequest::Write { test: test @ Some(_), .. }, Answer::TestFailed) => self.value != *test,
+            (RecordedRequest::Write { value, test }, Answer::Written { .. } | Answer::Unknown { .. }) => {
                 let applies = test.is_none() || self.value == *test;
                 if applies {
                     self.value = Some(value.clone());
                 }
                 applies || matches!(answer, Answer::Unknown { .. })
             }
-            (Request::Acquire(request), Answer::Granted { token, expires_in_ms }) => {
+            (RecordedRequest::Acquire(request), Answer::Granted { token, expires_in_ms }) => {
                 self.show(*token, Some(&request.holder), may_pass) && self.extend(call_us + expires_in_ms * 1_000)
             }
-            (Request::Renew { token: asked }, Answer::Granted { token, expires_in_ms }) => {
+            (RecordedRequest::Renew { token: asked }, Answer::Granted { token, expires_in_ms }) => {
                 asked == token && self.token == *token && self.extend(call_us + expires_in_ms * 1_000)
             }
-            (Request::ReadLock, Answer::Lock { token, holder })
-            | (Request::Acquire(_), Answer::Lock { token, holder: holder @ Some(_) }) => {
+            (RecordedRequest::ReadLock, Answer::Lock { token, holder })
+            | (RecordedRequest::Acquire(_), Answer::Lock { token, holder: holder @ Some(_) }) => {
                 self.show(*token, holder.as_ref(), may_pass)
             }
-            (Request::Renew { token }, Answer::NotHolder) => !self.end(*token) || may_pass,
-            (Request::Release { token }, Answer::Released) => self.end(*token),
+            (RecordedRequest::Renew { token }, Answer::NotHolder) => !self.end(*token) || may_pass,
+            (RecordedRequest::Release { token }, Answer::Released) => self.end(*token),
             // If a node must repeat its ballot, it can find that its first ballot has passed the lock to a waiter.
-            (Request::Release { token }, Answer::Unknown { .. } | Answer::NotHolder) => {
+            (RecordedRequest::Release { token }, Answer::Unknown { .. } | Answer::NotHolder) => {
                 self.end(*token);
                 true
             }

@@ -55,7 +55,7 @@ impl TestCluster {
     /// Claims and ends a task. Returns the fencing token.
     fn complete_task(&mut self, node: usize, n: usize) -> u64 {
         let claim = self.claim(node, n);
-        let token = self.done(node, n, claim).guard.lock.token;
+        let token = self.done(node, n, claim).register.lock.token;
         let set = vec![("state".into(), Some(json!("done")))];
         let end = Decision { set, token: Some(token), release: true, ..Decision::default() };
         let end = self.ask_of(&end);
@@ -89,7 +89,14 @@ fn completes_tasks_without(nodes: usize, is_voter: bool) {
     let tokens = world.work(others[0], 0..4 * REGISTERS_MAX);
     assert_eq!(world.voters(others[0]).len(), others.len().min(5));
     for node in others {
-        assert!((0..4).all(|n| world.replica(node).ballots().acceptor().guard(&format!("tasks/{n}")).is_none()));
+        assert!(
+            (0..4).all(|n| world
+                .replica(node)
+                .consensus()
+                .acceptor()
+                .document_register(&format!("tasks/{n}"))
+                .is_none())
+        );
         // From now on, only the disks know what was freed.
         world.restart(node, None);
     }
@@ -153,7 +160,7 @@ fn voters_keep_the_decisions_about_a_task_that_only_an_absent_member_has() {
     world.partition(&[away], &voters);
     world.work(voters[0], 0..2 * REGISTERS_MAX);
     world.live(600);
-    assert!(world.replica(voters[0]).ballots().acceptor().guard("tasks/999").is_some());
+    assert!(world.replica(voters[0]).consensus().acceptor().document_register("tasks/999").is_some());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use serde_json::{Value as Json, json};
 use super::acquire_briefly;
 use crate::crdt::Value;
 use crate::document::{Edit, PlanError, Write};
-use crate::engine::Awaited;
+use crate::engine::AwaitedDurability;
 use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::samples::acquire;
 use crate::engine::paxos::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId};
@@ -50,7 +50,7 @@ impl TestCluster {
 fn a_decision_is_visible_at_once_on_the_asking_node_and_later_everywhere() {
     let mut world = world();
     let decided = world.decide(1, VM, set(1, "ash"), &[]);
-    assert_eq!((decided.outcome, decided.guard.fields.version), (FieldsOutcome::Done, 1));
+    assert_eq!((decided.outcome, decided.register.fields.version), (FieldsOutcome::Done, 1));
     assert_eq!(world.host(1), "ash");
     world.settle();
     assert!((0..3).all(|node| world.host(node) == "ash"));
@@ -88,7 +88,8 @@ fn a_plain_write_cannot_change_a_decided_field() {
     let mut world = world();
     world.outcome(0, set(1, "ash"));
     let address = crate::document::Address::parse(VM).unwrap();
-    let mut write = |write: Write| world.nodes[0].replica.write(&[(address.clone(), write)], Awaited::Here, world.now);
+    let mut write =
+        |write: Write| world.nodes[0].replica.write(&[(address.clone(), write)], AwaitedDurability::Here, world.now);
     let set = |value: Json| Write::Edits(vec![Edit::Set { field: "host".into(), value }]);
     let unset = Write::Edits(vec![Edit::Unset { field: "host".into() }]);
     let put = |fields: Json| Write::Put(fields.as_object().unwrap().clone());
@@ -126,7 +127,7 @@ fn the_minority_decides_nothing_and_adopts_the_decisions_of_the_majority() {
 fn a_decision_needs_the_token_while_the_document_is_locked() {
     let mut world = world();
     let taken = world.decide(0, VM, FieldsChange { take: Some(acquire_briefly(1)), ..set(1, "ash") }, &[]);
-    assert_eq!((taken.outcome, taken.guard.lock.token), (FieldsOutcome::Done, 1));
+    assert_eq!((taken.outcome, taken.register.lock.token), (FieldsOutcome::Done, 1));
     assert_eq!(world.outcome(1, set(2, "oak")), FieldsOutcome::Held);
     assert_eq!(world.outcome(1, FieldsChange { token: Some(7), ..set(3, "oak") }), FieldsOutcome::NotHolder);
     assert_eq!(world.outcome(1, FieldsChange { token: Some(1), ..set(4, "oak") }), FieldsOutcome::Done);
@@ -157,7 +158,7 @@ fn a_voter_publishes_a_decision_if_the_asking_node_dies() {
     let mut waited_ms = 0;
     while world.host(0) != "oak" {
         world.drain_wires();
-        world.pass(100);
+        world.advance_time(100);
         waited_ms += 100;
         assert!(waited_ms < 10_000);
     }
@@ -166,7 +167,7 @@ fn a_voter_publishes_a_decision_if_the_asking_node_dies() {
 }
 
 fn accepted(world: &TestCluster, node: usize) -> u64 {
-    world.replica(node).ballots().acceptor().guard(VM).map_or(0, |guard| guard.fields.version)
+    world.replica(node).consensus().acceptor().document_register(VM).map_or(0, |guard| guard.fields.version)
 }
 
 #[test]

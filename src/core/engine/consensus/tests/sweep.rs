@@ -7,12 +7,12 @@ use crate::crdt::Value;
 use crate::document::Address;
 use crate::document::plan::Write;
 use crate::engine::consensus::{Consensus, owners};
-use crate::engine::members::eviction::departure;
+use crate::engine::members::eviction::departure_edit;
 use crate::engine::paxos::acceptor::RegisterRecord;
 use crate::engine::paxos::lock::{LockChange, LockVerdict, RequestId};
 use crate::engine::paxos::samples::{acquire, ballot};
 use crate::engine::paxos::{
-    BallotMessage, FieldsChange, FieldsOutcome, HandoverChange, QuorumError, QuorumReply, QuorumRequest, StoreId,
+    ConsensusMessage, FieldsChange, FieldsOutcome, HandoverChange, QuorumError, QuorumReply, QuorumRequest, StoreId,
     Voters,
 };
 use crate::engine::session::SessionToken;
@@ -54,7 +54,7 @@ impl TestCluster {
     }
 
     fn registers(&self) -> usize {
-        self.nodes.iter().map(|node| node.replica.ballots().acceptor().len()).max().unwrap()
+        self.nodes.iter().map(|node| node.replica.consensus().acceptor().len()).max().unwrap()
     }
 }
 
@@ -71,7 +71,7 @@ fn voters_free_registers_of_released_locks_and_tokens_never_decrease() {
         assert!(world.registers() <= 4 * FEW, "{} registers after round {round}", world.registers());
     }
     assert!(matches!(world.change(2, "held", acquire(3)), LockVerdict::Held(lock) if lock.token == held));
-    assert!(matches!(world.change(1, "held", LockChange::Renew { token: held }), LockVerdict::Is(_)));
+    assert!(matches!(world.change(1, "held", LockChange::Renew { token: held }), LockVerdict::Current(_)));
     let second = world.take(2, "l", acquire(4));
     assert!(second > first, "{second}");
     assert!(matches!(world.change(0, "l", LockChange::Renew { token: first }), LockVerdict::NotHolder(_)));
@@ -131,7 +131,7 @@ impl TestCluster {
     fn live_but(&mut self, deaf: &[usize], steps: usize) {
         for _ in 0..steps {
             self.drain_but(deaf);
-            self.pass(100);
+            self.advance_time(100);
         }
     }
 
@@ -154,7 +154,7 @@ fn decided_fields_stay_when_voters_free_their_register() {
     world.place_vms(0..100);
     world.live(400);
     assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
-    assert!((0..3).all(|node| world.replica(node).ballots().acceptor().guard("vms/7").is_none()));
+    assert!((0..3).all(|node| world.replica(node).consensus().acceptor().document_register("vms/7").is_none()));
     let stale = world.decide(1, "vms/7", moves(2, None, "oak"), &[]).outcome;
     assert_eq!(stale, FieldsOutcome::Differs("host".to_owned()));
     assert_eq!(world.decide(2, "vms/7", moves(3, Some("ash"), "elm"), &[]).outcome, FieldsOutcome::Done);
@@ -194,7 +194,9 @@ fn voters_keep_decided_fields_until_every_member_has_them() {
         world.change(voters[0], &format!("{n:04}"), LockChange::Release { token });
     }
     world.live(400);
-    assert!(voters.into_iter().all(|node| world.replica(node).ballots().acceptor().guard("vms/7").is_some()));
+    assert!(
+        voters.into_iter().all(|node| world.replica(node).consensus().acceptor().document_register("vms/7").is_some())
+    );
     world.heal();
     world.live(2);
     // This member still shows the document without a host.
@@ -212,7 +214,7 @@ fn voters_keep_the_decisions_of_a_deleted_document_while_their_writer_is_away() 
     world.put(spare, NAME, json!({ "cores": 2 }));
     world.settle();
     let address = Address::parse(NAME).unwrap();
-    let change = owners::tie(moves(1, None, "ash"), &address, None, world.replica(spare).state()).unwrap();
+    let change = owners::bind_to_document(moves(1, None, "ash"), &address, None, world.replica(spare).state()).unwrap();
     assert_eq!(world.decide(spare, NAME, change, &[]).outcome, FieldsOutcome::Done);
     world.partition(&[spare], &voters);
     world.write(voters[0], NAME, Write::Delete);
@@ -225,7 +227,7 @@ fn voters_keep_the_decisions_of_a_deleted_document_while_their_writer_is_away() 
         }
         world.live(200);
         assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
-        world.replica(voters[0]).ballots().acceptor().guard(NAME).is_some()
+        world.replica(voters[0]).consensus().acceptor().document_register(NAME).is_some()
     };
     assert!(is_kept_among_others(&mut world, 0));
     world.heal();
@@ -239,7 +241,7 @@ fn a_put_does_not_bring_back_a_document_whose_decisions_are_forgotten() {
     world.declare_host();
     world.place_vms(0..100);
     world.live(400);
-    assert!(world.replica(0).ballots().acceptor().guard("vms/7").is_none());
+    assert!(world.replica(0).consensus().acceptor().document_register("vms/7").is_none());
     world.partition(&[0], &[1, 2]);
     world.write(0, "vms/7", Write::Delete);
     world.put(1, "vms/7", json!({ "cores": 4, "host": "ash" }));
@@ -295,9 +297,9 @@ fn new_hosts_replace_dead_voters_of_the_same_name() {
 fn an_attempt_starts_again_when_a_new_epoch_begins() {
     let mut world = settled(3);
     let asked = world.ask_lock(0, acquire(1));
-    let epoch = world.replica(0).ballots().voters().unwrap().in_new_epoch(0).unwrap();
+    let epoch = world.replica(0).consensus().voters().unwrap().in_new_epoch(0).unwrap();
     let now = world.now;
-    world.nodes[0].replica.drive(now, |consensus, cx| consensus.on_voters(epoch.clone(), cx));
+    world.nodes[0].replica.with_consensus(now, |consensus, cx| consensus.on_voters(epoch.clone(), cx));
     world.carry_out(0);
     world.live(20);
     let answer = world.answer(0, asked);
@@ -312,7 +314,7 @@ fn voters_keep_decided_fields_until_a_returning_evicted_member_has_them() {
     let mut world = world_of(4);
     world.declare_host();
     let (spare, voters) = world.spare();
-    world.edit(voters[0], &format!("members/{}", world.id(spare)), departure());
+    world.edit(voters[0], &format!("members/{}", world.id(spare)), departure_edit());
     world.settle();
     (0..60).for_each(|n| world.place_vm(voters[0], n, &[spare]));
     world.live_but(&[spare], 200);
@@ -335,7 +337,7 @@ fn a_crowded_voter_frees_registers_soon_after_a_lost_member_is_evicted() {
     for n in 0..60 {
         world.decide(voters[0], &format!("vms/{n}"), moves(2, Some("ash"), "elm"), &[]);
     }
-    world.edit(voters[0], &format!("members/{}", world.id(spare)), departure());
+    world.edit(voters[0], &format!("members/{}", world.id(spare)), departure_edit());
     world.live(1_500);
     assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
 }
@@ -352,7 +354,7 @@ impl TestCluster {
         }
         for _ in 0..1_000 {
             self.live_but(&[2], 1);
-            if let Some(node) = (0..2).find(|node| self.replica(*node).ballots().due_us() < u64::MAX) {
+            if let Some(node) = (0..2).find(|node| self.replica(*node).consensus().due_us() < u64::MAX) {
                 return node;
             }
         }
@@ -366,23 +368,23 @@ fn a_voter_with_few_registers_needs_no_tick() {
     world.until_pass();
     world.nodes.iter_mut().for_each(|node| node.replica.config.limits.registers = 1_000);
     world.live_but(&[2], 20);
-    assert!((0..3).all(|node| world.replica(node).ballots().due_us() == u64::MAX));
+    assert!((0..3).all(|node| world.replica(node).consensus().due_us() == u64::MAX));
 }
 
 #[test]
 fn a_late_answer_does_not_count_for_the_next_registers() {
     let mut world = world();
     let node = world.until_pass();
-    let before = world.replica(node).ballots().acceptor().len();
-    let version = world.replica(node).ballots().voters().unwrap().version;
+    let before = world.replica(node).consensus().acceptor().len();
+    let version = world.replica(node).consensus().voters().unwrap().version;
     let voter = world.id(2);
     let first = "guard/earlier".to_owned();
-    let late = BallotMessage::Agreed { version, store: world.store(2), first, registers: Vec::new() };
+    let late = ConsensusMessage::Agreed { version, store: world.store(2), first, registers: Vec::new() };
     let now = world.now;
-    world.nodes[node].replica.drive(now, |consensus, cx| consensus.handle_message(voter, late, cx));
+    world.nodes[node].replica.with_consensus(now, |consensus, cx| consensus.handle_message(voter, late, cx));
     world.carry_out(node);
     world.drain_wires();
-    let after = world.replica(node).ballots().acceptor().len();
+    let after = world.replica(node).consensus().acceptor().len();
     assert!(after < before, "{before} registers before, {after} after");
 }
 
@@ -400,7 +402,7 @@ impl TestCluster {
                     self.deliver(from, to);
                 }
             }
-            self.pass(100);
+            self.advance_time(100);
         }
         // A real link loses no messages, so a catch-up waits long for its cells. End the sessions that have lost some.
         let now = self.now;
@@ -421,7 +423,7 @@ fn a_member_catches_up_before_it_becomes_a_voter() {
     world.declare_host();
     (0..40).for_each(|n| world.place_vm(0, n, &[]));
     world.live(200);
-    assert!(world.replica(0).ballots().acceptor().guard("vms/7").is_none());
+    assert!(world.replica(0).consensus().acceptor().document_register("vms/7").is_none());
     let new = ["a", "b", "c"].map(|name| world.join_as(name));
     // The new members have each other's documents, but not those of the voter.
     world.live_without_documents(|from, _| from == 0, 50);
@@ -444,13 +446,13 @@ fn a_voter_with_another_store_returns_only_when_it_knows_the_voters() {
     let leader = (0..3).min_by_key(|node| world.id(*node)).unwrap();
     let peer = world.id((leader + 1) % 3);
     world.set(leader, &format!("members/{peer}"), "acceptor", StoreId([7; 16]).to_string());
-    let version = world.replica(leader).ballots().voters().unwrap().version;
+    let version = world.replica(leader).consensus().voters().unwrap().version;
     for (known, begins) in [(version - 1, false), (version, true)] {
         let replica = &mut world.nodes[leader].replica;
         let now = world.now;
         replica.peers.get_mut(&peer).unwrap().voters = known;
-        replica.drive(now, Consensus::adjust_voters);
-        assert_eq!(replica.ballots().due_us() < u64::MAX, begins);
+        replica.with_consensus(now, Consensus::adjust_voters);
+        assert_eq!(replica.consensus().due_us() < u64::MAX, begins);
     }
 }
 
@@ -483,13 +485,13 @@ fn a_former_voter_removes_its_registers_in_steps_before_it_returns() {
     let former = world.id(2);
     let replica = &mut world.nodes[2].replica;
     (0..5_000).for_each(|n| replica.consensus.acceptor.restore(&format!("guard/{n:04}"), held.clone()));
-    let known = replica.ballots().voters().unwrap();
+    let known = replica.consensus().voters().unwrap();
     let set = known.set.iter().filter(|voter| voter.node != former).copied().collect();
     let voters = Voters { version: known.version + 1, set, next: None };
-    replica.drive(now, |consensus, cx| consensus.on_voters(voters, cx));
+    replica.with_consensus(now, |consensus, cx| consensus.on_voters(voters, cx));
     world.carry_out(2);
     let old = |world: &TestCluster| {
-        (0..5_000).filter(|n| world.replica(2).ballots().acceptor().get(&format!("guard/{n:04}")).is_some()).count()
+        (0..5_000).filter(|n| world.replica(2).consensus().acceptor().get(&format!("guard/{n:04}")).is_some()).count()
     };
     let mut before = 5_000;
     for _ in 0..100 {
@@ -519,8 +521,8 @@ fn a_lock_is_freed_only_when_the_freed_clock_covers_the_writes_of_its_holder() {
     }
     for replica in (0..3).map(|node| world.replica(node)) {
         let slot = replica.state().replica_table().slot(&writer).unwrap();
-        assert!(!replica.ballots().remembers("l"));
-        assert!(replica.ballots().freed_clock().get(slot) >= seq);
+        assert!(!replica.consensus().has_accepted("l"));
+        assert!(replica.consensus().freed_clock().get(slot) >= seq);
     }
 }
 
@@ -539,7 +541,7 @@ fn the_lock_of_a_dead_holder_keeps_its_warning_while_a_member_is_away() {
         }
         world.live(200);
         assert!(world.registers() <= 4 * FEW, "{} registers", world.registers());
-        world.replica(voters[0]).ballots().remembers("l")
+        world.replica(voters[0]).consensus().has_accepted("l")
     };
     assert!(is_kept_among_others(&mut world, 0));
     world.heal();

@@ -22,7 +22,7 @@ fn world(more: Json) -> TestCluster {
 fn make_conflict(world: &mut TestCluster) {
     world.partition(&[0], &[1, 2]);
     world.edit(0, "things/1", Edit::Set { field: "f".into(), value: json!(9) });
-    world.pass(10);
+    world.advance_time(10);
     world.edit(1, "things/1", Edit::Set { field: "f".into(), value: json!(4) });
 }
 
@@ -36,7 +36,7 @@ fn until_settled(world: &mut TestCluster) {
             return world.settle();
         }
         world.drain_wires();
-        world.pass(50);
+        world.advance_time(50);
     }
     panic!("the conflict was not resolved");
 }
@@ -56,7 +56,7 @@ fn voters_resolve_a_conflict_once_and_record_the_outcome() {
             (&note["status"], &note["by"], &note["value"]),
             (&json!("resolved"), &json!("vote"), &json!(wanted))
         );
-        let outcome = world.replica(0).ballots().acceptor().guard(&format!("conflicts/{id}"));
+        let outcome = world.replica(0).consensus().acceptor().document_register(&format!("conflicts/{id}"));
         assert!(outcome.is_some(), "a quorum decided it");
     }
 }
@@ -95,7 +95,7 @@ fn hurry(world: &mut TestCluster, ms: u64) {
     for _ in 0..ms {
         (0..3).for_each(|node| world.sync(node));
         world.drain_wires();
-        world.pass(1);
+        world.advance_time(1);
     }
 }
 

@@ -59,7 +59,7 @@ impl Fences {
 
     /// The fence that forbids this node to write `more` further ops, if there is one. That is a fence on this replica,
     /// or on an earlier one of this node whose ops beyond the fence are in this store.
-    pub(in crate::engine) fn bars_write(&self, more: usize, state: &State) -> Option<&Fence> {
+    pub(in crate::engine) fn fence_barring_write(&self, more: usize, state: &State) -> Option<&Fence> {
         let reach = |slot: Slot| state.clock().get(slot) + if slot == self.own.1 { more as u64 } else { 0 };
         let mut fences = self.by_slot.iter();
         fences.find(|(slot, fence)| self.is_own(**slot, state) && fence.bars(reach(**slot))).map(|(_, fence)| fence)
@@ -94,7 +94,7 @@ impl Fences {
         self.by_slot.insert(slot, fence.clone());
         let text = replica.into();
         let Fence { seq, by, state, .. } = fence;
-        out.lift_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
+        out.clear_incidents(|incident| matches!(incident, Incident::Fenced { replica, .. } if *replica == text));
         match state {
             FenceState::Fenced => out.raise(Incident::Fenced { replica: text, seq, by }, now),
             FenceState::Released => {
@@ -104,7 +104,7 @@ impl Fences {
             FenceState::Discarded => {
                 self.quarantine.forget(slot);
                 self.released.remove(&slot);
-                out.commit.touch();
+                out.commit.request();
                 out.raise(Incident::Discarded { replica: text, seq, by }, now);
             }
         }
@@ -136,9 +136,9 @@ impl Fences {
     ) -> bool {
         let ops = batch.encode_ops(ops, FullIds { replica_table: state.replica_table() });
         let row = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops: &ops };
-        let kept = self.quarantine.keep(batch.replica, &row, limits);
+        let kept = self.quarantine.insert(batch.replica, &row, limits);
         if kept {
-            out.commit.touch();
+            out.commit.request();
             out.statistics.batches_quarantined += 1;
         }
         kept
@@ -147,12 +147,12 @@ impl Fences {
     /// Forgets quarantined batches whose ops arrived from another member meanwhile.
     pub(in crate::engine) fn forget_covered(&mut self, clock: &Clock, out: &mut Outbox) {
         if self.quarantine.forget_covered(clock) {
-            out.commit.touch();
+            out.commit.request();
         }
     }
 
     /// True if the peer has ops beyond its fence, and this node has not applied them. `theirs` is the peer's clock.
-    pub(in crate::engine) fn is_held_back(&self, peer: &NodeId, theirs: &Clock, state: &State) -> bool {
+    pub(in crate::engine) fn has_ops_beyond_fence(&self, peer: &NodeId, theirs: &Clock, state: &State) -> bool {
         let mut beyond = self.beyond(state.replica_table(), peer, theirs, state.clock());
         beyond.next().is_some() && !state.planted(Mutant::FenceIgnored)
     }

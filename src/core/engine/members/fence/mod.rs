@@ -27,11 +27,11 @@ use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, ReplicaTable, Slo
 use crate::crdt::Value;
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError};
-use crate::engine::keys::Identity;
+use crate::engine::keys::ReplicaIdentity;
 use crate::engine::paxos::lock::RequestId;
-use crate::engine::paxos::{Fields, FieldsChange};
+use crate::engine::paxos::{DecidedFields, FieldsChange};
 use crate::engine::rows::keys::WROTE;
-use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 
 pub use folkmoot_base::fence::{Fence, FenceState};
 
@@ -55,7 +55,7 @@ pub fn of_view(name: &str, view: &DocumentView) -> Option<(ReplicaId, Fence)> {
 }
 
 /// Reads the fence from the fields that a quorum decided. These fields may not be in the document yet.
-pub fn of_decided(name: &str, fields: &Fields) -> Option<(ReplicaId, Fence)> {
+pub fn of_decided(name: &str, fields: &DecidedFields) -> Option<(ReplicaId, Fence)> {
     of_json(name, Value::decode(fields.get(FIELD)?).ok()?.into_json())
 }
 
@@ -105,7 +105,7 @@ impl Fences {
     pub(in crate::engine) fn load(
         quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
         mut wrote: BTreeSet<Incarnation>,
-        own: &Identity,
+        own: &ReplicaIdentity,
     ) -> Self {
         let unstored = wrote.insert(own.id.incarnation).then_some(own.id.incarnation);
         let (by_slot, frozen, reported, released) = Default::default();
@@ -117,13 +117,13 @@ impl Fences {
     /// Adds the rows that the disk lacks.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
         if let Some(own) = self.unstored.take() {
-            rows.put(Tree::Quarantine, [WROTE, own.0.as_slice()].concat(), Vec::new());
+            rows.put(StoreTree::Quarantine, [WROTE, own.0.as_slice()].concat(), Vec::new());
         }
         self.quarantine.take_rows(rows);
     }
 
     /// Returns the state of the replica's fence if the fence blocks the op with the seq `last`.
-    pub fn bars(&self, slot: Slot, last: u64) -> Option<FenceState> {
+    pub fn barring_state(&self, slot: Slot, last: u64) -> Option<FenceState> {
         self.by_slot.get(&slot).filter(|fence| fence.bars(last)).map(|fence| fence.state)
     }
 

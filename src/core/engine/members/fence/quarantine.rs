@@ -10,7 +10,7 @@ use crate::clock::{Clock, Slot};
 use crate::engine::limits::Limits;
 use crate::engine::rows::journal::PortableBatch;
 use crate::engine::rows::keys::batch_key;
-use crate::engine::rows::persist::{Tree, WriteBatch};
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 
 /// The batches of fenced replicas that this node has received but must not apply, ordered by replica and first seq. A
 /// batch that exceeds the limits of the quarantine is dropped. If the replica is released later, this node pulls the
@@ -43,7 +43,7 @@ impl Quarantine {
     }
 
     /// Adds a batch. Returns `false` if the batch is already here or the quarantine is full.
-    pub(super) fn keep(&mut self, slot: Slot, batch: &PortableBatch<'_>, limits: &Limits) -> bool {
+    pub(super) fn insert(&mut self, slot: Slot, batch: &PortableBatch<'_>, limits: &Limits) -> bool {
         let key = (slot, batch.first);
         if self.batches.contains_key(&key) {
             return false;
@@ -97,8 +97,8 @@ impl Quarantine {
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
         for (slot, first) in std::mem::take(&mut self.changed) {
             match self.batches.get(&(slot, first)) {
-                Some(row) => rows.put(Tree::Quarantine, batch_key(slot, first), row.clone()),
-                None => rows.remove(Tree::Quarantine, batch_key(slot, first)),
+                Some(row) => rows.put(StoreTree::Quarantine, batch_key(slot, first), row.clone()),
+                None => rows.remove(StoreTree::Quarantine, batch_key(slot, first)),
             }
         }
     }

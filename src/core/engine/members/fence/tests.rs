@@ -6,7 +6,7 @@ use super::{Fence, FenceState, ReplicaStatus};
 use crate::clock::ReplicaId;
 use crate::document::plan::Write;
 use crate::document::{Address, Edit};
-use crate::engine::Awaited;
+use crate::engine::AwaitedDurability;
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
 use crate::engine::paxos::FieldsOutcome;
@@ -86,13 +86,13 @@ impl TestCluster {
     /// The last op of `replica` that `node` knows to be on all disks.
     fn stable_seq(&self, node: usize, replica: &ReplicaId) -> u64 {
         let at = self.replica(node);
-        at.membership().stable().get(at.state().replica_table().slot(replica).unwrap())
+        at.membership().stable_clock().get(at.state().replica_table().slot(replica).unwrap())
     }
 
     fn try_incr(&mut self) -> Result<(), WriteError> {
         let write = Write::Upsert(vec![Edit::Incr { field: "n".into(), by: 1 }]);
         let writes = [(Address::parse("docs/a").unwrap(), write)];
-        let written = self.nodes[FENCED].replica.write(&writes, Awaited::Here, self.now).map(|_| ());
+        let written = self.nodes[FENCED].replica.write(&writes, AwaitedDurability::Here, self.now).map(|_| ());
         self.carry_out(FENCED);
         written
     }
@@ -117,11 +117,11 @@ fn no_node_applies_writes_beyond_a_fence_until_the_release() {
     assert!(matches!(world.try_incr(), Err(WriteError::Fenced { seq, .. }) if seq == fenced_at));
     world.fence(1, &replica, FenceState::Released);
     world.settle();
-    assert!(world.agree(), "all nodes applied the quarantined writes");
+    assert!(world.has_converged(), "all nodes applied the quarantined writes");
     assert_eq!(world.n([0, 1, FENCED]), [121; 3]);
     world.try_incr().unwrap();
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
 }
 
 #[test]
@@ -160,16 +160,16 @@ fn discarded_writes_are_lost_and_their_node_rebuilds_its_store_from_peers() {
     // At its next start the node finds that it cannot keep its store.
     let node = world.id(FENCED);
     let disk = world.disk(FENCED);
-    assert!(load(&disk).unwrap().discarded(&node).unwrap().contains("after seq"));
-    assert_eq!(load(&world.disk(0)).unwrap().discarded(&world.id(0)), None);
-    world.damaged = Some(crate::engine::Loaded::default());
+    assert!(load(&disk).unwrap().discard_reason(&node).unwrap().contains("after seq"));
+    assert_eq!(load(&world.disk(0)).unwrap().discard_reason(&world.id(0)), None);
+    world.damaged = Some(crate::engine::LoadedStore::default());
     world.restart(FENCED, Some(Default::default()));
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     world.try_incr().unwrap();
     world.settle();
     assert_eq!(world.n([0, 1, FENCED]), [2; 3]);
-    assert!(world.agree(), "the node's new writes are accepted");
+    assert!(world.has_converged(), "the node's new writes are accepted");
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn writes_stay_everywhere_if_a_member_applied_them_before_it_knew_the_fence() {
     world.heal();
     world.settle();
     assert_eq!(world.n([0, 1, 3]), [11; 3]);
-    assert!(world.agree());
+    assert!(world.has_converged());
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
     assert!(world.nodes[0].events.iter().any(fenced));
     world.fence(0, &replica, FenceState::Released);
     world.settle();
-    assert!(world.agree());
+    assert!(world.has_converged());
     let incidents = world.replica(0).incidents().filter(|(_, incident)| matches!(incident, Incident::Fenced { .. }));
     assert_eq!(incidents.count(), 0, "the release lifts the incident");
 }
@@ -247,7 +247,7 @@ fn nobody_is_away_for_lacking_the_quarantined_writes_of_a_voter() {
     world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 10_000);
     world.heal();
     world.run(40_000);
-    assert!(world.replica(FENCED).ballots().electorate().votes_here());
+    assert!(world.replica(FENCED).consensus().electorate().is_local_voter());
     assert_eq!(world.n([0, 1, FENCED]), [1, 1, 21]);
     for node in [0, 1, FENCED] {
         assert!(world.replica(node).membership().away().is_empty(), "at {node}");

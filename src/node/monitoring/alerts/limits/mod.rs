@@ -5,5 +5,5 @@ mod table;
 mod usage;
 
 pub use table::Limit;
-pub(super) use usage::{Counts, Gauges, inspect};
-pub use usage::{Usage, watch_limits};
+pub(super) use usage::{CachedUsageCounts, LimitGauges, inspect};
+pub use usage::{LimitUsage, register_api_limits};

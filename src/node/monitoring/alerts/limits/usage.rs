@@ -5,7 +5,7 @@ use std::fmt;
 
 use folkmoot_core::conflict::RULE_DOCUMENTS_MAX;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
-use folkmoot_core::document::FieldValue;
+use folkmoot_core::document::FieldReadResult;
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::capacity::{self, Capacity, PLACED_MAX, RIGHTS_MAX, SETTLED_MAX};
@@ -32,7 +32,7 @@ const PAGE: usize = 64;
 
 /// How much of a limit is in use.
 #[derive(Clone, Debug)]
-pub struct Usage {
+pub struct LimitUsage {
     limit: Limit,
     /// The token, document or collection that has this limit for itself.
     owner: Option<String>,
@@ -42,14 +42,14 @@ pub struct Usage {
 
 impl Limit {
     /// A measurement of this limit.
-    pub fn at(self, used: usize, max: usize) -> Usage {
-        Usage { limit: self, owner: None, used: used as u64, max: max as u64 }
+    pub fn usage(self, used: usize, max: usize) -> LimitUsage {
+        LimitUsage { limit: self, owner: None, used: used as u64, max: max as u64 }
     }
 }
 
-impl Usage {
+impl LimitUsage {
     /// Names the token, document or collection that has this limit for itself.
-    pub fn of(self, owner: impl Into<String>) -> Self {
+    pub fn with_owner(self, owner: impl Into<String>) -> Self {
         Self { owner: Some(owner.into()), ..self }
     }
 
@@ -70,27 +70,27 @@ impl Usage {
     }
 }
 
-type Measure = Box<dyn Fn() -> Vec<Usage> + Send>;
+type UsageCallback = Box<dyn Fn() -> Vec<LimitUsage> + Send>;
 
 /// The latest measured usage of each hard limit, for the metrics. Also holds the callback that measures the limits of
 /// the API.
 #[derive(Default)]
-pub(crate) struct Gauges {
-    of_api: Mutex<Option<Measure>>,
+pub(crate) struct LimitGauges {
+    of_api: Mutex<Option<UsageCallback>>,
     /// If several owners have a limit, the fullest one counts.
-    fullest: Mutex<BTreeMap<Limit, Usage>>,
+    fullest: Mutex<BTreeMap<Limit, LimitUsage>>,
 }
 
-impl Gauges {
+impl LimitGauges {
     pub fn metrics(&self) -> Vec<Metric> {
         let help = "The share of a hard limit that is in use";
         let metric =
-            |it: &Usage| labelled(gauge("folkmoot_limit_ratio", help, it.share()), [("limit", it.limit.name())]);
+            |it: &LimitUsage| labelled(gauge("folkmoot_limit_ratio", help, it.share()), [("limit", it.limit.name())]);
         self.fullest.lock().values().map(metric).collect()
     }
 }
 
-impl fmt::Debug for Gauges {
+impl fmt::Debug for LimitGauges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Gauges").field("fullest", &self.fullest).finish_non_exhaustive()
     }
@@ -99,41 +99,41 @@ impl fmt::Debug for Gauges {
 /// Usage figures that cost too much to count in each check of the limits. Another inspection counts them, such as the
 /// one that reads all access tokens anyway.
 #[derive(Default)]
-pub(crate) struct Counts {
+pub(crate) struct CachedUsageCounts {
     pub tokens: usize,
 }
 
 /// Adds the limits of an API. The node keeps `measure`, so it must not hold the node.
-pub fn watch_limits(alerts: &Alerts, measure: impl Fn() -> Vec<Usage> + Send + 'static) {
+pub fn register_api_limits(alerts: &Alerts, measure: impl Fn() -> Vec<LimitUsage> + Send + 'static) {
     *alerts.alerting().limits.of_api.lock() = Some(Box::new(measure));
 }
 
-pub(crate) fn inspect(monitor: &Monitor, counts: &mut Counts) -> Vec<Condition> {
+pub(crate) fn inspect(monitor: &Monitor, counts: &mut CachedUsageCounts) -> Vec<Condition> {
     let gauges = &monitor.alerting.limits;
-    let mut all = monitor.node.look(|replica| of_replica(replica, counts));
+    let mut all = monitor.node.read_replica(|replica| of_replica(replica, counts));
     all.extend(of_host(monitor).chain(snapshots(monitor)).chain(capacities(monitor)));
-    let [items, bytes] = monitor.fleet.knowledge.known().usage();
+    let [items, bytes] = monitor.fleet.knowledge.shared().usage();
     let counted = [
-        (Limit::Links, monitor.node.inner.effects.net.as_ref().map(|net| net.strangers()).unwrap_or_default()),
+        (Limit::Links, monitor.node.inner.io.net.as_ref().map(|net| net.stranger_usage()).unwrap_or_default()),
         (Limit::Instances, monitor.fleet.instances.usage()),
-        (Limit::IdempotencyKeys, idempotency::usage(&monitor.node)),
-        (Limit::Watches, (monitor.node.inner.ring.watches(), WATCHES_MAX)),
-        (Limit::WatchedDocuments, (monitor.node.state.filtered.documents(), WATCHED_MAX)),
+        (Limit::IdempotencyKeys, idempotency::key_usage(&monitor.node)),
+        (Limit::Watches, (monitor.node.inner.ring.watch_count(), WATCHES_MAX)),
+        (Limit::WatchedDocuments, (monitor.node.state.filtered.document_count(), WATCHED_MAX)),
         (Limit::KnowledgeItems, items),
         (Limit::KnowledgeBytes, bytes),
     ];
-    all.extend(counted.map(|(limit, (used, max))| limit.at(used, max)));
+    all.extend(counted.map(|(limit, (used, max))| limit.usage(used, max)));
     all.extend(gauges.of_api.lock().iter().flat_map(|measure| measure()));
     // A later entry replaces an earlier one, here and in the evaluator.
     all.sort_by(|a, b| a.share().total_cmp(&b.share()));
-    let conditions = all.iter().filter_map(Usage::condition).collect();
+    let conditions = all.iter().filter_map(LimitUsage::condition).collect();
     let mut fullest = BTreeMap::new();
     fullest.extend(all.into_iter().map(|usage| (usage.limit, usage)));
     *gauges.fullest.lock() = fullest;
     conditions
 }
 
-fn of_host(monitor: &Monitor) -> impl Iterator<Item = Usage> {
+fn of_host(monitor: &Monitor) -> impl Iterator<Item = LimitUsage> {
     let disk = monitor.node.inner.watchdog.space().map(|(free, size)| {
         let max = size.saturating_sub(FREE_BYTES_MIN).min(DISK_BYTES_MAX);
         (max.saturating_sub(free.saturating_sub(FREE_BYTES_MIN)), max)
@@ -147,42 +147,47 @@ fn of_host(monitor: &Monitor) -> impl Iterator<Item = Usage> {
         (Limit::OpenFiles, files),
     ]
     .into_iter();
-    all.filter_map(|(limit, amounts)| amounts.map(|(used, max)| Usage { limit, owner: None, used, max }))
+    all.filter_map(|(limit, amounts)| amounts.map(|(used, max)| LimitUsage { limit, owner: None, used, max }))
 }
 
-fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
+fn of_replica(replica: &Replica, counts: &CachedUsageCounts) -> Vec<LimitUsage> {
     let state = replica.state();
     let limits = &replica.config().limits;
     let sizes: BTreeMap<&str, usize> = state.collections().collect();
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
     let mut all = vec![
-        Limit::CatchUp.at(replica.sync().puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
-        Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
-        Limit::Replicas.at(state.replica_table().len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
-        Limit::Peers.at(replica.peers().iter().count(), limits.peers),
-        Limit::Tokens.at(counts.tokens, TOKENS_MAX),
-        Limit::Messages.at(size(messages::COLLECTION), messages::MESSAGES_MAX),
-        Limit::Services.at(services::names(replica).len(), services::SERVICES_MAX),
-        Limit::Workers.at(size(workers::COLLECTION), workers::AUTOMATIC_MAX),
-        Limit::Vms.at(size(vms::COLLECTION), SCANNED_MAX),
+        Limit::CatchUp.usage(replica.sync().puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
+        Limit::Registers.usage(replica.consensus().acceptor().len(), limits.registers_max),
+        Limit::Replicas.usage(state.replica_table().len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
+        Limit::Peers.usage(replica.peers().iter().count(), limits.peers),
+        Limit::Tokens.usage(counts.tokens, TOKENS_MAX),
+        Limit::Messages.usage(size(messages::COLLECTION), messages::MESSAGES_MAX),
+        Limit::Services.usage(services::names(replica).len(), services::SERVICES_MAX),
+        Limit::Workers.usage(size(workers::COLLECTION), workers::AUTOMATIC_MAX),
+        Limit::Vms.usage(size(vms::COLLECTION), SCANNED_MAX),
         // No policy has an empty name.
-        Limit::PolicyRules.at(replica.schemas().policies().rules_beside(""), ENFORCED_MAX),
+        Limit::PolicyRules.usage(replica.schemas().policies().rule_count_except(""), ENFORCED_MAX),
     ];
     let (used, max) = replica.indexes().bytes(replica.config(), state);
-    all.push(Limit::Indexes.at(used, max));
-    all.extend(replica.indexes().given_up().map(|collection| Limit::Indexes.at(max, max).of(collection)));
+    all.push(Limit::Indexes.usage(used, max));
+    all.extend(
+        replica
+            .indexes()
+            .over_budget_collections()
+            .map(|collection| Limit::Indexes.usage(max, max).with_owner(collection)),
+    );
     for (collection, own) in &sizes {
         let read = replica.schemas().of(collection).0.rules.iter().filter_map(|rule| match &rule.over {
             Some(over) => Some(size(&over.collection).max(*own)),
             None => rule.exclusive.as_ref().map(|_| *own),
         });
-        all.extend(read.max().map(|read| Limit::RuleDocuments.at(read, RULE_DOCUMENTS_MAX).of(*collection)));
+        all.extend(read.max().map(|read| Limit::RuleDocuments.usage(read, RULE_DOCUMENTS_MAX).with_owner(*collection)));
     }
     all
 }
 
 /// Decodes only one field of each VM.
-fn snapshots(monitor: &Monitor) -> Vec<Usage> {
+fn snapshots(monitor: &Monitor) -> Vec<LimitUsage> {
     let prefix = format!("{}/", vms::COLLECTION);
     let mut all = Vec::new();
     let mut after = None::<String>;
@@ -192,8 +197,10 @@ fn snapshots(monitor: &Monitor) -> Vec<Usage> {
         let schema = replica.schemas().of(vms::COLLECTION).0;
         let table = replica.state().replica_table();
         for (name, document) in &page {
-            if let FieldValue::Plain(Json::Array(taken)) = FieldValue::of(document, "snapshots", schema, table) {
-                all.push(Limit::Snapshots.at(taken.len(), vms::PARTS_MAX).of(name.to_string()));
+            if let FieldReadResult::Plain(Json::Array(taken)) =
+                FieldReadResult::of(document, "snapshots", schema, table)
+            {
+                all.push(Limit::Snapshots.usage(taken.len(), vms::PARTS_MAX).with_owner(name.to_string()));
             }
         }
         let Some((last, _)) = page.get(PAGE - 1) else { break };
@@ -202,7 +209,7 @@ fn snapshots(monitor: &Monitor) -> Vec<Usage> {
     all
 }
 
-fn capacities(monitor: &Monitor) -> Vec<Usage> {
+fn capacities(monitor: &Monitor) -> Vec<LimitUsage> {
     let mut all = Vec::new();
     for (worker, resolved) in monitor.node.documents(capacity::COLLECTION, None).take(SCANNED_MAX) {
         let Ok(capacity) = Capacity::of(&worker, &resolved.view.fields, false) else { continue };
@@ -211,11 +218,11 @@ fn capacities(monitor: &Monitor) -> Vec<Usage> {
             *by_replica.entry(placed.by).or_default() += 1;
         }
         let usages = [
-            Limit::Reservations.at(by_replica.into_values().max().unwrap_or_default(), PLACED_MAX),
-            Limit::Reservations.at(capacity.escrow.settled().count(), SETTLED_MAX),
-            Limit::CapacityRights.at(capacity.escrow.rights.len(), RIGHTS_MAX),
+            Limit::Reservations.usage(by_replica.into_values().max().unwrap_or_default(), PLACED_MAX),
+            Limit::Reservations.usage(capacity.escrow.settled().count(), SETTLED_MAX),
+            Limit::CapacityRights.usage(capacity.escrow.rights.len(), RIGHTS_MAX),
         ];
-        all.extend(usages.map(|usage| usage.of(format!("{}/{worker}", workers::COLLECTION))));
+        all.extend(usages.map(|usage| usage.with_owner(format!("{}/{worker}", workers::COLLECTION))));
     }
     all
 }

@@ -49,9 +49,9 @@ async fn a_chain_of_the_maximum_length_continues_from_its_full_checkpoint() {
 }
 
 /// A node, and a writer for it that follows no schedule.
-async fn node_with_writer(dir: &Path) -> (Node, Writer) {
+async fn node_with_writer(dir: &Path) -> (Node, CheckpointWriter) {
     let node = Node::builder().start().await.unwrap();
-    let writer = Writer::new(&Schedule::default(), Some(dir), false).unwrap().unwrap();
+    let writer = CheckpointWriter::new(&Schedule::default(), Some(dir), false).unwrap().unwrap();
     node.lock("l").acquire("ada", CHAIN_AGE_MAX / 24, Duration::ZERO).await.unwrap();
     (node, writer)
 }
@@ -60,11 +60,11 @@ async fn node_with_writer(dir: &Path) -> (Node, Writer) {
 async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let (node, writer) = node_with_writer(dir.path()).await;
-    let mut series = Series::default();
+    let mut series = OwnCheckpoints::default();
     let data = node.data();
     assert!(!writer.confirm_last(data, &mut series).await, "there is no checkpoint yet");
     // The node's own writes, such as the signed head of its audit, can come at any time.
-    let settle = async |series: &mut Series| {
+    let settle = async |series: &mut OwnCheckpoints| {
         for lock in 0..5 {
             let view = writer.create(data, series, None).await.unwrap();
             let name = format!("{}-{lock}", view.id);
@@ -98,10 +98,17 @@ async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
 async fn a_checkpoint_that_asks_nobody_has_no_registers_but_keeps_its_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let (node, writer) = node_with_writer(dir.path()).await;
-    let mut series = Series::default();
+    let mut series = OwnCheckpoints::default();
     for wait in [Some(Duration::ZERO), None, Some(Duration::ZERO)] {
         let view = writer.create(node.data(), &mut series, wait).await.unwrap();
-        let header = writer.destination.reading(&view).await.unwrap().chain(checkpoint::Chain::verify).await.unwrap();
+        let header = writer
+            .destination
+            .chain_reader(&view)
+            .await
+            .unwrap()
+            .with_chain(checkpoint::CheckpointChain::verify)
+            .await
+            .unwrap();
         assert_eq!((header.registers.is_some(), header.quorum), (wait.is_some(), true));
     }
 }

@@ -1,0 +1,40 @@
+//! Keeps the dirty set of conflict detection: reads the state's change feed, and collects the documents and the
+//! concurrent values that the next check for conflicts must look at.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::Conflicts;
+use crate::engine::state::{NewSibling, State};
+
+/// The dirty set of conflict detection: the documents that have changed since their last check for conflicts, and the
+/// new concurrent values that the ledger has yet to record.
+#[derive(Debug, Default)]
+pub(super) struct DetectionDirtySet {
+    position: u64,
+    /// The documents whose last check no longer holds.
+    pub stale: Vec<Arc<str>>,
+    /// The entries that became siblings, and are neither deferred nor in the ledger yet.
+    pub siblings: Vec<NewSibling>,
+    /// The documents and fields in which an edit of a text may have lost against a removal.
+    pub edited_fields: BTreeSet<(Arc<str>, Box<str>)>,
+    /// The changed documents in which a register has values of several types.
+    pub mixed: BTreeSet<Arc<str>>,
+}
+
+impl Conflicts {
+    /// Reads the feed up to its end. Call this before [`Conflicts::detect_in_changed`].
+    pub(in crate::engine) fn read_changes(&mut self, state: &mut State) {
+        let DetectionDirtySet { position, stale, siblings, edited_fields, mixed } = &mut self.dirty;
+        for change in state.read_changes(position) {
+            if change.is_stale {
+                stale.push(change.name.clone());
+            }
+            // No other reader needs these values, so they are not copied.
+            let Some(competition) = change.concurrent_values.take() else { continue };
+            siblings.extend(competition.siblings);
+            edited_fields.extend(competition.edited_fields.into_iter().map(|field| (change.name.clone(), field)));
+            mixed.extend(competition.has_mixed_types.then(|| change.name.clone()));
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Tracks which incarnation of each member (one run of its process) is live, so that readers know whether the status
+//! that it wrote last is still current.
+//!
+//! A node writes the state of a worker or of a health check only when that state changes. So its silence can mean that
+//! nothing has changed, or that the node has failed. What it wrote last holds only while its incarnation is *at work*:
+//! it runs, can be reached, and can write.
+
+use std::collections::BTreeMap;
+
+use super::membership::MembershipContext;
+use super::{Membership, MembershipView};
+use crate::clock::{NodeId, ReplicaId};
+use crate::engine::{Event, Liveness, Now};
+
+/// For each member, the incarnation that is currently live and able to write (*at work*), and the previous such
+/// incarnation with the time at which it stopped. This tells for how long the status that an incarnation wrote may have
+/// been stale.
+#[derive(Debug, Default)]
+pub(super) struct LiveIncarnations(BTreeMap<NodeId, MemberIncarnations>);
+
+/// The current and the previous live incarnation of one member.
+#[derive(Debug, Default)]
+struct MemberIncarnations {
+    current: Option<ReplicaId>,
+    /// The last incarnation that has stopped being at work, and the monotonic time at which it stopped, in ms.
+    previous: Option<(ReplicaId, u64)>,
+}
+
+impl LiveIncarnations {
+    pub fn forget(&mut self, node: &NodeId) {
+        self.0.remove(node);
+    }
+}
+
+impl MembershipView<'_> {
+    /// True while this incarnation of a node runs, can be reached, and can write.
+    pub fn is_live(&self, replica: &ReplicaId) -> bool {
+        self.live_incarnation(&replica.node) == Some(*replica)
+    }
+
+    /// The time since this incarnation of a node was last at work, in ms. `None` if this process does not know.
+    pub fn not_live_for_ms(&self, replica: &ReplicaId, now: Now) -> Option<u64> {
+        let shift = self.membership.incarnations.0.get(&replica.node);
+        if self.is_live(replica) || shift.is_some_and(|shift| shift.current == Some(*replica)) {
+            return Some(0);
+        }
+        let (_, end_ms) = shift?.previous.filter(|(ended, _)| ended == replica)?;
+        Some(now.mono_ms().saturating_sub(end_ms))
+    }
+
+    /// True if this node or a voter reaches the member, even if the link from this node is broken.
+    /// The member's writes then arrive through other nodes.
+    pub fn is_reached(&self, node: &NodeId) -> bool {
+        self.liveness(node) != Liveness::Down || self.voters_reach(node) == Some(true)
+    }
+
+    /// True if the member has reported that it refuses writes. What it wrote last may be outdated.
+    pub fn cannot_write(&self, node: &NodeId) -> bool {
+        match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
+            _ if *node == self.own.id.node => self.membership.cannot_write,
+            Some(peer) => peer.cannot_write,
+            None => self.membership.overviews.is_unwritable(node),
+        }
+    }
+
+    fn live_incarnation(&self, node: &NodeId) -> Option<ReplicaId> {
+        let replica = match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
+            _ if *node == self.own.id.node => Some(self.own.id),
+            _ if !self.members().is_present(node) || !self.is_reached(node) => None,
+            Some(peer) => peer.replica,
+            None => self.members().get(node)?.replica,
+        };
+        replica.filter(|_| !self.cannot_write(node))
+    }
+}
+
+impl Membership {
+    /// Records which incarnation of each of these members is at work now, and when the previous one stopped.
+    pub(super) fn update_live_incarnations(&mut self, nodes: &[NodeId], cx: &mut MembershipContext<'_>) {
+        let mut has_changed = false;
+        for node in nodes {
+            let view = self.view(cx);
+            let before = self.incarnations.0.get(node).and_then(|shift| shift.current);
+            let current = view.live_incarnation(node);
+            if current == before || !self.members.is_present(node) {
+                continue;
+            }
+            // A failure is noticed late, so it counts from the last time at which the peer was seen.
+            let lost = cx.peers.get(node).filter(|peer| peer.liveness == Liveness::Down && view.wants_link(node));
+            let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
+            let shift = self.incarnations.0.entry(*node).or_default();
+            *shift = MemberIncarnations { current, previous: before.map(|before| (before, end_ms)).or(shift.previous) };
+            has_changed = true;
+        }
+        if has_changed {
+            cx.out.emit(Event::LiveIncarnationChanged);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Connects the replica to the consensus (Paxos), which decides locks and quorum fields. The replica passes requests,
+//! messages and timeouts to the consensus, and carries out the [`Action`]s that it returns.
+
+use super::lend;
+use crate::clock::NodeId;
+use crate::document::Address;
+use crate::engine::conflicts::escalation;
+use crate::engine::conflicts::vote::nominee;
+use crate::engine::consensus::publish::plan_unpublished;
+use crate::engine::consensus::{self, Action, Consensus};
+use crate::engine::members::{fence, member};
+use crate::engine::message::Message;
+use crate::engine::paxos::lock::LockChange;
+use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
+use crate::engine::paxos::{
+    ConsensusMessage, DecidedFields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter, Voters,
+};
+use crate::engine::write::depend_on_creation;
+use crate::engine::{AwaitedDurability, Event, Mutant, Now, Replica};
+
+impl Replica {
+    /// This node's part in consensus, as a voter and as a proposer.
+    pub fn consensus(&self) -> &Consensus {
+        &self.consensus
+    }
+
+    /// Asks a quorum to change a lock, or the decided fields of the document with that name. [`Event::Answered`] brings
+    /// the result.
+    pub fn propose(&mut self, name: &str, request: QuorumRequest, now: Now) -> QuorumRequestId {
+        let id = self.with_consensus(now, |consensus, cx| consensus.propose(name, request, cx));
+        self.finish_step(now);
+        id
+    }
+
+    /// Proposes a change of a lock. The result arrives as an event with the returned id.
+    pub fn propose_lock_change(&mut self, name: &str, change: LockChange, now: Now) -> QuorumRequestId {
+        self.propose(name, QuorumRequest::Lock(change), now)
+    }
+
+    /// Proposes a change of quorum fields. The result arrives as an event with the returned id.
+    pub fn propose_fields_change(&mut self, name: &str, change: FieldsChange, now: Now) -> QuorumRequestId {
+        self.propose(name, QuorumRequest::Fields(change), now)
+    }
+
+    /// Reads all registers from a majority of the voters. [`Event::Answered`] brings the result.
+    pub fn read_registers(&mut self, now: Now) -> QuorumRequestId {
+        let id = self.with_consensus(now, Consensus::begin_survey);
+        self.finish_step(now);
+        id
+    }
+
+    /// Makes this node the only voter. An operator calls this when a majority of the voters is lost for good. If the
+    /// other voters are still running, both sides can make different decisions.
+    pub fn recover_voters(&mut self, now: Now) -> Voters {
+        let voters = self.with_consensus(now, Consensus::recover_voters);
+        self.audit.record_recovery(&voters, &mut lend!(audit, self, now));
+        self.finish_step(now);
+        voters
+    }
+
+    /// Calls the consensus, and carries out its actions.
+    pub(in crate::engine) fn with_consensus<T>(
+        &mut self,
+        now: Now,
+        handle: impl FnOnce(&mut Consensus, &consensus::ConsensusContext<'_>) -> T,
+    ) -> T {
+        let done = handle(&mut self.consensus, &lend!(consensus, self, now));
+        self.consensus.take_actions().into_iter().for_each(|action| self.carry_out(action, now));
+        done
+    }
+
+    fn carry_out(&mut self, action: Action, now: Now) {
+        match action {
+            Action::Send { to, message } => {
+                let Some(link) = self.peers.link_mut(&to) else { return };
+                if matches!(message, ConsensusMessage::Question { .. }) {
+                    link.probing.expect_answer();
+                }
+                let messages = self
+                    .consensus
+                    .take_freed_update(link)
+                    .map(Message::Freed)
+                    .into_iter()
+                    .chain([Message::Ballot(message)]);
+                messages.for_each(|message| link.send(to, &message, self.state.replica_table(), &mut self.out));
+            }
+            Action::Vote { peer, message } => self.on_vote(peer, message, now),
+            Action::Emit(event) => self.out.emit(event),
+            Action::Persist => self.out.commit.request(),
+            Action::PersistBy { at_us } => self.out.commit.request_by(at_us),
+            Action::Answered { register, id, outcome } => {
+                if let (Some(name), Ok(QuorumReply::Fields(verdict))) =
+                    (register.strip_prefix(DOCUMENT_REGISTER_PREFIX), &outcome)
+                {
+                    self.publish_decided(name, &verdict.register.fields, now);
+                }
+                let recovery = self.consensus.last_recovery();
+                if !self.inheritance.on_answer(id, &outcome, recovery) && !self.votes.on_answer(id, &outcome) {
+                    self.out.emit(Event::Answered { id, outcome });
+                }
+            }
+            Action::Resigned(incident) => {
+                self.out.raise(incident, now);
+                self.out.commit.request();
+                // From now on, this node's reports belong to the new store. Peers may only know the id of the old
+                // store, so send them a new hello.
+                self.greet_all(now);
+            }
+        }
+    }
+
+    pub(super) fn tick_consensus(&mut self, now: Now) {
+        self.with_consensus(now, Consensus::handle_timeout);
+        self.with_consensus(now, Consensus::sweep_if_due);
+        self.with_consensus(now, Consensus::expire_surveys);
+        for name in self.consensus.publish_checks_due(now) {
+            self.with_consensus(now, |consensus, cx| consensus.check_published(&name, cx));
+        }
+        for (conflict, leader) in self.votes.on_tick(&self.conflicts, now) {
+            self.nominate(leader, conflict, now);
+        }
+        while let Some(conflict) = self.votes.begin_next(&self.conflicts, lend!(membership, self), now) {
+            for node in self.consensus.voters().map(Voters::nodes).unwrap_or_default() {
+                let nominate = ConsensusMessage::Nominate { conflict: conflict.clone() };
+                self.with_consensus(now, |consensus, cx| consensus.send(node, nominate, cx));
+            }
+        }
+        if let Some(claim) = self.inheritance.claim_if_due(lend!(membership, self), now) {
+            let id = self.propose_fields_change(&member::name(self.own.id.node), claim, now);
+            self.inheritance.on_claim_proposed(id);
+        }
+    }
+
+    /// Writes the decided fields that are missing in the document.
+    pub(super) fn publish_decided(&mut self, name: &str, fields: &DecidedFields, now: Now) {
+        let Ok(address) = Address::parse(name) else { return };
+        let cx = &mut lend!(data, self, now);
+        // Enforce a fence even before it is in the document. The document may never get it, because all nodes that
+        // could write it may be fenced.
+        if address.collection() == fence::COLLECTION
+            && let Some((replica, fence)) = fence::of_decided(name, fields)
+        {
+            self.parked.on_fence(replica, fence, cx);
+        }
+        let mut planned = Vec::from_iter(plan_unpublished(name, fields, cx.state).into_iter().map(|op| (&address, op)));
+        let (Some((_, first)), Some(document)) = (planned.first_mut(), cx.state.document(name)) else { return };
+        if !cx.config.planted(Mutant::CreationNotAwaited) {
+            depend_on_creation(document, cx.own.slot, &cx.membership.overview().stable, &mut first.supersedes);
+        }
+        // This fails if this node is fenced. A voter then writes the fields later.
+        let _ = self.writes.commit(&planned, AwaitedDurability::Here, cx);
+    }
+
+    fn on_vote(&mut self, peer: NodeId, message: ConsensusMessage, now: Now) {
+        match message {
+            ConsensusMessage::Nominate { conflict } if self.consensus.is_voter(&self.own.id.node) => {
+                match self.conflicts.get(&conflict) {
+                    Some(_) => self.nominate(peer, conflict, now),
+                    None => self.votes.postpone(conflict, peer, now),
+                }
+            }
+            ConsensusMessage::Nominated { conflict, store, value } => {
+                let nomination = (Voter { node: peer, store }, value);
+                let id = self.consensus.next_request_id();
+                let Some(voters) = self.consensus.voters() else { return };
+                let Some(change) = self.votes.on_nominated(&conflict, nomination, voters, id) else { return };
+                let note = format!("{}/{conflict}", escalation::COLLECTION);
+                self.with_consensus(now, |consensus, cx| consensus.propose(&note, QuorumRequest::Fields(change), cx));
+            }
+            _ => {}
+        }
+    }
+
+    fn nominate(&mut self, leader: NodeId, conflict: String, now: Now) {
+        let store = self.consensus.store();
+        let value = nominee(&conflict, self.documents());
+        let nominated = ConsensusMessage::Nominated { conflict, store, value };
+        self.with_consensus(now, |consensus, cx| consensus.send(leader, nominated, cx));
+    }
+}

@@ -1,0 +1,67 @@
+//! The document `conflicts/<id>`, which records how a person resolved a conflict. Any client can write such a document.
+//! So the node checks the content, and shortens any value that it quotes in an error.
+
+use folkmoot_core::document::{Address, AddressError, Sibling};
+use serde::Deserialize;
+use serde_json::{Map, Value as Json};
+
+use super::super::write::{DocumentWrite, WriteBody};
+use super::COLLECTION;
+
+/// The record of how a person resolved a conflict.
+#[derive(Deserialize)]
+pub(super) struct ResolutionRecord {
+    pub(super) status: String,
+    pub(super) document: String,
+    pub(super) field: String,
+    pub(super) siblings: Vec<Sibling>,
+    #[serde(default)]
+    pub(super) value: Json,
+    /// The whole document.
+    #[serde(skip)]
+    pub(super) fields: Map<String, Json>,
+}
+
+/// Describes how the conflict ended.
+pub(super) fn describe_ending(fields: &Map<String, Json>) -> Option<String> {
+    let shown = |key: &str| fields.get(key).map(shortened);
+    let by = shown("by").map_or_else(String::new, |by| format!(" by {by}"));
+    let value = shown("value").map_or_else(String::new, |value| format!(", with {value}"));
+    match fields.get("status")?.as_str()? {
+        "resolved" => Some(format!("it was resolved{by}{value}")),
+        "undone" => {
+            let undone_by = shown("undone_by").map_or_else(String::new, |by| format!(" by {by}"));
+            let before =
+                shown("undid").map_or_else(String::new, |undid| format!("; before, it was resolved{by}, with {undid}"));
+            Some(format!("it was undone{undone_by}{value}{before}"))
+        }
+        "reopened" => {
+            let by = shown("reopened_by").map_or_else(String::new, |by| format!(" by {by}"));
+            Some(format!("it was opened again{by}, as a new conflict: `folkmoot conflicts ls` lists it"))
+        }
+        "escalated" => {
+            let to = shown("to").map_or_else(String::new, |to| format!(" to {to}"));
+            Some(format!("it was escalated{to}, and its field was written later"))
+        }
+        other => Some(format!("its status is {}{by}{value}", shortened(&other.into()))),
+    }
+}
+
+/// Builds the write that stores `fields` in `conflicts/<id>`.
+pub(super) fn record_write(id: &str, fields: Map<String, Json>) -> Result<DocumentWrite, AddressError> {
+    Ok(DocumentWrite::new(Address::new(COLLECTION, id)?, WriteBody::Put(fields)))
+}
+
+pub(super) fn into_json_object(json: Json) -> Map<String, Json> {
+    if let Json::Object(fields) = json { fields } else { Map::new() }
+}
+
+/// Shortens a value for an error.
+pub(super) fn shortened(value: &Json) -> String {
+    const SHOWN_MAX: usize = 40;
+    let text = value.to_string();
+    match text.char_indices().nth(SHOWN_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}

@@ -1,0 +1,304 @@
+//! Visits the documents that match a filter, in the order of their ids.
+//!
+//! There are three ways to get the candidates. A *scan* reads all documents. A *lookup* gets a few documents from an
+//! index in one step. If the index has many candidates, a *sieve* walks the ids and asks the index about each one.
+//!
+//! None of them walks an index in several steps. Between two steps, a write could move a document into the part that is
+//! already read, and the search would miss it.
+
+use std::cell::{Cell, RefCell};
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use folkmoot_contract::Explanation;
+use folkmoot_core::conflict::detector::id_of;
+use folkmoot_core::document::{Document, exists};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::history::archive::Selection;
+use folkmoot_core::query::{
+    FieldPath, FieldReader, FieldReaderContext, Filter, KeyRanges, SecondaryIndex, UndecidedReason,
+};
+
+use super::FindError;
+use super::defaults::{WithDefaults, has_default};
+use super::scheduler::SearchPermit;
+use crate::ResolvedDocument;
+use crate::data::past::{PastError, resolve_copy};
+use crate::data::{DataNode, past};
+use crate::runtime::replica_lock::ReplicaReadGuard;
+
+/// A lookup copies at most this many documents. That takes about 1 ms.
+const LOOKUP_MAX: usize = 4_096;
+/// The work of one slice, during which the lock is held. Each id costs 1. A slice takes less than 1 ms.
+const SLICE_COST: usize = 16_384;
+/// The cost of copying one page of a document.
+const PAGE_COST: usize = 32;
+
+/// The name of a document, and a copy of it.
+pub(super) type CandidateDocument = (Arc<str>, Document);
+/// An indexed field, and the ranges in which its value must lie for a document to match. It lets a search skip
+/// documents with the help of the index.
+pub(super) type IndexRestriction = (FieldPath, KeyRanges);
+/// The callback that a search calls for each matching document. It returns `Break` to end the search early.
+pub(super) type MatchVisitor<'a> =
+    &'a mut dyn FnMut(&CandidateDocument, &FieldReader<'_>) -> Result<ControlFlow<()>, FindError>;
+/// Copies of the candidates of a search, in batches that are small enough to copy under the replica's lock.
+pub(super) type CandidateSlices<'a> = Box<dyn Iterator<Item = Result<Vec<CandidateDocument>, FindError>> + 'a>;
+
+/// One search's pass over the documents of a collection, in the live state or in a past one.
+pub(super) struct SearchScan<'a> {
+    pub node: &'a DataNode,
+    pub collection: &'a str,
+    /// The start of all names: the collection, a slash and the prefix.
+    pub scope: String,
+    pub filter: Option<Filter>,
+    /// `None` for the live state.
+    pub past: Option<past::MomentReader<'a>>,
+    pub permit: &'a SearchPermit,
+    pub explanation: RefCell<Explanation>,
+    pub warning: RefCell<Option<String>>,
+    /// True if the walk wanted an index while none was ready.
+    pub missed_indexes: Cell<bool>,
+}
+
+impl<'a> SearchScan<'a> {
+    /// A walk without a filter.
+    pub fn new(
+        node: &'a DataNode,
+        collection: &'a str,
+        prefix: &str,
+        past: Option<past::MomentReader<'a>>,
+        turn: &'a SearchPermit,
+    ) -> Self {
+        let scope = format!("{collection}/{prefix}");
+        let explanation = RefCell::default();
+        let warning = RefCell::default();
+        Self {
+            node,
+            collection,
+            scope,
+            filter: None,
+            past,
+            permit: turn,
+            explanation,
+            warning,
+            missed_indexes: false.into(),
+        }
+    }
+
+    /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.
+    pub fn for_each_match(
+        &self,
+        after: Option<&str>,
+        narrowed: Option<IndexRestriction>,
+        visit: MatchVisitor<'_>,
+    ) -> Result<(), FindError> {
+        let of_filter = self.filter.iter().flat_map(|filter| self.restrictions(filter));
+        self.for_each_match_within(after, &of_filter.chain(narrowed).collect::<Vec<_>>(), visit)
+    }
+
+    /// Like [`SearchScan::for_each_match`]. It may leave out the documents that `restrictions` exclude.
+    pub fn for_each_match_within(
+        &self,
+        after: Option<&str>,
+        restrictions: &[IndexRestriction],
+        visit: MatchVisitor<'_>,
+    ) -> Result<(), FindError> {
+        let selection = self.selection(after);
+        restrictions.iter().for_each(|(path, _)| self.record_index_use(path));
+        match self.lookup(restrictions, after) {
+            Some(copies) => self.visit_matching(Box::new([Ok(copies)].into_iter()), visit),
+            None => self.visit_matching(self.slices(&selection, restrictions), visit),
+        }
+    }
+
+    /// Visits those documents of `slices` that match.
+    pub fn visit_matching(&self, slices: CandidateSlices<'_>, visit: MatchVisitor<'_>) -> Result<(), FindError> {
+        self.visit_all(slices, &mut |copy, reader| {
+            if self.matches(&copy.0, reader) { visit(copy, reader) } else { Ok(ControlFlow::Continue(())) }
+        })
+    }
+
+    /// Visits all documents of `slices`.
+    pub fn visit_all(&self, slices: CandidateSlices<'_>, visit: MatchVisitor<'_>) -> Result<(), FindError> {
+        let resolve = |name: &str, document: &Document| Some(resolve_copy(self.node, name, document)?.view);
+        let mut replica_table = folkmoot_core::clock::ReplicaTable::default();
+        for slice in slices {
+            let slice = slice?;
+            let replica = self.node.inner.replica.read();
+            // The table only grows. It is copied after the documents, so it has all of their replicas.
+            if replica_table.len() != replica.state().replica_table().len() {
+                replica_table = replica.state().replica_table().clone();
+            }
+            let schema = replica.schemas().of(self.collection).0.clone();
+            drop(replica);
+            let source = FieldReaderContext { schema: &schema, replica_table: &replica_table, resolve: &resolve };
+            for copy in &slice {
+                self.permit.yield_point()?;
+                let reader = FieldReader::new(source, &copy.0, &copy.1);
+                if visit(copy, &reader)?.is_break() {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn selection(&self, after: Option<&str>) -> Selection {
+        let after = after.filter(|after| *after >= self.scope.as_str()).map(str::to_owned);
+        Selection { after, ..Selection::prefix(&self.scope) }
+    }
+
+    /// Copies the existing documents, slice by slice. It sieves them with those indexes that are ready.
+    pub fn slices<'s>(&'s self, selection: &'s Selection, restrictions: &'s [IndexRestriction]) -> CandidateSlices<'s> {
+        if let Some(past) = &self.past {
+            return Box::new(past.documents(selection).map(|found| {
+                self.permit.yield_point()?;
+                let (name, document) = found.map_err(PastError::from)?;
+                Ok(exists(&document).then(|| (name.into(), document)).into_iter().collect())
+            }));
+        }
+        let mut after: Option<Arc<str>> = selection.after.as_deref().map(Arc::from);
+        Box::new(std::iter::from_fn(move || {
+            let replica = self.lock_for(restrictions);
+            let sieve = self.sieve(&replica, restrictions);
+            let mut copies = Vec::new();
+            let mut cost = 0;
+            let mut last = None;
+            for (name, number) in replica.state().numbers_with_prefix(&selection.prefix, after.as_deref()) {
+                if let Some((_, document)) =
+                    passes(&sieve, number).then(|| replica.state().visible_by_number(number)).flatten()
+                {
+                    cost += PAGE_COST * document.pages().len();
+                    copies.push((name.clone(), document.clone()));
+                }
+                cost = cost + 1;
+                last = Some(name);
+                if cost >= SLICE_COST {
+                    break;
+                }
+            }
+            after = Some(last?.clone());
+            drop(sieve);
+            drop(replica);
+            Some(self.permit.yield_point().map(|()| copies))
+        }))
+    }
+
+    /// Copies one document. The result is empty if it does not exist.
+    pub fn copy(&self, name: &Arc<str>) -> Result<Vec<CandidateDocument>, FindError> {
+        let document = match &self.past {
+            Some(past) => {
+                let found = past.documents(&Selection::document(name)).next();
+                found.transpose().map_err(PastError::from)?.map(|(_, document)| document)
+            }
+            None => self.node.inner.replica.read().state().document(name).cloned(),
+        };
+        self.permit.yield_point()?;
+        Ok(document.filter(exists).map(|document| (name.clone(), document)).into_iter().collect())
+    }
+
+    /// The id and the contents of a copy.
+    pub fn resolve(&self, (name, document): &CandidateDocument) -> Option<(String, ResolvedDocument)> {
+        let resolved = match &self.past {
+            Some(past) => past.resolve(name, document),
+            None => resolve_copy(self.node, name, document),
+        };
+        Some((id_of(name).to_owned(), resolved?))
+    }
+
+    /// Calls `read` under the lock, if the path has an index that is ready.
+    pub fn with_index<R>(&self, path: &FieldPath, read: impl FnOnce(&SecondaryIndex) -> Option<R>) -> Option<R> {
+        // An index has all documents of the collection, and only their current values.
+        if self.past.is_some() || self.has_prefix() || has_default(self.collection, path) {
+            return None;
+        }
+        let replica = self.read_indexed();
+        read(
+            &replica.indexes().of(self.collection, replica.documents()).iter().find(|field| field.path == *path)?.index,
+        )
+    }
+
+    pub fn has_prefix(&self) -> bool {
+        self.scope.len() > self.collection.len() + 1
+    }
+
+    pub fn record_index_use(&self, path: &FieldPath) {
+        let indexes = &mut self.explanation.borrow_mut().indexes;
+        let name = path.to_string();
+        indexes.extend((!indexes.contains(&name)).then_some(name));
+    }
+
+    /// The restrictions of the filter on indexed fields.
+    pub fn restrictions(&self, filter: &Filter) -> Vec<IndexRestriction> {
+        if self.past.is_some() {
+            return Vec::new();
+        }
+        let replica = self.read_indexed();
+        let paths: Vec<FieldPath> =
+            replica.indexes().of(self.collection, replica.documents()).iter().map(|field| field.path.clone()).collect();
+        drop(replica);
+        let stored = paths.into_iter().filter(|path| !has_default(self.collection, path));
+        stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
+    }
+
+    /// Copies all candidates, sorted by name. `None` if there are too many.
+    fn lookup(&self, restrictions: &[IndexRestriction], after: Option<&str>) -> Option<Vec<CandidateDocument>> {
+        let replica = self.lock_for(restrictions);
+        let sieve = self.sieve(&replica, restrictions);
+        let mut numbers = sieve.iter().find_map(|(index, ranges)| index.lookup(ranges, LOOKUP_MAX))?;
+        numbers.retain(|number| passes(&sieve, *number));
+        replica.state().prefetch(&numbers);
+        let mut copies = Vec::with_capacity(numbers.len());
+        let mut pages = 0;
+        for number in numbers {
+            let Some((name, document)) = replica.state().visible_by_number(number) else { continue };
+            if name.starts_with(&self.scope) && Some(&**name) > after {
+                pages = Some(pages + document.pages().len()).filter(|pages| *pages <= 2 * LOOKUP_MAX)?;
+                copies.push((name.clone(), document.clone()));
+            }
+        }
+        drop(sieve);
+        drop(replica);
+        copies.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        Some(copies)
+    }
+
+    fn lock_for(&self, restrictions: &[IndexRestriction]) -> ReplicaReadGuard<'_> {
+        if restrictions.is_empty() { self.node.inner.replica.read() } else { self.read_indexed() }
+    }
+
+    fn read_indexed(&self) -> ReplicaReadGuard<'_> {
+        let replica = self.node.inner.replica.read_indexed(self.collection);
+        self.missed_indexes
+            .set(self.missed_indexes.get() || replica.indexes().of(self.collection, replica.documents()).is_empty());
+        replica
+    }
+
+    fn sieve<'r>(
+        &self,
+        replica: &'r Replica,
+        restrictions: &'r [IndexRestriction],
+    ) -> Vec<(&'r SecondaryIndex, &'r KeyRanges)> {
+        let indexes = replica.indexes().of(self.collection, replica.documents());
+        let find = |path: &FieldPath| indexes.iter().find(|field| field.path == *path).map(|field| &field.index);
+        restrictions.iter().filter_map(|(path, ranges)| Some((find(path)?, ranges))).collect()
+    }
+
+    fn matches(&self, name: &str, reader: &FieldReader<'_>) -> bool {
+        self.explanation.borrow_mut().examined += 1;
+        match self.filter.as_ref().map_or(Ok(true), |filter| filter.test(&WithDefaults(reader))) {
+            Ok(matches) => matches,
+            Err(UndecidedReason::Null) => false,
+            Err(UndecidedReason::Failed(cause)) => {
+                let warn = || format!("the filter fails for {name}, so this document is left out: {cause}");
+                self.warning.borrow_mut().get_or_insert_with(warn);
+                false
+            }
+        }
+    }
+}
+
+fn passes(sieve: &[(&SecondaryIndex, &KeyRanges)], number: u32) -> bool {
+    sieve.iter().all(|(index, ranges)| index.may_match(number, ranges))
+}

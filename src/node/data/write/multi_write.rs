@@ -1,0 +1,256 @@
+//! Applies a *shared request*, in which a client sends several independent writes together, in one step under the
+//! replica's lock. Each write is a transaction of its own, and all wait for the same commit. A write that would take
+//! long goes back to the client, who sends it alone.
+//!
+//! If the request has an idempotency key or a sequence number, its writes are *ordered*: the step ends at the first one
+//! that is not applied. The idempotency record of the request then only has to list the applied writes, and a repeat
+//! applies nothing more.
+
+use folkmoot_contract::{SHARED_WRITE_BYTES_MAX, SHARED_WRITES_MAX};
+use folkmoot_core::document::PlanError;
+use folkmoot_core::document::draft::EditDrafts;
+use folkmoot_core::engine::{Now, Replica};
+use futures::FutureExt;
+
+use super::apply::{AppliedTransaction, PlanSource, QUICK_BYTES_MAX, Transaction};
+use super::{DocumentWrite, Durability, WriteError, WriteId, WriteOrigin};
+use crate::SessionToken;
+use crate::data::idempotency::ReplayedAnswer;
+use crate::data::{DataNode, impact};
+
+/// The outcome of one of the independent writes that a client has sent together in one request.
+#[derive(Debug)]
+pub enum WriteOutcome {
+    /// The write is applied. It has no id if nothing had to change.
+    Applied(Option<WriteId>),
+    /// Nothing was written.
+    Refused(WriteError),
+    /// Nothing was written. The client must send the write alone.
+    Returned,
+}
+
+/// The result of [`write_each`], which applies the independent writes of one request: the outcome of each write, and
+/// one session token for all of them.
+#[derive(Debug)]
+pub struct MultiWriteOutcomes {
+    /// The outcomes of the first writes. The others were not tried.
+    pub each: Vec<WriteOutcome>,
+    /// Covers the applied writes if they have reached their durability. Otherwise it says why they have not.
+    pub token: Result<SessionToken, WriteError>,
+}
+
+/// Applies each list of writes as one transaction, and waits for `durability`. `None` stands for a write that the
+/// caller returns. Each write after the first is tried only if `admit_next` allows it. An error means that nothing was
+/// written.
+pub async fn write_each(
+    node: &DataNode,
+    writes: Vec<Option<Vec<DocumentWrite>>>,
+    durability: Durability,
+    admit_next: impl FnMut() -> bool,
+) -> Result<MultiWriteOutcomes, WriteError> {
+    node.check_accepts_writes()?;
+    let mut transactions = checked(node, writes, durability);
+    if !admit(node, &transactions).await? {
+        transactions.fill_with(|| None);
+    }
+    let (each, applied) = node.inner.with_replica(|replica, now| {
+        replica.write_together(now, |replica| step(node, replica, &transactions, durability, admit_next, now))
+    })??;
+    drop(transactions);
+    let token = match applied {
+        Some(applied) => node.finish_write(applied, durability).await.map(|receipt| receipt.token),
+        None => Ok(SessionToken::default()),
+    };
+    Ok(MultiWriteOutcomes { each, token })
+}
+
+/// The ids of the writes that the first attempt of a shared request has applied. Returns `None` if this node has lost
+/// the end of that attempt in a crash.
+pub fn replayed_ids(ReplayedAnswer { receipt, created_id }: &ReplayedAnswer) -> Option<Vec<Option<WriteId>>> {
+    let record = receipt.dot.as_ref()?;
+    let mut seq = 0_u64;
+    let id_of = |distance: u64| {
+        seq = seq.saturating_add(distance);
+        (distance > 0).then(|| record.with_seq(seq))
+    };
+    Some(serde_json::from_str::<Vec<u64>>(created_id).ok()?.into_iter().map(id_of).collect())
+}
+
+/// The text that [`replayed_ids`] reads. It has the distance of each seq from the one before, or 0 for a write without
+/// an id. So a write takes about two bytes of the record.
+fn ids_text(each: &[WriteOutcome]) -> String {
+    let mut distances = Vec::with_capacity(each.len());
+    let mut last = 0;
+    for outcome in each {
+        let WriteOutcome::Applied(id) = outcome else { break };
+        let seq = id.as_ref().map_or(last, WriteId::seq);
+        distances.push(seq - std::mem::replace(&mut last, seq));
+    }
+    serde_json::Value::from(distances).to_string()
+}
+
+/// Makes the checks that need no lock. A write that fails one gets its error when it is sent alone.
+fn checked(
+    node: &DataNode,
+    writes: Vec<Option<Vec<DocumentWrite>>>,
+    durability: Durability,
+) -> Vec<Option<Transaction>> {
+    let check = |writes: Option<Vec<DocumentWrite>>| {
+        let writes = writes.filter(|_| durability != Durability::Quorum)?;
+        let is_slow = writes.iter().any(|write| impact::needs_effect_check(write.address.collection()));
+        let passes = !is_slow
+            && node.check_request(WriteOrigin::Client, &writes).is_ok()
+            && node.check_disk_space(&writes).is_ok();
+        passes.then(|| Transaction::new(WriteOrigin::Client, writes, durability))
+    };
+    writes.into_iter().take(SHARED_WRITES_MAX).map(check).collect()
+}
+
+/// Waits while the store is behind. Returns false instead if that would delay an urgent write.
+async fn admit(node: &DataNode, transactions: &[Option<Transaction>]) -> Result<bool, WriteError> {
+    let mut bytes = 0;
+    let mut is_urgent = false;
+    for transaction in transactions.iter().flatten() {
+        bytes += transaction.logged_bytes();
+        is_urgent |= transaction.is_urgent();
+    }
+    node.inner.bottleneck.record_writer_thread();
+    let admitted = node.inner.pressure.admit(bytes);
+    if is_urgent {
+        return Ok(admitted.now_or_never().is_some());
+    }
+    admitted.await.map(|()| true)
+}
+
+/// Applies the transactions, and writes the idempotency record if the request has one. Returns the outcome of each, and
+/// one `AppliedTransaction` that covers all applied writes, if there are any.
+fn step(
+    node: &DataNode,
+    replica: &mut Replica,
+    transactions: &[Option<Transaction>],
+    durability: Durability,
+    admit_next: impl FnMut() -> bool,
+    now: Now,
+) -> Result<(Vec<WriteOutcome>, Option<AppliedTransaction>), WriteError> {
+    let Some(keyed) = &node.keyed else { return Ok(apply_each(node, replica, transactions, admit_next, now)) };
+    let write_record = |replica: &mut Replica, node: &DataNode| {
+        let record = Transaction::new(WriteOrigin::Upkeep, vec![keyed.record_write(now.wall_ms)], durability);
+        node.apply_to_replica(replica, &record, PlanSource::UnderLock(&EditDrafts::none()), now)
+    };
+    // The transactions can reach a peer in several batches, and a crash can lose the last one. So the record comes
+    // first, without the ids: whoever has one of the writes also knows that the request is not new.
+    write_record(replica, node)?;
+    let (each, mut sum) = apply_each(node, replica, transactions, admit_next, now);
+    node.record_created_id(&ids_text(&each));
+    // This fails only if the node has begun to stop. A repeat then learns that the outcome is unknown.
+    if let (Ok(record), Some(sum)) = (write_record(replica, &node.with_request(None)), &mut sum) {
+        add(sum, record, replica);
+    }
+    Ok((each, sum))
+}
+
+fn apply_each(
+    node: &DataNode,
+    replica: &mut Replica,
+    transactions: &[Option<Transaction>],
+    mut admit_next: impl FnMut() -> bool,
+    now: Now,
+) -> (Vec<WriteOutcome>, Option<AppliedTransaction>) {
+    let mut each = Vec::with_capacity(transactions.len());
+    let mut sum = None::<AppliedTransaction>;
+    // All writes together get as much time under the lock as one write may take.
+    let drafts = EditDrafts::quick();
+    let mut room = QUICK_BYTES_MAX;
+    let mut has_turn = true;
+    for transaction in transactions {
+        let work = transaction.as_ref().map_or(usize::MAX, |transaction| transaction.cost_bytes(replica));
+        let mut outcome = WriteOutcome::Returned;
+        if let Some(transaction) = transaction.as_ref().filter(|_| work < SHARED_WRITE_BYTES_MAX) {
+            if work > room || !(has_turn || admit_next()) {
+                break;
+            }
+            room -= work;
+            match node.apply_to_replica(replica, transaction, PlanSource::UnderLock(&drafts), now) {
+                Ok(applied) => {
+                    outcome = WriteOutcome::Applied(applied.seq.map(|seq| node.inner.first_write.with_seq(seq)));
+                    match &mut sum {
+                        Some(sum) => add(sum, applied, replica),
+                        None => sum = Some(applied),
+                    }
+                }
+                Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
+                Err(error) => outcome = WriteOutcome::Refused(error),
+            }
+            has_turn = matches!(outcome, WriteOutcome::Returned);
+        }
+        let ends_order = node.keyed.is_some() && !matches!(outcome, WriteOutcome::Applied(_));
+        each.push(outcome);
+        if ends_order {
+            break;
+        }
+    }
+    (each, sum)
+}
+
+/// Lets `sum` also cover the transaction that `replica` has just applied.
+fn add(sum: &mut AppliedTransaction, last: AppliedTransaction, replica: &Replica) {
+    sum.token.merge(&last.token);
+    // A write that has changed nothing waits for the whole clock, which then covers the other writes too.
+    sum.seq = sum.seq.and(last.seq);
+    match sum.seq {
+        Some(_) => sum.ops.join(&last.ops),
+        None => sum.ops = replica.state().clock().clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value as Json, json};
+
+    use super::*;
+    use crate::{Node, WriteBody};
+
+    fn put(name: &str, fields: Json) -> DocumentWrite {
+        DocumentWrite::new(name.parse().unwrap(), WriteBody::Put(fields.as_object().unwrap().clone()))
+    }
+
+    async fn write(node: &Node, writes: Vec<DocumentWrite>) -> MultiWriteOutcomes {
+        let writes = writes.into_iter().map(|write| Some(vec![write])).collect();
+        write_each(node.data(), writes, Durability::Local, || true).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn all_writes_are_on_the_disk_at_the_end_also_beside_one_that_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Node::builder().data_dir(dir.path().join("data")).start().await.unwrap();
+        write(&node, vec![put("docs/same", json!({ "n": 1 }))]).await.token.unwrap();
+        for place in [None, Some(0), Some(1), Some(2)] {
+            let mut writes = vec![put("docs/a", json!({ "n": 1 })), put("docs/b", json!({ "n": 1 }))];
+            if let Some(place) = place {
+                writes.insert(place, DocumentWrite { diff: true, ..put("docs/same", json!({ "n": 1 })) });
+            }
+            let MultiWriteOutcomes { each, token } = write(&node, writes).await;
+            assert!(token.is_ok(), "{token:?}");
+            for (index, outcome) in each.iter().enumerate() {
+                let WriteOutcome::Applied(id) = outcome else { panic!("{outcome:?}") };
+                assert_eq!(id.is_none(), place == Some(index));
+                assert!(id.iter().all(|id| node.data().inner.is_durable(id.seq())), "{place:?}");
+            }
+        }
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn one_step_replaces_no_more_than_a_single_write_may() {
+        let node = Node::builder().start().await.unwrap();
+        let names = Vec::from_iter((0..20).map(|n| format!("docs/{n}")));
+        let bytes = SHARED_WRITE_BYTES_MAX / 2;
+        for name in &names {
+            write(&node, vec![put(name, json!({ "text": "x".repeat(bytes) }))]).await.token.unwrap();
+        }
+        let each = write(&node, names.iter().map(|name| put(name, json!({}))).collect()).await.each;
+        assert!((2..=QUICK_BYTES_MAX / bytes).contains(&each.len()), "{each:?}");
+        assert!(each.iter().all(|outcome| matches!(outcome, WriteOutcome::Applied(Some(_)))), "{each:?}");
+        node.shutdown().await;
+    }
+}
