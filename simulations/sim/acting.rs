@@ -479,32 +479,30 @@ impl Acting {
     }
 }
 
-impl Driver {
-    /// Lets the first node write the schemas, and then the first documents.
-    pub(super) fn write_setup(&mut self) {
-        let scenario = &self.world.plan.scenario;
-        let schemas = scenario.collections.iter();
-        let schemas = schemas.map(|(name, it)| (format!("{}/{name}", schemas::COLLECTION), definition(it.to_json())));
-        let split = Vec::from_iter(scenario.documents.iter().map(|(name, it)| (name, scenario.split_quorum(name, it))));
-        let documents = split.iter().map(|(name, (plain, _))| ((*name).clone(), Write::Put(plain.clone())));
-        let decided = split.iter().filter(|(_, (_, decided))| !decided.is_empty());
-        let decided = Vec::from_iter(decided.filter_map(|(name, (_, it))| Some((writable(name).ok()?, it.clone()))));
-        let workers = scenario.capacity.keys().map(|worker| (capacity_name(worker), Write::Put(Map::new())));
-        for (name, write) in schemas.chain(documents).chain(workers).collect::<Vec<_>>() {
-            let Ok(address) = Address::parse(&name) else { continue };
-            let mut refused = None;
-            self.locally(0, std::slice::from_ref(&name), |replica, now| {
-                refused = replica.write(&[(address, write)], AwaitedDurability::Here, now).err();
-            });
-            if let Some(error) = refused {
-                self.world.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
-            }
+/// Lets the first node write the schemas, and then the first documents.
+pub(super) fn write_setup(driver: &mut Driver) {
+    let scenario = &driver.world.plan.scenario;
+    let schemas = scenario.collections.iter();
+    let schemas = schemas.map(|(name, it)| (format!("{}/{name}", schemas::COLLECTION), definition(it.to_json())));
+    let split = Vec::from_iter(scenario.documents.iter().map(|(name, it)| (name, scenario.split_quorum(name, it))));
+    let documents = split.iter().map(|(name, (plain, _))| ((*name).clone(), Write::Put(plain.clone())));
+    let decided = split.iter().filter(|(_, (_, decided))| !decided.is_empty());
+    let decided = Vec::from_iter(decided.filter_map(|(name, (_, it))| Some((writable(name).ok()?, it.clone()))));
+    let workers = scenario.capacity.keys().map(|worker| (capacity_name(worker), Write::Put(Map::new())));
+    for (name, write) in schemas.chain(documents).chain(workers).collect::<Vec<_>>() {
+        let Ok(address) = Address::parse(&name) else { continue };
+        let mut refused = None;
+        driver.locally(0, std::slice::from_ref(&name), |replica, now| {
+            refused = replica.write(&[(address, write)], AwaitedDurability::Here, now).err();
+        });
+        if let Some(error) = refused {
+            driver.world.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
         }
-        if !decided.is_empty() {
-            return self.world.begin_flow(0, None, |host| decide_first_values(host, decided));
-        }
-        self.programs.acting.setup = self.world.hosts[0].replica().map(|replica| (replica.id(), replica.own_seq()));
     }
+    if !decided.is_empty() {
+        return driver.world.begin_flow(0, None, |host| decide_first_values(host, decided));
+    }
+    driver.programs.acting.setup = driver.world.hosts[0].replica().map(|replica| (replica.id(), replica.own_seq()));
 }
 
 /// The documents that a node shows in the chosen collections.

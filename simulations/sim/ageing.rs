@@ -43,109 +43,105 @@ pub struct Ageing {
     pub every: Millis,
 }
 
-impl World {
-    /// The host that is off since the first day.
-    pub(super) fn sleeper(&self) -> Option<usize> {
-        let cluster = &self.plan.scenario.cluster;
-        cluster.ageing.map(|_| cluster.nodes - 1).filter(|host| *host > 0)
-    }
+/// The host that is off since the first day.
+pub(super) fn sleeper(world: &World) -> Option<usize> {
+    let cluster = &world.plan.scenario.cluster;
+    cluster.ageing.map(|_| cluster.nodes - 1).filter(|host| *host > 0)
+}
 
-    /// One replica writes twice, but only its first write reaches `others`.
-    fn live_first_day(&mut self, sleeper: usize, others: &mut State) {
-        let loaded = self.load(sleeper).unwrap_or_default();
-        let config = self.config(sleeper, &loaded);
-        let now = self.now(sleeper);
-        let mut replica = Replica::new(config, self.hosts[sleeper].keys.clone(), loaded, now);
-        self.write_earlier(&mut replica, DELETED, put(json!({ "n": 1 })), now);
-        deliver(&replica, others);
-        self.write_earlier(&mut replica, UNSENT, put(json!({ "n": 2 })), now);
-        replica.flush_store(now);
-        self.persist(sleeper, &mut replica);
-    }
+/// One replica writes twice, but only its first write reaches `others`.
+fn live_first_day(world: &mut World, sleeper: usize, others: &mut State) {
+    let loaded = world.load(sleeper).unwrap_or_default();
+    let config = world.config(sleeper, &loaded);
+    let now = world.now(sleeper);
+    let mut replica = Replica::new(config, world.hosts[sleeper].keys.clone(), loaded, now);
+    write_earlier(world, &mut replica, DELETED, put(json!({ "n": 1 })), now);
+    deliver(&replica, others);
+    write_earlier(world, &mut replica, UNSENT, put(json!({ "n": 2 })), now);
+    replica.flush_store(now);
+    world.persist(sleeper, &mut replica);
+}
 
-    fn write_earlier(&mut self, replica: &mut Replica, name: &str, write: Write, now: Now) {
-        let before = copies(replica, &[name.to_owned()]);
-        let from = replica.own_seq();
-        let address = Address::parse(name).expect("the name is valid");
-        replica.write(&[(address, write)], AwaitedDurability::Here, now).expect("nothing forbids the write");
-        let verdict = self.ledger.record(replica, from, &before, 0);
-        self.record_verdict(0, verdict);
+fn write_earlier(world: &mut World, replica: &mut Replica, name: &str, write: Write, now: Now) {
+    let before = copies(replica, &[name.to_owned()]);
+    let from = replica.own_seq();
+    let address = Address::parse(name).expect("the name is valid");
+    replica.write(&[(address, write)], AwaitedDurability::Here, now).expect("nothing forbids the write");
+    let verdict = world.ledger.record(replica, from, &before, 0);
+    world.record_verdict(0, verdict);
+}
+
+pub(super) fn preset_age(driver: &mut Driver) {
+    let world = &mut driver.world;
+    let (Some(ageing), Some(sleeper)) = (world.plan.scenario.cluster.ageing, sleeper(world)) else {
+        return;
+    };
+    world.record_members();
+    let first_day = world.hosts[0].disk.image().shared();
+    world.hosts[sleeper].disk.restore(first_day);
+    let mut old = world.load(0).unwrap_or_default();
+    live_first_day(world, sleeper, &mut old.state);
+    for start in 0..ageing.generated_starts {
+        let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
+        generate_start(driver, start, sleeper, is_replaced, &mut old.state);
+    }
+    // These tombstones are long gone.
+    let clock = old.state.clock().clone();
+    old.state.raise_floor(&clock);
+    let world = &mut driver.world;
+    let config = world.config(0, &old);
+    let now = world.now(0);
+    let mut replica = Replica::new(config, world.hosts[0].keys.clone(), old, now);
+    write_earlier(world, &mut replica, DELETED, Write::Delete, now);
+    replica.flush_store(now);
+    world.persist(0, &mut replica);
+    let image = world.hosts[0].disk.image().shared();
+    world.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
+    for restart in 1..=u64::from(ageing.restarts) {
+        let host = world.rng.index(sleeper);
+        world.at(ageing.every.as_us().saturating_mul(restart), Next::Restart { host });
     }
 }
 
-impl Driver {
-    pub(super) fn preset_age(&mut self) {
-        let world = &mut self.world;
-        let (Some(ageing), Some(sleeper)) = (world.plan.scenario.cluster.ageing, world.sleeper()) else {
-            return;
-        };
-        world.record_members();
-        let first_day = world.hosts[0].disk.image().shared();
-        world.hosts[sleeper].disk.restore(first_day);
-        let mut old = world.load(0).unwrap_or_default();
-        world.live_first_day(sleeper, &mut old.state);
-        for start in 0..ageing.generated_starts {
-            let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
-            self.generate_start(start, sleeper, is_replaced, &mut old.state);
-        }
-        // These tombstones are long gone.
-        let clock = old.state.clock().clone();
-        old.state.raise_floor(&clock);
-        let world = &mut self.world;
-        let config = world.config(0, &old);
-        let now = world.now(0);
-        let mut replica = Replica::new(config, world.hosts[0].keys.clone(), old, now);
-        world.write_earlier(&mut replica, DELETED, Write::Delete, now);
-        replica.flush_store(now);
-        world.persist(0, &mut replica);
-        let image = world.hosts[0].disk.image().shared();
-        world.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
-        for restart in 1..=u64::from(ageing.restarts) {
-            let host = world.rng.index(sleeper);
-            world.at(ageing.every.as_us().saturating_mul(restart), Next::Restart { host });
+/// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
+fn generate_start(driver: &mut Driver, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
+    let host = start as usize % hosts;
+    let name = format!("former-{start}");
+    let world = &mut driver.world;
+    let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
+    let config = world.config(host, &LoadedStore::default());
+    let mut now = world.now(host);
+    now.wall_ms -= 2 * world.limits.departed_ms;
+    let mut replica = Replica::new(config, Arc::new(SimKeys(node)), LoadedStore::default(), now);
+    if is_replaced {
+        driver.programs.evictions.history.leaves(node);
+        let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
+        write_earlier(world, &mut replica, &format!("members/{node}"), put(fields), now);
+    } else {
+        for write in [put(json!({})), Write::Delete] {
+            write_earlier(world, &mut replica, &format!("starts/{name}"), write, now);
         }
     }
+    deliver(&replica, into);
+}
 
-    /// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
-    fn generate_start(&mut self, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
-        let host = start as usize % hosts;
-        let name = format!("former-{start}");
-        let world = &mut self.world;
-        let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
-        let config = world.config(host, &LoadedStore::default());
-        let mut now = world.now(host);
-        now.wall_ms -= 2 * world.limits.departed_ms;
-        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), LoadedStore::default(), now);
-        if is_replaced {
-            self.programs.evictions.history.leaves(node);
-            let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
-            world.write_earlier(&mut replica, &format!("members/{node}"), put(fields), now);
-        } else {
-            for write in [put(json!({})), Write::Delete] {
-                world.write_earlier(&mut replica, &format!("starts/{name}"), write, now);
-            }
-        }
-        deliver(&replica, into);
+pub(super) fn begin_restart(driver: &mut Driver, host: usize) {
+    let world = &mut driver.world;
+    let now = world.now(host);
+    let is_up = world.hosts[host].is_up();
+    let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+    if world.rng.happens(CRASH_P) {
+        driver.stop(host, true);
+        return driver.start(host);
     }
-
-    pub(super) fn begin_restart(&mut self, host: usize) {
-        let world = &mut self.world;
-        let now = world.now(host);
-        let is_up = world.hosts[host].is_up();
-        let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
-        if world.rng.happens(CRASH_P) {
-            self.stop(host, true);
-            return self.start(host);
-        }
-        process.replica.close_counters(now);
-        self.flush(host);
-        self.world.due_at(host, self.world.now_us + STOP_US, Due::Stopped);
-    }
+    process.replica.close_counters(now);
+    driver.flush(host);
+    driver.world.due_at(host, driver.world.now_us + STOP_US, Due::Stopped);
 }
 
 pub(super) fn check_first_day(world: &World, replica: &Replica) -> Verdict {
     match [UNSENT, DELETED].map(|name| replica.state().is_visible(name)) {
-        [false, _] if world.sleeper().is_some() => wrong("durability", "a write of the first day never arrived"),
+        [false, _] if sleeper(world).is_some() => wrong("durability", "a write of the first day never arrived"),
         [_, true] => wrong("state", "a document that was deleted after the first day is back"),
         _ => Ok(()),
     }

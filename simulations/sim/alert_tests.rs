@@ -46,8 +46,14 @@ impl Watched {
     fn new(scenario: &Scenario, seed: u64, tuning: &str, mutant: Option<Mutant>) -> Self {
         let simulation = Simulation::new(Plan::new(scenario, seed), HookChoice { mutant, rare: 0 }, Trace::default());
         let rules = Rules::new(&toml::from_str(tuning).unwrap(), None).unwrap();
-        let (fired, resolved) = Default::default();
-        Self { simulation, rules, watchers: BTreeMap::new(), fired, resolved, checkpoints: 0 }
+        Self {
+            simulation,
+            rules,
+            watchers: BTreeMap::new(),
+            fired: BTreeSet::new(),
+            resolved: BTreeSet::new(),
+            checkpoints: 0,
+        }
     }
 
     /// `tables` are the tables of a scenario.

@@ -35,70 +35,69 @@ impl Outbox {
         }
         let left = self.data.front()?.len() - self.sent_bytes;
         match left <= piece_bytes {
-            true => (self.leaving, self.sent_bytes) = (self.data.pop_front(), 0),
+            true => {
+                self.leaving = self.data.pop_front();
+                self.sent_bytes = 0;
+            }
             false => self.sent_bytes += piece_bytes,
         }
         Some(left.min(piece_bytes))
     }
 }
 
-impl World {
-    /// Dispatches a message as soon as the bandwidth allows.
-    pub(super) fn enqueue(&mut self, from: usize, to: usize, link: u64, message: Arc<[u8]>) {
-        if self.network.settings.kilobytes_per_s == 0 {
-            return self.dispatch(from, to, link, message);
-        }
-        let Some(open) = self.network.links.get_mut(&link) else { return };
-        let side = open.side(from);
-        let outbox = &mut open.outboxes[side];
-        if Message::lane(&message) == Lane::Control && self.hooks.mutant != Some(Mutant::ControlWaits) {
-            self.probes.reached_if(Probe::DataOvertaken, !outbox.data.is_empty());
-            outbox.control.push_back(message);
-        } else {
-            if outbox.data.is_empty() {
-                outbox.backlog_due_us = self.now_us + BACKLOG_MS * 1_000;
-            }
-            outbox.data.push_back(message);
-        }
-        if !outbox.is_busy {
-            self.transmit(link, from);
-        }
+/// Dispatches a message as soon as the bandwidth allows.
+pub(super) fn enqueue(world: &mut World, from: usize, to: usize, link: u64, message: Arc<[u8]>) {
+    if world.network.settings.kilobytes_per_s == 0 {
+        return world.dispatch(from, to, link, message);
     }
-
-    /// The link is free for the next bytes of `from`.
-    pub(super) fn transmit(&mut self, link: u64, from: usize) {
-        let Some(open) = self.network.links.get_mut(&link).filter(|open| open.open[open.side(from)]) else { return };
-        let side = open.side(from);
-        let to = open.other(from);
-        let bytes_per_ms = self.network.settings.kilobytes_per_s;
-        let outbox = &mut open.outboxes[side];
-        if self.network.faults.is_cut(from, to) || self.hosts[from].paused {
-            outbox.is_busy = true;
-            return self.after(PIECE_MS * 1_000, Next::Transmit { link, from });
+    let Some(open) = world.network.links.get_mut(&link) else { return };
+    let side = open.side(from);
+    let outbox = &mut open.outboxes[side];
+    if Message::lane(&message) == Lane::Control && world.hooks.mutant != Some(Mutant::ControlWaits) {
+        world.probes.reached_if(Probe::DataOvertaken, !outbox.data.is_empty());
+        outbox.control.push_back(message);
+    } else {
+        if outbox.data.is_empty() {
+            outbox.backlog_due_us = world.now_us + BACKLOG_MS * 1_000;
         }
-        let has_backlog = !outbox.data.is_empty() && self.now_us >= outbox.backlog_due_us;
-        if has_backlog {
-            outbox.backlog_due_us = self.now_us + BACKLOG_MS * 1_000;
-        }
-        let complete = outbox.leaving.take();
-        let next = outbox.begin(PIECE_MS.saturating_mul(bytes_per_ms) as usize);
-        outbox.is_busy = next.is_some();
-        if let Some(message) = complete {
-            self.dispatch(from, to, link, message);
-        }
-        if has_backlog {
-            self.after(self.network.delay_us(from, to), Next::Backlog { link, to });
-        }
-        if let Some(bytes) = next {
-            self.after(bytes as u64 * 1_000 / bytes_per_ms, Next::Transmit { link, from });
-        }
+        outbox.data.push_back(message);
+    }
+    if !outbox.is_busy {
+        transmit(world, link, from);
     }
 }
 
-impl Driver {
-    /// A replica ignores the backlog of a link that it does not have.
-    pub(super) fn backlog_arrives(&mut self, link: u64, to: usize) {
-        let Some(open) = self.world.network.links.get(&link) else { return };
-        self.input(to, Input::Backlog { peer: open.nodes[1 - open.side(to)], link: LinkId(link) });
+/// The link is free for the next bytes of `from`.
+pub(super) fn transmit(world: &mut World, link: u64, from: usize) {
+    let Some(open) = world.network.links.get_mut(&link).filter(|open| open.open[open.side(from)]) else { return };
+    let side = open.side(from);
+    let to = open.other(from);
+    let bytes_per_ms = world.network.settings.kilobytes_per_s;
+    let outbox = &mut open.outboxes[side];
+    if world.network.faults.is_cut(from, to) || world.hosts[from].paused {
+        outbox.is_busy = true;
+        return world.after(PIECE_MS * 1_000, Next::Transmit { link, from });
     }
+    let has_backlog = !outbox.data.is_empty() && world.now_us >= outbox.backlog_due_us;
+    if has_backlog {
+        outbox.backlog_due_us = world.now_us + BACKLOG_MS * 1_000;
+    }
+    let complete = outbox.leaving.take();
+    let next = outbox.begin(PIECE_MS.saturating_mul(bytes_per_ms) as usize);
+    outbox.is_busy = next.is_some();
+    if let Some(message) = complete {
+        world.dispatch(from, to, link, message);
+    }
+    if has_backlog {
+        world.after(world.network.delay_us(from, to), Next::Backlog { link, to });
+    }
+    if let Some(bytes) = next {
+        world.after(bytes as u64 * 1_000 / bytes_per_ms, Next::Transmit { link, from });
+    }
+}
+
+/// A replica ignores the backlog of a link that it does not have.
+pub(super) fn backlog_arrives(driver: &mut Driver, link: u64, to: usize) {
+    let Some(open) = driver.world.network.links.get(&link) else { return };
+    driver.input(to, Input::Backlog { peer: open.nodes[1 - open.side(to)], link: LinkId(link) });
 }

@@ -44,19 +44,17 @@ const LEFT_TO_UPKEEP: [&str; 9] = [
     "conflicts",
 ];
 
-impl World {
-    /// False for the scenario of a user's program, and for one that measures a large or old cluster.
-    fn has_last_checks(&self) -> bool {
-        let scenario = &self.plan.scenario;
-        !scenario.is_about_own_program() && !self.is_large() && self.ledger.all().count() <= REPLICAS_MAX
-    }
+/// False for the scenario of a user's program, and for one that measures a large or old cluster.
+fn has_last_checks(world: &World) -> bool {
+    let scenario = &world.plan.scenario;
+    !scenario.is_about_own_program() && !world.is_large() && world.ledger.all().count() <= REPLICAS_MAX
+}
 
-    pub(super) fn check_watched(&mut self, host: usize, thorough: bool) {
-        let is_due = self.finding.is_none() && self.has_last_checks();
-        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_due) else { return };
-        let verdict = process.watched.check(&process.replica, thorough);
-        self.record_verdict(host, verdict);
-    }
+pub(super) fn check_watched(world: &mut World, host: usize, thorough: bool) {
+    let is_due = world.finding.is_none() && has_last_checks(world);
+    let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_due) else { return };
+    let verdict = process.watched.check(&process.replica, thorough);
+    world.record_verdict(host, verdict);
 }
 
 impl Simulation {
@@ -81,7 +79,7 @@ impl Simulation {
 
     /// Without voters, nobody knows the leases, and nobody hears from all members.
     pub(super) fn check_views(&mut self) {
-        if self.driver.world.has_last_checks() && self.driver.world.has_quorum() {
+        if has_last_checks(&self.driver.world) && self.driver.world.has_quorum() {
             let (host, verdict) = self.until_passed(VIEWS_US, 200_000, |driver| {
                 let hosts = driver.world.stayers();
                 let answers = |host| Some((host, driver.lend(host, None, views::answers)?));
@@ -95,16 +93,16 @@ impl Simulation {
     /// Without voters, no member counts as away, so the clean-ups wait.
     pub(super) fn third_act(&mut self) {
         let world = &self.driver.world;
-        if !world.has_last_checks() || world.finding.is_some() {
+        if !has_last_checks(world) || world.finding.is_some() {
             return;
         }
-        self.driver.world.stayers().into_iter().for_each(|host| self.driver.world.check_watched(host, true));
+        self.driver.world.stayers().into_iter().for_each(|host| check_watched(&mut self.driver.world, host, true));
         let Some(home) = self.driver.world.home_with_quorum() else { return };
-        self.driver.delete_data(home);
+        delete_data(&mut self.driver, home);
         self.remove_lost_hosts(home);
         for _ in 0..2 {
             self.run_until(self.driver.world.now_us + STEP_US);
-            self.driver.skip(HALF_YEAR_US);
+            skip_time(&mut self.driver, HALF_YEAR_US);
         }
         let check = |driver: &mut Driver| {
             let world = &driver.world;
@@ -128,12 +126,12 @@ impl Simulation {
         };
         let (mut host, mut verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
         if verdict.is_err() {
-            self.driver.follow_alerts();
-            self.driver.skip(TWO_DAYS_US);
+            follow_alerts(&mut self.driver);
+            skip_time(&mut self.driver, TWO_DAYS_US);
             (host, verdict) = self.until_passed(CLEAN_US, 2_000_000, check);
         }
         self.driver.world.record_verdict(host, verdict);
-        self.driver.world.stayers().into_iter().for_each(|host| self.driver.world.check_watched(host, true));
+        self.driver.world.stayers().into_iter().for_each(|host| check_watched(&mut self.driver.world, host, true));
     }
 
     /// An operator stops the hosts that should not run, and removes the permanent members that will not return. A
@@ -168,46 +166,42 @@ impl Simulation {
     }
 }
 
-impl Driver {
-    fn delete_data(&mut self, home: usize) {
-        let Some(replica) = self.world.hosts[home].replica() else { return };
-        let is_of_workload = |name: &str| {
-            let is_automatic = name.starts_with("workers/auto-");
-            let stays = leftovers::is_kept(name) || name.starts_with("members/") || name.starts_with("replicas/");
-            let is_of_host = name.strip_prefix("workers/").is_some_and(|id| workers::node_of(replica, id).is_some());
-            // A retry can arrive after the last check of the tasks.
-            let task = name
-                .strip_prefix("tasks/")
-                .zip(replica.view(name))
-                .map(|(id, it)| Task::of(id, &it.fields, Vec::new()));
-            task.is_some_and(|task| !task.state.is_finished())
-                || !stays && !is_automatic && !is_of_host && !LEFT_TO_UPKEEP.contains(&collection_of(name))
-        };
-        let names = replica.state().visible("", None).filter(|(name, _)| is_of_workload(name));
-        let deletions = Vec::from_iter(names.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));
-        deletions.chunks(32).for_each(|deletions| self.write(home, deletions));
-    }
+fn delete_data(driver: &mut Driver, home: usize) {
+    let Some(replica) = driver.world.hosts[home].replica() else { return };
+    let is_of_workload = |name: &str| {
+        let is_automatic = name.starts_with("workers/auto-");
+        let stays = leftovers::is_kept(name) || name.starts_with("members/") || name.starts_with("replicas/");
+        let is_of_host = name.strip_prefix("workers/").is_some_and(|id| workers::node_of(replica, id).is_some());
+        // A retry can arrive after the last check of the tasks.
+        let task =
+            name.strip_prefix("tasks/").zip(replica.view(name)).map(|(id, it)| Task::of(id, &it.fields, Vec::new()));
+        task.is_some_and(|task| !task.state.is_finished())
+            || !stays && !is_automatic && !is_of_host && !LEFT_TO_UPKEEP.contains(&collection_of(name))
+    };
+    let names = replica.state().visible("", None).filter(|(name, _)| is_of_workload(name));
+    let deletions = Vec::from_iter(names.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));
+    deletions.chunks(32).for_each(|deletions| driver.write(home, deletions));
+}
 
-    /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
-    /// node whose writes were discarded cannot write until it is restarted. The operator also finishes an upgrade,
-    /// because no counter is folded while a member has version 0.3.
-    fn follow_alerts(&mut self) {
-        for host in self.world.stayers() {
-            self.world.hosts[host].clock.offset_ms = 0;
-            let was_behind = std::mem::take(&mut self.world.hosts[host].is_behind);
-            if was_behind || self.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
-                self.stop(host, false);
-                self.start(host);
-            }
+/// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
+/// node whose writes were discarded cannot write until it is restarted. The operator also finishes an upgrade,
+/// because no counter is folded while a member has version 0.3.
+fn follow_alerts(driver: &mut Driver) {
+    for host in driver.world.stayers() {
+        driver.world.hosts[host].clock.offset_ms = 0;
+        let was_behind = std::mem::take(&mut driver.world.hosts[host].is_behind);
+        if was_behind || driver.world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err()) {
+            driver.stop(host, false);
+            driver.start(host);
         }
     }
+}
 
-    /// Lets time pass at all hosts, as if they had been suspended.
-    fn skip(&mut self, us: u64) {
-        self.world.hosts.iter_mut().for_each(|host| host.clock.skipped_us += us);
-        for host in self.world.stayers() {
-            self.input(host, Input::Tick);
-            self.continue_host(host);
-        }
+/// Lets time pass at all hosts, as if they had been suspended.
+fn skip_time(driver: &mut Driver, us: u64) {
+    driver.world.hosts.iter_mut().for_each(|host| host.clock.skipped_us += us);
+    for host in driver.world.stayers() {
+        driver.input(host, Input::Tick);
+        driver.continue_host(host);
     }
 }

@@ -138,24 +138,21 @@ impl Decisions {
     }
 }
 
-impl Simulation {
-    /// After healing, a node asks a quorum about every document. The node then writes the decisions into the documents,
-    /// so that all nodes receive them.
-    pub(super) fn read_decisions_at_end(&mut self) {
-        let Some(home) = self.driver.world.home_with_quorum() else { return };
-        for document in 0..DOCUMENTS {
-            let before = self.driver.world.probes.count(Probe::FieldDecided);
-            let is_read = |driver: &Driver| {
-                let is_known =
-                    driver.world.decided.knows(&name(document)) && driver.world.is_visible(home, &name(document));
-                !is_known || driver.world.probes.count(Probe::FieldDecided) != before
-            };
-            self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_read, |driver| {
-                let request =
-                    Decisions::request(&mut driver.world, home, 0, document, FieldsChange::read(RequestId(0)));
-                driver.ask(Some(request));
-            });
-        }
-        self.driver.world.decided.complete.push(COLLECTION);
+/// After healing, a node asks a quorum about every document. The node then writes the decisions into the documents,
+/// so that all nodes receive them.
+pub(super) fn read_at_end(simulation: &mut Simulation) {
+    let Some(home) = simulation.driver.world.home_with_quorum() else { return };
+    for document in 0..DOCUMENTS {
+        let before = simulation.driver.world.probes.count(Probe::FieldDecided);
+        let is_read = |driver: &Driver| {
+            let is_known =
+                driver.world.decided.knows(&name(document)) && driver.world.is_visible(home, &name(document));
+            !is_known || driver.world.probes.count(Probe::FieldDecided) != before
+        };
+        simulation.pursue(simulation.driver.world.now_us + 20_000_000, 2_000_000, is_read, |driver| {
+            let request = Decisions::request(&mut driver.world, home, 0, document, FieldsChange::read(RequestId(0)));
+            driver.ask(Some(request));
+        });
     }
+    simulation.driver.world.decided.complete.push(COLLECTION);
 }

@@ -9,8 +9,11 @@ use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::{Input, Output};
 
 use super::client::Sessions;
+use super::closing;
 use super::expectations::Expectations;
+use super::fences;
 use super::flows::SimHost;
+use super::history;
 use super::oracle::bounds;
 use super::probe::Probe;
 use super::programs::Programs;
@@ -53,7 +56,7 @@ impl Driver {
                 self.stop(host, false);
                 self.start(host);
             }
-            Due::Discarded => self.restart_discarded(host),
+            Due::Discarded => fences::restart_discarded(self, host),
             Due::Forgotten => {
                 self.world.probes.reached(Probe::ForgottenReturned);
                 self.replace_host(host);
@@ -67,11 +70,11 @@ impl Driver {
             }
 
             Due::Watch => {
-                self.world.check_watched(host, false);
+                closing::check_watched(&mut self.world, host, false);
                 self.world.due_at(host, self.world.now_us + WATCH_US, Due::Watch);
             }
-            Due::History => self.run_history(host, None),
-            Due::Archive { peer, message } => self.run_history(host, Some((peer, message))),
+            Due::History => history::run_archive(self, host, None),
+            Due::Archive { peer, message } => history::run_archive(self, host, Some((peer, message))),
             Due::Workflows => self.continue_host(host),
         }
     }
@@ -112,7 +115,7 @@ impl Driver {
             self.handle(host, input);
             inputs.extend(self.carry_out(host));
             self.check(host);
-            self.world.check_indexes(host);
+            check_indexes(&mut self.world, host);
         }
     }
 
@@ -164,7 +167,7 @@ impl Driver {
     /// Carries out the outputs of a replica that did something without an input.
     pub(super) fn flush(&mut self, host: usize) {
         self.carry_out(host).into_iter().for_each(|input| self.input(host, input));
-        self.world.check_indexes(host);
+        check_indexes(&mut self.world, host);
     }
 
     /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.
@@ -184,11 +187,11 @@ impl Driver {
                     self.world.due_at(host, self.world.now_us, Due::Archive { peer, message })
                 }
                 Output::Persist { ticket, write } => {
-                    self.world.archive_write(host, &write, false);
+                    history::archive_write(&self.world, host, &write, false);
                     self.world.hosts[host].disk.in_flight.insert(ticket, write);
                     self.world.disk_starts(host, ticket);
                 }
-                Output::Schedule { at_us } => self.world.schedule(host, at_us),
+                Output::Schedule { at_us } => schedule_tick(&mut self.world, host, at_us),
                 Output::Verify(claim) => {
                     if !self.world.hosts[host].keys.verify(&claim.replica.node, &claim.hash, &claim.signature) {
                         inputs.push(Input::Forged { replica: claim.replica, seq: claim.seq });
@@ -218,30 +221,28 @@ impl Driver {
         let written = arrived.iter().filter_map(|dot| world.ledger.op(*dot)).filter(|op| op.ends && op.at_us > 0);
         written.filter(|_| undisturbed).for_each(|op| world.spread.delivered(world.now_us - op.at_us));
         world.record_verdict(host, verdict);
-        world.check_timers(host);
+        check_timers(world, host);
     }
 }
 
-impl World {
-    fn check_indexes(&mut self, host: usize) {
-        let Some(process) = &mut self.hosts[host].process else { return };
-        let verdict = process.index_scan.check(&process.replica, &mut self.probes);
-        self.record_verdict(host, verdict);
-    }
+fn check_indexes(world: &mut World, host: usize) {
+    let Some(process) = &mut world.hosts[host].process else { return };
+    let verdict = process.index_scan.check(&process.replica, &mut world.probes);
+    world.record_verdict(host, verdict);
+}
 
-    fn schedule(&mut self, host: usize, at_us: u64) {
-        // The replica's clock started a second before the clock of the simulation.
-        let at_us = at_us.saturating_sub(1_000_000 + self.hosts[host].clock.skipped_us).max(self.now_us);
-        if let Some(process) = &mut self.hosts[host].process {
-            process.tick_us = at_us;
-            self.due_at(host, at_us, Due::Tick { at_us });
-        }
+fn schedule_tick(world: &mut World, host: usize, at_us: u64) {
+    // The replica's clock started a second before the clock of the simulation.
+    let at_us = at_us.saturating_sub(1_000_000 + world.hosts[host].clock.skipped_us).max(world.now_us);
+    if let Some(process) = &mut world.hosts[host].process {
+        process.tick_us = at_us;
+        world.due_at(host, at_us, Due::Tick { at_us });
     }
+}
 
-    fn check_timers(&mut self, host: usize) {
-        let Some(process) = &self.hosts[host].process else { return };
-        let Some(thaw) = &process.thaw else { return };
-        let verdict = thaw.check(&process.replica, self.other_replicas(host), self.now(host));
-        self.record_verdict(host, verdict);
-    }
+fn check_timers(world: &mut World, host: usize) {
+    let Some(process) = &world.hosts[host].process else { return };
+    let Some(thaw) = &process.thaw else { return };
+    let verdict = thaw.check(&process.replica, world.other_replicas(host), world.now(host));
+    world.record_verdict(host, verdict);
 }

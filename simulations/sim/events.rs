@@ -56,54 +56,52 @@ fn describe(event: &Event) -> String {
     }
 }
 
-impl World {
-    fn check_conflicts(&mut self, host: usize, names: &[Arc<str>]) {
-        let Some(process) = &self.hosts[host].process else { return };
-        let ledger = process.replica.conflicts().ledger();
-        self.probes.reached_if(Probe::Overruled, !ledger.is_empty());
-        // The siblings of a knowledge conflict are two statements, and no concurrent writes.
-        let names = Vec::from_iter(names.iter().filter(|name| !is_knowledge_conflict(name)).cloned());
-        let mut verdict = conflicts::check_ledger(&process.replica, &names);
-        for name in &names {
-            verdict = verdict
-                .and_then(|()| merges::check(name, &process.replica, &process.shadow, &self.ledger, &mut self.probes));
-        }
-        // Checking all open conflicts is slower than the step itself, so check only now and then.
-        self.statistics.conflict_checks += 1;
-        if self.statistics.conflict_checks.is_multiple_of(if self.is_large() { 4_096 } else { 32 }) {
-            verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));
-        }
-        self.record_verdict(host, verdict);
+fn check_conflicts(world: &mut World, host: usize, names: &[Arc<str>]) {
+    let Some(process) = &world.hosts[host].process else { return };
+    let ledger = process.replica.conflicts().ledger();
+    world.probes.reached_if(Probe::Overruled, !ledger.is_empty());
+    // The siblings of a knowledge conflict are two statements, and no concurrent writes.
+    let names = Vec::from_iter(names.iter().filter(|name| !is_knowledge_conflict(name)).cloned());
+    let mut verdict = conflicts::check_ledger(&process.replica, &names);
+    for name in &names {
+        verdict = verdict
+            .and_then(|()| merges::check(name, &process.replica, &process.shadow, &world.ledger, &mut world.probes));
     }
+    // Checking all open conflicts is slower than the step itself, so check only now and then.
+    world.statistics.conflict_checks += 1;
+    if world.statistics.conflict_checks.is_multiple_of(if world.is_large() { 4_096 } else { 32 }) {
+        verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));
+    }
+    world.record_verdict(host, verdict);
+}
 
-    fn on_incident(&mut self, host: usize, incident: Incident) {
-        self.note(host, None, What::Alert, || incident.to_string());
-        let probe = match &incident {
-            Incident::RolledBack { .. } => Some(Probe::RolledBack),
-            Incident::SetBack { .. } => Some(Probe::SetBack),
-            Incident::Cloned { .. } => Some(Probe::Cloned),
-            Incident::Forked { .. } => Some(Probe::Forked),
-            Incident::Forged { .. } => Some(Probe::Forged),
-            Incident::Skewed { .. } => Some(Probe::Skewed),
-            Incident::ClockBehind { .. } => Some(Probe::ClockBehind),
-            Incident::Fenced { .. } => Some(Probe::Fenced),
-            Incident::Discarded { .. } => Some(Probe::Discarded),
-            Incident::Diverged { .. } => Some(Probe::Diverged),
-            Incident::Mended { by_majority: true, .. } => Some(Probe::MendedByMajority),
-            Incident::Mended { by_majority: false, .. } => Some(Probe::MendedByUnion),
-        };
-        probe.into_iter().for_each(|probe| self.probes.reached(probe));
-        if matches!(incident, Incident::ClockBehind { .. }) && !self.hosts[host].clock.went_back {
-            self.record_verdict(
-                host,
-                super::oracle::wrong("clock", format!("an incident about a clock that was never set back: {incident}")),
-            );
-        }
-        if matches!(incident, Incident::Diverged { .. }) && !self.divergence_is_planned() {
-            self.record_verdict(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
-        }
-        self.incidents.push((host, incident));
+fn on_incident(world: &mut World, host: usize, incident: Incident) {
+    world.note(host, None, What::Alert, || incident.to_string());
+    let probe = match &incident {
+        Incident::RolledBack { .. } => Some(Probe::RolledBack),
+        Incident::SetBack { .. } => Some(Probe::SetBack),
+        Incident::Cloned { .. } => Some(Probe::Cloned),
+        Incident::Forked { .. } => Some(Probe::Forked),
+        Incident::Forged { .. } => Some(Probe::Forged),
+        Incident::Skewed { .. } => Some(Probe::Skewed),
+        Incident::ClockBehind { .. } => Some(Probe::ClockBehind),
+        Incident::Fenced { .. } => Some(Probe::Fenced),
+        Incident::Discarded { .. } => Some(Probe::Discarded),
+        Incident::Diverged { .. } => Some(Probe::Diverged),
+        Incident::Mended { by_majority: true, .. } => Some(Probe::MendedByMajority),
+        Incident::Mended { by_majority: false, .. } => Some(Probe::MendedByUnion),
+    };
+    probe.into_iter().for_each(|probe| world.probes.reached(probe));
+    if matches!(incident, Incident::ClockBehind { .. }) && !world.hosts[host].clock.went_back {
+        world.record_verdict(
+            host,
+            super::oracle::wrong("clock", format!("an incident about a clock that was never set back: {incident}")),
+        );
     }
+    if matches!(incident, Incident::Diverged { .. }) && !world.divergence_is_planned() {
+        world.record_verdict(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
+    }
+    world.incidents.push((host, incident));
 }
 
 impl Driver {
@@ -131,7 +129,7 @@ impl Driver {
                     self.world.record_verdict(host, verdict);
                 }
                 self.world.notify_flows(host, |sim_host| sim_host.changed(&names));
-                self.world.check_conflicts(host, &names);
+                check_conflicts(&mut self.world, host, &names);
                 self.programs.on_changed(&mut self.world, host, &names);
             }
             Event::Durable { .. } | Event::Reported { .. } => self.world.acknowledge(host),
@@ -154,7 +152,7 @@ impl Driver {
             }
             Event::Incident(incident) => {
                 let discarded = matches!(incident, Incident::Discarded { .. });
-                self.world.on_incident(host, incident);
+                on_incident(&mut self.world, host, incident);
                 if discarded {
                     self.world.due_at(host, self.world.now_us + RESTART_US, Due::Discarded);
                 }

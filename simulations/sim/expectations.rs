@@ -8,6 +8,7 @@ use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::{QuorumError, QuorumResult};
 
+use super::ageing;
 use super::evidence::has_op;
 use super::fault::{Fault, name_of};
 use super::names::node_name;
@@ -97,7 +98,7 @@ impl Expectations {
             return;
         };
         let has_all = |replica: &Replica| owed.iter().all(|(writer, seq)| has_op(replica, writer, *seq));
-        let due = world.stayers().into_iter().filter(|host| *host < hosts && Some(*host) != world.sleeper());
+        let due = world.stayers().into_iter().filter(|host| *host < hosts && Some(*host) != ageing::sleeper(world));
         let late: Vec<usize> = due.filter(|host| !world.hosts[*host].replica().is_some_and(has_all)).collect();
         let Expect { within, after, .. } = world.plan.scenario.expects[expect];
         if let Some(first) = late.first().copied() {

@@ -137,23 +137,21 @@ impl Fences {
     }
 }
 
-impl Driver {
-    /// An operator restarts a node whose writes were discarded.
-    pub(super) fn restart_discarded(&mut self, host: usize) {
-        // The replica may not have reached its fence yet.
-        let fence = |replica: &Replica| {
-            replica.fences().barring_state(replica.state().replica_table().slot(&replica.id())?, u64::MAX)
-        };
-        // A voter can learn of the decision before it has the document. If it restarts in between, it keeps the writes,
-        // and its errors ask for another restart.
-        let asks_again = |replica: &Replica| {
-            matches!(replica.check_unfenced(), Err(WriteError::Fenced { state: FenceState::Discarded, .. }))
-        };
-        let is_due = |replica: &Replica| fence(replica) == Some(FenceState::Discarded) || asks_again(replica);
-        if self.world.hosts[host].replica().is_some_and(is_due) {
-            self.stop(host, false);
-            self.world.after(0, Next::Start { host });
-        }
+/// An operator restarts a node whose writes were discarded.
+pub(super) fn restart_discarded(driver: &mut Driver, host: usize) {
+    // The replica may not have reached its fence yet.
+    let fence = |replica: &Replica| {
+        replica.fences().barring_state(replica.state().replica_table().slot(&replica.id())?, u64::MAX)
+    };
+    // A voter can learn of the decision before it has the document. If it restarts in between, it keeps the writes,
+    // and its errors ask for another restart.
+    let asks_again = |replica: &Replica| {
+        matches!(replica.check_unfenced(), Err(WriteError::Fenced { state: FenceState::Discarded, .. }))
+    };
+    let is_due = |replica: &Replica| fence(replica) == Some(FenceState::Discarded) || asks_again(replica);
+    if driver.world.hosts[host].replica().is_some_and(is_due) {
+        driver.stop(host, false);
+        driver.world.after(0, Next::Start { host });
     }
 }
 

@@ -30,6 +30,7 @@ use super::oracle::ledger::{Ledger, copies};
 use super::probe::Probe;
 use super::programs::Programs;
 
+use super::quorum_requests;
 use super::tasks;
 use super::trace::What;
 use super::world::{Due, World};
@@ -334,7 +335,7 @@ impl Host for SimHost {
         let _awaited = OpenRequest(self.clone(), id);
         self.report(move |programs, world| {
             let question = programs.question(world, host, subject, name, request);
-            world.record_question(host, id, question);
+            quorum_requests::record_question(world, host, id, question);
         });
         poll_fn(|context| {
             let mut answers = locked(&self.0.answers);

@@ -1,5 +1,4 @@
-//! A hostile member with valid keys. `World::tamper` changes its outgoing messages, and `Driver::attack` sends extra
-//! ones.
+//! A hostile member with valid keys. [`tamper`] changes its outgoing messages, and [`attack`] sends extra ones.
 
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::keys::NodeKeys;
 use folkmoot_core::engine::message::{Digests, HeartbeatKind, HeartbeatStatus, Message};
 
+use super::bandwidth;
 use super::driver::Driver;
 use super::fault::Attack;
 use super::host::Fork;
@@ -22,94 +22,89 @@ use super::world::{Next, World};
 /// Time between two hostile actions, µs.
 const EVERY_US: u64 = 70_000;
 
-impl World {
-    /// Returns the messages that `from` sends to `to` in place of `message`.
-    pub(super) fn tamper(&mut self, from: usize, to: usize, message: Arc<[u8]>) -> Vec<Arc<[u8]>> {
-        let host = &self.hosts[from];
-        if host.speaks_next {
-            let mut bytes = message.to_vec();
-            bytes[0] = bytes[0].wrapping_add(1);
-            return vec![bytes.into()];
-        }
-        match host.attack {
-            None => vec![message],
-            Some(Attack::Replay) if self.rng.happens(0.3) => vec![message.clone(), message],
-            Some(Attack::Fork) if Message::kind(&message) == "batch" && to.is_multiple_of(2) => {
-                vec![self.forked(from, &message).unwrap_or(message)]
-            }
-            Some(_) => vec![message],
-        }
+/// Returns the messages that `from` sends to `to` in place of `message`.
+pub(super) fn tamper(world: &mut World, from: usize, to: usize, message: Arc<[u8]>) -> Vec<Arc<[u8]>> {
+    let host = &world.hosts[from];
+    if host.speaks_next {
+        let mut bytes = message.to_vec();
+        bytes[0] = bytes[0].wrapping_add(1);
+        return vec![bytes.into()];
     }
-
-    /// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.
-    fn forked(&mut self, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
-        let replica = self.hosts[host].replica()?;
-        let fork = self.hosts[host].fork.as_ref()?;
-        let state = replica.state();
-        let table = PeerSlots::identity(state.replica_table().len());
-        let Ok(Message::Batch { batch, prompt }) = Message::decode(message, &table) else { return None };
-        if let Some((first, sent)) = &fork.last
-            && *first == batch.first
-        {
-            return Some(sent.clone());
+    match host.attack {
+        None => vec![message],
+        Some(Attack::Replay) if world.rng.happens(0.3) => vec![message.clone(), message],
+        Some(Attack::Fork) if Message::kind(&message) == "batch" && to.is_multiple_of(2) => {
+            vec![forked(world, from, &message).unwrap_or(message)]
         }
-        // The fork continues right after its last batch. A new fork starts after the last batch that both histories
-        // share.
-        let previous = (fork.seq + 1 == batch.first).then_some(fork.head)?;
-        let ops: Vec<OpRef<'_>> = OpReader::new(&batch, &table).collect::<Result<_, _>>().ok()?;
-        let mut own = OpWriter::new(batch.replica, OwnSlots);
-        let mut full = OpWriter::new(batch.replica, FullIds { replica_table: state.replica_table() });
-        for (op, seq) in ops.iter().zip(batch.first..) {
-            // A time stamp one millisecond later makes a different entry, and so a different state.
-            let op = OpRef { at: HybridTime(op.at.0 + (1 << 16)), ..op.clone() };
-            own.push(seq, &op);
-            full.push(seq, &op);
-        }
-        let hash = chain_hash(&previous, &replica.id(), batch.first, batch.count, &full.into_bytes());
-        let signature = self.hosts[host].keys.sign(&hash);
-        let ops = own.into_bytes();
-        let first = batch.first;
-        let seq = batch.last();
-        let batch = Batch { signature, ops: &ops, ..batch };
-        let sent: Arc<[u8]> = Message::Batch { batch, prompt }.encode().into();
-        self.ledger.on_fork(&replica.id(), first);
-        self.hosts[host].fork = Some(Fork { seq, head: hash, last: Some((first, sent.clone())) });
-        Some(sent)
+        Some(_) => vec![message],
     }
 }
 
-impl Driver {
-    /// Acts every `EVERY_US` while the host is hostile.
-    pub(super) fn attack(&mut self, host: usize) {
-        let world = &mut self.world;
-        let Some(does) = world.hosts[host].attack else { return };
-        world.after(EVERY_US, Next::Attack { host });
-        if !world.hosts[host].is_up() {
-            return;
-        }
-        // A hostile member keeps writing, because the attacks `Fork`, `Replay` and `Future` need batches.
-        let key = world.rng.below(8);
-        if let Ok(address) = Address::new("things", &key.to_string()) {
-            let edit = Edit::Set { field: "state".into(), value: self.world.rng.below(1_000).into() };
-            self.write(host, &[(address, Write::Upsert(vec![edit]))]);
-        }
-        let world = &mut self.world;
-        let (Some(replica), rng) = (world.hosts[host].replica(), &mut world.rng) else { return };
-        let bad = match does {
-            Attack::Forge => forged(replica, rng),
-            Attack::Flood => flood(replica, rng),
-            Attack::Lie => lie(replica, rng),
-            Attack::Fork | Attack::Replay | Attack::Future => Vec::new(),
-        };
-        let links: Vec<(u64, usize)> =
-            world.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
-        // The engine has announced only the replicas that its own messages name.
-        let table = world.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| it.state().replica_table());
-        let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
-        for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
-            for (link, to) in &links {
-                world.enqueue(host, *to, *link, message.clone());
-            }
+/// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.
+fn forked(world: &mut World, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
+    let replica = world.hosts[host].replica()?;
+    let fork = world.hosts[host].fork.as_ref()?;
+    let state = replica.state();
+    let table = PeerSlots::identity(state.replica_table().len());
+    let Ok(Message::Batch { batch, prompt }) = Message::decode(message, &table) else { return None };
+    if let Some((first, sent)) = &fork.last
+        && *first == batch.first
+    {
+        return Some(sent.clone());
+    }
+    // The fork continues right after its last batch. A new fork starts after the last batch that both histories
+    // share.
+    let previous = (fork.seq + 1 == batch.first).then_some(fork.head)?;
+    let ops: Vec<OpRef<'_>> = OpReader::new(&batch, &table).collect::<Result<_, _>>().ok()?;
+    let mut own = OpWriter::new(batch.replica, OwnSlots);
+    let mut full = OpWriter::new(batch.replica, FullIds { replica_table: state.replica_table() });
+    for (op, seq) in ops.iter().zip(batch.first..) {
+        // A time stamp one millisecond later makes a different entry, and so a different state.
+        let op = OpRef { at: HybridTime(op.at.0 + (1 << 16)), ..op.clone() };
+        own.push(seq, &op);
+        full.push(seq, &op);
+    }
+    let hash = chain_hash(&previous, &replica.id(), batch.first, batch.count, &full.into_bytes());
+    let signature = world.hosts[host].keys.sign(&hash);
+    let ops = own.into_bytes();
+    let first = batch.first;
+    let seq = batch.last();
+    let batch = Batch { signature, ops: &ops, ..batch };
+    let sent: Arc<[u8]> = Message::Batch { batch, prompt }.encode().into();
+    world.ledger.on_fork(&replica.id(), first);
+    world.hosts[host].fork = Some(Fork { seq, head: hash, last: Some((first, sent.clone())) });
+    Some(sent)
+}
+
+/// Acts every `EVERY_US` while the host is hostile.
+pub(super) fn attack(driver: &mut Driver, host: usize) {
+    let world = &mut driver.world;
+    let Some(does) = world.hosts[host].attack else { return };
+    world.after(EVERY_US, Next::Attack { host });
+    if !world.hosts[host].is_up() {
+        return;
+    }
+    // A hostile member keeps writing, because the attacks `Fork`, `Replay` and `Future` need batches.
+    let key = world.rng.below(8);
+    if let Ok(address) = Address::new("things", &key.to_string()) {
+        let edit = Edit::Set { field: "state".into(), value: driver.world.rng.below(1_000).into() };
+        driver.write(host, &[(address, Write::Upsert(vec![edit]))]);
+    }
+    let world = &mut driver.world;
+    let (Some(replica), rng) = (world.hosts[host].replica(), &mut world.rng) else { return };
+    let bad = match does {
+        Attack::Forge => forged(replica, rng),
+        Attack::Flood => flood(replica, rng),
+        Attack::Lie => lie(replica, rng),
+        Attack::Fork | Attack::Replay | Attack::Future => Vec::new(),
+    };
+    let links: Vec<(u64, usize)> = world.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
+    // The engine has announced only the replicas that its own messages name.
+    let table = world.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| it.state().replica_table());
+    let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
+    for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
+        for (link, to) in &links {
+            bandwidth::enqueue(world, host, *to, *link, message.clone());
         }
     }
 }

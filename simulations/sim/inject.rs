@@ -120,7 +120,7 @@ impl Faults {
                 driver.world.hosts[node].has_vanished = true;
                 driver.world.hosts[node].stays = false;
             }
-            Clone => driver.world.clone_host(node),
+            Clone => clone_host(&mut driver.world, node),
             Skew | Jump => driver.world.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
             Join => {
                 let host = driver.world.add_host();
@@ -137,7 +137,7 @@ impl Faults {
                 driver.world.hosts[node].speaks_next = true;
                 driver.world.after(50_000, Next::Start { host: node });
             }
-            Hostile => driver.world.turn_hostile(node, fault.does.unwrap_or(Attack::Forge)),
+            Hostile => turn_hostile(&mut driver.world, node, fault.does.unwrap_or(Attack::Forge)),
         }
     }
 
@@ -278,60 +278,58 @@ impl Faults {
     }
 }
 
-impl World {
-    fn note_thaw(&mut self, host: usize) {
-        // On a real link, no heartbeat is lost or overtaken. Here, its report would be missing.
-        let is_ordered = self.plan.scenario.network.drop == 0.0 && self.plan.scenario.network.reorder == 0.0;
-        let thaw = Thaw::new(self.other_replicas(host), self.now(host));
-        if let Some(process) = &mut self.hosts[host].process {
-            process.thaw = (is_ordered && self.now_us > process.tick_us + FREEZE_US).then_some(thaw);
-        }
+fn note_thaw(world: &mut World, host: usize) {
+    // On a real link, no heartbeat is lost or overtaken. Here, its report would be missing.
+    let is_ordered = world.plan.scenario.network.drop == 0.0 && world.plan.scenario.network.reorder == 0.0;
+    let thaw = Thaw::new(world.other_replicas(host), world.now(host));
+    if let Some(process) = &mut world.hosts[host].process {
+        process.thaw = (is_ordered && world.now_us > process.tick_us + FREEZE_US).then_some(thaw);
     }
+}
 
-    /// Starts a second host from a copy of the node's disk.
-    fn clone_host(&mut self, node: usize) {
-        let copy = self.add_host();
-        let image = self.hosts[node].disk.image();
-        let original = &self.hosts[node];
-        let id = original.node;
-        let name = original.name.clone();
-        let keys = original.keys.clone();
-        let clock = original.clock;
-        let host = &mut self.hosts[copy];
-        host.node = id;
-        host.name = name;
-        host.keys = keys;
-        host.clock = clock;
-        host.copy_of = Some(node);
-        host.stays = false;
-        host.disk.restore(image);
-        self.after(10_000, Next::Start { host: copy });
-        self.after(11_000, Next::Dial { host: copy });
-    }
+/// Starts a second host from a copy of the node's disk.
+fn clone_host(world: &mut World, node: usize) {
+    let copy = world.add_host();
+    let image = world.hosts[node].disk.image();
+    let original = &world.hosts[node];
+    let id = original.node;
+    let name = original.name.clone();
+    let keys = original.keys.clone();
+    let clock = original.clock;
+    let host = &mut world.hosts[copy];
+    host.node = id;
+    host.name = name;
+    host.keys = keys;
+    host.clock = clock;
+    host.copy_of = Some(node);
+    host.stays = false;
+    host.disk.restore(image);
+    world.after(10_000, Next::Start { host: copy });
+    world.after(11_000, Next::Dial { host: copy });
+}
 
-    /// Makes a member hostile. Its earlier writes stay valid.
-    fn turn_hostile(&mut self, node: usize, does: Attack) {
-        self.hosts[node].attack = Some(does);
-        self.hosts[node].stays = false;
-        if does == Attack::Future {
-            self.hosts[node].clock.shift(10 * 365 * 86_400_000);
-        }
-        if does == Attack::Fork {
-            let head = self.hosts[node].replica().and_then(|replica| {
-                let slot = replica.state().replica_table().slot(&replica.id())?;
-                Some(replica.state().head(slot))
-            });
-            let (seq, head) = head.unwrap_or_default();
-            self.hosts[node].fork = Some(Fork { seq, head, last: None });
-        }
-        self.after(0, Next::Attack { host: node });
+/// Makes a member hostile. Its earlier writes stay valid.
+fn turn_hostile(world: &mut World, node: usize, does: Attack) {
+    world.hosts[node].attack = Some(does);
+    world.hosts[node].stays = false;
+    if does == Attack::Future {
+        world.hosts[node].clock.shift(10 * 365 * 86_400_000);
     }
+    if does == Attack::Fork {
+        let head = world.hosts[node].replica().and_then(|replica| {
+            let slot = replica.state().replica_table().slot(&replica.id())?;
+            Some(replica.state().head(slot))
+        });
+        let (seq, head) = head.unwrap_or_default();
+        world.hosts[node].fork = Some(Fork { seq, head, last: None });
+    }
+    world.after(0, Next::Attack { host: node });
 }
 
 impl Driver {
     fn resume(&mut self, host: usize) {
         if std::mem::take(&mut self.world.hosts[host].paused) {
-            self.world.note_thaw(host);
+            note_thaw(&mut self.world, host);
             self.world.probes.reached(Probe::Resumed);
             self.programs.vms.resume_guests(&mut self.world, host);
             let waiting = std::mem::take(&mut self.world.hosts[host].waiting);

@@ -7,7 +7,10 @@ use folkmoot_core::engine::message::{Message, PROTOCOL};
 use folkmoot_core::engine::{Input, LinkId};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::bandwidth;
 use super::driver::Driver;
+use super::hostile;
+use super::nat;
 use super::network::{Fate, pair};
 use super::probe::Probe;
 use super::trace::What;
@@ -24,7 +27,7 @@ impl World {
         if !self.hosts[host].is_up() {
             return;
         }
-        self.update_attributes(host);
+        nat::update_attributes(self, host);
         for peer in self.wanted(host) {
             let ends = pair(host, peer);
             let busy = self.network.between.contains_key(&ends) || self.network.opening.contains(&ends);
@@ -68,7 +71,7 @@ impl World {
     }
 
     pub(super) fn send(&mut self, from: usize, link: u64, message: Arc<[u8]>) {
-        if self.has_lost_relay(link) {
+        if nat::has_lost_relay(self, link) {
             return;
         }
         let Some(open) = self.network.links.get(&link) else { return };
@@ -90,9 +93,9 @@ impl World {
         if kind != "archive" {
             self.count_idle([from, to], message.len());
         }
-        let messages = self.tamper(from, to, message);
+        let messages = hostile::tamper(self, from, to, message);
         for message in messages {
-            self.enqueue(from, to, link, message);
+            bandwidth::enqueue(self, from, to, link, message);
         }
     }
 

@@ -149,24 +149,22 @@ impl Locks {
     }
 }
 
-impl Simulation {
-    /// Checks that the voters decide again after all faults have ended. Skips the check if no quorum is left.
-    pub(super) fn decide_at_end(&mut self) {
-        let world = &mut self.driver.world;
-        let Some(home) = world.home_with_quorum().filter(|_| !self.driver.programs.locks.history.is_empty()) else {
-            return;
-        };
-        let decided = world.probes.count(Probe::Decided);
-        let floor = self.driver.programs.locks.history.place(0);
-        let is_decided = |driver: &Driver| driver.world.probes.count(Probe::Decided) > decided;
-        let is_alive = self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_decided, |driver| {
-            let asked = PendingLockRequest { client: 0, lock: 0, request: None, floor };
-            let request = Locks::request(&mut driver.world, home, LockChange::Read, asked);
-            driver.ask(Some(request));
-        });
-        if !is_alive {
-            let text = "no ballot was decided in the 20 s after the last fault, although a majority of the voters runs";
-            self.driver.world.record_verdict(home, wrong("liveness", text));
-        }
+/// Checks that the voters decide again after all faults have ended. Skips the check if no quorum is left.
+pub(super) fn decide_at_end(simulation: &mut Simulation) {
+    let world = &mut simulation.driver.world;
+    let Some(home) = world.home_with_quorum().filter(|_| !simulation.driver.programs.locks.history.is_empty()) else {
+        return;
+    };
+    let decided = world.probes.count(Probe::Decided);
+    let floor = simulation.driver.programs.locks.history.place(0);
+    let is_decided = |driver: &Driver| driver.world.probes.count(Probe::Decided) > decided;
+    let is_alive = simulation.pursue(simulation.driver.world.now_us + 20_000_000, 2_000_000, is_decided, |driver| {
+        let asked = PendingLockRequest { client: 0, lock: 0, request: None, floor };
+        let request = Locks::request(&mut driver.world, home, LockChange::Read, asked);
+        driver.ask(Some(request));
+    });
+    if !is_alive {
+        let text = "no ballot was decided in the 20 s after the last fault, although a majority of the voters runs";
+        simulation.driver.world.record_verdict(home, wrong("liveness", text));
     }
 }

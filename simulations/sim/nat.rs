@@ -86,50 +86,46 @@ impl SimulatedNetwork {
     }
 }
 
-impl World {
-    /// True if the link has lost its relay. It then carries nothing more, and each end notices that after a while.
-    pub(super) fn has_lost_relay(&mut self, link: u64) -> bool {
-        let Some([a, b]) = self.network.links.get(&link).map(|open| open.ends) else { return false };
-        let Some(circuit) = self.network.circuits.get(&(a, b)).copied() else { return false };
-        if circuit.is_broken || self.network.hops(&self.hosts, a, b, circuit.relay) == Some(circuit.hops) {
-            return circuit.is_broken;
-        }
-        self.probes.reached(Probe::RelayLost);
-        self.network.circuits.insert((a, b), Circuit { is_broken: true, ..circuit });
-        for host in [a, b] {
-            let notice_us = self.network.notice_us();
-            self.after(notice_us, Next::Closed { link, host });
-        }
-        true
+/// True if the link has lost its relay. It then carries nothing more, and each end notices that after a while.
+pub(super) fn has_lost_relay(world: &mut World, link: u64) -> bool {
+    let Some([a, b]) = world.network.links.get(&link).map(|open| open.ends) else { return false };
+    let Some(circuit) = world.network.circuits.get(&(a, b)).copied() else { return false };
+    if circuit.is_broken || world.network.hops(&world.hosts, a, b, circuit.relay) == Some(circuit.hops) {
+        return circuit.is_broken;
     }
-
-    /// Tells the replica its attributes. A host behind NAT learns of the NAT only some time after its start.
-    pub(super) fn update_attributes(&mut self, host: usize) {
-        const PROBE_US: u64 = 1_000_000;
-        let Some(process) = &mut self.hosts[host].process else { return };
-        let reachability = match self.network.is_behind_nat(host) {
-            false => Reachability::Reachable,
-            true if self.now_us < process.started_us + PROBE_US => Reachability::Unknown,
-            true => Reachability::BehindNat,
-        };
-        let cluster = &self.plan.scenario.cluster;
-        let abstains = cluster.non_voting.contains(&host) || cluster.ephemeral.contains(&host);
-        process.replica.set_attributes(MemberAttributes { reachability, abstains });
+    world.probes.reached(Probe::RelayLost);
+    world.network.circuits.insert((a, b), Circuit { is_broken: true, ..circuit });
+    for host in [a, b] {
+        let notice_us = world.network.notice_us();
+        world.after(notice_us, Next::Closed { link, host });
     }
+    true
 }
 
-impl Simulation {
-    /// Checks the expectation `voters`.
-    pub(super) fn check_voters(&mut self) {
-        if self.driver.world.plan.scenario.expects.iter().any(|expect| expect.oracle == Expectation::Voters) {
-            self.pursue(
-                self.driver.world.now_us + VOTERS_CHOSEN_WITHIN_US,
-                100_000,
-                |driver| judge_voters(&driver.world).is_ok(),
-                |_| (),
-            );
-            self.driver.world.record_verdict(0, judge_voters(&self.driver.world));
-        }
+/// Tells the replica its attributes. A host behind NAT learns of the NAT only some time after its start.
+pub(super) fn update_attributes(world: &mut World, host: usize) {
+    const PROBE_US: u64 = 1_000_000;
+    let Some(process) = &mut world.hosts[host].process else { return };
+    let reachability = match world.network.is_behind_nat(host) {
+        false => Reachability::Reachable,
+        true if world.now_us < process.started_us + PROBE_US => Reachability::Unknown,
+        true => Reachability::BehindNat,
+    };
+    let cluster = &world.plan.scenario.cluster;
+    let abstains = cluster.non_voting.contains(&host) || cluster.ephemeral.contains(&host);
+    process.replica.set_attributes(MemberAttributes { reachability, abstains });
+}
+
+/// Checks the expectation `voters`.
+pub(super) fn check_voters(simulation: &mut Simulation) {
+    if simulation.driver.world.plan.scenario.expects.iter().any(|expect| expect.oracle == Expectation::Voters) {
+        simulation.pursue(
+            simulation.driver.world.now_us + VOTERS_CHOSEN_WITHIN_US,
+            100_000,
+            |driver| judge_voters(&driver.world).is_ok(),
+            |_| (),
+        );
+        simulation.driver.world.record_verdict(0, judge_voters(&simulation.driver.world));
     }
 }
 

@@ -9,6 +9,7 @@ use folkmoot_core::engine::{AwaitedDurability, Input, Now, Output, Replica};
 use folkmoot_fleet::vms::{self, Vm, VmSpec, fields_of};
 use serde_json::{Value as Json, json};
 
+use super::ageing;
 use super::driver::Driver;
 use super::leased::{LEASE, hosts_of, vm_name};
 use super::names::node_name;
@@ -126,30 +127,28 @@ impl World {
     }
 }
 
-impl Driver {
-    /// Adds the first hosts, with the disks that their past has left, and plans their starts.
-    pub(super) fn add_first_hosts(&mut self) {
-        let world = &mut self.world;
-        let cluster = world.plan.scenario.cluster.clone();
-        for host in 0..cluster.nodes {
-            let index = world.add_host();
-            let skew = world.rng.between(0, 2 * cluster.skew_ms) as i64 - cluster.skew_ms as i64;
-            world.hosts[index].clock.offset_ms = skew;
-            let start_us = if host == 0 { 0 } else { world.rng.below(cluster.start_within.as_us() + 1) };
-            if world.sleeper() != Some(host) {
-                world.at(start_us, Next::Start { host });
-            }
-            world.at(start_us + 1_000, Next::Dial { host });
+/// Adds the first hosts, with the disks that their past has left, and plans their starts.
+pub(super) fn add_first_hosts(driver: &mut Driver) {
+    let world = &mut driver.world;
+    let cluster = world.plan.scenario.cluster.clone();
+    for host in 0..cluster.nodes {
+        let index = world.add_host();
+        let skew = world.rng.between(0, 2 * cluster.skew_ms) as i64 - cluster.skew_ms as i64;
+        world.hosts[index].clock.offset_ms = skew;
+        let start_us = if host == 0 { 0 } else { world.rng.below(cluster.start_within.as_us() + 1) };
+        if ageing::sleeper(world) != Some(host) {
+            world.at(start_us, Next::Start { host });
         }
-        world.preset_starts(cluster.earlier_starts);
-        if cluster.bystander {
-            world.preset_bystander();
-        }
-        if cluster.acquainted {
-            world.preset_members();
-        }
-        self.preset_age();
+        world.at(start_us + 1_000, Next::Dial { host });
     }
+    world.preset_starts(cluster.earlier_starts);
+    if cluster.bystander {
+        world.preset_bystander();
+    }
+    if cluster.acquainted {
+        world.preset_members();
+    }
+    ageing::preset_age(driver);
 }
 
 /// The document of a member of a cluster whose gate is open.

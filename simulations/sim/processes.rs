@@ -7,10 +7,13 @@ use folkmoot_core::engine::hooks::{Hooks, Mutant};
 use folkmoot_core::engine::rows::persist::DiskWrite;
 use folkmoot_core::engine::{AwaitedDurability, Config, DiskWriteId, Input, LoadError, LoadedStore, Replica};
 
+use super::acting;
 use super::disk::{Damage, DiskFault};
 use super::driver::{Driver, WATCH_US};
 use super::flows::SimHost;
+use super::history;
 use super::host::{Host, Lent, Process};
+use super::nat;
 use super::oracle::durability;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
@@ -188,7 +191,7 @@ impl Driver {
         let removed_entries = RemovedEntries::default();
         let sim_host = SimHost::new(host, world.hosts[host].generation, world.hosts[host].notes.clone());
         let replica = Lent::new(replica);
-        let history = world.open_history(host);
+        let history = history::open_archive(world, host);
         let process = Process {
             replica,
             history,
@@ -204,11 +207,11 @@ impl Driver {
             waiting: Vec::new(),
         };
         world.hosts[host].process = Some(process);
-        world.update_attributes(host);
+        nat::update_attributes(world, host);
         world.due_at(host, world.now_us + WATCH_US, Due::Watch);
         world.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
         // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
-        world.ask_past(host, HybridTime::MAX);
+        history::ask_past(world, host, HybridTime::MAX);
         self.begin_work(host);
         self.programs.on_start(&mut self.world, host);
     }
@@ -221,7 +224,7 @@ impl Driver {
             if self.world.plan.scenario.has_workload() {
                 self.write(0, &super::workload::schemas(&self.world.plan.scenario.workload));
             }
-            self.write_setup();
+            acting::write_setup(self);
         }
     }
 
@@ -276,7 +279,7 @@ impl Driver {
         let world = &mut self.world;
         world.happened(host, None, What::Disk, detail, || format!("write {} {end}", ticket.0));
         if let Some(write) = world.hosts[host].disk.in_flight.get(&ticket).filter(|_| works) {
-            world.archive_write(host, write, true);
+            history::archive_write(world, host, write, true);
         }
         let disk = &mut world.hosts[host].disk;
         // A real node uses a redo file only for large flushes.

@@ -43,10 +43,8 @@ pub(super) enum Request {
     Fields { host: usize, name: String, change: FieldsChange, question: Question },
 }
 
-impl World {
-    pub(super) fn record_question(&mut self, host: usize, id: QuorumRequestId, question: Question) {
-        self.asked.insert((host, self.hosts[host].generation, id), question);
-    }
+pub(super) fn record_question(world: &mut World, host: usize, id: QuorumRequestId, question: Question) {
+    world.asked.insert((host, world.hosts[host].generation, id), question);
 }
 
 impl Driver {
@@ -65,7 +63,7 @@ impl Driver {
         let Some(process) = &mut world.hosts[host].process else { return };
         let id = process.replica.propose_lock_change(name, change, now);
         world.trace.step(world.now_us, host, What::Write, id.0);
-        world.record_question(host, id, Question::Lock(asked));
+        record_question(world, host, id, Question::Lock(asked));
         self.flush(host);
     }
 
@@ -75,7 +73,7 @@ impl Driver {
         let mut asked = QuorumRequestId(0);
         self.locally(host, &[name.to_owned()], |replica, now| {
             let id = replica.propose_fields_change(name, change, now);
-            sim_host.report(move |_, world| world.record_question(host, id, question));
+            sim_host.report(move |_, world| record_question(world, host, id, question));
             asked = id;
         });
         self.world.trace.step(self.world.now_us, host, What::Write, asked.0);

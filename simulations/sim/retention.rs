@@ -305,14 +305,12 @@ impl Retention {
     }
 }
 
-impl Driver {
-    /// An operator undrains all hosts, so that the last checks can give them work.
-    pub(super) fn undrain_all(&mut self) {
-        for host in self.world.stayers() {
-            let worker = worker_at(&self.world, host, host);
-            let write = worker.and_then(|worker| self.programs.retention.undrain(&worker, host));
-            write.into_iter().for_each(|write| self.write(host, &[write]));
-        }
+/// An operator undrains all hosts, so that the last checks can give them work.
+pub(super) fn undrain_all(driver: &mut Driver) {
+    for host in driver.world.stayers() {
+        let worker = worker_at(&driver.world, host, host);
+        let write = worker.and_then(|worker| driver.programs.retention.undrain(&worker, host));
+        write.into_iter().for_each(|write| driver.write(host, &[write]));
     }
 }
 

@@ -8,15 +8,19 @@ use serde::Serialize;
 
 use super::acting::Acting;
 use super::ageing::check_first_day;
+use super::decisions;
 use super::driver::Driver;
 use super::expectations::Expectations;
 use super::fault::FaultKind;
+use super::history;
 use super::host::{EPOCH_MS, Host, Process};
+use super::nat;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::partitions::{self, Cut};
 use super::oracle::{Finding, Verdict, ages, agreement, audit, conflicts, locks, members, wrong};
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
+use super::retention;
 use super::run_metrics::RunMetrics;
 use super::scenario::Scenario;
 use super::simulation::Simulation;
@@ -124,7 +128,7 @@ fn run_acts(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutco
     driver.programs.leased.check_on_calm(&mut driver.world);
     if driver.world.finding.is_some() {
         let metrics = driver.world.metrics();
-        return simulation.driver.world.outcome(None, metrics);
+        return outcome_of(simulation.driver.world, None, metrics);
     }
     driver.world.probes.stop_counting_meetings();
     simulation.faults.heal_all(driver);
@@ -133,34 +137,32 @@ fn run_acts(plan: Plan, options: RunOptions, progress: &dyn Fn(u64)) -> RunOutco
     if converged_us.is_some() {
         simulation.third_act();
     }
-    simulation.driver.world.outcome(converged_us, metrics)
+    outcome_of(simulation.driver.world, converged_us, metrics)
 }
 
-impl World {
-    fn outcome(mut self, converged_us: Option<u64>, metrics: RunMetrics) -> RunOutcome {
-        self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
-        let hash = self.trace.hash();
-        let story = self.story();
-        let leases = if self.trace.is_recording() { self.evidence.leases.entries(self.now_us) } else { Vec::new() };
-        let (mut entries, dropped) = self.trace.into_entries();
-        if !leases.is_empty() {
-            entries.splice(..0, leases);
-            entries.sort_by_key(|entry| entry.at_us);
-        }
-        RunOutcome {
-            seed: self.plan.seed,
-            hash,
-            finding: self.finding,
-            story,
-            took_us: self.now_us,
-            converged_us,
-            statistics: self.statistics,
-            probes: self.probes,
-            metrics,
-            plan: self.plan,
-            entries,
-            dropped,
-        }
+fn outcome_of(mut world: World, converged_us: Option<u64>, metrics: RunMetrics) -> RunOutcome {
+    world.probes.reached_if(Probe::AckUnknown, world.promises.unknown > 0);
+    let hash = world.trace.hash();
+    let story = world.story();
+    let leases = if world.trace.is_recording() { world.evidence.leases.entries(world.now_us) } else { Vec::new() };
+    let (mut entries, dropped) = world.trace.into_entries();
+    if !leases.is_empty() {
+        entries.splice(..0, leases);
+        entries.sort_by_key(|entry| entry.at_us);
+    }
+    RunOutcome {
+        seed: world.plan.seed,
+        hash,
+        finding: world.finding,
+        story,
+        took_us: world.now_us,
+        converged_us,
+        statistics: world.statistics,
+        probes: world.probes,
+        metrics,
+        plan: world.plan,
+        entries,
+        dropped,
     }
 }
 
@@ -181,15 +183,15 @@ impl Simulation {
         }
         let converged_us = world.now_us - healed_us;
         self.check_members();
-        self.check_voters();
+        nat::check_voters(self);
         self.check_views();
-        self.driver.undrain_all();
-        self.decide_at_end();
-        self.read_decisions_at_end();
+        retention::undrain_all(&mut self.driver);
+        super::locks::decide_at_end(self);
+        decisions::read_at_end(self);
         self.end_all_tasks();
         self.run_all_vms();
         self.clients.messages.receive_all(&mut self.driver.world);
-        self.ask_past_at_end();
+        history::ask_past_at_end(self);
         let world = &mut self.driver.world;
         // The nodes must still agree later, and their disks must have the same state.
         // A node may have written a partition report since they agreed. If its batch was lost, they differ now.

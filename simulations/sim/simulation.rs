@@ -1,11 +1,15 @@
 //! The event loop of a run. It passes each event to the part that planned it.
 
+use super::ageing;
+use super::bandwidth;
 use super::checkpoints::Checkpoints;
 use super::client::Clients;
 use super::driver::Driver;
 use super::expectations::Expectations;
+use super::hostile;
 use super::inject::Faults;
 use super::plan::Plan;
+use super::preset_members;
 use super::trace::Trace;
 use super::world::{HookChoice, Next, World};
 
@@ -31,7 +35,7 @@ impl Simulation {
 
     /// Adds the first hosts. Plans the first action of a client, and all faults.
     fn begin(&mut self) {
-        self.driver.add_first_hosts();
+        preset_members::add_first_hosts(&mut self.driver);
         let world = &mut self.driver.world;
         if world.plan.scenario.has_workload() {
             world.at(world.plan.scenario.workload.from.as_us(), Next::Client);
@@ -77,9 +81,9 @@ impl Simulation {
         match next {
             Next::Start { host } => self.driver.start(host),
             Next::Arrive { link, to, bytes } => self.driver.arrive(link, to, &bytes),
-            Next::Transmit { link, from } => self.driver.world.transmit(link, from),
-            Next::Backlog { link, to } => self.driver.backlog_arrives(link, to),
-            Next::Restart { host } => self.driver.begin_restart(host),
+            Next::Transmit { link, from } => bandwidth::transmit(&mut self.driver.world, link, from),
+            Next::Backlog { link, to } => bandwidth::backlog_arrives(&mut self.driver, link, to),
+            Next::Restart { host } => ageing::begin_restart(&mut self.driver, host),
             Next::Dial { host } => self.driver.world.dial(host),
             Next::Opened { a, b } => self.driver.opened(a, b),
             Next::Notice { link, host } => self.driver.notice(link, host),
@@ -92,7 +96,7 @@ impl Simulation {
             Next::Heal { fault } => self.faults.end(&mut self.driver, fault),
             Next::Step { fault, step } => self.faults.step(&mut self.driver, fault, step),
             Next::Image { fault } => self.faults.take_image(&mut self.driver.world, fault),
-            Next::Attack { host } => self.driver.attack(host),
+            Next::Attack { host } => hostile::attack(&mut self.driver, host),
             Next::Due { host, generation, due } if self.driver.world.hosts[host].generation == generation => {
                 self.driver.on_due(host, due)
             }

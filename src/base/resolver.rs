@@ -58,7 +58,7 @@ named! {
 
 impl Resolver {
     /// Returns true if the resolver needs the value that the siblings replaced. With such a resolver, each entry also
-    /// stores its ancestry: see `crdt::based` in the core.
+    /// stores its ancestry: see `crdt::ancestry` in the core.
     pub fn needs_base(self) -> bool {
         matches!(self, Resolver::Discard | Resolver::ThreeWay | Resolver::Text | Resolver::Rollback)
     }

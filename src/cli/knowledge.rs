@@ -165,13 +165,12 @@ mod tests {
     #[test]
     fn a_finding_is_one_line_that_says_why() {
         let why = Why { shared: vec!["port".into()], opposed: vec!["`1` / `2`".into()], cosine: None };
-        let (document, content, source, conflict) = Default::default();
         let mut finding = Finding {
             id: "k1".into(),
-            document,
-            content,
-            source,
-            conflict,
+            document: String::new(),
+            content: String::new(),
+            source: String::new(),
+            conflict: None,
             class: Class::Contradiction,
             score: 0.8333,
             why,

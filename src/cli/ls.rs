@@ -115,7 +115,8 @@ fn add(all: &mut Findings, page: &Findings) {
     all.warning = all.warning.take().or_else(|| page.warning.clone().filter(|warning| warning != LACKS_DATA));
     match (&mut all.explain, &page.explain) {
         (Some(all), Some(page)) => {
-            (all.examined, all.took_us) = (all.examined + page.examined, all.took_us + page.took_us)
+            all.examined += page.examined;
+            all.took_us += page.took_us;
         }
         (all, page) => all.clone_from(page),
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
 use crate::document::batch::{OwnSlots, PeerSlots};
-use crate::document::page::Page;
+use crate::document::page::CellPage;
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, NodeKeys};
 use crate::engine::message::chunk::read_cells;
@@ -128,7 +128,7 @@ fn rows(mut rest: &[u8]) -> impl Iterator<Item = (Option<StoreTree>, &[u8], &[u8
 
 /// Reads a page of a document.
 pub fn page(bytes: &[u8]) {
-    if let Ok(page) = Page::from_bytes(1, bytes) {
+    if let Ok(page) = CellPage::from_bytes(1, bytes) {
         page.cells().flat_map(|cell| cell.entries()).for_each(drop);
     }
 }

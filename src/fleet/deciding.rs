@@ -125,17 +125,17 @@ pub async fn decide_before_creation<H: Host>(
         DecisionError::Invalid(why) => DecideError::Invalid(why),
     })?;
     let asked = host.monotonic_now();
-    let FieldsVerdict { outcome, register: guard } = propose_as_owner(host, address, &change).await?;
-    let holder = || guard.lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
+    let FieldsVerdict { outcome, register } = propose_as_owner(host, address, &change).await?;
+    let holder = || register.lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
     let address = address.clone();
-    let now = guard.lock.token;
+    let now = register.lock.token;
     match outcome {
         FieldsOutcome::Done => {
             let grant = decision.take.as_ref().map(|take| Grant {
-                clock: guard.lock.handover.writes.clone(),
+                clock: register.lock.handover.writes.clone(),
                 ..Grant::new(address.as_str(), &take.holder, now, asked + take.lease)
             });
-            Ok(Decided { version: guard.fields.version, fields: fields_of(host, &address, &guard.fields), grant })
+            Ok(Decided { version: register.fields.version, fields: fields_of(host, &address, &register.fields), grant })
         }
         FieldsOutcome::Held => Err(DecideError::Held { address, holder: holder(), token: now }),
         FieldsOutcome::NotHolder => {

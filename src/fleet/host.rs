@@ -184,7 +184,7 @@ struct AsyncLockState {
     wakers: Vec<Waker>,
 }
 
-/// The guard of a [`AsyncLock`] lock. Dropping the guard releases the lock.
+/// The guard of an [`AsyncLock`]. Dropping the guard releases the lock.
 #[derive(Debug)]
 pub(super) struct AsyncLockGuard<'a>(&'a AsyncLock);
 

@@ -2,7 +2,7 @@
 //!
 //! The node that gets the heartbeats writes once when the worker appears, and once when it falls silent. In between,
 //! the worker counts as alive while that incarnation of the node
-//! [is at work](folkmoot_core::engine::members::MembershipView::is_at_work), which means that it runs, can be reached
+//! [is live](folkmoot_core::engine::members::MembershipView::is_live), which means that it runs, can be reached
 //! and can write. Each node has its own key in a map, so a worker can move between nodes:
 //!
 //! | value | meaning |

@@ -129,8 +129,8 @@ impl RunHistory {
         self.items.iter_mut().find(|run| run.id == ended.id).map(|run| *run = ended.clone()).is_some()
     }
 
-    /// Undoes [`RunHistory::begin`]. Call this only if the command has not started. `replaced` is the run that `begin` has
-    /// replaced.
+    /// Undoes [`RunHistory::begin`]. Call this only if the command has not started. `replaced` is the run that `begin`
+    /// has replaced.
     pub fn withdraw(&mut self, id: &str, replaced: Option<JobRun>) {
         let Some(place) = self.items.iter().position(|run| run.id == id) else { return };
         match replaced {

@@ -1,5 +1,6 @@
 //! Reads embeddings, and compresses them to one byte for each dimension. The search for the nearest documents and the
-//! comparison of knowledge both rank by [`QueryVector::cosine_upper_bound`], and then score the best candidates with [`UnitVector::cosine`].
+//! comparison of knowledge both rank by [`QueryVector::cosine_upper_bound`], and then score the best candidates with
+//! [`UnitVector::cosine`].
 //!
 //! A compressed vector records the length of its rounding error. By the Cauchy-Schwarz inequality, the rounding changes
 //! a cosine by at most this length. So the compressed form gives an upper bound for the exact score.

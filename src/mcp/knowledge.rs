@@ -109,7 +109,11 @@ pub(crate) async fn list_conflicts(
                 shown["values"] = json!(values);
                 shown["shown"] = json!(value.filter(|value| !value.is_array()).unwrap_or_else(|| "both".into()));
             }
-            None => (shown["field"], shown["shown"], shown["values"]) = (json!(field), json!(value), json!(values)),
+            None => {
+                shown["field"] = json!(field);
+                shown["shown"] = json!(value);
+                shown["values"] = json!(values);
+            }
         }
         shown
     };

@@ -173,8 +173,8 @@ impl Builder {
         self
     }
 
-    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past. That is
-    /// the default for an [ephemeral](Builder::ephemeral) node.
+    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past. That
+    /// is the default for an [ephemeral](Builder::ephemeral) node.
     pub fn history(mut self, retention: Option<Retention>) -> Self {
         self.history = retention.unwrap_or_default();
         self.keeps_history = Some(retention.is_some());
@@ -312,8 +312,8 @@ impl Builder {
     /// vote, and its loss raises no alert. When it expires, its instances are removed. Its worker and its capacity
     /// stay hidden until it is [forgotten](Builder::forget_after), in case it returns.
     ///
-    /// By default, a node is ephemeral if it joins a cluster without a [data directory](Builder::data_dir), because each
-    /// of its starts is then a new member.
+    /// By default, a node is ephemeral if it joins a cluster without a [data directory](Builder::data_dir), because
+    /// each of its starts is then a new member.
     pub fn ephemeral(mut self, on: bool) -> Self {
         self.ephemeral = Some(on);
         self
@@ -617,13 +617,13 @@ impl Builder {
         self.ephemeral.unwrap_or(self.data_dir.is_none() && !self.network.seeds.is_empty())
     }
 
-    fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
+    fn config(&self, dir: Option<&DataDir>, cluster_to_create: Option<ClusterId>, rebuilt: bool) -> Config {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let expiry = if self.is_ephemeral() { Expiry::EPHEMERAL } else { Expiry::PERMANENT };
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
-            cluster_to_create: found,
+            cluster_to_create,
             joins: !self.network.seeds.is_empty(),
             rebuilt,
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),

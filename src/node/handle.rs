@@ -17,7 +17,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
 use crate::data::DataNode;
-use crate::data::idempotency::IdempotentRequest;
+use crate::data::idempotency::{IdempotentRequest, write_once};
+use crate::data::import::import_document;
 use crate::monitoring::Monitor;
 use crate::runtime::stop::{RuntimeOwner, STEP_WAIT};
 use crate::{
@@ -215,7 +216,7 @@ impl Node {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, IdempotencyError> {
-        self.data().write_once(key, writes, durability).await
+        write_once(self.data(), key, writes, durability).await
     }
 
     /// Imports one exported document, and returns the names of the fields that differ from the backup. The document is
@@ -223,7 +224,7 @@ impl Node {
     pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
         match address.collection() {
             capacity::COLLECTION => self.capacity().import(address.id(), &exported).await.map(|()| Vec::new()),
-            _ => self.data().import(address, exported).await,
+            _ => import_document(self.data(), address, exported).await,
         }
     }
 

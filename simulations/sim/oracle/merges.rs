@@ -1,5 +1,5 @@
 //! Each merge starts from the right base, and has the right result. This oracle computes both from all ancestors of
-//! the siblings in the ledger. A node may say that the base is unknown only at the limits that `crdt::based` states.
+//! the siblings in the ledger. A node may say that the base is unknown only at the limits that `crdt::ancestry` states.
 
 use std::collections::BTreeSet;
 

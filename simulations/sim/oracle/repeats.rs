@@ -45,7 +45,7 @@ impl RepeatHistory {
     }
 
     /// Checks a node after all nodes agree. `counter` is the value that it shows. A receipt holds while its disk is
-    /// `effective_field`.
+    /// `in_use`.
     pub fn check_counts(&self, counter: u64, in_use: &[DiskEpoch], shadow: &Shadow) -> Verdict {
         let mut sum = 0;
         for (write, Increment { copies, receipt }) in self.0.iter().enumerate() {

@@ -104,8 +104,18 @@ pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output)
     let nodes = client.failover();
     let node = api.variables(client);
     let stage = watch::Sender::new(Stage::Working);
-    let (busy, failing_since, is_drained, has_named_stuck) = Default::default();
-    let worker = Worker { args, request, nodes, node, stage, busy, failing_since, is_drained, has_named_stuck, output };
+    let worker = Worker {
+        args,
+        request,
+        nodes,
+        node,
+        stage,
+        busy: Cell::new(0),
+        failing_since: Cell::new(None),
+        is_drained: Cell::new(false),
+        has_named_stuck: Cell::new(false),
+        output,
+    };
     let listen = async {
         signals.end().await;
         worker.enter(Stage::Finishing);

@@ -43,7 +43,7 @@ struct CostEstimator<'e, 'v, 'a> {
     variables: &'v Variables<'a>,
     /// The variables of the enclosing loops, the innermost last.
     loop_names: Vec<(&'e str, ValueSize)>,
-    /// Variables and members that `handed` already includes.
+    /// Variables and members that `copy_cost` already includes.
     counted: BTreeSet<(&'e str, &'e str)>,
     /// The cost of copying the variables for this evaluation. Each variable is copied once, even if a loop reads it.
     copy_cost: CopyCost,
@@ -157,8 +157,8 @@ impl<'e> CostEstimator<'e, '_, '_> {
             // large as all operands together.
             _ => {
                 let ns = all.ns.saturating_add(read.all.ns);
-                let held = all.allocated_bytes.saturating_add(read.all.bytes);
-                SubexpressionCost { ns, size: read, allocated_bytes: held }
+                let allocated_bytes = all.allocated_bytes.saturating_add(read.all.bytes);
+                SubexpressionCost { ns, size: read, allocated_bytes }
             }
         }
     }

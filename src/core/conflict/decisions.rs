@@ -80,11 +80,11 @@ impl RecordedDecision {
         let described = to_advisor_case(ContestedRegister { document, field, siblings: &siblings, contested, score });
         described.check().ok()?;
         let decider = text("by").filter(|by| (1..=128).contains(&by.len())).unwrap_or("unknown").to_owned();
-        let fitting = match named_resolver(fields.get("how")) {
+        let matching_strategies = match named_resolver(fields.get("how")) {
             Some(strategy) => vec![strategy],
             None => matching_strategies(&case, prepared, fields.get("value")?),
         };
-        Some(Self { case: described, matching_strategies: fitting, decider, at_ms: number("at_ms")? })
+        Some(Self { case: described, matching_strategies, decider, at_ms: number("at_ms")? })
     }
 
     /// The collection and the field of the decision.

@@ -230,7 +230,7 @@ impl ConflictDetector {
                 is_timed_out: false,
             };
         }
-        self.with_case(document, field, view, in_force, |case, choice, mut failed, described| {
+        self.with_case(document, field, view, in_force, |case, choice, mut errors, described| {
             let is_reopened = knowledge::is_reopened(document, view);
             let choice = choice.filter(|_| !is_reopened);
             let (resolver, described) = match choice {
@@ -251,20 +251,20 @@ impl ConflictDetector {
                 && noted() == Some(To::Fallback);
             let ResolverOutcome { resolver, verdict, errors: unable } =
                 if is_timed_out { fall_back(case, described, resolved) } else { resolved };
-            failed.extend(unable);
+            errors.extend(unable);
             let mut causes =
-                failed.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
+                errors.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
             let lacks_base =
                 case.base().is_err_and(|why| why.is_unknown() && causes.any(|it| it.contains(&why.to_string())));
             // Hundreds of conditions can fail for each conflict. Only those errors stay that the conflict shows.
-            failed.truncate(if lacks_base { FAILURES_MAX } else { 1 });
-            failed.shrink_to_fit();
+            errors.truncate(if lacks_base { FAILURES_MAX } else { 1 });
+            errors.shrink_to_fit();
             RegisterResolution {
                 field: field.to_owned(),
                 resolver,
                 verdict,
                 policy: choice.map(|choice| format!("{}@{}/{}", choice.policy, choice.version, choice.rule)),
-                errors: failed,
+                errors,
                 lacks_base,
                 adds_up,
                 score: case.inputs.score,

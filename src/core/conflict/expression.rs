@@ -126,11 +126,11 @@ impl Expression {
 
     /// Makes an expression from a parsed tree, or from a part of one. Errors quote `text`.
     pub(crate) fn from_tree(text: &str, tree: IdedExpr) -> Self {
-        let sees = tree.references().variables().into_iter().map(str::to_owned).collect();
-        let mut whole = BTreeSet::new();
-        collect_used_whole(&tree, &mut whole);
+        let used_variables = tree.references().variables().into_iter().map(str::to_owned).collect();
+        let mut used_whole = BTreeSet::new();
+        collect_used_whole(&tree, &mut used_whole);
         let stack_bytes = (tree_depth(&tree) + 1) * STACK_BYTES_PER_LEVEL;
-        Self { text: text.to_owned(), tree, used_variables: sees, used_whole: whole, stack_bytes }
+        Self { text: text.to_owned(), tree, used_variables, used_whole, stack_bytes }
     }
 
     /// Parses an expression that can only use the variables in `known`. So a misspelt name is reported once, before any

@@ -3,11 +3,11 @@
 //!
 //! A node that finds such a pair writes it into the field `pair` of the document `disputes/<hash>`. The decision goes
 //! into a second field, which has the name of the class. So a node that finds the pair later never replaces a decision.
-//! While that field has no decision, [`expand_into_siblings`] shows the two statements as its siblings. From there on, the pair uses
-//! the same resolvers, policies, votes and audit as any other conflict.
+//! While that field has no decision, [`expand_into_siblings`] shows the two statements as its siblings. From there on,
+//! the pair uses the same resolvers, policies, votes and audit as any other conflict.
 //!
-//! No [`KnowledgeDecision`] hides both statements without a replacement. If concurrent decisions differ, the conflict counts as
-//! undecided.
+//! No [`KnowledgeDecision`] hides both statements without a replacement. If concurrent decisions differ, the conflict
+//! counts as undecided.
 
 use std::collections::BTreeSet;
 

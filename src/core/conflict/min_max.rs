@@ -49,8 +49,8 @@ fn extreme(mut values: Vec<&Json>, end: Extremum, path: &str) -> Result<Json, St
     })
 }
 
-/// True for strings whose byte order means something: words, or strings that differ only in their digits, such as dates.
-/// In byte order, `4Gi` would be larger than `16Gi`, and `-5` larger than `-3`.
+/// True for strings whose byte order means something: words, or strings that differ only in their digits, such as
+/// dates. In byte order, `4Gi` would be larger than `16Gi`, and `-5` larger than `-3`.
 pub(super) fn are_ordered_strings(values: &[&Json]) -> bool {
     let format = |value: &&Json| Some(value.as_str()?.replace(|c: char| c.is_ascii_digit(), "0"));
     let formats: Option<BTreeSet<String>> = values.iter().map(format).collect();

@@ -24,8 +24,8 @@ pub const ENFORCED_MAX: usize = 256;
 /// The name for a policy that is only previewed. Such a policy has no document and therefore no name of its own.
 pub const PREVIEWED: &str = "previewed";
 
-/// All active conflict policies of the cluster, parsed and sorted by name. [`Policies::first_match`] finds the rule that
-/// selects the resolver for a conflict.
+/// All active conflict policies of the cluster, parsed and sorted by name. [`Policies::first_match`] finds the rule
+/// that selects the resolver for a conflict.
 #[derive(Debug, Default)]
 pub struct Policies {
     by_name: BTreeMap<String, CompiledPolicy>,
@@ -116,7 +116,7 @@ impl Policies {
             .with("score", u64::from(score))
             .with("members", self.members as u64);
         for (policy, ready) in self.enforced() {
-            for (rule, (when, prepared)) in ready.policy.rules.iter().zip(&ready.rules) {
+            for (rule, (when, settings)) in ready.policy.rules.iter().zip(&ready.rules) {
                 let mut names = std::iter::once(case.field).chain(other_names.iter().map(String::as_str));
                 if !names.any(|name| is_about(rule, collection, name)) {
                     continue;
@@ -132,10 +132,7 @@ impl Policies {
                         let escalate = rule.escalate;
                         let resolver = rule.resolver;
                         let rule = &rule.name;
-                        return (
-                            Some(PolicyMatch { policy, version, rule, resolver, settings: prepared, escalate }),
-                            failed,
-                        );
+                        return (Some(PolicyMatch { policy, version, rule, resolver, settings, escalate }), failed);
                     }
                     Ok(false) => {}
                     Err(cause) => {

@@ -58,20 +58,20 @@ pub struct ResolverOutcome {
 /// Tries a resolver, then its fallbacks in turn.
 pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &CompiledSettings) -> ResolverOutcome {
     let mut first = None;
-    let mut unable = Vec::new();
+    let mut errors = Vec::new();
     for resolver in std::iter::once(resolver).chain(prepared.settings.fallback.iter().copied()) {
         match run_resolver(case, resolver, prepared) {
             Verdict::Unable(cause) => {
-                unable.push(format!("{}: {cause}", resolver.name()));
+                errors.push(format!("{}: {cause}", resolver.name()));
                 first.get_or_insert((resolver, Verdict::Unable(cause)));
             }
-            verdict => return ResolverOutcome { resolver, verdict, errors: unable },
+            verdict => return ResolverOutcome { resolver, verdict, errors },
         }
     }
     // The verdict already contains the first error.
-    unable.drain(..1.min(unable.len()));
+    errors.drain(..1.min(errors.len()));
     let (resolver, verdict) = first.unwrap_or((resolver, Verdict::Waits(WaitsFor::Person)));
-    ResolverOutcome { resolver, verdict, errors: unable }
+    ResolverOutcome { resolver, verdict, errors }
 }
 
 /// Ends a wait: tries the fallbacks, and skips those that wait too. If none gives a value, the wait goes on.

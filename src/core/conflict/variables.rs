@@ -95,9 +95,9 @@ impl Default for StepBudget {
 }
 
 impl StepBudget {
-    /// A budget of `most` steps.
-    pub fn with_limit(most: u64) -> Self {
-        Self { used: AtomicU64::new(0), limit: most, overhead: AtomicU64::new(0) }
+    /// A budget of `limit` steps.
+    pub fn with_limit(limit: u64) -> Self {
+        Self { used: AtomicU64::new(0), limit, overhead: AtomicU64::new(0) }
     }
 
     /// The evaluation steps that were used so far.
@@ -147,9 +147,9 @@ impl<'a> Variables<'a> {
     /// member is empty, so no expression can select it.
     pub(super) const NAMES: &'static str = "";
 
-    /// An empty set of variables. Evaluations add their cost to `spent`.
-    pub fn new(spent: &'a StepBudget) -> Self {
-        Self { given: SmallVec::new(), budget: spent }
+    /// An empty set of variables. Evaluations add their cost to `budget`.
+    pub fn new(budget: &'a StepBudget) -> Self {
+        Self { given: SmallVec::new(), budget }
     }
 
     /// Adds a variable.

@@ -41,8 +41,8 @@ pub fn identity_by<'a>(get: impl Fn(&str) -> Option<&'a Json>) -> Option<Element
     first.filter(|(_, value)| value.is_string() || value.is_number())
 }
 
-/// Finds the elements of a list by their [`ElementIdentity`]. The value is the index of the element, or `None` if several
-/// elements have that identity.
+/// Finds the elements of a list by their [`ElementIdentity`]. The value is the index of the element, or `None` if
+/// several elements have that identity.
 pub type IndexByIdentity<'a> = FxHashMap<ElementIdentity<'a>, Option<usize>>;
 
 pub fn index_by_identity(list: &[Json]) -> IndexByIdentity<'_> {

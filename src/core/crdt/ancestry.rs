@@ -158,8 +158,8 @@ impl Versioning<'_> {
         Ancestry { own: RegisterVersion { chain, depth, value }, origin, merged, dropped, ancestors }.encode()
     }
 
-    /// Like [`Versioning::encode_entry`], if the field had another type or a default until now. The entries `replaced` showed
-    /// the value `old` together. They count as one version, which is the same for all writers that saw them.
+    /// Like [`Versioning::encode_entry`], if the field had another type or a default until now. The entries `replaced`
+    /// showed the value `old` together. They count as one version, which is the same for all writers that saw them.
     pub fn encode_converted_entry(
         &self,
         me: ReplicaId,

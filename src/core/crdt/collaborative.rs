@@ -136,15 +136,15 @@ pub struct AutomergeCells<'a> {
 pub type SuffixedCellOp = (&'static [u8], CellOp);
 
 /// An edit of a `text` or `json` field that is computed but not written yet. Computing an edit can take long, so the
-/// node may do it without the replica's lock. The cells may change in the meantime, and [`EditDraft::to_ops`] checks whether
-/// the edit still fits them.
+/// node may do it without the replica's lock. The cells may change in the meantime, and [`EditDraft::to_ops`] checks
+/// whether the edit still fits them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EditDraft {
     made_on: EntryHashes,
     edit: EditPayload,
 }
 
-/// What a [`EditDraft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
+/// What an [`EditDraft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum EditPayload {
     Nothing,
@@ -156,7 +156,7 @@ enum EditPayload {
 type EntryHash = [u8; 16];
 
 /// The hashes of all stored snapshots and changes of a field. They identify the state from which a cached Automerge
-/// document was loaded, or on which a [`EditDraft`] was computed.
+/// document was loaded, or on which an [`EditDraft`] was computed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct EntryHashes {
     snapshots: BTreeSet<EntryHash>,
@@ -213,8 +213,8 @@ impl<'a> AutomergeCells<'a> {
         }))
     }
 
-    /// Loads the document without the cache, and also returns the results of [`AutomergeContent::finish_merge`] and [`apply`].
-    /// The same entries always give the same order of changes.
+    /// Loads the document without the cache, and also returns the results of [`AutomergeContent::finish_merge`] and
+    /// [`apply`]. The same entries always give the same order of changes.
     fn load_uncached<C: AutomergeContent>(&self) -> Result<(AutoCommit, Vec<JsonVersion>, bool), AutomergeError> {
         let snapshots = Vec::from_iter(sorted(&self.snapshots).into_iter().map(|entry| entry.value));
         let mut rest = snapshots.iter();
@@ -515,10 +515,10 @@ struct CachedAutomergeDoc {
 }
 
 impl CachedAutomergeDoc {
-    fn new<C: AutomergeContent>(mut document: AutoCommit, marks: EntryHashes, bytes: usize, is_clean: bool) -> Self {
+    fn new<C: AutomergeContent>(mut document: AutoCommit, hashes: EntryHashes, bytes: usize, is_clean: bool) -> Self {
         let has_edits = document.get_heads() != base(C::EMPTY).map(|mut base| base.get_heads()).unwrap_or_default();
         let content = C::read(&document);
-        Self { document, empty: C::EMPTY, hashes: marks, bytes, is_clean, has_edits, content, versions: Vec::new() }
+        Self { document, empty: C::EMPTY, hashes, bytes, is_clean, has_edits, content, versions: Vec::new() }
     }
 }
 

@@ -25,18 +25,18 @@
 //! causal order. Ours do not, so the copies stay until no concurrent increment can arrive. The node decides when that
 //! is, and asks [`copies_are_unused`] and [`copies_await_absent_member`].
 //!
-//! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any time,
-//! and must not subtract it from the new one. So each share says where it began: see [`ShareOrigin`].
+//! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any
+//! time, and must not subtract it from the new one. So each share says where it began: see [`ShareOrigin`].
 //!
 //! **Restarts.** Each incarnation of a node is a new replica, so each restart would add a share that stays forever.
-//! Therefore a replica can [`merge_inherited_shares`] the shares of its node's earlier incarnations. `engine/write/inheritance.rs`
-//! decides whose shares are safe to take. The shares of members that the cluster has forgotten become one entry: see
-//! [`fold`].
+//! Therefore a replica can take over the shares of its node's earlier incarnations: see [`merge_inherited_shares`].
+//! `engine/write/inheritance.rs` decides whose shares are safe to take. The shares of members that the cluster has
+//! forgotten become one entry: see [`fold`].
 //!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
 //! origin       bits: 01 | check 20 | has_inherited 1 | has_fallen 1 | seq 40
-//! assignment   an envelope (see `based`) with the integer `value - sum of the copies` | copy…
+//! assignment   an envelope (see `ancestry`) with the integer `value - sum of the copies` | copy…
 //! removal      the kind `bytes` u8 | copy…, in the cell with the tag `REMOVED_SHARES`
 //! copy         node u64 | writer u64 | version u64 | net i128
 //! ```
@@ -184,8 +184,8 @@ impl Counter {
         }
     }
 
-    /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell, and
-    /// `next` the origin of a share that begins now.
+    /// Applies the overflow policy to an increment. `base` is the part of the count that is not stored in this cell,
+    /// and `next` the origin of a share that begins now.
     pub(super) fn apply_overflow_policy(
         self,
         state: &CellState<'_>,
@@ -587,7 +587,8 @@ pub fn copies_are_unused(document: &dyn CellLookup, cell: CellRef<'_>, replica_t
 }
 
 /// The members whose latest writes have not arrived, as hashes of their node ids. These writes may be concurrent with
-/// any removal of a counter, so the copies of removed shares that they could need must be kept: see [`copies_await_absent_member`].
+/// any removal of a counter, so the copies of removed shares that they could need must be kept: see
+/// [`copies_await_absent_member`].
 #[derive(Clone, Debug, Default)]
 pub struct AbsentMembers(BTreeSet<u64>);
 

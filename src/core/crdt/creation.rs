@@ -8,7 +8,7 @@
 //! of counters have none, because an increment counts in any document with the name.
 //!
 //! Versions up to 0.3 wrote no ids. Their edits count in any document, and any edit counts in a document that they have
-//! put. Digests cover only the [`value_for_digest`] form of a value, as they do in version 0.4.
+//! put. Digests cover only the [plain](value_for_digest) form of a value, as they do in version 0.4.
 //!
 //! ```text
 //! entry   id… | mark, if any | value

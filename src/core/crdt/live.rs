@@ -76,8 +76,8 @@ impl<'a> CellState<'a> {
     }
 }
 
-/// A planned op on one cell: the value to store, and the entries that it replaces. [`CellOp::with_key`] adds the key of the
-/// cell.
+/// A planned op on one cell: the value to store, and the entries that it replaces. [`CellOp::with_key`] adds the key of
+/// the cell.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CellOp {
     /// `None` removes the value.

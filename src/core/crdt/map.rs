@@ -22,8 +22,9 @@ pub(crate) fn read(seen: &[TypedCell<'_>], read_key: impl Fn(&[TypedCell<'_>]) -
     Json::Object(entries.collect())
 }
 
-/// Writes the whole map: calls `write_key` for each key of `value`, and removes all other keys. With `writes_all_parts`, the
-/// map survives a concurrent removal. `is_shown` says whether readers see the map, and not one of its siblings.
+/// Writes the whole map: calls `write_key` for each key of `value`, and removes all other keys. With
+/// `names_all`, the map survives a concurrent removal. `is_shown` says whether readers see the map, and not one
+/// of its siblings.
 pub(crate) fn write<E>(
     plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],

@@ -1,5 +1,5 @@
 //! The context in which a field type *plans* a write, that is, turns a request such as "increment by 3" into ops
-//! without applying them. Through a [`OpCollector`], the type looks up the cells of the document, and appends its ops.
+//! without applying them. Through an [`OpCollector`], the type looks up the cells of the document, and appends its ops.
 
 use serde_json::Value as Json;
 

@@ -1,22 +1,22 @@
 //! Diffs two texts, and returns edits that a person might have made. When a client writes the whole value of a `text`
 //! field, only these edits are applied, so that they can merge with concurrent ones.
 //!
-//! Short differences are compared letter by letter, longer ones word by word. A *stretch* is a changed range of the
-//! text. If less than half of a stretch stayed the same, the whole stretch is replaced. Two unrelated texts share
-//! thousands of letters by chance. Keeping these letters would be expensive and useless.
+//! Short differences are compared letter by letter, longer ones word by word. If less than half of a changed range
+//! stayed the same, the whole range is replaced. Two unrelated texts share thousands of letters by chance. Keeping
+//! these letters would be expensive and useless.
 
 use std::ops::Range;
 
 use imara_diff::{Algorithm, Diff, InternedInput, Token};
 use unicode_segmentation::UnicodeSegmentation;
 
-/// A stretch up to this size is compared letter by letter. The size counts the bytes of both texts.
+/// A changed range up to this size is compared letter by letter. The size counts the bytes of both texts.
 const LETTERS_MAX: usize = 4 << 10;
-/// A stretch up to this size is compared word by word.
+/// A changed range up to this size is compared word by word.
 const WORDS_MAX: usize = 4 << 20;
 
-/// A stretch shorter than this keeps its unchanged parts. For example, changing `fox` to `fog` replaces only one
-/// letter.
+/// A changed range shorter than this keeps its unchanged parts. For example, changing `fox` to `fog` replaces only
+/// one letter.
 const ALIKE_BYTES_MIN: usize = 512;
 
 /// One edit in the diff of two texts: it deletes `delete` characters at `at`, and inserts `insert` there. `at` counts
@@ -63,7 +63,7 @@ pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
     found.into_iter().map(place).collect()
 }
 
-/// The stretch between the common start and the common end of both texts.
+/// The range between the common start and the common end of both texts.
 fn middle(old: &str, new: &str) -> Option<ChangedRange> {
     let alike = |pairs: &mut dyn Iterator<Item = (char, char)>| -> usize {
         pairs.take_while(|(a, b)| a == b).map(|(a, _)| a.len_utf8()).sum()
@@ -83,7 +83,7 @@ fn letters(old: &str, new: &str, stretch: ChangedRange, found: &mut Vec<ChangedR
     }
 }
 
-/// Compares a stretch token by token, and returns the differences. Returns the whole stretch if less than half of it
+/// Compares a range token by token, and returns the differences. Returns the whole range if less than half of it
 /// stayed the same.
 fn compare<'t, T: Iterator<Item = &'t str>>(
     old: &'t str,
@@ -116,7 +116,7 @@ pub fn tokenized<'t, T: Iterator<Item = &'t str>>(
     input
 }
 
-/// The stretches in which two tokenized texts differ.
+/// The ranges in which two tokenized texts differ.
 pub fn changed_ranges(input: &InternedInput<&str>) -> Vec<ChangedRange> {
     let starts = |tokens: &[Token]| {
         let mut end = 0;

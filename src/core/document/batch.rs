@@ -2,8 +2,8 @@
 //! consecutive and belong to one replica. A batch is signed once and chained by hash. It is applied, sent and stored as
 //! a whole.
 //!
-//! A [`ReplicaNaming`] defines how ops name replicas. On a link, ops use slots. In the log and in the signed bytes, they
-//! use full ids. The encoding of an op is
+//! A [`ReplicaNaming`] defines how ops name replicas. On a link, ops use slots. In the log and in the signed bytes,
+//! they use full ids. The encoding of an op is
 //!
 //! ```text
 //! document (length, 0 = as before; name) | cell key | value (length + 1, 0 = a removal) | time (signed delta)
@@ -79,8 +79,8 @@ pub trait ReplicaNaming {
     fn read(&self, reader: &mut ByteReader<'_>) -> Result<Slot, DecodeError>;
 }
 
-/// The [`ReplicaNaming`] in which encoded ops refer to replicas by this node's own slots (its short local numbers for them). A
-/// node uses this naming for all ops that it sends.
+/// The [`ReplicaNaming`] in which encoded ops refer to replicas by this node's own slots (its short local numbers for
+/// them). A node uses this naming for all ops that it sends.
 #[derive(Debug, Clone, Copy)]
 pub struct OwnSlots;
 

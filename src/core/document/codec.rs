@@ -1,8 +1,8 @@
 //! Encodes and decodes bytes. All bytes from a link or a disk are read here.
 //!
-//! [`ByteWriter`] and [`ByteReader`] handle the frequent formats: varints and slices with a length. Rare messages use serde and
-//! bincode. Their size is limited, trailing bytes are refused, and no transmitted type is recursive or zero-sized. So
-//! the length of the input limits the cost of decoding.
+//! [`ByteWriter`] and [`ByteReader`] handle the frequent formats: varints and slices with a length. Rare messages use
+//! serde and bincode. Their size is limited, trailing bytes are refused, and no transmitted type is recursive or
+//! zero-sized. So the length of the input limits the cost of decoding.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -1,10 +1,10 @@
 //! Computes edits of `text` and `json` fields before the write is planned.
 //!
 //! Such an edit can take a second: it loads a history and compares texts. The node must not hold its lock for that
-//! long, so it plans a write in up to three steps. First it plans with [`EditDrafts::quick`]. If an edit would take long,
-//! the plan ends with [`PlanError::Undrafted`]. In that case, the node releases the lock and plans the write on a copy
-//! of the documents. This second step uses [`EditDrafts::recording`]. Finally, the node plans on the real documents again,
-//! with the recorded drafts.
+//! long, so it plans a write in up to three steps. First it plans with [`EditDrafts::quick`]. If an edit would take
+//! long, the plan ends with [`PlanError::Undrafted`]. In that case, the node releases the lock and plans the write on a
+//! copy of the documents. This second step uses [`EditDrafts::recording`]. Finally, the node plans on the real
+//! documents again, with the recorded drafts.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;

@@ -21,7 +21,8 @@ pub use crate::crdt::cell::PlannedOp;
 /// into ops.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
-    /// Sets the whole document, and writes each value even if it is unchanged. Creates the document if it does not exist.
+    /// Sets the whole document, and writes each value even if it is unchanged. Creates the document if it does not
+    /// exist.
     Put(Map<String, Json>),
     /// Applies the edits in order. The document must exist.
     Edits(Vec<Edit>),

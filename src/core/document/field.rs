@@ -71,25 +71,25 @@ impl<'p> FieldPlan<'p> {
     pub fn new(
         document: &'p Document,
         name: &'p str,
-        occasion: &'p PlanContext<'p>,
+        context: &'p PlanContext<'p>,
         out: &'p mut Vec<PlannedOp>,
     ) -> Self {
-        let PlanContext { schema, writer, .. } = occasion;
+        let PlanContext { schema, writer, .. } = context;
         let plan = OpCollector { name, key: None, default: schema.default_of(name), document, writer, out };
-        Self { declared: schema.field(name).copied(), map: None, document, context: occasion, plan }
+        Self { declared: schema.field(name).copied(), map: None, document, context, plan }
     }
 
     /// The plan for one key of the map that `plan` writes.
     fn of_key(
         document: &'p Document,
-        occasion: &'p PlanContext<'p>,
+        context: &'p PlanContext<'p>,
         plan: &'p mut OpCollector<'_>,
         map: &Field,
         key: &'p str,
     ) -> Result<Self, PlanError> {
         let name = plan.name;
-        let plan = map::plan_of_key(plan, key).map_err(|why| PlanError::refused(occasion.path(name, None), why))?;
-        Ok(Self { declared: map.of_key(), map: Some(*map), document, context: occasion, plan })
+        let plan = map::plan_of_key(plan, key).map_err(|why| PlanError::refused(context.path(name, None), why))?;
+        Ok(Self { declared: map.of_key(), map: Some(*map), document, context, plan })
     }
 
     /// Plans a write of this field. A field with a time to live counts as written even if its value stays the same.
@@ -164,11 +164,11 @@ impl<'p> FieldPlan<'p> {
             FieldKind::GSet | FieldKind::OrSet => {
                 let continues =
                     |used: Field| continues_from(kind, used.kind, live_state_of(seen, FieldKind::Contested));
-                let named = (!intent.writes_all_parts() && used.is_none_or(continues)).then(|| match intent {
+                let mentioned = (!intent.writes_all_parts() && used.is_none_or(continues)).then(|| match intent {
                     WriteMode::Revise(revised) => revised.mentioned_elements().collect(),
                     _ => Vec::new(),
                 });
-                set::write(plan, seen, kind, shown(), value, named)
+                set::write(plan, seen, kind, shown(), value, mentioned)
             }
             FieldKind::Max | FieldKind::Min => extreme::write(plan, seen, kind, shown(), value, is_put),
             FieldKind::Fww => register::write_fww(plan, seen, shown(), value),
@@ -182,10 +182,10 @@ impl<'p> FieldPlan<'p> {
             }
             FieldKind::Json => {
                 let new_value = match intent {
-                    WriteMode::Revise(RevisedField { steps, mentioned: named, .. }) => EditRequest::JsonEdits {
+                    WriteMode::Revise(RevisedField { steps, mentioned, .. }) => EditRequest::JsonEdits {
                         whole: steps.is_empty().then_some(value),
-                        edits: if steps.is_empty() { &named.unchanged } else { steps },
-                        rewrites: !named.parts.is_empty(),
+                        edits: if steps.is_empty() { &mentioned.unchanged } else { steps },
+                        rewrites: !mentioned.parts.is_empty(),
                     },
                     _ => EditRequest::Json(value),
                 };
@@ -266,7 +266,7 @@ impl<'p> FieldPlan<'p> {
         value: &Json,
         intent: WriteMode<'_>,
     ) -> Result<(), PlanError> {
-        let Self { document, context: occasion, declared, .. } = *self;
+        let Self { document, context, declared, .. } = *self;
         let is_shown = || kind_to_edit(seen, declared) == Some(FieldKind::Map);
         map::write(&mut self.plan, seen, value, intent.writes_all_parts(), is_shown, |plan, key, seen, value| {
             let intent = match intent {
@@ -274,7 +274,7 @@ impl<'p> FieldPlan<'p> {
                 WriteMode::Revise(_) => WriteMode::Set,
                 intent => intent,
             };
-            FieldPlan::of_key(document, occasion, plan, map, key)?.set(seen, value, intent)
+            FieldPlan::of_key(document, context, plan, map, key)?.set(seen, value, intent)
         })
     }
 
@@ -396,7 +396,8 @@ impl<'p> FieldPlan<'p> {
         }
     }
 
-    /// Like [`OpCollector::remove_incompatible_values`]. It reads all cells only if the kinds `live` or the contested cell `register` need it.
+    /// Like [`OpCollector::remove_incompatible_values`]. It reads all cells only if the kinds `live` or the contested
+    /// cell `register` need it.
     fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&CellState<'_>>) {
         let has_sibling = register.is_some_and(|it| it.live.iter().any(|entry| !can_continue_from_entry(kind, entry)));
         if has_sibling || live.iter().any(|other| !continues_from(kind, *other, register)) {

@@ -3,7 +3,7 @@
 
 use smallvec::SmallVec;
 
-use super::page::{Page, PageCells, PageLocation, is_before};
+use super::page::{CellPage, PageCells, PageLocation, is_before};
 use super::page_list::PageList;
 use crate::crdt::cell::{CellLookup, CellRef};
 
@@ -36,10 +36,10 @@ pub struct CellPosition(Option<(usize, PageLocation)>);
 
 impl Document {
     /// Builds a document from its stored pages. Returns `None` if their cells overlap.
-    pub fn from_pages(mut pages: Vec<Page>) -> Option<Self> {
+    pub fn from_pages(mut pages: Vec<CellPage>) -> Option<Self> {
         pages.retain(|page| !page.is_empty());
         pages.sort_by(|a, b| a.first_key().cmp(&b.first_key()));
-        let last_key = |page: &Page| page.cells().last().map(|cell| cell.key.to_vec());
+        let last_key = |page: &CellPage| page.cells().last().map(|cell| cell.key.to_vec());
         let disjoint = pages.windows(2).all(|pair| last_key(&pair[0]).as_deref() < pair[1].first_key());
         disjoint.then(|| Self { pages: pages.into() })
     }
@@ -66,11 +66,11 @@ impl Document {
 
     /// True if the document has several pages, and one of them has only tombstones.
     pub fn has_tombstone_only_pages(&self) -> bool {
-        self.pages.len() > 1 && !self.pages.iter().all(Page::has_values)
+        self.pages.len() > 1 && !self.pages.iter().all(CellPage::has_values)
     }
 
     /// The blocks in which the cells are stored.
-    pub fn pages(&self) -> &[Page] {
+    pub fn pages(&self) -> &[CellPage] {
         &self.pages
     }
 
@@ -180,7 +180,7 @@ impl Document {
         if entries.is_empty() {
             return TouchedPages::Nothing;
         }
-        let mut page = Page::new(self.pages.next_id());
+        let mut page = CellPage::new(self.pages.next_id());
         page.put(PageLocation::Vacant { at: 0 }, key, entries);
         let id = page.id;
         self.pages.insert(0, page);
@@ -190,7 +190,7 @@ impl Document {
     /// Returns the page in which `key` belongs. This is the last page that starts at or before `key`. If all pages
     /// start after `key`, it is the first page. Returns `None` if there are no pages.
     fn page_for(&self, key: &[u8]) -> Option<usize> {
-        let starts_early = |page: &Page| page.first_key().is_none_or(|first| !is_before(key, first));
+        let starts_early = |page: &CellPage| page.first_key().is_none_or(|first| !is_before(key, first));
         match self.pages.len() {
             0 => None,
             1 => Some(0),
@@ -208,7 +208,7 @@ impl CellLookup for Document {
 /// Iterates over the rest of one page, and then over the later pages.
 struct Cursor<'a> {
     cells: PageCells<'a>,
-    later: std::slice::Iter<'a, Page>,
+    later: std::slice::Iter<'a, CellPage>,
 }
 
 impl<'a> Iterator for Cursor<'a> {
@@ -346,7 +346,7 @@ mod tests {
                 let expected = cells.iter().map(|(key, _)| key.as_slice()).filter(|key| **key >= *bound);
                 prop_assert!(document.cells_from(&bound).map(|cell| cell.key).eq(expected));
             }
-            let pages = rows.into_iter().map(|(id, bytes)| Page::from_bytes(id, &bytes).unwrap()).collect();
+            let pages = rows.into_iter().map(|(id, bytes)| CellPage::from_bytes(id, &bytes).unwrap()).collect();
             let loaded = Document::from_pages(pages).unwrap();
             prop_assert_eq!(loaded.cells().map(|c| c.key.to_vec()).collect::<Vec<_>>(), cells.into_iter().map(|c| c.0).collect::<Vec<_>>());
         }

@@ -17,7 +17,7 @@ const CELL_HEADER: usize = 6;
 ///
 /// Copies of a page share their bytes until one of them changes.
 #[derive(Clone, Debug)]
-pub struct Page {
+pub struct CellPage {
     pub id: u32,
     summary: PageSummary,
     /// An `Arc<Vec<u8>>` would cost each read one more cache miss.
@@ -58,7 +58,7 @@ pub(super) enum PageLocation {
 #[error("the bytes are not a sequence of cells in ascending order")]
 pub struct MalformedPage;
 
-impl Page {
+impl CellPage {
     pub(super) fn new(id: u32) -> Self {
         Self { id, summary: PageSummary::default(), buffer: Arc::default() }
     }
@@ -202,7 +202,7 @@ impl Page {
     }
 
     /// Moves the upper half into a new page.
-    pub(super) fn split(&mut self, id: u32) -> Page {
+    pub(super) fn split(&mut self, id: u32) -> CellPage {
         let mut at = 0;
         let middle = self.bytes().len() / 2;
         for cell in self.cells() {
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_page_frees_its_memory_when_a_large_value_shrinks() {
-        let mut page = Page::new(0);
+        let mut page = CellPage::new(0);
         for (key, len) in [(b"a", 10), (b"b", 100_000), (b"c", 30), (b"b", 20)] {
             page.put(page.locate(key), key, &vec![key[0]; len]);
         }

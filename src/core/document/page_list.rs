@@ -3,22 +3,22 @@
 
 use std::ops::{Deref, DerefMut};
 
-use super::page::Page;
+use super::page::CellPage;
 
 #[derive(Clone, Debug)]
 pub(super) enum PageList {
-    One(Page),
+    One(CellPage),
     /// `None` is the empty list. A third variant would make the list larger.
     Many(Option<Box<ManyPages>>),
 }
 
 #[derive(Clone, Debug)]
 pub(super) struct ManyPages {
-    pages: Vec<Page>,
+    pages: Vec<CellPage>,
     next_id: u32,
 }
 
-const _: () = assert!(size_of::<PageList>() == size_of::<Page>());
+const _: () = assert!(size_of::<PageList>() == size_of::<CellPage>());
 
 impl PageList {
     /// An id that no page of the list has.
@@ -30,7 +30,7 @@ impl PageList {
     }
 
     /// The page must have the id [`PageList::next_id`].
-    pub fn insert(&mut self, at: usize, page: Page) {
+    pub fn insert(&mut self, at: usize, page: CellPage) {
         match self {
             Self::Many(None) => *self = Self::One(page),
             Self::Many(Some(many)) => {
@@ -59,8 +59,8 @@ impl Default for PageList {
     }
 }
 
-impl From<Vec<Page>> for PageList {
-    fn from(mut pages: Vec<Page>) -> Self {
+impl From<Vec<CellPage>> for PageList {
+    fn from(mut pages: Vec<CellPage>) -> Self {
         if pages.len() < 2 {
             return pages.pop().map_or_else(Self::default, Self::One);
         }
@@ -70,10 +70,10 @@ impl From<Vec<Page>> for PageList {
 }
 
 impl Deref for PageList {
-    type Target = [Page];
+    type Target = [CellPage];
 
     #[inline]
-    fn deref(&self) -> &[Page] {
+    fn deref(&self) -> &[CellPage] {
         match self {
             Self::One(page) => std::slice::from_ref(page),
             Self::Many(Some(many)) => &many.pages,
@@ -84,7 +84,7 @@ impl Deref for PageList {
 
 impl DerefMut for PageList {
     #[inline]
-    fn deref_mut(&mut self) -> &mut [Page] {
+    fn deref_mut(&mut self) -> &mut [CellPage] {
         match self {
             Self::One(page) => std::slice::from_mut(page),
             Self::Many(Some(many)) => &mut many.pages,

@@ -1,4 +1,5 @@
-//! The *path* of a register, as text: a field, or one key of a map. Siblings, conflicts, policies and the ledger use it.
+//! The *path* of a register, as text: a field, or one key of a map. Siblings, conflicts, policies and the ledger use
+//! it.
 //!
 //! | register | path |
 //! |---|---|

@@ -220,8 +220,8 @@ impl<'a> Planner<'a> {
     ///
     /// - Not in built-in collections: a stale copy of a VM would name a stopped host as running again. Internal
     ///   documents have no such parts, and the record of a repeated write must survive its expiry.
-    /// - Not with decided fields. The voters forget the decisions about a deleted document. So a late put would bring it
-    ///   back with old decisions.
+    /// - Not with decided fields. The voters forget the decisions about a deleted document. So a late put would bring
+    ///   it back with old decisions.
     fn is_put_an_edit(self, document: &Document, fields: &Map<String, Json>) -> bool {
         self.is_size_limited
             || fields.len() > FIELDS_MAX
@@ -240,8 +240,8 @@ impl<'a> Planner<'a> {
     }
 
     fn writer(self) -> WriteAuthor<'a> {
-        let Self { replica_table, me, versioning, is_size_limited: saves_room, .. } = self;
-        WriteAuthor { replica_table, me, versioning, is_size_limited: saves_room }
+        let Self { replica_table, me, versioning, is_size_limited, .. } = self;
+        WriteAuthor { replica_table, me, versioning, is_size_limited }
     }
 }
 

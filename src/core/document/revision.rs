@@ -156,10 +156,10 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
         let old = old.remove(&name);
         let is_whole = !(patch.is_object() && old.as_ref().is_some_and(Json::is_object));
         let members = patch.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let mut named =
+        let mut mentioned =
             MentionedParts { is_whole, parts: members.map(|(key, _)| key.clone()).collect(), unchanged: Vec::new() };
         if let Some(old) = old.as_ref().filter(|_| schema.field(&name).is_some_and(|it| it.kind == FieldKind::Json)) {
-            find_unchanged(old, &patch, &mut Vec::new(), &mut named.unchanged);
+            find_unchanged(old, &patch, &mut Vec::new(), &mut mentioned.unchanged);
         }
         let new = match patch {
             Json::Null => None,
@@ -170,11 +170,11 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
             }
             value => Some(value),
         };
-        (old != new || named != MentionedParts::default()).then_some(RevisedField {
+        (old != new || mentioned != MentionedParts::default()).then_some(RevisedField {
             name,
             old,
             new,
-            mentioned: named,
+            mentioned,
             steps: Vec::new(),
         })
     };

@@ -158,8 +158,8 @@ pub struct SchemaError {
 
 impl Schema {
     /// Adds the fields and rules that only `base` has. If both schemas declare a field, the declaration in this schema
-    /// wins. But a field for which `write_dependencies` returns true must keep a compatible type, see [`Field::serves_as`]. If
-    /// its type is not compatible, the declaration in `base` wins.
+    /// wins. But a field for which `relied_on` returns true must keep a compatible type, see
+    /// [`Field::serves_as`]. If its type is not compatible, the declaration in `base` wins.
     pub fn over(mut self, base: &Self, relied_on: impl Fn(&str) -> bool) -> Self {
         for (name, field) in &base.fields {
             self.remove_default_and_renames(name);

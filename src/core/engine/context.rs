@@ -74,11 +74,11 @@ impl<T> Deref for ReadOnly<'_, T> {
 
 impl DataContext<'_> {
     pub fn link_context(&mut self) -> LinkContext<'_> {
-        let Self { now, config, own, membership, state, hybrid, fences, open_batch: group, peers, out, .. } = self;
+        let Self { now, config, own, membership, state, hybrid, fences, open_batch, peers, out, .. } = self;
         let state = ReadOnly(&mut **state);
-        let group = ReadOnly(&mut **group);
+        let open_batch = ReadOnly(&mut **open_batch);
         let peers = &mut *peers.0;
-        LinkContext { now: *now, config, own, membership, state, hybrid, fences, open_batch: group, peers, out }
+        LinkContext { now: *now, config, own, membership, state, hybrid, fences, open_batch, peers, out }
     }
 }
 

@@ -4,7 +4,8 @@
 //! seq, cell, time, value)`. A sum does not depend on the order in which entries were added and removed. The sum leaves
 //! out tombstones and local slots, because these may differ between nodes with the same data. There is a sum for each
 //! shard of documents, so that a difference can be narrowed down. Values count in their
-//! [plain form](crate::crdt::creation::plain), because some nodes got them from version 0.3, without their ids.
+//! [plain form](crate::crdt::creation::value_for_digest), because some nodes got them from version 0.3, without
+//! their ids.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 

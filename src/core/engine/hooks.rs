@@ -20,8 +20,8 @@ pub struct Hooks {
     levels_behind: u64,
 }
 
-/// The state of the random generator that decides when [`Hooks::takes_rare_path`] takes a rare path. It is atomic only so that it
-/// can advance behind a shared reference, because the parts of the engine cannot change their settings.
+/// The state of the random generator that decides when [`Hooks::takes_rare_path`] takes a rare path. It is atomic only
+/// so that it can advance behind a shared reference, because the parts of the engine cannot change their settings.
 #[derive(Debug, Default)]
 struct RarePathRng(AtomicU64);
 

@@ -73,7 +73,8 @@ struct CollectionIndexes {
     /// While the indexes are built: the last name that is indexed, or "" at the start.
     built_to: Option<Arc<str>>,
     pending: DirtyDocumentNumbers,
-    /// The keys that [`CollectionIndexes::set_staged`] will set: for each document, one for each index. Empty between two portions.
+    /// The keys that [`CollectionIndexes::set_staged`] will set: for each document, one for each index. Empty between
+    /// two portions.
     staged: Vec<(u32, Option<SortKey>)>,
 }
 

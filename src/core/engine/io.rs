@@ -155,7 +155,7 @@ pub enum Output {
     /// Run this check without the replica, then pass [`Input::Checked`]. The replica asks for the next check only after
     /// it has this result.
     Check(Box<CrossDocumentCheck>),
-    /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
+    /// Pass this message of a peer to the [`HistoryExchange`](crate::history::archive::HistoryExchange).
     Archive {
         /// The other node.
         peer: NodeId,

@@ -1,5 +1,5 @@
-//! The keys with which a node signs its batches of ops, and verifies those of other nodes. [`NodeKeys`] is a trait because
-//! a real node signs with its ed25519 key, while the simulator uses a cheaper method.
+//! The keys with which a node signs its batches of ops, and verifies those of other nodes. [`NodeKeys`] is a trait
+//! because a real node signs with its ed25519 key, while the simulator uses a cheaper method.
 
 use std::fmt;
 use std::sync::Arc;

@@ -175,7 +175,9 @@ impl OpenBatch {
     pub(in crate::engine) fn recent_after(&self, seq: u64, own: &ReplicaIdentity) -> impl Iterator<Item = Batch<'_>> {
         let lacked = self.recent.iter().skip_while(move |sealed| sealed.first <= seq);
         lacked.scan(seq + 1, |next, sealed| {
-            (std::mem::replace(next, sealed.first + sealed.count as u64) == sealed.first).then(|| sealed.signed(own))
+            let is_next = sealed.first == *next;
+            *next = sealed.first + sealed.count as u64;
+            is_next.then(|| sealed.signed(own))
         })
     }
 }
@@ -205,7 +207,7 @@ pub(super) fn send_live(
     for peer in to {
         let shed = config.hooks.takes_rare_path();
         let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
-        if let Some(link) = link.filter(|_| !shed) {
+        if !shed && let Some(link) = link {
             link.on_batch_sent(last, message.len());
             if prompt {
                 link.probing.expect_answer();

@@ -152,7 +152,7 @@ impl ClockReports {
             (FinalitySummary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
     }
 
-    fn send(&mut self, to: &[NodeId], asks: bool, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
+    fn send(&mut self, to: &[NodeId], wants_reply: bool, electorate: Electorate<'_>, cx: &mut LinkContext<'_>) {
         // An earlier summary stays true. A voter of a large cluster sends too many reports to visit all members for
         // each.
         if cx.membership.tree().is_none() || cx.now.mono_ms() >= self.summary.1 {
@@ -164,7 +164,7 @@ impl ClockReports {
         let final_until = at.min(*final_until);
         let clock = cx.state.clock().clone();
         let down = down.clone();
-        let message = Message::ClockReport(ClockReport { wants_reply: asks, at, final_until, clock, down });
+        let message = Message::ClockReport(ClockReport { wants_reply, at, final_until, clock, down });
         for peer in to {
             cx.peers.link_mut(peer).into_iter().for_each(|link| link.clock_reported_ms = Some(cx.now.mono_ms()));
             cx.send(*peer, &message);
@@ -200,15 +200,15 @@ impl ClockReports {
     }
 
     pub(super) fn apply_covered_reports(&mut self, durable: &Clock, members: &Members) {
-        let ClockReports { waiting, reported: heard, final_until, .. } = self;
+        let ClockReports { waiting, reported, final_until, .. } = self;
         waiting.retain(|node, report| {
             let is_covered = durable.covers_all(&report.clock);
             if is_covered {
-                heard.insert(*node, report.at);
+                reported.insert(*node, report.at);
                 let until = report.final_until.min(report.at);
                 *final_until = report.down.values().copied().fold(until, Ord::min).max(*final_until);
                 for member in members.present().take_while(|_| !report.down.is_empty()) {
-                    let known = heard.entry(member).or_default();
+                    let known = reported.entry(member).or_default();
                     *known = report.down.get(&member).map_or(until, |at| until.min(*at)).max(*known);
                 }
             }

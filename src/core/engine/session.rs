@@ -44,7 +44,8 @@ fn unstable_in(document: &Document, stable: &Clock) -> Clock {
 }
 
 /// A view of the replica that makes and checks session tokens, with which a client reads its own writes on any node. In
-/// its methods, `stable` is a recent result of [`MembershipView::stable_clock`]: the ops that every member has on its disk.
+/// its methods, `stable` is a recent result of [`MembershipView::stable_clock`]: the ops that every member has on its
+/// disk.
 #[derive(Clone, Copy, Debug)]
 pub struct Sessions<'a> {
     pub(super) membership: MembershipView<'a>,
@@ -68,8 +69,8 @@ impl Sessions<'_> {
         self.token_of_clock(&seen, stable)
     }
 
-    /// The ops that a write to these documents relies on. A write makes no op for a value that is already there, but its
-    /// client must find that value on the next node too.
+    /// The ops that a write to these documents relies on. A write makes no op for a value that is already there, but
+    /// its client must find that value on the next node too.
     pub fn write_dependencies<'a>(&self, names: impl Iterator<Item = &'a str>, stable: &Clock) -> Clock {
         let mut seen = Clock::new();
         for name in names {

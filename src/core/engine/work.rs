@@ -1,7 +1,7 @@
 //! Keeps each step of the replica (the handling of one input) short, because the whole node waits while a step runs.
 //!
-//! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`WorkBudget`], and
-//! asks for a tick until it is done. Or the replica returns it as [`Deferred`], and the caller does it later.
+//! Work that grows with the state runs in one of two ways. The replica does it in slices, each with a [`WorkBudget`],
+//! and asks for a tick until it is done. Or the replica returns it as [`Deferred`], and the caller does it later.
 
 use std::fmt;
 

@@ -203,7 +203,7 @@ impl PlanningInputs<'_> {
         &self,
         writes: &[(Address, Write)],
         drafts: &EditDrafts,
-        saves_room: bool,
+        is_size_limited: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let Self { replica_table, me, may_have_leftovers, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
@@ -215,15 +215,8 @@ impl PlanningInputs<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner = Planner {
-                schema,
-                replica_table,
-                me,
-                versioning,
-                drafts,
-                is_size_limited: saves_room,
-                may_have_leftovers,
-            };
+            let planner =
+                Planner { schema, replica_table, me, versioning, drafts, is_size_limited, may_have_leftovers };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -339,7 +332,9 @@ impl LocalWrites {
             ops = ops.into_iter().map(|(n, op)| (n, basis.by_difference(n, &op).unwrap_or(op))).collect();
         }
         if planted(Mutant::ExpiredMemberIgnored) {
-            ops.iter_mut().for_each(|(_, op)| counter::drop_origin(op));
+            for (_, op) in &mut ops {
+                counter::drop_origin(op);
+            }
         }
         if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
             && matches!(writes, [(_, Write::Put(_))])
@@ -498,6 +493,8 @@ pub(super) fn depend_on_creation(document: &Document, me: Slot, stable: &Clock, 
 
 /// Applies `ops` to the document and returns it. The ops get dots of the replica `me`, starting at the seq `next`.
 fn document_after(mut document: Document, ops: &[PlannedOp], me: Slot, next: u64) -> Document {
-    ops.iter().zip(next..).for_each(|(op, seq)| op.apply_to_copy(&mut document, Dot::new(me, seq)));
+    for (op, seq) in ops.iter().zip(next..) {
+        op.apply_to_copy(&mut document, Dot::new(me, seq));
+    }
     document
 }

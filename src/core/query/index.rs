@@ -94,8 +94,8 @@ impl SecondaryIndex {
         *self.place_mut(document) = BucketPosition { bucket, position };
     }
 
-    /// Loads the memory that [`SecondaryIndex::set`] needs for these changes into the CPU's cache. In these loops, the CPU waits
-    /// for many cache misses at once. Without the loops, it would wait for one miss after another.
+    /// Loads the memory that [`SecondaryIndex::set`] needs for these changes into the CPU's cache. In these loops, the
+    /// CPU waits for many cache misses at once. Without the loops, it would wait for one miss after another.
     pub fn prefetch<'a>(&self, changes: impl Iterator<Item = &'a (u32, Option<SortKey>)> + Clone) {
         let bucket = |number: u32| self.buckets.documents(number);
         for (document, _) in changes.clone() {

@@ -1,7 +1,7 @@
 //! Layer 4: finds documents by their values.
 //!
-//! Start with [`Filter`]. It parses a CEL expression, and tests one document at a time. A [`FieldPath`] names a value in a
-//! document. A [`SortKey`] encodes a value for sorting. An [`SecondaryIndex`] maps keys to documents.
+//! Start with [`Filter`]. It parses a CEL expression, and tests one document at a time. A [`FieldPath`] names a value
+//! in a document. A [`SortKey`] encodes a value for sorting. A [`SecondaryIndex`] maps keys to documents.
 //!
 //! Nothing here knows where documents are stored. The caller supplies their values through [`FieldSource`], for
 //! example with a [`FieldReader`].

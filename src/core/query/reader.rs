@@ -18,8 +18,8 @@ const SHORT_MAX: usize = 64;
 /// A callback that returns a document with its conflicts resolved. The first argument is the document's name.
 pub type ResolveFn<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
 
-/// What a [`FieldReader`] needs to decode the stored documents of one collection: the schema, the ids of the replicas, and a
-/// way to resolve conflicts.
+/// What a [`FieldReader`] needs to decode the stored documents of one collection: the schema, the ids of the replicas,
+/// and a way to resolve conflicts.
 #[derive(Clone, Copy)]
 pub struct FieldReaderContext<'a> {
     /// The schema of the collection.
@@ -42,8 +42,8 @@ pub struct FieldReader<'a> {
 
 impl<'a> FieldReader<'a> {
     /// Prepares to read a document. Fields are decoded on demand.
-    pub fn new(source: FieldReaderContext<'a>, name: &'a str, document: &'a Document) -> Self {
-        Self { context: source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
+    pub fn new(context: FieldReaderContext<'a>, name: &'a str, document: &'a Document) -> Self {
+        Self { context, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
     }
 
     /// The cells of a field that have a value.

@@ -82,8 +82,8 @@ impl EscrowAccount {
         Ok(if self.enforced { amounts.minus(&self.unspent().plus(&freed)) } else { Amounts::default() })
     }
 
-    /// Returns the edits that place a thing. The thing must fit into the right. Call [`EscrowAccount::record_placed`] after the
-    /// write.
+    /// Returns the edits that place a thing. The thing must fit into the right. Call [`EscrowAccount::record_placed`]
+    /// after the write.
     pub fn place(&self, thing: &str, amounts: &Amounts) -> Vec<Edit> {
         let value = json!(Placement { n: self.next, amounts: amounts.clone() });
         vec![Edit::SetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica), value }]
@@ -97,8 +97,8 @@ impl EscrowAccount {
         n
     }
 
-    /// Returns the edits that release a thing, if this replica placed it. Call [`EscrowAccount::record_released`] after the
-    /// write.
+    /// Returns the edits that release a thing, if this replica placed it. Call [`EscrowAccount::record_released`] after
+    /// the write.
     pub fn release(&self, thing: &str, freed: &BTreeSet<Freed>) -> Option<Vec<Edit>> {
         self.placed.contains_key(thing).then(|| {
             let mut edits = vec![Edit::UnsetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica) }];
@@ -169,8 +169,8 @@ impl EscrowAccount {
         less
     }
 
-    /// Undoes [`EscrowAccount::lower_right`]. Call it only if the quorum certainly did not reduce the right. A right that was lost
-    /// in the meantime is not restored.
+    /// Undoes [`EscrowAccount::lower_right`]. Call it only if the quorum certainly did not reduce the right. A right
+    /// that was lost in the meantime is not restored.
     pub fn restore_right(&mut self) {
         if let Some(had) = self.lowered.take() {
             self.right = had;

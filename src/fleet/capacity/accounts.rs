@@ -14,8 +14,8 @@ const ACCOUNTS_MAX: usize = 4_096;
 /// The maximum number of entries in `EscrowAccounts::maybe_unused`, for all workers together.
 const MAYBE_UNUSED_MAX: usize = 1_024;
 
-/// This process's bookkeeping of worker capacity: one [`EscrowAccount`] for each worker on which it reserves capacity, and
-/// the reservations that are in progress or may be unused. `T` is the time type of the host's clock.
+/// This process's bookkeeping of worker capacity: one [`EscrowAccount`] for each worker on which it reserves capacity,
+/// and the reservations that are in progress or may be unused. `T` is the time type of the host's clock.
 #[derive(Debug)]
 pub struct EscrowAccounts<T> {
     all: Mutex<BTreeMap<String, Arc<SharedAccount<T>>>>,
@@ -46,8 +46,8 @@ impl<T> Default for EscrowAccounts<T> {
     }
 }
 
-/// This process's [`EscrowAccount`] on one worker, with the locks and the timer that its workflows share to use, increase and
-/// give back their share of that worker's capacity.
+/// This process's [`EscrowAccount`] on one worker, with the locks and the timer that its workflows share to use,
+/// increase and give back their share of that worker's capacity.
 #[derive(Debug)]
 pub(super) struct SharedAccount<T> {
     /// Take this lock before you check a placement or a release. Keep it until the change is written. Never hold the
@@ -69,7 +69,7 @@ impl<T> EscrowAccounts<T> {
         StartGuard(&self.starting, thing.to_owned())
     }
 
-    /// True while a result of [`Self::moving`] exists for the thing.
+    /// True while a result of [`Self::mark_starting`] exists for the thing.
     pub fn is_starting(&self, thing: &str) -> bool {
         locked(&self.starting).iter().any(|moving| moving == thing)
     }
@@ -88,7 +88,7 @@ impl<T> EscrowAccounts<T> {
         locked(&self.maybe_unused).iter().filter(|(of, _)| of == worker).map(|(_, thing)| thing.clone()).collect()
     }
 
-    /// Removes a thing from [`Self::suspected`].
+    /// Removes a thing from [`Self::maybe_unused`].
     pub fn clear_maybe_unused(&self, worker: &str, thing: &str) {
         locked(&self.maybe_unused).remove(&(worker.to_owned(), thing.to_owned()));
     }

@@ -325,9 +325,7 @@ impl<H: Host> Capacities<H> {
         // that this node does not know yet.
         let now = self.host.now();
         if !self.host.read_replica(|replica| {
-            replica.membership().has_quorum()
-                && replica.membership().has_caught_up()
-                && replica.membership().is_up_to_date(now)
+            replica.membership().has_caught_up() && replica.membership().is_up_to_date_with_quorum(now)
         }) {
             return Ok(());
         }

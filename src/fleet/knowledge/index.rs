@@ -41,7 +41,8 @@ const COMPARED_MIN: usize = 4;
 /// The maximum number of indexed words for one item. The first words of a text are enough to show its topic.
 const KEYS_MAX: usize = 512;
 
-/// The reason why the [`SimilarityIndex`] refused an item: the item is invalid, or the index is full. Nothing was changed.
+/// The reason why the [`SimilarityIndex`] refused an item: the item is invalid, or the index is full. Nothing was
+/// changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum IndexInsertError {
     /// The item is malformed.
@@ -167,8 +168,8 @@ impl SimilarityIndex {
         exact.filter(move |(cosine, _)| *cosine >= cosine_min)
     }
 
-    /// Like [`SimilarityIndex::similar`], among the ids that `is_wanted` accepts. Other items do not count against the limit of
-    /// candidates.
+    /// Like [`SimilarityIndex::similar`], among the ids that `is_wanted` accepts. Other items do not count against the
+    /// limit of candidates.
     pub fn similar_among(&self, item: &Item, options: &Options, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Finding> {
         let Some(kind_index) = self.by_kind.get(&item.kind) else { return Vec::new() };
         let reading = ParsedText::parse(&item.content);

@@ -1,8 +1,8 @@
 //! Knowledge: statements shared by agents, and the search for duplicates and contradictions among them.
 //!
-//! An [`Item`] is one document `knowledge/<id>`. An [`SimilarityIndex`] holds items. For a given item it finds *duplicates*,
-//! *contradictions* and *overlaps*. `docs/fleet/knowledge.md` defines these classes, and lists the limits of the
-//! detection.
+//! An [`Item`] is one document `knowledge/<id>`. A [`SimilarityIndex`] holds items. For a given item it finds
+//! *duplicates*, *contradictions* and *overlaps*. `docs/fleet/knowledge.md` defines these classes, and lists the limits
+//! of the detection.
 //!
 //! These files take part in a comparison:
 //!
@@ -18,12 +18,12 @@
 //! | `compare` | compares two texts and returns a verdict |
 //! | [`index`] | stores items, and selects the pairs to compare |
 //!
-//! `ranking` serves searches: a [`TextQuery`] ranks texts by their [`TermFrequencies`]. `tokenizer` finds the words of a text, and
-//! `stemming` relates their forms. Neither takes part in a comparison.
+//! `ranking` serves searches: a [`TextQuery`] ranks texts by their [`TermFrequencies`]. `tokenizer` finds the words of
+//! a text, and `stemming` relates their forms. Neither takes part in a comparison.
 //!
 //! [`statement`] reads items from their documents, and also the *observations* in the memories of agents. [`conflicts`]
 //! knows which of these statements are superseded. A node and its upkeep both use the two modules to follow the
-//! documents, and use a [`schedule`] to take turns with the other members.
+//! documents, and use a [`schedule`] to stagger their work among the members.
 //!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items
 //! give the same findings on every node.

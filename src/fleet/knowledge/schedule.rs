@@ -1,5 +1,5 @@
 //! Staggers the background work on knowledge among the members. All members see the same work, so each delays it
-//! according to its place among them (its *turn*). A later member usually finds the work done.
+//! according to its rank among them. A later member usually finds the work done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

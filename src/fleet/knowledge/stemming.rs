@@ -31,7 +31,8 @@ const KOREAN_PARTICLES: &str = "\
 const PREFIXES: &str = "\
     ה ו ב ל מ ש כ וה וב ול ומ וש שה שב של מה כש כשה ומה \
     ال وال بال كال فال لل وبال ولل و ب ل ف ك";
-/// The vowels with which endings begin, after [`for_each_word`](super::tokenizer::for_each_word) has removed the accents.
+/// The vowels with which endings begin, after [`for_each_word`](super::tokenizer::for_each_word) has removed the
+/// accents.
 const VOWELS: &str = "aeiouyаеиоуыэюяієйьъαεηιουωהויاويةه";
 
 /// Words that only English has. English needs no guesses, because its stemmer knows the endings.

@@ -80,7 +80,8 @@ fn widest_losses(summaries: &[ObservationSummary]) -> BTreeSet<(&str, &str)> {
         }
     }
     events.sort_unstable();
-    let (mut lasting, mut widest): (BTreeMap<(&str, &str), usize>, BTreeSet<_>) = Default::default();
+    let mut lasting: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    let mut widest = BTreeSet::new();
     for (_, begins, pair) in events {
         let count = lasting.entry(pair).or_default();
         *count = if begins { *count + 1 } else { count.saturating_sub(1) };

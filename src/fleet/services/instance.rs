@@ -120,8 +120,8 @@ pub fn is_inherited(replica: &Replica, instance: &Instance) -> bool {
     stored.is_some_and(|stored| owners(replica, stored).any(|node| node != replica.id().node))
 }
 
-/// Changes the writes of [`plan_registration`], so that they write the definition even if the document already has it. This node
-/// then owns the instance.
+/// Changes the writes of [`plan_registration`], so that they write the definition even if the document already has it.
+/// This node then owns the instance.
 pub fn take_ownership(replica: &Replica, mut writes: Vec<(Address, Write)>) -> Vec<(Address, Write)> {
     for (address, write) in &mut writes {
         if let (true, Write::Upsert(edits)) = (replica.state().is_visible(address.as_str()), write) {

@@ -15,11 +15,11 @@ use super::status::{COLLECTION, HealthReport, ServiceRecord, is_service, names};
 use super::watcher::ServiceWatcher;
 use crate::host::{FellBehind, Host, either};
 
-/// The least time between two looks at the services. Waking at every change would slow down a busy node.
+/// The least time between two scans at the services. Waking at every change would slow down a busy node.
 const SCAN_INTERVAL_MS_MIN: u64 = 250;
-/// The longest time between two looks.
+/// The longest time between two scans.
 const IDLE_MS_MAX: u64 = 60_000;
-/// The longest time between two looks while the node cannot write.
+/// The longest time between two scans while the node cannot write.
 const UNWRITABLE_MS_MAX: u64 = 1_000;
 
 /// Checks the services that this node owns or has taken over, until the node stops.

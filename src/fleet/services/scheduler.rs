@@ -136,15 +136,22 @@ pub(super) struct CheckClass {
     pub is_slow: bool,
 }
 
-/// The number of running health checks of each [`CheckClass`], with which the scheduler enforces its concurrency limits. The
-/// indexes are `is_command` and then `is_slow`.
+/// The number of running health checks of each [`CheckClass`], with which the scheduler enforces its concurrency
+/// limits. The indexes are `is_command` and then `is_slow`.
 #[derive(Default)]
 pub(super) struct RunningChecks([[usize; 2]; 2]);
 
 impl<H: Host, K: Ord + Clone + Send + 'static> CheckScheduler<H, K> {
     pub fn new(host: H) -> Self {
-        let (planned, waiting, running, recovering, load) = Default::default();
-        Self { host, scheduled: planned, waiting, running, recovering, running_counts: load, jobs: JobSet::new() }
+        Self {
+            host,
+            scheduled: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            running: BTreeMap::new(),
+            recovering: BTreeSet::new(),
+            running_counts: RunningChecks::default(),
+            jobs: JobSet::new(),
+        }
     }
 
     /// Plans a check that is due now, and then repeats. Ends the earlier check with this key.

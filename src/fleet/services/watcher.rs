@@ -83,7 +83,7 @@ impl ServiceWatcher {
         self.repair_report(me, now);
     }
 
-    /// Begins to check the service if this node is its owner, or if it is the turn of this standby.
+    /// Begins to check the service if this node is its owner, or if this standby's takeover is due.
     pub fn begin_if_due(&mut self, replica: &Replica, now: Now) {
         let config = replica.config();
         self.follow_standing(replica, now);
@@ -111,7 +111,7 @@ impl ServiceWatcher {
         });
     }
 
-    /// Treats each standing report of another node like a heartbeat that keeps arriving while its writer is at work.
+    /// Treats each standing report of another node like a heartbeat that keeps arriving while its writer is live.
     fn follow_standing(&mut self, replica: &Replica, now: Now) {
         let record = &self.record;
         let me = &replica.config().name;

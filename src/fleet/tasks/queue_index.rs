@@ -60,7 +60,7 @@ pub struct QueueActivity {
 /// answers counts and lists, without a scan of the documents. It uses about 400 bytes of memory for each task.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
-    /// The last change that the index contains. `None` before the first call of `look`.
+    /// The last change that the index contains. `None` before the first call of `refresh`.
     followed: Option<u64>,
     tasks: BTreeMap<Arc<str>, IndexedTask>,
     queues: BTreeMap<String, IndexedQueue>,

@@ -1,9 +1,9 @@
 //! Remembers the age of ops across restarts, without a wall clock. Otherwise a long time to live would never end in a
 //! cluster that is restarted regularly.
 //!
-//! The node adds up its running time over all its incarnations. At intervals, it saves a *note*: its vector clock and
-//! this running time. An op is at least as old as the first note that covers it. This stays true if the file is old or
-//! was copied from another node.
+//! The node adds up its running time over all its incarnations. At intervals, it saves a *sample*: its vector clock and
+//! this running time. An op is at least as old as the first sample that covers it. This stays true if the file is old
+//! or was copied from another node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,15 +23,15 @@ use super::{StateFile, UpkeepHost, records};
 use crate::host::{either, locked};
 use crate::{messages, tasks};
 
-/// The time between two notes. After a restart, an op can look younger by up to twice this time.
+/// The time between two samples. After a restart, an op can look younger by up to twice this time.
 const SAMPLE_EVERY: Duration = Duration::from_secs(300);
-/// The time of the first note after a start.
+/// The time of the first sample after a start.
 const FIRST_SAMPLE_AFTER: Duration = Duration::from_millis(500);
-/// An old note is dropped if no op then looks younger by more than 1 / `PART` of its age. So a replica has about 100
-/// notes after a year.
+/// An old sample is dropped if no op then looks younger by more than 1 / `PART` of its age. So a replica has about 100
+/// samples after a year.
 const PART: u64 = 8;
 
-/// Gives a lower bound for the age of any write, across restarts and without a wall clock. For that, it keeps *notes*
+/// Gives a lower bound for the age of any write, across restarts and without a wall clock. For that, it keeps samples
 /// of how far this node's vector clock had come at points of its total running time. Times to live and retentions are
 /// measured with it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -43,12 +43,12 @@ pub struct WriteAges {
     /// The monotonic time from which this incarnation counts, in ms.
     #[serde(skip)]
     started_ms: u64,
-    /// The clock at the last note of this incarnation, and the replicas that have notes.
+    /// The clock at the last sample of this incarnation, and the replicas that have samples.
     #[serde(skip)]
     noted: (Clock, BTreeSet<Slot>),
 }
 
-/// Takes notes while the node has data whose age matters.
+/// Takes samples while the node has data whose age matters.
 pub(super) async fn record_samples<H: UpkeepHost>(host: H) {
     let started = host.monotonic_now();
     let mut ages = WriteAges::decode(host.load(StateFile::Ages), host.now());
@@ -71,7 +71,7 @@ pub(super) async fn record_samples<H: UpkeepHost>(host: H) {
             wait_at_most(&host, SAMPLE_EVERY, changed).await;
         }
         if host.read_replica(are_needed) {
-            // The time is read under the lock, so that no op is newer than its note.
+            // The time is read under the lock, so that no op is newer than its sample.
             host.read_replica(|replica| ages.record_sample(replica, host.now()));
             if let Err(error) = host.save(StateFile::Ages, ages.encode(host.now())).await {
                 tracing::warn!(error, "after a restart, documents with `ttl_delete` may stay longer");
@@ -81,7 +81,7 @@ pub(super) async fn record_samples<H: UpkeepHost>(host: H) {
 }
 
 impl WriteAges {
-    /// Reads what an earlier incarnation has saved. Missing or damaged notes only delay deletions.
+    /// Reads what an earlier incarnation has saved. Missing or damaged samples only delay deletions.
     pub fn decode(bytes: Option<Vec<u8>>, now: Now) -> Self {
         let parse = |bytes: Vec<u8>| {
             let (body, sum) = bytes.split_last_chunk()?;
@@ -90,7 +90,7 @@ impl WriteAges {
         Self { started_ms: now.mono_ms(), ..bytes.and_then(parse).unwrap_or_default() }
     }
 
-    /// The notes as JSON, and a checksum.
+    /// The samples as JSON, and a checksum.
     pub fn encode(&self, now: Now) -> Vec<u8> {
         let saved = serde_json::json!({ "earlier_ms": self.total_ms(now), "notes": self.notes });
         let mut bytes = saved.to_string().into_bytes();
@@ -119,8 +119,8 @@ impl WriteAges {
         }
     }
 
-    /// The newest write of a field is at least this old, by the notes or by its arrival in this process. No wall clock
-    /// can change the result. `None` if the field has no value.
+    /// The newest write of a field is at least this old, by the samples or by its arrival in this process. No wall
+    /// clock can change the result. `None` if the field has no value.
     pub fn field_age_ms(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
         let entries = document.cells_of(field).flat_map(|cell| cell.live_entries());
         let noted_ms = entries.map(|entry| self.entry_age_ms(replica, &entry, now)).min().unwrap_or(0);
@@ -131,7 +131,7 @@ impl WriteAges {
     pub(super) fn entry_age_ms(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
         let table = replica.state().replica_table();
         let marks = replica.members().forgotten();
-        // A forgotten node has no notes. What it wrote before its mark is at least as old as that.
+        // A forgotten node has no samples. What it wrote before its mark is at least as old as that.
         let mark = marks.mark_of(&table.id(entry.dot.slot()).node).and_then(|number| marks.write_of_mark(number));
         let dot = mark.filter(|(at, _)| entry.at < *at).map_or(entry.dot, |(_, dot)| dot);
         let notes = self.notes.get(table.name(dot.slot()));
@@ -144,8 +144,8 @@ impl WriteAges {
     }
 }
 
-/// Drops old notes that lie close to their neighbours. The ops of a dropped note get the time of the next note, so they
-/// look younger.
+/// Drops old samples that lie close to their neighbours. The ops of a dropped sample get the time of the next sample,
+/// so they look younger.
 fn thin(notes: &mut Vec<(u64, u64)>, total_ms: u64) {
     let mut n = 1;
     while let Some([(_, before_ms), _, (_, next_ms)]) = notes.get(n - 1..n + 2) {

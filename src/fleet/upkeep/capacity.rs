@@ -76,6 +76,6 @@ async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -
 fn may_decide<H: UpkeepHost>(host: &H) -> bool {
     host.read_replica(|replica: &Replica| {
         let membership = replica.membership();
-        membership.has_quorum() && membership.has_caught_up() && membership.is_up_to_date(host.now())
+        membership.has_caught_up() && membership.is_up_to_date_with_quorum(host.now())
     })
 }

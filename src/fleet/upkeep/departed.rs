@@ -33,7 +33,7 @@ pub(super) async fn remove_leftovers<H: UpkeepHost>(host: H) {
     loop {
         until_members(&host, |replica| replica.members().departure_count() > 0 && is_first_voter(replica)).await;
         let before = host.read_replica(counts);
-        let may_decide = |it: &Replica| it.membership().has_quorum() && it.membership().is_up_to_date(host.now());
+        let may_decide = |it: &Replica| it.membership().is_up_to_date_with_quorum(host.now());
         if host.read_replica(may_decide) && sweep_all(&host).await {
             wait_at_most(&host, PAUSE, until_members(&host, |replica| counts(replica) != before)).await;
         }

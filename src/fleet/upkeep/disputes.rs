@@ -69,8 +69,16 @@ impl<H: UpkeepHost> KnowledgeCleanup<H> {
         let changes = host.change_count();
         let names = COLLECTIONS.into_iter().flat_map(|collection| host.document_names(&format!("{collection}/")));
         let unread = names.map(|name| (false, name.to_string())).collect();
-        let (conflicts, vectors, statements, changed, checks) = Default::default();
-        Self { host, changes, unread, conflicts, vectors, statements, changed, checks }
+        Self {
+            host,
+            changes,
+            unread,
+            conflicts: KnowledgeConflicts::default(),
+            vectors: BTreeMap::new(),
+            statements: BTreeMap::new(),
+            changed: BTreeSet::new(),
+            checks: DelayQueue::default(),
+        }
     }
 
     /// Waits for work, and does some of it. Returns false if the copy has missed changes.

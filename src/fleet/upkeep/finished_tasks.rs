@@ -64,8 +64,7 @@ fn next_due<H: UpkeepHost>(tasks: &Tasks<H>, limit: usize) -> Vec<Task> {
             // A node that is cut off or behind may have missed a longer retention.
             let membership = replica.membership();
             let now = host.now();
-            let then =
-                membership.synced_until(now).filter(|_| membership.has_quorum() && membership.is_up_to_date(now));
+            let then = membership.synced_until(now).filter(|_| membership.is_up_to_date_with_quorum(now));
             then.map(|then| select(index, replica, &ages, then, limit)).unwrap_or_default()
         })
     })

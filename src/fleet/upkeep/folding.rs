@@ -127,7 +127,7 @@ async fn fold_next<H: UpkeepHost>(host: &H, folded: &FoldProgress) -> Option<Fol
 }
 
 /// Waits until each awaited member has the present clock of this node, and this node has all that the member had by
-/// then. Returns that clock. `expired_permanent_members` says which of the expired members to wait for.
+/// then. Returns that clock. `may_return` says which of the expired members to wait for.
 async fn wait_for_barrier<H: UpkeepHost>(
     host: &H,
     wait: &mut FoldBarrier,

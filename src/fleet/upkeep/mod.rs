@@ -192,7 +192,7 @@ async fn sweep_cache<H: UpkeepHost>(cache: Cache<H>) {
     let host = &cache.host;
     loop {
         waiting::tick(host, EVERY).await;
-        // Finding the turn visits the members. Only copies need it.
+        // Finding the rank visits the members. Only copies need it.
         let turn = if waiting::has_documents(host, &[crate::cache::COLLECTION]) {
             host.read_replica(sweep::stagger_rank)
         } else {

@@ -30,9 +30,8 @@ pub(super) async fn delete_old<H: UpkeepHost>(host: H) {
     loop {
         until_documents(&host, &COLLECTIONS).await;
         until_members(&host, is_first_voter).await;
-        let may_decide = |it: &Replica| {
-            it.membership().has_quorum() && it.membership().is_up_to_date(host.now()) && !it.conflicts().is_behind()
-        };
+        let may_decide =
+            |it: &Replica| it.membership().is_up_to_date_with_quorum(host.now()) && !it.conflicts().is_behind();
         let is_clean = host.read_replica(may_decide) && sweep_one(&host, NOTES).await & sweep_one(&host, REPORTS).await;
         host.sleep(if is_clean { pause } else { AGAIN }).await;
     }

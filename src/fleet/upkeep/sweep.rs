@@ -57,8 +57,8 @@ impl SweepStep {
     }
 }
 
-/// Runs one step of a sweep. Returns [`SweepStep::next`]. `select` gets the time up to which this node has the writes of
-/// its peers. So a node that is behind removes nothing that was renewed meanwhile.
+/// Runs one step of a sweep. Returns [`SweepStep::next`]. `select` gets the time up to which this node has the writes
+/// of its peers. So a node that is behind removes nothing that was renewed meanwhile.
 pub fn sweep_step<H: UpkeepHost>(
     host: &H,
     select: impl Fn(&Replica, Now) -> SweepStep,

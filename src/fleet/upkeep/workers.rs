@@ -23,7 +23,7 @@ use crate::workers::{COLLECTION, measurements};
 /// The node looks at least this often whether it can write.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The least pause between two looks, each of which visits all contacts.
+/// The least pause between two scans, each of which visits all heartbeats.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 
 /// The number of silences in one transaction.

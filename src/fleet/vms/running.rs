@@ -1,8 +1,7 @@
 //! Runs each VM on one worker at a time.
 //!
 //! To start a VM, the workflow reserves capacity, gets the lock from a quorum, and marks the VM as running. To stop a
-//! VM, it marks the VM as stopped, and then releases the capacity and the lock. In function names, *room* means
-//! reserved capacity.
+//! VM, it marks the VM as stopped, and then releases the capacity and the lock.
 
 use std::time::Duration;
 

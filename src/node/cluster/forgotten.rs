@@ -1,7 +1,7 @@
 //! Lets a forgotten node rejoin as a new member, without destroying its old data. The cluster *forgets* an ephemeral
 //! member that has been gone for too long, and refuses its id from then on.
 //!
-//! When a peer refuses the node for this reason, the node stops taking writes, and leaves a marker file (the *note*) in
+//! When a peer refuses the node for this reason, the node stops taking writes, and leaves a marker file in
 //! its data directory. The next start renames the store, the history, the checkpoints and the node key, and so gets a
 //! new id. The key is renamed last, so that the following start finishes the work if this one is interrupted.
 
@@ -20,7 +20,8 @@ use crate::store::{DataDir, durable};
 const MARKER: &str = "forgotten";
 const SET_ASIDE: [&str; 4] = ["store", "history", "checkpoints", "node.key"];
 
-/// Waits until a peer says that this node is forgotten. Then writes the note, and lets [`MembershipHandle::wait_until_forgotten`] return.
+/// Waits until a peer says that this node is forgotten. Then writes the marker, and lets
+/// [`MembershipHandle::wait_until_forgotten`] return.
 pub(crate) async fn record_when_forgotten(members: MembershipHandle, data_dir: Option<PathBuf>) {
     let inner = &members.node.inner;
     let mut refusals = inner.refused.subscribe();

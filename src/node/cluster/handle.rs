@@ -1,5 +1,5 @@
-//! `MembershipHandle`, the internal handle for this node's membership in its cluster, and the state that goes with it. The
-//! public handle [`Cluster`] passes its calls to `MembershipHandle`.
+//! `MembershipHandle`, the internal handle for this node's membership in its cluster, and the state that goes with it.
+//! The public handle [`Cluster`] passes its calls to `MembershipHandle`.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ pub(crate) struct MembershipHandle {
     pub(super) key_distributor: Arc<KeyDistributor>,
 }
 
-/// What this node keeps in memory about its own membership, outside the replica. All clones of [`MembershipHandle`] share it.
+/// What this node keeps in memory about its own membership, outside the replica. All clones of [`MembershipHandle`]
+/// share it.
 #[derive(Debug, Default)]
 pub(super) struct LocalMemberState {
     /// The address of the API in this node's member document. It is `None` before the first announcement.

@@ -190,10 +190,10 @@ pub async fn acquire_for_client<F: Future<Output = bool>>(
     has_left: impl Fn() -> F,
     withdrawn: impl Future<Output = ()>,
 ) -> Result<Grant, LockError> {
-    let returns = request.is_some();
+    let may_retry = request.is_some();
     let request = request.unwrap_or_else(|| lock.node.new_request_id());
     lock.acquire_with_entry(
-        LockQueueEntry { lock, request, is_queued: false, may_retry: returns },
+        LockQueueEntry { lock, request, is_queued: false, may_retry },
         holder,
         lease,
         wait,
@@ -268,14 +268,14 @@ where
 {
     let (report, lost) = watch::channel(None);
     let mut keeper = LeaseKeeper::of(SuspendAwareRenewer::of(renewer), grant, lease);
-    let keeper = tokio::spawn(async move {
+    let renewal_task = tokio::spawn(async move {
         loop {
             if let Err(lost) = keeper.renewed().await {
                 return drop(report.send(Some(lost)));
             }
         }
     });
-    LockGuard { lost, renewal_task: keeper }
+    LockGuard { lost, renewal_task }
 }
 
 /// Wraps a [`Renewer`] of leases, and gives it a clock that keeps running while the host is suspended. So a suspend

@@ -1,10 +1,10 @@
 //! Detects a second cluster that was created by accident: a member lost its data directory, had no address to join, and
 //! so created a new cluster beside its old one.
 //!
-//! Such a host cannot know that it was a member, but the other members do. They send a [`AddressClaim`] to the addresses of
-//! the members that they cannot reach, which says "our cluster has a member with this name". Anybody can forge a claim.
-//! So a claim stops only a node that has just created its cluster and has the name of that member. At an older cluster
-//! of one node, it only raises an alert.
+//! Such a host cannot know that it was a member, but the other members do. They send an [`AddressClaim`] to the
+//! addresses of the members that they cannot reach, which says "our cluster has a member with this name". Anybody can
+//! forge a claim. So a claim stops only a node that has just created its cluster and has the name of that member. At an
+//! older cluster of one node, it only raises an alert.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -45,8 +45,8 @@ const ADVICE: &str = "If this host belongs to that cluster, check the setting da
                       If the old data is lost, move the data directory away, and join again: run `folkmoot invite` in \
                       that cluster, write the output into a file, and name this file in the setting join_file";
 
-/// The evidence that this node has created a second cluster by accident: the last [`AddressClaim`] with which another cluster
-/// looked for one of its members at this address, and whether the node must exit because of a claim.
+/// The evidence that this node has created a second cluster by accident: the last [`AddressClaim`] with which another
+/// cluster looked for one of its members at this address, and whether the node must exit because of a claim.
 #[derive(Debug, Default)]
 pub(crate) struct SecondClusterEvidence {
     /// The sender of the last claim, and its arrival in monotonic time.

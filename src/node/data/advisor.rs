@@ -29,8 +29,6 @@ use serde_json::{Map, Value as Json, json};
 
 use super::conflicts::{COLLECTION, count_contested_registers};
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-#[cfg(doc)]
-use crate::Node;
 use crate::data::DataNode;
 use folkmoot_fleet::upkeep::sweep::stagger_rank;
 
@@ -84,14 +82,7 @@ pub enum AdvisorError {
 /// Learns from the conflicts that people have resolved, and recommends resolvers.
 #[derive(Clone, Debug)]
 pub struct Advisor {
-    node: DataNode,
-}
-
-impl DataNode {
-    /// See [`Node::advisor`].
-    pub(crate) fn advisor(&self) -> Advisor {
-        Advisor { node: self.clone() }
-    }
+    pub(super) node: DataNode,
 }
 
 /// A mutex that is held while this node trains the advisor on request, so that a second request is refused.

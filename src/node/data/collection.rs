@@ -19,7 +19,7 @@ use serde_json::{Map, Value as Json};
 
 use super::filtered::FilterEvent;
 use super::find::{FindError, Paging, Query};
-use super::idempotency::{IdempotencyError, IdempotencyKey};
+use super::idempotency::{IdempotencyError, IdempotencyKey, write_once};
 use super::read::ResolvedDocument;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
@@ -90,17 +90,6 @@ pub enum CollectionError {
 
 broken_as_write_error!(CollectionError);
 
-impl DataNode {
-    /// See [`Node::collection`].
-    pub(crate) fn collection<T: Serialize + DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<Collection<T>, AddressError> {
-        check_collection(name)?;
-        Ok(Collection { node: self.clone(), name: name.to_owned(), durability: Durability::Local, of: PhantomData })
-    }
-}
-
 impl<T> fmt::Debug for Collection<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Collection({})", self.name)
@@ -108,6 +97,11 @@ impl<T> fmt::Debug for Collection<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Collection<T> {
+    pub(super) fn new(node: &DataNode, name: &str) -> Result<Self, AddressError> {
+        check_collection(name)?;
+        Ok(Self { node: node.clone(), name: name.to_owned(), durability: Durability::Local, of: PhantomData })
+    }
+
     /// Sets the durability of writes. By default, a write waits until it is on the local disk.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
@@ -171,7 +165,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         edits: Vec<Edit>,
     ) -> Result<Receipt, CollectionError> {
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(self.address(id)?, edits) };
-        Ok(self.node.write_once(key, vec![write], self.durability).await?)
+        Ok(write_once(&self.node, key, vec![write], self.durability).await?)
     }
 
     /// Deletes the document. Fails if it does not exist.

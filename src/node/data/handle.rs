@@ -9,21 +9,27 @@ use std::time::Instant;
 use folkmoot_contract::{CheckpointView, LACKS_DATA};
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::document::AddressError;
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::session::SessionToken;
 use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::UpkeepState;
 use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use tokio::time::Interval;
 
-use super::advisor::TrainingLock;
-use super::conflicts::ConflictTracker;
+use super::advisor::{Advisor, TrainingLock};
+use super::collection::Collection;
+use super::conflicts::{ConflictTracker, Conflicts};
 use super::filtered::WatchSessions;
 use super::find::SharedSearchState;
 use super::idempotency::{IdempotentRequest, KeyBudget, KeyRetention};
+use super::past::History;
 use super::plan_queues::PlanQueues;
+use super::schemas::Schemas;
 use super::write::{DocumentWrite, OpenCommitGroup};
 #[cfg(doc)]
 use crate::Node;
@@ -79,24 +85,22 @@ pub(crate) struct UpperLayerHooks {
 pub(crate) type FindCheckpoint = Box<dyn Fn(String) -> BoxFuture<'static, Option<CheckpointView>> + Send + Sync>;
 
 impl DataState {
-    pub fn new(key_retention: KeyRetention, extensions: UpperLayerHooks, dir: Weak<DataDir>) -> Arc<Self> {
-        let (drafting, conflicts, saving, filtered) = Default::default();
-        let (training, searches, queue_index, accounts) = Default::default();
+    pub fn new(key_retention: KeyRetention, hooks: UpperLayerHooks, dir: Weak<DataDir>) -> Arc<Self> {
         let idempotency = KeyBudget::new(key_retention);
         Arc::new(Self {
-            plan_queues: drafting,
+            plan_queues: PlanQueues::default(),
             tables: UpkeepState::default(),
-            conflicts,
+            conflicts: ConflictTracker::default(),
             dir,
-            saving,
-            filtered,
+            saving: Arc::default(),
+            filtered: WatchSessions::default(),
             open_group: OpenCommitGroup::default(),
-            training,
+            training: TrainingLock::default(),
             idempotency,
-            searches,
-            queue_index,
-            accounts,
-            hooks: extensions,
+            searches: SharedSearchState::default(),
+            queue_index: Mutex::default(),
+            accounts: EscrowAccounts::default(),
+            hooks,
         })
     }
 
@@ -118,6 +122,12 @@ impl DataNode {
             keyed: keyed.map(Arc::new),
             session: self.session.clone(),
         }
+    }
+
+    /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
+    /// write. Does nothing if the request has no key.
+    pub(crate) fn record_created_id(&self, id: &str) {
+        self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
     }
 
     pub(crate) fn with_session(&self, session: SessionToken) -> Self {
@@ -164,6 +174,37 @@ impl DataNode {
     /// Waits for the next tick. Returns false once the node stops.
     pub(crate) async fn tick(&self, due: &mut Interval) -> bool {
         self.inner.tick(due).await
+    }
+}
+
+/// The public handles of this layer.
+impl DataNode {
+    /// See [`Node::collection`].
+    pub(crate) fn collection<T: Serialize + DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Collection<T>, AddressError> {
+        Collection::new(self, name)
+    }
+
+    /// See [`Node::schemas`].
+    pub(crate) fn schemas(&self) -> Schemas {
+        Schemas { node: self.clone() }
+    }
+
+    /// See [`Node::conflicts`].
+    pub(crate) fn conflicts(&self) -> Conflicts {
+        Conflicts { node: self.clone() }
+    }
+
+    /// See [`Node::history`].
+    pub(crate) fn history(&self) -> History {
+        History { node: self.clone() }
+    }
+
+    /// See [`Node::advisor`].
+    pub(crate) fn advisor(&self) -> Advisor {
+        Advisor { node: self.clone() }
     }
 }
 

@@ -20,7 +20,7 @@ use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use futures::FutureExt;
 
 use crate::data::DataNode;
-use crate::data::write::{DocumentWrite, Durability, WriteError, WriteOrigin};
+use crate::data::write::{DocumentWrite, Durability, WriteError, WriteOrigin, wait_seq_on_disk};
 use crate::runtime::supervisor::run_blocking;
 use crate::store::durable;
 use crate::{Broken, SessionToken};
@@ -80,7 +80,7 @@ impl Host for DataNode {
 
     async fn wait_durable(&self) -> Result<(), WriteError> {
         let seq = self.inner.replica.read().own_seq();
-        self.wait_seq_on_disk(seq).await
+        wait_seq_on_disk(self, seq).await
     }
 
     fn change_count(&self) -> u64 {

@@ -18,7 +18,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::write::DefinitionError;
 use serde_json::{Map, Value as Json};
 
-use super::find::{FindError, SearchPermit};
+use super::find::{FindError, SearchPermit, run_on_search_thread};
 use super::reserved::WriteExtent;
 use super::schemas::SchemaDryRun;
 use crate::WriteError;
@@ -58,59 +58,57 @@ struct CheckBudget {
     is_partial: bool,
 }
 
-/// True if a write to this collection needs [`DataNode::check_effect`].
+/// True if a write to this collection needs [`check_effect`].
 pub(super) fn needs_effect_check(collection: &str) -> bool {
     matches!(collection, SCHEMAS | POLICIES)
 }
 
-impl DataNode {
-    /// Refuses a schema or a policy that needs force. `index` is the place of the write in its transaction.
-    pub(super) async fn check_effect(
-        &self,
-        index: usize,
-        address: &Address,
-        write: WriteExtent<'_>,
-    ) -> Result<(), WriteError> {
-        let WriteExtent::Whole(fields) = write else { return Ok(()) };
-        let Some(text) =
-            fields.get(DEFINITION).filter(|_| needs_effect_check(address.collection())).map(Json::to_string)
-        else {
-            return Ok(());
-        };
-        let (findings, command) = if address.collection() == SCHEMAS {
-            let Ok(schema) = Schema::from_json(&text) else { return Ok(()) };
-            let effect = self.schema_effect(address.id(), schema).await?;
-            (if effect.needs_force { effect.findings } else { Vec::new() }, "schema put")
-        } else {
-            let (Ok(policy), name) = (parse_policy(&text), address.id().to_owned()) else { return Ok(()) };
-            (
-                self.run_check(move |node, turn| policy_findings(node, turn, &name, policy)).await?,
-                "conflicts policy put",
-            )
-        };
-        if findings.is_empty() {
-            return Ok(());
-        }
-        let text = format!("is refused. {}. If you want this, use `folkmoot {command} --force`", findings.join(". "));
-        Err(WriteError::Definition { index, address: address.clone(), error: DefinitionError::NeedsForce(text) })
+/// Refuses a schema or a policy that needs force. `index` is the place of the write in its transaction.
+pub(super) async fn check_effect(
+    node: &DataNode,
+    index: usize,
+    address: &Address,
+    write: WriteExtent<'_>,
+) -> Result<(), WriteError> {
+    let WriteExtent::Whole(fields) = write else { return Ok(()) };
+    let Some(text) = fields.get(DEFINITION).filter(|_| needs_effect_check(address.collection())).map(Json::to_string)
+    else {
+        return Ok(());
+    };
+    let (findings, command) = if address.collection() == SCHEMAS {
+        let Ok(schema) = Schema::from_json(&text) else { return Ok(()) };
+        let effect = schema_effect(node, address.id(), schema).await?;
+        (if effect.needs_force { effect.findings } else { Vec::new() }, "schema put")
+    } else {
+        let (Ok(policy), name) = (parse_policy(&text), address.id().to_owned()) else { return Ok(()) };
+        (run_check(node, move |node, turn| policy_findings(node, turn, &name, policy)).await?, "conflicts policy put")
+    };
+    if findings.is_empty() {
+        return Ok(());
     }
+    let text = format!("is refused. {}. If you want this, use `folkmoot {command} --force`", findings.join(". "));
+    Err(WriteError::Definition { index, address: address.clone(), error: DefinitionError::NeedsForce(text) })
+}
 
-    pub(super) async fn schema_effect(&self, collection: &str, schema: Schema) -> Result<SchemaEffect, WriteError> {
-        if schema.rules.is_empty() && !schema.ttl_delete {
-            return Ok(SchemaEffect::default());
-        }
-        let collection = collection.to_owned();
-        self.run_check(move |node, turn| compute_schema_effect(node, turn, &collection, schema)).await
+pub(super) async fn schema_effect(
+    node: &DataNode,
+    collection: &str,
+    schema: Schema,
+) -> Result<SchemaEffect, WriteError> {
+    if schema.rules.is_empty() && !schema.ttl_delete {
+        return Ok(SchemaEffect::default());
     }
+    let collection = collection.to_owned();
+    run_check(node, move |node, turn| compute_schema_effect(node, turn, &collection, schema)).await
+}
 
-    async fn run_check<R: Send + 'static>(
-        &self,
-        check: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
-    ) -> Result<R, WriteError> {
-        let checked = self.run_on_search_thread(check).await;
-        self.check_intact()?;
-        checked.map_err(|_| WriteError::ShuttingDown)
-    }
+async fn run_check<R: Send + 'static>(
+    node: &DataNode,
+    check: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
+) -> Result<R, WriteError> {
+    let checked = run_on_search_thread(node, check).await;
+    node.check_intact()?;
+    checked.map_err(|_| WriteError::ShuttingDown)
 }
 
 fn compute_schema_effect(

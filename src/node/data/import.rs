@@ -19,6 +19,7 @@ use serde_json::{Map, Value as Json};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
+use crate::data::impact::check_effect;
 use crate::data::multipart::restore_document;
 use crate::data::reserved::{WriteExtent, check_client_write, check_schema_change, is_revocation};
 use crate::data::write::decision::{DecideError, Decision};
@@ -76,62 +77,60 @@ fn next_step(cause: Option<&ImportError>) -> String {
     }
 }
 
-impl DataNode {
-    /// See [`Node::import`].
-    pub(crate) async fn import(
-        &self,
-        address: &Address,
-        exported: Map<String, Json>,
-    ) -> Result<Vec<String>, ImportError> {
-        self.check_intact()?;
-        // The value of a cache entry would look new, and could replace a newer one.
-        if cache::is_copy(address.as_str()) {
-            return Ok(Vec::new());
-        }
-        check_client_write(self, 0, address, WriteExtent::Whole(&exported))?;
-        // An older schema would undo a rename, also in the documents that are not in the backup.
-        check_schema_change(self, 0, address, WriteExtent::Whole(&exported))?;
-        self.check_effect(0, address, WriteExtent::Whole(&exported)).await?;
-        // An older invalidation would make invalid cache entries valid again.
-        if address.collection() == cache::INVALIDATIONS {
-            return Ok(differing_fields(&exported, &current_fields(self, address)));
-        }
-        let schema = self.schema_of(address.collection());
-        let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
-        let wanted = match address.collection() {
-            vms::COLLECTION => vms::restored(exported),
-            tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),
-            _ => exported,
-        };
-        let decision = decision_of_backup(self, address, &wanted, &current_fields(self, address));
-        let request = self.new_request_id();
-        let decide = || async {
-            if decision.set.is_empty() {
-                return Ok(());
-            }
-            match decide_before_creation(self, request, address, &decision).await {
-                // This cluster has made another decision since the backup. That decision stays.
-                Ok(_) | Err(DecideError::Held { .. } | DecideError::Differs { .. }) => Ok(()),
-                Err(error) => Err(error),
-            }
-        };
-        // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
-        match decide().await {
-            // A user's document must exist before it can own decisions. The read fails early if there is no quorum.
-            Err(DecideError::NotFound(_)) => _ = read_decided(self, address).await?,
-            decided => decided?,
-        }
-        let wanted = with_grow_only_elements(self, address, wanted);
-        restore_document(self, address, &wanted, &BTreeSet::new(), None).await?;
-        // Decide again now that the document exists. This writes the decided fields into the document, even if the
-        // voters have already deleted the first decision.
-        decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-        let mut here = self.if_intact(|| current_fields(self, address))?;
-        here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
-        let mut kept = differing_fields(&wanted, &here);
-        kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_self_reported(field));
-        Ok(kept)
+/// Imports one document of a backup. See [`Node::import`].
+pub(crate) async fn import_document(
+    node: &DataNode,
+    address: &Address,
+    exported: Map<String, Json>,
+) -> Result<Vec<String>, ImportError> {
+    node.check_intact()?;
+    // The value of a cache entry would look new, and could replace a newer one.
+    if cache::is_copy(address.as_str()) {
+        return Ok(Vec::new());
     }
+    check_client_write(node, 0, address, WriteExtent::Whole(&exported))?;
+    // An older schema would undo a rename, also in the documents that are not in the backup.
+    check_schema_change(node, 0, address, WriteExtent::Whole(&exported))?;
+    check_effect(node, 0, address, WriteExtent::Whole(&exported)).await?;
+    // An older invalidation would make invalid cache entries valid again.
+    if address.collection() == cache::INVALIDATIONS {
+        return Ok(differing_fields(&exported, &current_fields(node, address)));
+    }
+    let schema = node.schema_of(address.collection());
+    let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
+    let wanted = match address.collection() {
+        vms::COLLECTION => vms::restored(exported),
+        tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, node.wall_ms()),
+        _ => exported,
+    };
+    let decision = decision_of_backup(node, address, &wanted, &current_fields(node, address));
+    let request = node.new_request_id();
+    let decide = || async {
+        if decision.set.is_empty() {
+            return Ok(());
+        }
+        match decide_before_creation(node, request, address, &decision).await {
+            // This cluster has made another decision since the backup. That decision stays.
+            Ok(_) | Err(DecideError::Held { .. } | DecideError::Differs { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    };
+    // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
+    match decide().await {
+        // A user's document must exist before it can own decisions. The read fails early if there is no quorum.
+        Err(DecideError::NotFound(_)) => _ = read_decided(node, address).await?,
+        decided => decided?,
+    }
+    let wanted = with_grow_only_elements(node, address, wanted);
+    restore_document(node, address, &wanted, &BTreeSet::new(), None).await?;
+    // Decide again now that the document exists. This writes the decided fields into the document, even if the
+    // voters have already deleted the first decision.
+    decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
+    let mut here = node.if_intact(|| current_fields(node, address))?;
+    here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
+    let mut kept = differing_fields(&wanted, &here);
+    kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_self_reported(field));
+    Ok(kept)
 }
 
 pub(crate) fn current_fields(node: &DataNode, address: &Address) -> Map<String, Json> {

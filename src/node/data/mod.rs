@@ -1,6 +1,7 @@
 //! Documents: reads, searches, writes, watches, schemas, conflicts, past states and imports.
 //!
-//! Start with [`DataNode`], then [`read`] and [`write`](mod@write).
+//! Start with [`DataNode`], then [`read`] and [`write`](mod@write). The methods of `DataNode` are only the entry
+//! points. The steps of a feature are functions in its own module, which take a `&DataNode`.
 
 pub(crate) mod advisor;
 pub(crate) mod collection;

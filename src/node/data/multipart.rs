@@ -54,19 +54,13 @@ async fn write_in_parts(
     node: &DataNode,
     address: &Address,
     wanted: &Fields,
-    stays: BTreeSet<String>,
+    kept_fields: BTreeSet<String>,
     expected: Option<&Fields>,
     part_bytes: usize,
 ) -> Result<(), ImportError> {
     let known = copy_of(node, address);
-    let mut writer = MultipartWriter {
-        node,
-        address,
-        kept_fields: stays,
-        known,
-        is_guarded: expected.is_some(),
-        has_written: false,
-    };
+    let mut writer =
+        MultipartWriter { node, address, kept_fields, known, is_guarded: expected.is_some(), has_written: false };
     let here = writer.fields_of(&writer.known);
     if expected.is_some_and(|expected| has_changed(address, &writer.kept_fields, expected, &here)) {
         return Err(ImportError::Contended(address.clone()));
@@ -323,12 +317,12 @@ mod tests {
     async fn a_part_of_a_restore_does_not_replace_a_newer_write() {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "c/a".parse().unwrap();
-        let stays = BTreeSet::new();
+        let kept_fields = BTreeSet::new();
         let known = Document::default();
         let mut writer = MultipartWriter {
             node: node.data(),
             address: &address,
-            kept_fields: stays,
+            kept_fields,
             known,
             is_guarded: true,
             has_written: false,

@@ -226,7 +226,7 @@ pub(crate) fn to_engine_write(
         WriteBody::Edits(edits) => return Ok(with_flag(Write::Edits(edits))),
         WriteBody::Delete => return Ok(Write::Delete),
         WriteBody::Put(fields) if !write.writes_only_differences() || !exists => return Ok(Write::Put(fields)),
-        // `shown` lacks the earlier writes. Only the planner knows them.
+        // The resolved document lacks the earlier writes. Only the planner knows them.
         WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields)
             if earlier != EarlierInTransaction::Nothing =>
         {

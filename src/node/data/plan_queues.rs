@@ -29,7 +29,7 @@ pub struct PlanQueues {
     wait: Duration,
 }
 
-/// One queue of writes. `waiting` limits the bytes that wait, and `turn` is the single permit to plan a write.
+/// One queue of writes. `waiting` limits the bytes that wait, and `planning` is the single permit to plan a write.
 #[derive(Debug)]
 struct PlanQueue {
     waiting: Semaphore,

@@ -262,6 +262,11 @@ impl DataNode {
         };
         Err(Behind { reason })
     }
+
+    /// The active schema of a collection. Do not call this under the replica's lock.
+    pub(crate) fn schema_of(&self, collection: &str) -> Arc<Schema> {
+        self.inner.replica.read().schemas().of(collection).0.clone()
+    }
 }
 
 /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
@@ -343,7 +348,8 @@ pub(crate) fn resolve_document(
     Some(resolve_merged(replica, name, document, merged, content_hash(replica, name, document), now))
 }
 
-/// Like [`resolve_document`], for a document whose fields are already merged. `held` identifies its content: see [`content_hash`].
+/// Like [`resolve_document`], for a document whose fields are already merged. `held` identifies its content: see
+/// [`content_hash`].
 fn resolve_merged(
     replica: &Replica,
     name: &str,

@@ -16,10 +16,8 @@ use folkmoot_core::query::FieldPath;
 use folkmoot_fleet::upkeep::expiry::check_ttl_delete;
 use serde_json::{Map, Value as Json};
 
-#[cfg(doc)]
-use crate::Node;
 use crate::data::DataNode;
-use crate::data::impact::times_to_live;
+use crate::data::impact::{schema_effect, times_to_live};
 use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 
 /// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which
@@ -38,19 +36,7 @@ const MARK_BYTES_MAX: usize = 512;
 /// The schemas of the collections. A schema gives each field a type, which decides how concurrent writes merge.
 #[derive(Clone, Debug)]
 pub struct Schemas {
-    node: DataNode,
-}
-
-impl DataNode {
-    /// See [`Node::schemas`].
-    pub(crate) fn schemas(&self) -> Schemas {
-        Schemas { node: self.clone() }
-    }
-
-    /// The active schema of a collection. Do not call this under the replica's lock.
-    pub(crate) fn schema_of(&self, collection: &str) -> Arc<Schema> {
-        self.inner.replica.read().schemas().of(collection).0.clone()
-    }
+    pub(super) node: DataNode,
 }
 
 impl Schemas {
@@ -75,7 +61,7 @@ impl Schemas {
 
     /// Tells what a schema would do to the documents that exist. Changes nothing.
     pub async fn effect(&self, collection: &str, schema: &Schema) -> Result<SchemaEffect, WriteError> {
-        self.node.schema_effect(collection, schema.clone()).await
+        schema_effect(&self.node, collection, schema.clone()).await
     }
 }
 

@@ -12,12 +12,13 @@ pub use folkmoot_contract::ConflictNote;
 use folkmoot_contract::ParseError;
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::Address;
+use folkmoot_core::query::Filter;
 use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::conflicts::DataSources;
-use super::filtered::WATCHED_MAX;
+use super::filtered::{FilterEvents, FilteredWatchSpec, WATCHED_MAX, watch_filtered};
 use super::read::{Read, ResolvedDocument};
 use crate::Broken;
 #[cfg(doc)]
@@ -180,6 +181,16 @@ impl DataNode {
     /// See [`Node::newest_position`].
     pub(crate) fn newest_position(&self) -> Position {
         Position { run: self.inner.ring.incarnation_tag, count: self.inner.ring.newest_position() }
+    }
+
+    /// See [`Node::watch_where`].
+    pub(crate) fn watch_where(
+        &self,
+        prefix: &str,
+        filter: Filter,
+        since: Option<Position>,
+    ) -> Result<FilterEvents, WatchError> {
+        watch_filtered(self, &FilteredWatchSpec::new(prefix, filter)?, since).map(|(_, events)| events)
     }
 }
 

@@ -50,11 +50,7 @@ impl Vms {
     /// this id. A node that is behind leaves them, because that VM may still exist.
     async fn end_old_orders(&self, id: &str) -> Result<(), VmError> {
         let now = self.0.host.now();
-        if !self
-            .0
-            .host
-            .read_replica(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now))
-        {
+        if !self.0.host.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(now)) {
             return Ok(());
         }
         let old = Vm::of(id, &read_decided(&self.0.host, &address(id)?).await?.fields, Vec::new());

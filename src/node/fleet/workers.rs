@@ -181,9 +181,7 @@ impl Workers {
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
     pub fn work(&self, id: &str) -> Result<WorkerWork, WorkerError> {
         self.get(id)?;
-        let stale = !self.node.read_replica(|replica| {
-            replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now())
-        });
+        let stale = !self.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(self.node.now()));
         let mut names = BTreeSet::new();
         let mut tasks = BTreeSet::new();
         for (name, resolved) in self.node.documents(COLLECTION, None) {

@@ -24,8 +24,8 @@ pub fn parse_peer_address(text: &str) -> Result<String, Error> {
     Ok(peer.map_or_else(|| address.to_string(), |peer| with_peer(&address, &peer)))
 }
 
-/// Like [`parse_peer_address`], for an address to listen on. The only valid name is `localhost`. Many systems resolve their
-/// own name to a loopback address, and no other host could then connect.
+/// Like [`parse_peer_address`], for an address to listen on. The only valid name is `localhost`. Many systems resolve
+/// their own name to a loopback address, and no other host could then connect.
 pub fn parse_listen_address(text: &str) -> Result<String, Error> {
     let (address, _) = parse(text)?;
     match address.iter().next() {
@@ -39,7 +39,8 @@ pub fn parse_listen_address(text: &str) -> Result<String, Error> {
     }
 }
 
-/// Like [`parse_peer_address`], for an address that this node announces as its own. Without a port, the result has port 0.
+/// Like [`parse_peer_address`], for an address that this node announces as its own. Without a port, the result has port
+/// 0.
 pub fn parse_advertised_address(text: &str) -> Result<String, Error> {
     let whole = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(ip) => SocketAddr::new(ip, 0).to_string(),

@@ -30,7 +30,8 @@ pub struct AddressClaim {
     name: ClaimField,
 }
 
-/// The newest [`AddressClaim`] that this node has received, with the IP address of its sender. `None` until a claim arrives.
+/// The newest [`AddressClaim`] that this node has received, with the IP address of its sender. `None` until a claim
+/// arrives.
 pub type LatestClaim = Option<(AddressClaim, IpAddr)>;
 
 impl AddressClaim {

@@ -100,8 +100,8 @@ pub(super) const PEERS_KNOWN_MAX: usize = 8_192;
 #[derive(Debug, Clone)]
 pub struct TransportLimits {
     /// The maximum number of connections to *strangers*: peers that the node has not named as members, with
-    /// `TransportHandle::set_address_book` or `TransportHandle::set_passive_members`. Further strangers are refused. The transport lowers the limit to an
-    /// eighth of the files that the process may open.
+    /// `TransportHandle::set_address_book` or `TransportHandle::set_passive_members`. Further strangers are refused.
+    /// The transport lowers the limit to an eighth of the files that the process may open.
     pub strangers_max: usize,
     /// The maximum size of a sent or received message. If a peer sends a larger one, its link is closed. Keep this
     /// below 1 GiB.

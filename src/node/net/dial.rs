@@ -2,7 +2,7 @@
 //! network.
 //!
 //! The node keeps dialling two groups. The *book* (the address book) lists the members that the replica wants links
-//! with, and the *seeds* are the addresses in the configuration. The other members are *spared*: the node dials them
+//! with, and the *seeds* are the addresses in the configuration. The other members are *passive*: the node dials them
 //! only while it has no link at all. It also dials *strangers*, which are peers that were discovered or that dialled
 //! this node, and forgets those that stay unreachable.
 //!
@@ -97,8 +97,8 @@ struct DialAttempts {
 #[derive(Debug)]
 struct Peer {
     book_addresses: Option<Vec<Multiaddr>>,
-    /// True if the peer has been removed from the book or from the spared members. While it is in neither, this node no
-    /// longer dials it, so the peer has to dial this node.
+    /// True if the peer has been removed from the book or from the passive members. While it is in neither, this node
+    /// no longer dials it, so the peer has to dial this node.
     was_member: bool,
     discovered_addresses: Vec<Multiaddr>,
     relay: Option<NodeId>,
@@ -234,7 +234,7 @@ impl DialPlanner {
         self.refusal_reason(peer).is_none()
     }
 
-    /// True if this node wants to open a link to the peer. A node without any link also dials the members in `spared`.
+    /// True if this node wants to open a link to the peer. A node without any link also dials the passive members.
     pub fn wants_link(&self, peer: &NodeId) -> bool {
         self.admits(peer) && (!self.passive_members.contains(peer) || self.is_alone())
     }
@@ -492,7 +492,7 @@ impl DialPlanner {
         Some(Dial { target, addresses })
     }
 
-    /// The time of the next call to [`start_due_dials`](Self::due), if nothing else happens.
+    /// The time of the next call to [`start_due_dials`](Self::start_due_dials), if nothing else happens.
     pub fn next_due_ms(&self) -> Option<u64> {
         self.waiting().map(|(at, _)| at).min().filter(|_| self.free_dials() > 0)
     }
@@ -573,7 +573,7 @@ impl DialPlanner {
 
     /// Returns a test for the peers that this node dials. It counts the links once for all peers.
     fn dial_filter(&self) -> impl Fn(&NodeId, &Peer) -> bool {
-        // Dial spared members only when no peer of the book is left to try. After a power cut, all members are alone
+        // Dial passive members only when no peer of the book is left to try. After a power cut, all members are alone
         // for a moment, and each would otherwise dial all the others.
         let has_hope = |(id, peer): (&NodeId, &Peer)| {
             peer.book_addresses.is_some()
@@ -630,13 +630,12 @@ impl DialPlanner {
             self.peers.remove(&victim?);
         }
         let attempts = DialAttempts::at(now);
-        let (book, was_member, found, relay, protocol) = Default::default();
         let fresh = || Peer {
-            book_addresses: book,
-            was_member,
-            discovered_addresses: found,
-            relay,
-            protocol,
+            book_addresses: None,
+            was_member: false,
+            discovered_addresses: Vec::new(),
+            relay: None,
+            protocol: None,
             attempts,
             seen_at: now,
         };

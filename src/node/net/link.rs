@@ -410,7 +410,10 @@ async fn write_queue(
         };
         tokio::select! {
             biased;
-            queued = next(&mut queue, &mut run_closing), if is_open => (is_open, first) = (queued.is_some(), queued),
+            queued = next(&mut queue, &mut run_closing), if is_open => {
+                is_open = queued.is_some();
+                first = queued;
+            }
             () = signals.arrived.notified() => {}
             () = sleep_until(wake.unwrap_or(started)), if wake.is_some() => {}
         }

@@ -83,8 +83,18 @@ impl LinkSender {
         let (queue, receiver) = mpsc::unbounded_channel();
         let queue_bytes_max = queue_bytes_max.min(u32::MAX as usize);
         let free_bytes = Arc::new(Semaphore::new(queue_bytes_max));
-        let (closing, signals) = Default::default();
-        (Self { link, closing, traffic, signals, queue, free_bytes, queue_bytes_max }, receiver)
+        (
+            Self {
+                link,
+                closing: watch::Sender::default(),
+                traffic,
+                signals: FlowControlSignals::default(),
+                queue,
+                free_bytes,
+                queue_bytes_max,
+            },
+            receiver,
+        )
     }
 
     /// Queues a message if it fits into the free bytes. An empty queue accepts a message of any size. Because the bytes

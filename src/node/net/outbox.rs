@@ -43,9 +43,18 @@ struct PartlySentFrame {
 
 impl FrameScheduler {
     pub fn new(shared: Arc<TransportState>, traffic: Arc<PeerTraffic>) -> Self {
-        let (wire, encoder, waiting) = Default::default();
         let window = SendWindow::new();
-        Self { window, wire, encoder, messages: 0, waiting, partly_sent: None, backlog_due_us: 0, shared, traffic }
+        Self {
+            window,
+            wire: Vec::new(),
+            encoder: FrameEncoder::default(),
+            messages: 0,
+            waiting: VecDeque::new(),
+            partly_sent: None,
+            backlog_due_us: 0,
+            shared,
+            traffic,
+        }
     }
 
     pub fn push(&mut self, queued: QueuedMessage, now_us: u64) {

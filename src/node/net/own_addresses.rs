@@ -16,7 +16,7 @@ pub(super) struct OwnAddresses {
     advertised: Vec<Multiaddr>,
     /// Each with the index of its listener in the settings.
     listening: Vec<(usize, Multiaddr)>,
-    /// True if the host has got or lost an address since the last call of `settle`.
+    /// True if the host has got or lost an address since the last call of `sort_by_interface`.
     has_changed: bool,
     /// The addresses of the listeners, as they were last reported to the node.
     reported: Vec<Multiaddr>,

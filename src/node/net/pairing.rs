@@ -229,9 +229,9 @@ fn has_room(count: usize, max: usize, what: &str) -> Result<(), ConnectionDenied
 }
 
 impl Pairing {
-    pub fn new(run: LinkTaskContext) -> Self {
+    pub fn new(context: LinkTaskContext) -> Self {
         Self {
-            context: run,
+            context,
             accepting: BTreeSet::new(),
             dialling: BTreeSet::new(),
             connections: BTreeMap::new(),

@@ -48,7 +48,7 @@ pub(super) struct TransportState {
     /// Identifies this process when a peer dials it back.
     pub dial_back_token: DialBackToken,
     pub reachability_tracker: Mutex<ReachabilityTracker>,
-    /// Publishes the conclusion of `reach`.
+    /// Publishes the conclusion of `reachability_tracker`.
     pub reachability: watch::Sender<Reachability>,
     /// The address book, as the node gave it last.
     pub address_book: Mutex<BTreeMap<NodeId, BookEntry>>,

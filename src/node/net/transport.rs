@@ -68,7 +68,7 @@ pub(super) fn build(run: LinkTaskContext, circuits: CircuitTransport) -> Result<
     Ok(Swarm::new(transport, behaviour(run, &keypair), peer, swarm_config))
 }
 
-/// The transport below [`names`](super::names). It accepts only IP addresses and circuits.
+/// The transport below [`dns`](super::dns). It accepts only IP addresses and circuits.
 fn base_transport(
     keypair: &Keypair,
     shared: &TransportState,

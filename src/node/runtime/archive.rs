@@ -105,8 +105,13 @@ impl ArchiveHandle {
         let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
         let upkeep = retention.map(|retention| ArchiveUpkeep::new(retention, PATIENCE_MS));
-        let (bytes, unmerged_bytes, health) = Default::default();
-        let history = Self { archive, requests: sender, bytes, unmerged_bytes, health };
+        let history = Self {
+            archive,
+            requests: sender,
+            bytes: AtomicUsize::new(0),
+            unmerged_bytes: AtomicUsize::new(0),
+            health: Mutex::default(),
+        };
         Ok((history, HistoryThread { requests, upkeep, files }))
     }
 

@@ -82,8 +82,8 @@ struct Queues {
     flushes: mpsc::Sender<DiskJob<Flush>>,
 }
 
-/// The ends of the channels in [`DiskHandle`] that belong to the log thread and the store thread. `DiskThreads::start` takes
-/// them when it spawns these threads.
+/// The ends of the channels in [`DiskHandle`] that belong to the log thread and the store thread. `DiskThreads::start`
+/// takes them when it spawns these threads.
 pub(crate) struct DiskThreads {
     appends: mpsc::Receiver<DiskJob<LogAppend>>,
     flushes: mpsc::Receiver<DiskJob<Flush>>,

@@ -4,8 +4,8 @@
 //! disk free for those two, and room for the next full checkpoint. When space is short, old history is deleted first,
 //! and then old checkpoints. The newest good checkpoint stays, even if the node must refuse writes.
 //!
-//! Deleting documents frees no disk space by itself. So once space has been short, a [`SpaceReclaimer`] reclaims it each time
-//! that the state has shrunk by half.
+//! Deleting documents frees no disk space by itself. So once space has been short, a [`SpaceReclaimer`] reclaims it
+//! each time that the state has shrunk by half.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -107,9 +107,18 @@ impl DiskBudget {
                 BUDGET_BYTES_MIN >> 20
             )));
         }
-        let (used_bytes, checkpoint_bytes, base_bytes, shortage, shrink_after, shrunk) = Default::default();
         let measured = Mutex::new((0, Instant::now()));
-        Ok(Self { dir, bytes, used_bytes, measured, checkpoint_bytes, base_bytes, shortage, shrink_after, shrunk })
+        Ok(Self {
+            dir,
+            bytes,
+            used_bytes: AtomicU64::new(0),
+            measured,
+            checkpoint_bytes: AtomicU64::new(0),
+            base_bytes: AtomicU64::new(0),
+            shortage: watch::Sender::default(),
+            shrink_after: Mutex::default(),
+            shrunk: watch::Sender::default(),
+        })
     }
 
     /// The size of the data directory at the last measurement, and the setting.

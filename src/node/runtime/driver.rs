@@ -91,8 +91,16 @@ impl IoHandles {
         let (signed, unchecked) = mpsc::sync_channel(signatures::WAITING_MAX);
         let (checks, due) = tokio::sync::mpsc::channel(1);
         let (wake_us, woken) = watch::channel(0);
-        let (armed_us, conflict_warnings) = Default::default();
-        let effects = Self { net, history: history.0, disk, signed, checks, wake_us, armed_us, conflict_warnings };
+        let effects = Self {
+            net,
+            history: history.0,
+            disk,
+            signed,
+            checks,
+            wake_us,
+            armed_us: AtomicU64::new(0),
+            conflict_warnings: parking_lot::Mutex::default(),
+        };
         (effects, IoWorkers { history: history.1, disk: threads, signed: unchecked, checks: due, wake_us: woken })
     }
 
@@ -245,8 +253,9 @@ impl Runtime {
                 if concerns_members {
                     self.update_address_book(replica);
                     let has_marks = names.iter().any(|name| name.contains(forgetting::MARKS));
-                    let net = self.io.net.iter().filter(|_| has_marks);
-                    net.for_each(|net| net.forget_nodes(&|node| replica.members().is_forgotten(node)));
+                    if has_marks && let Some(net) = &self.io.net {
+                        net.forget_nodes(&|node| replica.members().is_forgotten(node));
+                    }
                 }
                 self.ring.push_documents(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());
@@ -259,7 +268,9 @@ impl Runtime {
             }
             Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
-                self.io.net.iter().for_each(|net| net.set_relays(rank_relays(replica)));
+                if let Some(net) = &self.io.net {
+                    net.set_relays(rank_relays(replica));
+                }
                 // A new peer tells its name before this node has its member document.
                 let name = replica.peers().get(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
                 let name = name.unwrap_or_else(|| member_name(replica, &peer));
@@ -273,7 +284,9 @@ impl Runtime {
                     true => tracing::info!("every member can be reached"),
                     false => tracing::warn!(members = ?unreachable, "partitioned: members cannot be reached"),
                 }
-                self.io.net.iter().for_each(|net| net.set_urgent(!unreachable.is_empty()));
+                if let Some(net) = &self.io.net {
+                    net.set_urgent(!unreachable.is_empty());
+                }
             }
             Event::NeighboursChanged => self.update_address_book(replica),
             Event::LiveIncarnationChanged => {}
@@ -320,7 +333,9 @@ impl Runtime {
     }
 
     fn announce_conflict(&self, event: ConflictEvent, conflict: &Conflict, replica: &Replica) {
-        self.conflict_listeners.iter().for_each(|listener| listener(self, event, conflict, replica));
+        for listener in &self.conflict_listeners {
+            listener(self, event, conflict, replica);
+        }
     }
 
     /// Logs a conflict as a warning if it waits for a person. A conflict that was resolved automatically is logged at

@@ -86,7 +86,7 @@ pub(crate) struct Runtime {
 impl Runtime {
     pub fn new(
         replica: Replica,
-        effects: IoHandles,
+        io: IoHandles,
         conflict_listeners: Vec<ConflictListener>,
         faults: ChaosState,
         memory: MemoryBudget,
@@ -107,7 +107,7 @@ impl Runtime {
             ring: ChangeRing::new(u32::from_le_bytes(*low), replica.config().limits.recent_changes),
             replica: ReplicaLock::new(replica, supervisor.clone()),
             watchdog: DiskWatchdog::default(),
-            io: effects,
+            io,
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
             writers: WaitingWriters::default(),

@@ -59,8 +59,8 @@ impl Runtime {
         self.ring.newest_position() + self.member_change_count()
     }
 
-    /// Waits until [`Runtime::activity_count`] differs from `activity`, but at most for `max`. Returns false once the node
-    /// stops. Pause between two calls: otherwise each write of a busy node wakes the caller.
+    /// Waits until [`Runtime::activity_count`] differs from `activity`, but at most for `max`. Returns false once the
+    /// node stops. Pause between two calls: otherwise each write of a busy node wakes the caller.
     pub async fn wait_for_activity(&self, activity: u64, max: Duration) -> bool {
         let mut documents = self.ring.subscribe();
         let mut members = self.members_changed.subscribe();

@@ -130,7 +130,8 @@ impl Backpressure {
         }
     }
 
-    /// Like [`Backpressure::throttle_background`], for a portion of a fixed size. The pause does not grow while the cores are busy.
+    /// Like [`Backpressure::throttle_background`], for a portion of a fixed size. The pause does not grow while the
+    /// cores are busy.
     pub fn pause_background(&self) {
         self.throttle_background(PORTION_PAUSE);
     }

@@ -36,8 +36,13 @@ pub(crate) struct PendingQuorumRequests {
 
 impl Default for PendingQuorumRequests {
     fn default() -> Self {
-        let (waiting, lock_waits, decides_from, stop_reason) = Default::default();
-        Self { waiting, lock_grants: broadcast::channel(PASSED_MAX).0, lock_waits, decides_from, stop_reason }
+        Self {
+            waiting: Mutex::default(),
+            lock_grants: broadcast::channel(PASSED_MAX).0,
+            lock_waits: Mutex::default(),
+            decides_from: OnceLock::new(),
+            stop_reason: OnceLock::new(),
+        }
     }
 }
 

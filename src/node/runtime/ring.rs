@@ -66,15 +66,14 @@ pub(crate) struct ChangeRing {
 }
 
 impl ChangeRing {
-    pub fn new(run: u32, len_max: usize) -> Self {
-        let (entries, open, rule_changes) = Default::default();
+    pub fn new(incarnation_tag: u32, len_max: usize) -> Self {
         Self {
-            incarnation_tag: run,
+            incarnation_tag,
             len_max,
-            entries,
+            entries: Mutex::default(),
             position_sender: signal::channel(0).0,
-            watchers: open,
-            rule_changes,
+            watchers: Mutex::default(),
+            rule_changes: AtomicU64::new(0),
         }
     }
 
@@ -101,12 +100,16 @@ impl ChangeRing {
     pub fn set_rule_changes(&self, count: u64) {
         if self.rule_changes.swap(count, Ordering::Relaxed) != count {
             let open = self.watchers.lock();
-            open.all().filter(|it| it.interest == WatchInterest::DocumentsAndRules).for_each(|it| it.wake.notify_one());
+            for watcher in open.all().filter(|watcher| watcher.interest == WatchInterest::DocumentsAndRules) {
+                watcher.wake.notify_one();
+            }
         }
     }
 
     pub fn wake_all(&self) {
-        self.watchers.lock().all().for_each(|it| it.wake.notify_one());
+        for watcher in self.watchers.lock().all() {
+            watcher.wake.notify_one();
+        }
     }
 
     pub fn push_documents(&self, changed: &[Arc<str>]) {

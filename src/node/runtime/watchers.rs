@@ -34,8 +34,8 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub fn new(prefix: &str, wants: WatchInterest) -> Self {
-        Self { prefix: prefix.to_owned(), interest: wants, wake: Notify::new(), quiet_until: AtomicU64::new(0) }
+    pub fn new(prefix: &str, interest: WatchInterest) -> Self {
+        Self { prefix: prefix.to_owned(), interest, wake: Notify::new(), quiet_until: AtomicU64::new(0) }
     }
 
     /// Call this when the watch has read the whole ring.
@@ -116,7 +116,9 @@ impl WatcherIndex {
                 continue;
             }
             if seen.insert(key.as_slice()) {
-                watchers.iter().for_each(|watcher| visit(watcher));
+                for watcher in watchers {
+                    visit(watcher);
+                }
             }
             let Some(shorter) = common.checked_sub(1) else { return };
             rest = &rest[..shorter];
@@ -134,8 +136,12 @@ mod tests {
         for left_out in 0..=texts.len() {
             let mut watchers = WatcherIndex::default();
             let all = texts.map(|prefix| Arc::new(Watcher::new(prefix, WatchInterest::Documents)));
-            all.iter().for_each(|watcher| watchers.insert(watcher.clone()));
-            all.get(left_out).into_iter().for_each(|watcher| watchers.remove(watcher));
+            for watcher in &all {
+                watchers.insert(watcher.clone());
+            }
+            if let Some(watcher) = all.get(left_out) {
+                watchers.remove(watcher);
+            }
             for name in texts.into_iter().chain(["a/1", "vms/ac", "vms/ü", "z/1"]) {
                 let mut visited = Vec::new();
                 watchers.visit(name, &mut BTreeSet::new(), |watcher| visited.insert(0, watcher.prefix.clone()));

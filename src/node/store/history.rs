@@ -60,8 +60,13 @@ struct UnfinishedFile {
 impl HistoryDir {
     /// The history in this data directory.
     pub fn of(data_dir: &Path, cipher: Option<&Cipher>) -> Self {
-        let (unfinished, failed_bytes, limiter) = Default::default();
-        Self { dir: data_dir.join("history"), cipher: cipher.cloned(), unfinished, failed_bytes, limiter }
+        Self {
+            dir: data_dir.join("history"),
+            cipher: cipher.cloned(),
+            unfinished: Mutex::default(),
+            failed_bytes: AtomicU64::new(0),
+            limiter: OnceLock::new(),
+        }
     }
 
     fn temporary(&self, name: u64) -> PathBuf {

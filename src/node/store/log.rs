@@ -121,7 +121,7 @@ impl LogWriter {
 
     /// Passes the name and the bytes of each file to `visit`, oldest first. Returns the number of a record that is
     /// known to have been synced. Afterwards, everything that `visit` saw is durable. A file with a name below
-    /// `first_needed_file` is skipped if it cannot be read.
+    /// `needed_from` is skipped if it cannot be read.
     pub fn recover(
         &self,
         needed_from: u64,

@@ -131,10 +131,9 @@ impl TestCluster {
         let listed = node.conflicts().list(&ConflictFilter::default(), usize::MAX - 1);
         let (conflicts, _) = listed.unwrap_or_else(|error| panic!("{error}"));
         if !conflicts.is_empty() {
-            let cuts = self.partitions.lock().clone();
+            let partitions = self.partitions.lock().clone();
             let deadline = Instant::now() + WAIT_MAX;
-            let story =
-                ConflictReport { node, nodes: &self.nodes, started_ms: self.started_ms, partitions: cuts, deadline };
+            let story = ConflictReport { node, nodes: &self.nodes, started_ms: self.started_ms, partitions, deadline };
             panic!("{}", story.render(&conflicts).await);
         }
     }

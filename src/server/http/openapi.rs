@@ -46,7 +46,10 @@ async fn describe(req: ApiRequest) -> HandlerResult {
 pub(crate) fn description() -> Value {
     let mut paths: Map<String, Value> = Map::new();
     let settings = SchemaSettings::draft2020_12();
-    let settings = settings.with(|settings| (settings.definitions_path, settings.meta_schema) = (PLACE.into(), None));
+    let settings = settings.with(|settings| {
+        settings.definitions_path = PLACE.into();
+        settings.meta_schema = None;
+    });
     let mut generator = settings.into_generator();
     for operation in routes::operations() {
         let path = paths.entry(operation.path.replace("{*", "{")).or_insert_with(|| json!({}));

@@ -113,7 +113,6 @@ impl Api {
         register_api_limits(&node.alerts(), move || {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
-        let (rates, woken) = Default::default();
         let withdrawals = tokio::sync::broadcast::Sender::new(WITHDRAWALS_MAX);
         let is_consul = false;
         Self {
@@ -124,9 +123,9 @@ impl Api {
             tls,
             metrics,
             pools,
-            rates,
+            rates: Arc::default(),
             is_consul,
-            woken,
+            woken: Arc::default(),
             sockets,
             withdrawals,
             stopping,

@@ -225,7 +225,6 @@ async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconn
         let stopping = async move { stopping.stopping().await };
         let api = tokio::spawn(folkmoot_server::serve(node.clone(), listener, Default::default(), stopping));
         for seed in first..first + 100 {
-            let (stream, abandoned, received, last_id, mirror, matching, states) = Default::default();
             let collection = format!("seed-{seed}");
             let rng = Rng::new(seed);
             let trace = vec![format!("seed {seed}")];
@@ -237,13 +236,13 @@ async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconn
                 http,
                 collection,
                 rng,
-                stream,
-                abandoned,
-                received,
-                last_id,
-                mirror,
-                matching,
-                states,
+                stream: None,
+                abandoned: None,
+                received: VecDeque::new(),
+                last_id: None,
+                mirror: BTreeMap::new(),
+                matching: BTreeMap::new(),
+                states: BTreeMap::new(),
                 is_synced,
                 resumes,
                 trace,

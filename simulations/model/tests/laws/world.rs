@@ -48,8 +48,16 @@ impl<'a> World<'a> {
     pub fn new(case: &'a Case) -> Self {
         let node = |replica| Node { replica, seen: Writes::default(), schema: 0, shown: None };
         let nodes = Replica::all(REPLICAS).into_iter().map(node).collect();
-        let (history, client) = Default::default();
-        Self { case, nodes, history, log: Vec::new(), client, time: 0, has_ended: false, story: None }
+        Self {
+            case,
+            nodes,
+            history: History::default(),
+            log: Vec::new(),
+            client: Client::default(),
+            time: 0,
+            has_ended: false,
+            story: None,
+        }
     }
 
     pub fn run(&mut self, steps: &[Step]) -> Result<(), Fault> {

@@ -154,9 +154,21 @@ pub(super) mod tests {
     #[test]
     fn a_closed_directory_is_a_failure_only_for_the_user_of_the_node() {
         let denied = || Err("denied".to_owned());
-        only(|files| (files.user, files.writable) = (owner(7), denied())).assert(Level::Failure, &["denied"]);
-        only(|files| (files.user, files.writable) = (owner(8), denied())).assert(Level::Unknown, &["you are u8"]);
-        only(|files| (files.exists, files.writable) = (false, denied())).assert(Level::Failure, &["cannot create"]);
+        only(|files| {
+            files.user = owner(7);
+            files.writable = denied();
+        })
+        .assert(Level::Failure, &["denied"]);
+        only(|files| {
+            files.user = owner(8);
+            files.writable = denied();
+        })
+        .assert(Level::Unknown, &["you are u8"]);
+        only(|files| {
+            files.exists = false;
+            files.writable = denied();
+        })
+        .assert(Level::Failure, &["cannot create"]);
         only(|files| files.exists = false).assert(Level::Ok, &["can create"]);
         only(|files| files.listing.gap = Some("too many".to_owned())).assert(Level::Unknown, &["too many"]);
     }

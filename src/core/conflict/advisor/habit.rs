@@ -17,8 +17,8 @@ pub const DECIDERS_MAX: usize = 8;
 
 /// The resolvers that each person has recently chosen for the conflicts of each field, from which the advisor gets its
 /// input `habit`. Record decisions in chronological order. To fill in the [`habit`](super::Case::habit) of a case, call
-/// [`Habits::recent_shares`] *before* you record the decision on that case. In the reverse order, the habit would reveal the
-/// choice that the model must predict.
+/// [`Habits::recent_shares`] *before* you record the decision on that case. In the reverse order, the habit would
+/// reveal the choice that the model must predict.
 #[derive(Clone, Debug, Default)]
 pub struct Habits {
     by_field: BTreeMap<(String, String), Vec<Decider>>,

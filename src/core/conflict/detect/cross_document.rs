@@ -25,8 +25,8 @@ pub struct CrossDocumentCheck {
     copies: BTreeMap<Box<str>, CollectionCopy>,
 }
 
-/// The copy of one collection within a [`CrossDocumentCheck`]: for each `collection/id`, only the fields that the rules read.
-/// The fields are kept as JSON text, which takes a tenth of the memory of a map.
+/// The copy of one collection within a [`CrossDocumentCheck`]: for each `collection/id`, only the fields that the rules
+/// read. The fields are kept as JSON text, which takes a tenth of the memory of a map.
 #[derive(Clone, Debug, Default)]
 struct CollectionCopy {
     documents: BTreeMap<Box<str>, Box<[u8]>>,

@@ -1,7 +1,7 @@
 //! Paths within a JSON value. Elements of lists are identified by their content, never by their position.
 //!
-//! During the merge, the current path is a [`BorrowedPath`]. A trail lives on the stack and needs no allocation. It becomes a
-//! [`MergePath`] only if there is something to report.
+//! During the merge, the current path is a [`BorrowedPath`]. A trail lives on the stack and needs no allocation. It
+//! becomes a [`MergePath`] only if there is something to report.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -94,8 +94,8 @@ enum BorrowedStep<'t> {
     Member(&'t Json),
 }
 
-/// The steps of the merge's current path (a [`BorrowedPath`]) as strings, which are matched against the path patterns in the
-/// merge rules.
+/// The steps of the merge's current path (a [`BorrowedPath`]) as strings, which are matched against the path patterns
+/// in the merge rules.
 pub(super) type StepNames<'t> = SmallVec<[Cow<'t, str>; 8]>;
 
 impl<'t> BorrowedPath<'t> {

@@ -101,7 +101,7 @@ pub(super) struct MergeReportBuilder<'a> {
     pub settled: Vec<RawSettledPath>,
 }
 
-/// An [`OverruledChange`] change while the merge runs.
+/// An [`OverruledChange`] while the merge runs.
 #[derive(Debug)]
 pub(super) struct RawOverruledChange<'a> {
     pub path: MergePath,
@@ -110,7 +110,7 @@ pub(super) struct RawOverruledChange<'a> {
     pub why: MergeReason,
 }
 
-/// A [`SettledPath`] path while the merge runs.
+/// A [`SettledPath`] while the merge runs.
 #[derive(Debug)]
 pub(super) struct RawSettledPath {
     pub path: MergePath,

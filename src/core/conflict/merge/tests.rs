@@ -356,8 +356,8 @@ fn verification_refuses_a_forged_report() {
     let base = json!({"a": 1, "b": {"c": 1}});
     let side = json!({"a": 2, "b": {"c": 2}});
     let rules = MergeRules::default();
-    let proof = |result: &Json, account: &MergeReportBuilder<'_>| {
-        verify(&FinishedMerge { rules: &rules, base: Some(&base), sides: &[&side], result, report: account })
+    let proof = |result: &Json, report: &MergeReportBuilder<'_>| {
+        verify(&FinishedMerge { rules: &rules, base: Some(&base), sides: &[&side], result, report })
     };
     let nothing = MergeReportBuilder::default();
     assert_eq!(proof(&side, &nothing), Ok(()));
@@ -368,9 +368,9 @@ fn verification_refuses_a_forged_report() {
     let half = json!({"a": 2, "b": {"c": 1}});
     assert_eq!(proof(&half, &nothing), lost(b.key("c").to_path()));
     let entry = |at: &BorrowedPath<'_>, side: usize| {
-        let mut account = MergeReportBuilder::default();
-        account.record_overruled(at, None, SideIndexes::from_slice(&[side]), MergeReason::Refused).unwrap();
-        account
+        let mut report = MergeReportBuilder::default();
+        report.record_overruled(at, None, SideIndexes::from_slice(&[side]), MergeReason::Refused).unwrap();
+        report
     };
     assert_eq!(proof(&half, &entry(&b, 0)), Ok(()));
     assert_eq!(proof(&half, &entry(&root, 0)), Ok(()));

@@ -6,9 +6,9 @@
 //! Rewriting these copies would be wrong too: the rewritten assignment would compete with a concurrent one. So a fold
 //! leaves them alone, and notes what its shares add *under each assignment that it knows*.
 //!
-//! That is enough, because the caller waits until the shares are [`FinalShares`]. Any assignment or removal that the fold
-//! does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal cancels
-//! it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
+//! That is enough, because the caller waits until the shares are [`FinalShares`]. Any assignment or removal that the
+//! fold does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal
+//! cancels it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
 //!
 //! The cluster lists its forgotten members in numbered records, called *marks*, and a fold covers all marks up to some
 //! number. So if two voters fold at once, the fold with the higher mark contains the other one, and readers count only

@@ -29,10 +29,11 @@ use crate::document::rule::Severity;
 use crate::document::{Sibling, path};
 use crate::engine::Now;
 use crate::engine::checkpoint::CheckpointHeader;
+use crate::engine::disk::salvage::{SalvagedRowCounts, StoreLoss};
 use crate::engine::members::member::Member;
 use crate::engine::paxos::Voters;
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
-use crate::history::audit::{AuditEntry, Kind};
+use crate::history::audit::{AuditEntry, Finding, Kind};
 
 /// The strategy name for a decision by a person.
 pub(super) const MANUAL: &str = "manual";
@@ -44,6 +45,11 @@ const WRITE: &str = "write";
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 /// The maximum number of nodes that one record lists.
 const NODES_MAX: usize = 16;
+
+/// What the record about a rebuilt store tells its reader.
+const STORE_REBUILT: &str = "the store was damaged, and this node set it aside. It gets the documents from its peers, \
+                             and sends them its own writes that it could still read. The ledger is lost, and so are \
+                             all other writes that only this node had";
 
 impl Audit {
     pub(super) fn entry(&self, kind: Kind, now: Now) -> AuditEntry {
@@ -285,6 +291,26 @@ impl Audit {
             let entry = AuditEntry::new(Kind::Damage, self.chain.node().to_string(), at_ms);
             self.record(entry.detail(json!({ "alarm": incident.kind(), "text": incident.to_string() })), cx);
         }
+    }
+
+    /// Records that a damaged store was replaced, and describes the data that was lost.
+    pub(super) fn record_loss(&mut self, loss: StoreLoss, own_batches: usize, cx: &mut AuditContext<'_>) {
+        let entry =
+            |it: &SalvagedRowCounts| (it.tree.to_owned(), json!({ "rows": it.rows, "bad": it.bad, "whole": it.whole }));
+        let trees: Map<String, Json> = loss.trees.iter().map(entry).collect();
+        let missing = self.at_start.findings.iter().map(|finding| match finding {
+            Finding::Deleted { first, last } => last - first + 1,
+            _ => 0,
+        });
+        let detail = json!({
+            "alarm": "store_rebuilt", "text": STORE_REBUILT, "reason": loss.reason, "set_aside": loss.set_aside,
+            "read_back": trees, "own_batches": own_batches,
+            "audit": {
+                "records": self.at_start.records, "missing": missing.sum::<u64>(),
+                "findings": self.at_start.findings.len() as u64 + self.at_start.more_findings,
+            },
+        });
+        self.record(AuditEntry::new(Kind::Damage, self.chain.node().to_string(), cx.now.wall_ms).detail(detail), cx);
     }
 }
 

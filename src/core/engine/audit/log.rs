@@ -1,7 +1,10 @@
-//! Holds this node's audit log in memory, and appends records to its hash chain. The disk stores the same rows.
+//! Holds this node's audit log in memory, appends records to its hash chain, and removes the oldest ones. The disk
+//! stores the same rows. If too many records wait for the disk, new records are dropped, and a later record reports how
+//! many.
 //!
-//! The number of records and their total size are limited. [`retain`](super::retain) removes the oldest records. If too
-//! many records wait for the disk, new records are dropped. A later record reports how many were dropped.
+//! The oldest records are removed if there are too many, if they take too much space, or if they are too old. Such a
+//! removal is called a *cut*. A cut always ends at one of this node's own signed heads, so the remaining records can
+//! still be verified. See [`retention`](crate::history::audit::retention).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,9 +28,10 @@ use crate::engine::outbox::Outbox;
 use crate::engine::rows::persist::{StoreTree, StoreWrite, WriteBatch};
 use crate::engine::{Limits, Mutant, Now};
 use crate::history::audit::chain::AppendedRecord;
-use crate::history::audit::row::{own_key_range, split_imported};
+use crate::history::audit::row::{BASE_KEY, key_of, own_key_range, split_imported};
 use crate::history::audit::{
-    AuditEntry, AuditHashChain, AuditIndex, Imported, Kind, RecordRef, Report, SignedHead, VerifySignatureFn, verify,
+    AuditEntry, AuditHashChain, AuditIndex, AuditRetention, Imported, Kind, RecordRef, Report, SignedHead,
+    VerifySignatureFn, verify,
 };
 
 /// The maximum size of all records. [`Limits::audit_records`] limits their number.
@@ -37,6 +41,14 @@ pub const UNSTORED_MAX: u64 = 8_192;
 /// The number of new records after which the node signs its head, even if it does not publish it. It needs these
 /// signatures because it can delete old records only up to a signed head.
 const MARK_RECORDS: u64 = 4_096;
+
+/// The interval between checks for records that are too old, in ms.
+const AGE_CHECK_INTERVAL_MS: u64 = 60_000;
+/// No record counts as too old for this long after a start, in ms. A host can boot with a clock that is years ahead.
+const DISTRUST_MS: u64 = 3_600_000;
+/// The minimum time between two cuts of old records, in ms. Each cut adds a record. So the audit would never shrink if
+/// records were removed one at a time.
+const DAY_MS: u64 = 24 * 3_600_000;
 
 /// The audit log of this node.
 #[derive(Debug)]
@@ -78,7 +90,7 @@ pub struct Audit {
     /// The time of the next check for records that are too old, on the monotonic clock.
     pub(super) next_age_check_ms: u64,
     /// The time of the first such check.
-    pub(super) first_age_check_ms: Option<u64>,
+    first_age_check_ms: Option<u64>,
     pub(super) rows: AuditWriteBuffer,
 }
 
@@ -311,6 +323,92 @@ impl Audit {
         self.awaits_signed_head.take_if(|index| *index <= signed_head.index);
         cx.out.commit.request();
         Some(signed_head)
+    }
+
+    /// Returns true if the oldest record is older than `keep_ms` and there was no cut in the last 24 hours.
+    fn is_old(&self, keep_ms: u64, wall_ms: u64) -> bool {
+        if self.chain.base().is_some_and(|base| wall_ms < base.cut_at_ms.saturating_add(DAY_MS)) {
+            return false;
+        }
+        let first =
+            self.records.get(&key_of(self.chain.index_range().0)[..]).and_then(|row| RecordRef::decode(row).ok());
+        // If the record cannot be decoded, its age is unknown. Try a cut anyway: the cut checks the signed heads'
+        // timestamps.
+        first.is_none_or(|record| record.at_ms.saturating_add(keep_ms) <= wall_ms)
+    }
+
+    /// Each cut adds a `Retained` record. Returns true if a cut up to `last` would remove any other kind of record.
+    /// Without this check, an idle node would replace its `Retained` record with a new one every year.
+    fn is_worth_cutting(&self, last: u64) -> bool {
+        let kept = self.records.range(key_of(self.chain.index_range().0).to_vec()..);
+        kept.take_while(|(key, _)| key[..] <= key_of(last)[..])
+            .any(|(_, row)| RecordRef::decode(row).map_or(true, |record| record.kind != Kind::Retained))
+    }
+
+    /// The number of records that should remain after a full audit is cut. A cut removes a quarter, so that cuts are
+    /// rare.
+    fn fitting(&self, records_max: usize) -> usize {
+        let mut bytes = 0;
+        let newest = self.records.values().rev();
+        let fits = newest.take_while(|row| {
+            bytes += row.len();
+            bytes <= BYTES_MAX / 4 * 3
+        });
+        fits.take(records_max / 4 * 3).count()
+    }
+
+    fn prune_if_full(&mut self, cx: &mut AuditContext<'_>) {
+        let records_max = cx.documents.config.limits.audit_records;
+        if self.records.len() > records_max || self.bytes > BYTES_MAX {
+            let records_max = self.fitting(records_max) as u64;
+            self.cut(AuditRetention { records_max, ..AuditRetention::default() }, cx);
+        }
+    }
+
+    fn prune_if_old(&mut self, cx: &mut AuditContext<'_>) {
+        if cx.now.mono_ms() < self.next_age_check_ms {
+            return;
+        }
+        self.next_age_check_ms = cx.now.mono_ms() + AGE_CHECK_INTERVAL_MS;
+        let retention = AuditRetention { records_max: u64::MAX, ..AuditRetention::default() };
+        let is_trusted = cx.now.mono_ms() >= *self.first_age_check_ms.get_or_insert(cx.now.mono_ms()) + DISTRUST_MS;
+        if is_trusted && self.is_old(retention.keep_ms, cx.now.wall_ms) {
+            self.cut(retention, cx);
+        }
+    }
+
+    fn cut(&mut self, retention: AuditRetention, cx: &mut AuditContext<'_>) {
+        let keys = self.keys.clone();
+        let own = self.chain.node();
+        let Some(head) = self.chain.head() else { return };
+        let first = self.chain.index_range().0;
+        // After a disk was restored from a backup, there may be signed heads of a chain that no longer exists.
+        let row_hash = |index: u64| RecordRef::decode(self.records.get(&key_of(index)[..])?).ok().map(|row| row.hash);
+        let holds = |signed_head: &&SignedHead| {
+            signed_head.index >= first && row_hash(signed_head.index) == Some(signed_head.hash)
+        };
+        let signed_heads: Vec<SignedHead> = self.signed_heads.of(&own).filter(holds).copied().collect();
+        let Some(signed_head) = retention.prune_point(&signed_heads, head.index, cx.now.wall_ms) else { return };
+        if !self.is_worth_cutting(signed_head.index) {
+            return;
+        }
+        let Some(row) = self.records.get(&key_of(signed_head.index)[..]).cloned() else { return };
+        let check: VerifySignatureFn<'_> = &|node, message, signature| keys.verify(node, message, signature);
+        let by = own.to_string();
+        let cut = self.chain.prune(signed_head, &row, &by, cx.now.wall_ms, &|message| keys.sign(message), check);
+        // The cut fails if the row does not match its signed head. Keep the whole chain, so that somebody can examine
+        // it.
+        let Ok(cut) = cut else { return };
+        self.rows.put(cut.base_row.key.clone(), cut.base_row.bytes.clone());
+        for key in cut.keys_to_remove() {
+            self.bytes -= self.records.remove(&key[..]).map_or(0, |row| row.len());
+            self.rows.remove(key.to_vec());
+        }
+        self.bytes += cut.base_row.bytes.len();
+        self.bytes -= self.records.insert(BASE_KEY.to_vec(), cut.base_row.bytes).map_or(0, |row| row.len());
+        self.index.prune_before(cut.last + 1);
+        self.store_record(cut.record, false);
+        cx.out.commit.request();
     }
 }
 

@@ -3,16 +3,14 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | [`log`], [`rows`] | hold the chain in memory, and buffer changes for the disk |
+//! | [`log`], [`rows`] | hold the chain in memory, remove its oldest records, and buffer changes for the disk |
 //! | [`queries`] | reads, exports and verifies chains |
-//! | [`pruning`] | removes the oldest records |
 //! | [`conflict_limiter`], [`turnover`] | group the records of conflicts and of ephemeral members if there are many |
 //! | [`timeline`] | records lost members, moved VMs and alerts, within a budget |
 //! | [`signed_heads`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
 //! | [`events`], [`decisions`], [`tokens`] | turn events into records |
 //! | [`recorded_conflicts`] | remembers which open conflicts are already recorded, even after a restart |
-//! | [`damage`] | records that a damaged store was replaced |
 //! | [`publish`] | publishes this node's own signed head |
 //! | [`counts`] | counts events for metrics |
 //!
@@ -21,12 +19,10 @@
 
 pub(crate) mod conflict_limiter;
 pub(crate) mod counts;
-pub(crate) mod damage;
 mod decisions;
 mod events;
 pub(crate) mod imported_chains;
 pub(crate) mod log;
-mod pruning;
 mod publish;
 mod queries;
 pub(crate) mod recorded_conflicts;

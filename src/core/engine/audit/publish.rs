@@ -90,7 +90,10 @@ impl Audit {
     /// `signed_head` is `None` if the write was refused.
     pub(in crate::engine) fn on_published(&mut self, signed_head: Option<SignedHead>, now: Now) {
         match signed_head {
-            Some(_) => (self.published, self.unpublished_head) = (signed_head, None),
+            Some(_) => {
+                self.published = signed_head;
+                self.unpublished_head = None;
+            }
             None => self.due_ms = now.mono_ms() + AGAIN_MS,
         }
     }

@@ -18,12 +18,12 @@ const REPORTING: [&str; 3] = ["agents", "services", "workers"];
 /// Any change of a larger document counts, because a search for its new entries would delay writers.
 const SEARCHED_PAGES_MAX: usize = 16;
 
-/// The clock and the counts of a replica at the last call of [`Replica::has_changed_since`](crate::engine::Replica::has_changed_since).
-/// The next call compares the state with them, to tell whether anything has changed that is worth an incremental
-/// checkpoint.
+/// The clock and the counts of a replica at the last call of
+/// [`Replica::has_changed_since`](crate::engine::Replica::has_changed_since). The next call compares the state with
+/// them, to tell whether anything has changed that is worth an incremental checkpoint.
 #[derive(Debug, Default)]
 pub struct ShippingBaseline {
-    /// See [`Header::ops`](super::Header::ops).
+    /// See [`CheckpointHeader::ops`](super::CheckpointHeader::ops).
     pub ops: u64,
     position: Option<u64>,
     clock: Clock,

@@ -129,7 +129,8 @@ impl<R: BufRead> CheckpointChain<R> {
         Ok(Checkpoint { header: self.header, state, registers: Arc::new(self.rows.registers) })
     }
 
-    /// Makes the checks of [`CheckpointChain::load`], but keeps no document. Returns the header for [`CheckpointChain::merge_into_full`].
+    /// Makes the checks of [`CheckpointChain::load`], but keeps no document. Returns the header for
+    /// [`CheckpointChain::merge_into_full`].
     pub fn verify(self) -> Result<CheckpointHeader> {
         self.read(|_, _| ())
     }

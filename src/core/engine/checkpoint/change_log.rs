@@ -67,13 +67,13 @@ impl ChangeLog {
         *self.checkpoint_position.insert(self.position)
     }
 
-    /// The names of the documents that changed after a cut, maybe with duplicates. `None` if some were dropped.
+    /// The names of the documents that changed after a checkpoint, maybe with duplicates. `None` if some were dropped.
     pub fn since(&self, cut: u64) -> Option<impl ExactSizeIterator<Item = &Arc<str>>> {
         self.changed.after(cut)
     }
 
-    /// The documents that changed after a cut, in order of names. A document that has left the state is empty. `None`
-    /// if some of them are forgotten.
+    /// The documents that changed after a checkpoint, in order of names. A document that has left the state is empty.
+    /// `None` if some of them are forgotten.
     pub fn documents_since(&self, cut: u64, state: &State) -> Option<Deferred<Vec<NamedDocument>>> {
         match self.since(cut).filter(|names| names.len() <= LOOKED_UP_MAX) {
             Some(names) => Some(state.snapshot_of(names)),

@@ -7,7 +7,7 @@ use super::format::{CheckpointRecord, DamageReason, FileReader};
 use super::{CheckpointError, CheckpointHeader};
 use crate::document::batch::check_name;
 use crate::document::codec::decode_serde;
-use crate::document::page::Page;
+use crate::document::page::CellPage;
 use crate::engine::paxos::Registers;
 
 /// No document has this many pages. It would take at least 32 GiB.
@@ -25,7 +25,7 @@ pub(super) struct CheckpointPreamble {
 /// reference to an unchanged page of the previous version.
 #[derive(Clone, Debug)]
 pub(super) enum SavedPage {
-    Page(Page),
+    Page(CellPage),
     /// The page at this position in the previous version of the document.
     Unchanged(usize),
 }
@@ -80,7 +80,7 @@ impl<R: BufRead> CheckpointCursor<R> {
         let mut pages = Vec::with_capacity(1);
         while let Some(record) = self.file.next_record()? {
             match record {
-                CheckpointRecord::Page(bytes) => pages.push(SavedPage::Page(Page::from_bytes(0, bytes)?)),
+                CheckpointRecord::Page(bytes) => pages.push(SavedPage::Page(CellPage::from_bytes(0, bytes)?)),
                 CheckpointRecord::Unchanged { first, count } if pages.len() + (count as usize) < PAGES_MAX => {
                     let positions = first as usize..first as usize + count as usize;
                     pages.extend(positions.map(SavedPage::Unchanged));

@@ -48,7 +48,8 @@ pub struct CheckpointSnapshot {
     position: Option<(ReplicaId, u64)>,
 }
 
-/// A range of the documents of a checkpoint's [`CheckpointSnapshot`], which one thread can compress independently of the others.
+/// A range of the documents of a [`CheckpointSnapshot`], which one thread can compress independently of
+/// the others.
 #[derive(Debug)]
 pub struct SnapshotPart(Vec<NamedDocument>, Arc<SavedPages>);
 
@@ -76,8 +77,15 @@ impl CheckpointSnapshot {
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
         };
-        let (registers, replicas, parent, position) = Default::default();
-        Ok(CheckpointSnapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
+        Ok(CheckpointSnapshot {
+            header,
+            meta: state.meta_rows(),
+            documents,
+            registers: Arc::default(),
+            replicas: ReplicaMark::default(),
+            parent: CheckpointMark::default(),
+            position: None,
+        })
     }
 
     /// See [`Replica::checkpoint`](crate::engine::Replica::checkpoint).

@@ -187,7 +187,8 @@ impl Conflicts {
         above(&self.by_id, after)
     }
 
-    /// Like [`Conflicts::iter_after`], for one status. If that status waits for a decision, no other conflict is visited.
+    /// Like [`Conflicts::iter_after`], for one status. If that status waits for a decision, no other conflict is
+    /// visited.
     pub fn with_status<'a>(&'a self, status: Status, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
         let index = if status.waits() { self.undecided.get(&status) } else { Some(&self.by_id) };
         index.map(|index| above(index, after)).into_iter().flatten().filter(move |conflict| conflict.status == status)

@@ -1,9 +1,10 @@
 //! This node's role as a voter (a Paxos acceptor): it answers the questions of proposers, once the answers are on its
-//! disk. It also schedules a later check that the values it has accepted were written into their documents, because the
-//! proposer may die before it writes them.
+//! disk. It also checks later that the values it has accepted were written into their documents, because the proposer
+//! may die before it writes them.
 
 use std::sync::Arc;
 
+use super::publish::plan_unpublished;
 use super::state::Action;
 use super::sweep::RegisterSweep;
 use super::{Consensus, ConsensusContext};
@@ -11,8 +12,11 @@ use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
 use crate::engine::paxos::acceptor::RegisterRecord;
+use crate::engine::paxos::lock::RequestId;
 use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, VOTERS};
-use crate::engine::paxos::{Answer, ConsensusMessage, DeferredAnswer, DocumentRegister, Question};
+use crate::engine::paxos::{
+    Answer, ConsensusMessage, DeferredAnswer, DocumentRegister, FieldsChange, Question, QuorumRequest,
+};
 
 /// The delay before the first voter checks that an accepted value was published, in µs. The second voter waits twice as
 /// long, and so on.
@@ -143,6 +147,27 @@ impl Consensus {
     /// all the work.
     pub(super) fn next_publish_check_us(&self, now: Now) -> u64 {
         now.mono_us + PUBLISH_CHECK_US * (1 + self.position(&self.id.node).unwrap_or_default() as u64)
+    }
+
+    /// The documents for which [`Consensus::check_published`] is due.
+    pub(in crate::engine) fn publish_checks_due(&self, now: Now) -> Vec<String> {
+        let due = self.publish_checks.iter().filter(|(_, due_us)| **due_us <= now.mono_us);
+        due.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// If a value that this voter accepted is missing in the document, asks a quorum for the decided value.
+    pub(in crate::engine) fn check_published(&mut self, name: &str, cx: &ConsensusContext<'_>) {
+        if self
+            .acceptor
+            .document_register(name)
+            .is_some_and(|guard| !plan_unpublished(name, &guard.fields, cx.state).is_empty())
+        {
+            // This voter does not know if the accepted value was decided, so it asks a quorum.
+            self.publish_checks.insert(name.to_owned(), self.next_publish_check_us(cx.now));
+            self.propose(name, QuorumRequest::Fields(FieldsChange::read(RequestId(0))), cx);
+        } else {
+            self.publish_checks.remove(name);
+        }
     }
 }
 

@@ -18,6 +18,7 @@ use crate::engine::paxos::{
     Answer, Ballot, ConsensusMessage, DocumentRegister, FieldsOutcome, Lock, Promise, Proposal, ProposerStep, Question,
     QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
 };
+use crate::engine::state::State;
 
 /// The maximum number of registers with a running request.
 const RUNNING_MAX: usize = 1_024;
@@ -147,8 +148,8 @@ impl Consensus {
         id
     }
 
-    /// The id of the next request. The result of a request can arrive before `ask` returns, so some callers need the id
-    /// in advance.
+    /// The id of the next request. The result of a request can arrive before `propose_to_register` returns, so some
+    /// callers need the id in advance.
     pub(in crate::engine) fn next_request_id(&self) -> QuorumRequestId {
         QuorumRequestId(self.last_request_id + 1)
     }
@@ -156,20 +157,13 @@ impl Consensus {
     fn run(
         &mut self,
         register: &Arc<str>,
-        at: QueuedRequest,
+        current: QueuedRequest,
         queue: VecDeque<QueuedRequest>,
         cx: &ConsensusContext<'_>,
     ) {
         let due_us = cx.now.mono_us;
-        let running = RunningRequest {
-            current: at,
-            proposal: None,
-            due_us,
-            accepting: false,
-            releasing: false,
-            attempts: 0,
-            queue,
-        };
+        let running =
+            RunningRequest { current, proposal: None, due_us, accepting: false, releasing: false, attempts: 0, queue };
         self.running.insert(register.clone(), running);
         self.attempt(register, cx);
     }
@@ -446,5 +440,11 @@ impl Consensus {
 
     fn running_where(&self, is_meant: impl Fn(&RunningRequest) -> bool) -> Vec<Arc<str>> {
         self.running.iter().filter(|(_, running)| is_meant(running)).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The documents with a running request. This node may write to them when the result comes.
+    pub fn documents_with_requests(&self, state: &State) -> Vec<String> {
+        let names = self.running.keys().filter_map(|register| register.strip_prefix(DOCUMENT_REGISTER_PREFIX));
+        names.filter(|name| state.is_visible(name)).map(str::to_owned).collect()
     }
 }

@@ -21,9 +21,9 @@ use crate::engine::members::peer::Link;
 use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
 use crate::engine::paxos::{DecidedFields, FreedClock};
 
-/// One page of the freed clock, as it is stored on the disk: [`FreedClock::since`] (only in the first page), and the slot
-/// and the seq of each entry. The freed clock is the version vector that a node must have reached before it rebuilds a
-/// garbage-collected register.
+/// One page of the freed clock, as it is stored on the disk: [`FreedClock::since`] (only in the first page), and the
+/// slot and the seq of each entry. The freed clock is the version vector that a node must have reached before it
+/// rebuilds a garbage-collected register.
 pub(super) type FreedClockPage = (u64, Vec<(u32, u64)>);
 
 /// The number of slots in a page. A change writes only its own page, which has about 2 KB.

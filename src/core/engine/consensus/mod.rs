@@ -8,7 +8,7 @@
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
-//! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
+//! | `storage` | keeps the rows on the disk, and detects that a voter's disk was rolled back |
 //! | `publish`, [`owners`] | copies decided fields into their document, but not into a later one of that name |
 //!
 //! [`Consensus`] does no I/O and never waits: it returns actions.
@@ -18,7 +18,6 @@ mod attempts;
 mod freed;
 pub mod owners;
 pub(in crate::engine) mod publish;
-mod rollback;
 mod selection;
 mod state;
 mod storage;

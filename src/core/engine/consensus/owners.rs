@@ -8,7 +8,7 @@
 //!
 //! The owners are a decided field with a name that no client can use, and a kind of value that no reader knows. So a
 //! freed register gets them back from the document. They are written into the document together with each decision. If
-//! a concurrent deletion misses these entries, the owners show that they are [lost](decided::are_lost).
+//! a concurrent deletion misses these entries, the owners show that they are [lost](decided::decisions_are_leftovers).
 //!
 //! Version 0.4 began the owners with `3f`. If a document has such owners, their fields are its own, whichever creations
 //! they name: version 0.3 has copied fields into successors and decided on them, and its entries look like lost ones.

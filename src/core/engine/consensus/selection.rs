@@ -8,8 +8,6 @@
 //! A running voter gives way only to a strictly better member. So the set settles, even if several nodes propose
 //! changes at once.
 
-use std::collections::BTreeSet;
-
 use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
@@ -19,31 +17,6 @@ use crate::engine::paxos::{Voter, Voters};
 
 /// Neither an absent voter nor a NAT shrinks the set below this size. A smaller set survives no failure.
 const VOTERS_MIN: usize = 3;
-
-impl Consensus {
-    /// Records when each voter went down. If a voter was already down when this node started, the time of the first
-    /// check is used.
-    pub(in crate::engine) fn record_down_voters(&mut self, is_up_to_date: bool, cx: &ConsensusContext<'_>) {
-        let Some(voters) = &self.voters else { return };
-        // A node that was frozen may not have noticed yet that a voter is back.
-        if is_up_to_date {
-            self.down_checked_ms = cx.now.mono_ms();
-        }
-        let is_down = |node: &NodeId| {
-            *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
-        };
-        let down: BTreeSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
-        self.down_voters.retain(|node, _| down.contains(node));
-        for node in down {
-            self.down_voters.entry(node).or_insert(cx.now.mono_ms());
-        }
-    }
-
-    /// True if this voter has more than half of the maximum number of registers.
-    pub(super) fn has_many_registers(&self, cx: &ConsensusContext<'_>) -> bool {
-        self.acceptor.len() > cx.config.limits.registers_max / 2
-    }
-}
 
 /// Chooses the set of voters that should replace the current set, `voters`, from the members and their liveness as this
 /// node sees them.

@@ -1,7 +1,7 @@
 //! The consensus at one node: its state, and its interface to the replica.
 //!
-//! The replica calls a `handle_…` method, or [`ask`](Consensus::propose_to_register), with a [`ConsensusContext`]. It then takes the [`Action`]s
-//! and carries them out in order (`Replica::with_consensus`). Nothing here does I/O or waits.
+//! The replica calls a `handle_…` method, or [`Consensus::propose_to_register`], with a [`ConsensusContext`]. It then
+//! takes the [`Action`]s and carries them out in order (`Replica::with_consensus`). Nothing here does I/O or waits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -109,7 +109,7 @@ pub struct Consensus {
     pub(super) transfer: RegisterTransfer,
     /// The voters that are down. Each has the time when this node noticed the failure, in ms of the monotonic clock.
     pub(super) down_voters: BTreeMap<NodeId, u64>,
-    /// The last time at which this node checked `gone` and was up to date, in ms.
+    /// The last time at which this node checked `down_voters` and was up to date, in ms.
     pub(super) down_checked_ms: u64,
     pub(super) sweep: RegisterSweep,
     pub(super) freed: FreedClock,

@@ -424,6 +424,11 @@ impl Consensus {
         }
         self.actions.push(Action::Persist);
     }
+
+    /// True if this voter has more than half of the maximum number of registers.
+    pub(super) fn has_many_registers(&self, cx: &ConsensusContext<'_>) -> bool {
+        self.acceptor.len() > cx.config.limits.registers_max / 2
+    }
 }
 
 /// True if the decided fields stay although their document is deleted.

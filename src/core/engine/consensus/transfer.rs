@@ -158,7 +158,7 @@ impl Consensus {
     /// Asks the voters to change the set of voters. Does nothing while another change is pending.
     pub(super) fn change_voters(&mut self, change: VotersChange, cx: &ConsensusContext<'_>) {
         if self.transfer.change.is_none() {
-            // Store the id first, because the result may arrive before `ask` returns.
+            // Store the id first, because the result may arrive before `propose_to_register` returns.
             self.transfer.change = Some(self.next_request_id());
             self.propose_to_register(VOTERS, QuorumRequest::Voters(change), cx);
         }
@@ -267,5 +267,23 @@ impl Consensus {
             self.adjust_voters(cx);
         }
         true
+    }
+
+    /// Records when each voter went down. If a voter was already down when this node started, the time of the first
+    /// check is used.
+    pub(in crate::engine) fn record_down_voters(&mut self, is_up_to_date: bool, cx: &ConsensusContext<'_>) {
+        let Some(voters) = &self.voters else { return };
+        // A node that was frozen may not have noticed yet that a voter is back.
+        if is_up_to_date {
+            self.down_checked_ms = cx.now.mono_ms();
+        }
+        let is_down = |node: &NodeId| {
+            *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
+        };
+        let down: BTreeSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
+        self.down_voters.retain(|node, _| down.contains(node));
+        for node in down {
+            self.down_voters.entry(node).or_insert(cx.now.mono_ms());
+        }
     }
 }

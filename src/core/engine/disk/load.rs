@@ -9,7 +9,7 @@ use super::salvage::StoreLoss;
 use crate::clock::{ClusterId, Dot, Incarnation, NodeId, ReplicaId, Slot};
 use crate::document::batch::check_name;
 use crate::document::codec::{ByteReader, DecodeError, decode_serde};
-use crate::document::page::Page;
+use crate::document::page::CellPage;
 use crate::document::{Document, DocumentView, builtin};
 use crate::engine::hooks::Hooks;
 use crate::engine::members::fence::{self, Fence, FenceState};
@@ -72,9 +72,9 @@ pub struct StoreLoader {
 pub struct PageReader {
     /// The document being read. Rows are in order, so there is one document at a time.
     name: Arc<str>,
-    pages: Vec<Page>,
+    pages: Vec<CellPage>,
     /// The pages that came out of order, with the names of their documents.
-    unsorted: Option<Vec<(Box<str>, Page)>>,
+    unsorted: Option<Vec<(Box<str>, CellPage)>>,
     documents: Vec<(Arc<str>, Document)>,
 }
 
@@ -273,14 +273,14 @@ impl PageReader {
         let (name, id) = key.split_last_chunk::<4>().ok_or(DecodeError::Truncated)?;
         let name = name.strip_suffix(&[0]).ok_or(DecodeError::Bounds("a page's key"))?;
         let name = std::str::from_utf8(name).map_err(|_| DecodeError::Utf8)?;
-        let page = Page::from_bytes(u32::from_be_bytes(*id), value);
+        let page = CellPage::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
         let Some(unsorted) = &mut self.unsorted else { return self.next_page(name, page) };
         unsorted.push((name.into(), page));
         Ok(())
     }
 
-    fn next_page(&mut self, name: &str, page: Page) -> Result<(), DecodeError> {
+    fn next_page(&mut self, name: &str, page: CellPage) -> Result<(), DecodeError> {
         if self.pages.is_empty() || *name != *self.name {
             check_name(name)?;
             if *name <= *self.name {

@@ -147,9 +147,12 @@ impl Persistence {
     }
 
     fn record_append(&mut self, append: &LogAppend, own_seq: u64) {
-        match self.files.back_mut().filter(|_| !append.starts_file()) {
-            Some(file) => (file.bytes, file.own_seq) = (file.bytes + append.bytes(), own_seq),
-            None => self.files.push_back(LogFile { first: append.number, bytes: append.bytes(), own_seq }),
+        match self.files.back_mut() {
+            Some(file) if !append.starts_file() => {
+                file.bytes += append.bytes();
+                file.own_seq = own_seq;
+            }
+            _ => self.files.push_back(LogFile { first: append.number, bytes: append.bytes(), own_seq }),
         }
     }
 
@@ -206,7 +209,7 @@ impl Persistence {
     pub(in crate::engine) fn start_commit(
         &mut self,
         mut rows: WriteBatch,
-        waiting: AfterCommit,
+        after_commit: AfterCommit,
         info: &FlushInfo<'_>,
         cx: &mut PersistenceContext<'_>,
     ) {
@@ -215,8 +218,10 @@ impl Persistence {
         let file = self.log_file(cx);
         let with_flush = self.is_flush_due(cx);
         let mut record = cx.state.restart_journal(cx.config.limits.record_bytes).unwrap_or_default();
-        for StoreWrite { tree, key, value } in rows.writes.iter().filter(|_| file.is_some()) {
-            JournalChange::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
+        if file.is_some() {
+            for StoreWrite { tree, key, value } in &rows.writes {
+                JournalChange::Row { tree: *tree, key, value: value.as_deref() }.write(&mut record);
+            }
         }
         JournalChange::End { at_ms: cx.now.wall_ms, checksum: cx.state.checksum() }.write(&mut record);
         self.next = number + 1;
@@ -227,7 +232,8 @@ impl Persistence {
             Some(file) => {
                 let append = LogAppend { file, number, record: record.bytes };
                 self.record_append(&append, own_seq);
-                (DiskWrite::Append(Arc::new(append)), with_flush.then(|| self.take_flush(info, cx)))
+                let flush = if with_flush { Some(self.take_flush(info, cx)) } else { None };
+                (DiskWrite::Append(Arc::new(append)), flush)
             }
             None => {
                 let flush = self.take_flush(info, cx);
@@ -239,7 +245,7 @@ impl Persistence {
             self.durable = clock.clone();
             cx.out.emit(Event::Durable { seq: own_seq });
         }
-        let commit = PendingCommit { clock, after_commit: waiting, flush };
+        let commit = PendingCommit { clock, after_commit, flush };
         self.start_write(write, number, Some(commit), cx);
     }
 
@@ -253,7 +259,9 @@ impl Persistence {
         self.flush_due_ms = None;
         flush.rows.writes = std::mem::take(&mut self.rows);
         flush.rows.put(StoreTree::Meta, POSITION, header.encode());
-        cx.cluster.iter().for_each(|cluster| flush.rows.put(StoreTree::Meta, CLUSTER, cluster.0));
+        if let Some(cluster) = &cx.cluster {
+            flush.rows.put(StoreTree::Meta, CLUSTER, cluster.0);
+        }
         cx.state.take_rows(&mut flush);
         if cx.config.planted(Mutant::PagesNotWritten) && header.first.is_multiple_of(2) {
             flush.pages.clear();
@@ -363,7 +371,9 @@ impl Persistence {
             Some(Output::Persist { ticket: failed.write_id, write: failed.write.clone() })
         };
         let retries: Vec<Output> = self.in_flight.iter_mut().filter_map(retry).collect();
-        retries.into_iter().for_each(|retry| cx.out.push(retry));
+        for retry in retries {
+            cx.out.push(retry);
+        }
     }
 
     /// True if the store contains the commit with this number.

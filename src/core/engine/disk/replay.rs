@@ -101,7 +101,9 @@ impl LogReplay {
             )),
         }
         if is_flushed && self.hooks.planted(Mutant::RecordReplayedTwice) {
-            contents.records.iter().for_each(|record| drop(self.apply_record(record)));
+            for record in &contents.records {
+                let _ = self.apply_record(record);
+            }
         }
         if is_flushed {
             return Ok(());

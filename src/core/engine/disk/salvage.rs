@@ -105,7 +105,9 @@ impl Salvage {
     /// The rows for the new store: the cluster id, and the readable part of the audit.
     pub fn take_rows(&mut self) -> WriteBatch {
         let mut rows = WriteBatch::default();
-        std::mem::take(&mut self.rows).into_iter().for_each(|((tree, key), value)| rows.put(tree, key, value));
+        for ((tree, key), value) in std::mem::take(&mut self.rows) {
+            rows.put(tree, key, value);
+        }
         rows
     }
 }

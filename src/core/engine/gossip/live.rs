@@ -53,12 +53,15 @@ impl ParkedBatches {
     fn insert(&mut self, key: (Slot, u64), batch: ParkedBatch, limits: &Limits, unbounded: bool) -> Option<bool> {
         let fits = unbounded
             || self.batches.len() < limits.parked_batches && self.bytes + batch.ops.len() <= limits.parked_bytes;
+        if !fits {
+            return None;
+        }
         let new = !self.batches.contains_key(&key);
-        if fits && new {
+        if new {
             self.bytes += batch.ops.len();
             self.batches.insert(key, batch);
         }
-        fits.then_some(new)
+        Some(new)
     }
 
     fn remove(&mut self, key: (Slot, u64)) -> Option<ParkedBatch> {
@@ -72,7 +75,9 @@ impl ParkedBatches {
         let Some(slot) = cx.state.intern(replica) else { return };
         if cx.fences.enforce(slot, fence, cx.state.replica_table(), &cx.peers, cx.out, cx.now) {
             let keys: Vec<_> = self.batches.range((slot, 0)..=(slot, u64::MAX)).map(|(key, _)| *key).collect();
-            keys.into_iter().for_each(|key| drop(self.remove(key)));
+            for key in keys {
+                self.remove(key);
+            }
         }
     }
 }
@@ -177,7 +182,9 @@ impl ParkedBatches {
         for slot in cx.fences.take_released() {
             let replica = *cx.state.replica_table().id(slot);
             // The rows stay on the disk until the clock covers them.
-            cx.fences.quarantined(slot).iter().for_each(|row| self.park_stored(replica, row, sync, cx));
+            for row in cx.fences.quarantined(slot) {
+                self.park_stored(replica, &row, sync, cx);
+            }
             self.unpark(cx);
             cx.fences.forget_covered(cx.state.clock(), cx.out);
             if replica.node != cx.own.id.node {
@@ -244,7 +251,9 @@ fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataCo
         return Err(NotApplied::Missing);
     }
     check_signature(from, batch, ops, cx)?;
-    ops.iter().zip(dots).for_each(|(op, dot)| apply(dot, op, cx));
+    for (op, dot) in ops.iter().zip(dots) {
+        apply(dot, op, cx);
+    }
     cx.state.advance_clock(batch.replica, batch.last());
     on_applied(from, batch, ops, cx);
     Ok(())
@@ -272,7 +281,9 @@ fn applied_until(batch: &Batch<'_>, cx: &DataContext<'_>) -> u64 {
 /// Refuses the batches of a frozen replica, and those that claim to be this replica's. Enforces the fences.
 fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut DataContext<'_>) -> Result<(), NotApplied> {
     let is_trusted = !cx.fences.is_frozen(batch.replica) && batch.replica != cx.own.slot;
-    match cx.fences.barring_state(batch.replica, batch.last()).filter(|_| !cx.config.planted(Mutant::FenceIgnored)) {
+    let ignores_fences = cx.config.planted(Mutant::FenceIgnored);
+    let fence = if ignores_fences { None } else { cx.fences.barring_state(batch.replica, batch.last()) };
+    match fence {
         None if is_trusted => Ok(()),
         Some(FenceState::Fenced) if is_trusted => {
             Err(NotApplied::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out)))

@@ -67,7 +67,9 @@ impl SalvagedBatches {
         }
         self.is_due = false;
         for (replica, rows) in &mut self.queues {
-            while rows.front().is_some_and(|row| try_apply_batch(*replica, row, parked, sync, cx)) {
+            while let Some(row) = rows.front()
+                && try_apply_batch(*replica, row, parked, sync, cx)
+            {
                 rows.pop_front();
             }
         }

@@ -28,6 +28,12 @@ impl<'a> MembershipView<'a> {
         self.copies(has)
     }
 
+    /// The highest seq of this replica that is known to be on the disk of a member.
+    pub fn own_seq_durable_at(&self, id: &NodeId) -> u64 {
+        let stable = if self.wants_link(id) { 0 } else { self.membership.overviews.own.stable.get(self.own.slot) };
+        self.peers.get(id).map_or(0, |peer| peer.durable.get(self.own.slot)).max(stable)
+    }
+
     /// A clock that covers only this replica's ops up to `seq`.
     pub fn own_ops_clock(&self, seq: u64) -> Clock {
         Clock::from_iter([(self.own.slot, seq)])

@@ -45,17 +45,15 @@ impl ShrinkQueue {
     }
 }
 
-impl<'a> MembershipView<'a> {
-    /// The members whose documents this node must reduce now. Only an up-to-date node does this, because it must know
-    /// whether they have returned.
-    pub(in crate::engine) fn shrinking_due(&self, now: Now) -> Option<Vec<NodeId>> {
-        let is_old = |(ms, _): &&(u64, NodeId)| ms + self.config.limits.departed_ms <= now.wall_ms;
-        let old = self.membership.members.shrink_queue.by_time.iter().take_while(is_old);
-        let gone = old.map(|(_, node)| *node).filter(|node| self.peers.get(node).is_none());
-        let due = Vec::from_iter(gone.take(REDUCED_AT_ONCE));
-        let may_write = || self.is_member() && self.is_leader() && self.has_quorum() && self.is_up_to_date(now);
-        (!due.is_empty() && may_write()).then_some(due)
-    }
+/// The members whose documents this node must reduce now. Only an up-to-date node does this, because it must know
+/// whether they have returned.
+pub(in crate::engine) fn shrinking_due(view: MembershipView<'_>, now: Now) -> Option<Vec<NodeId>> {
+    let is_old = |(ms, _): &&(u64, NodeId)| ms + view.config.limits.departed_ms <= now.wall_ms;
+    let old = view.membership.members.shrink_queue.by_time.iter().take_while(is_old);
+    let gone = old.map(|(_, node)| *node).filter(|node| view.peers.get(node).is_none());
+    let due = Vec::from_iter(gone.take(REDUCED_AT_ONCE));
+    let may_write = || view.is_member() && view.is_leader() && view.is_up_to_date_with_quorum(now);
+    (!due.is_empty() && may_write()).then_some(due)
 }
 
 /// The writes that reduce the documents of these members.

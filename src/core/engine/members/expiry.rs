@@ -65,7 +65,7 @@ impl Membership {
         let view = self.view(cx);
         let now_ms = cx.now.mono_ms();
         let mut counted = BTreeMap::new();
-        if !(self.unreachable.is_empty() && self.forget_timers.is_empty()) && view.judges_absences() {
+        if !(self.unreachable.is_empty() && self.forget_timers.is_empty()) && judges_absences(view) {
             let step_ms = now_ms.saturating_sub(self.absences.counted_at_ms).min(STEP_MS_MAX);
             let step_ms = if view.is_up_to_date(cx.now) { step_ms } else { 0 };
             for node in self.unreachable.iter().filter(|node| view.voters_reach(node) == Some(false)) {
@@ -84,41 +84,37 @@ impl Membership {
     }
 }
 
-impl MembershipView<'_> {
-    /// The absences that this node must record now.
-    pub(in crate::engine) fn absences_due(&self, now: Now) -> Vec<(NodeId, AbsenceUpdate)> {
-        let AbsenceTimers { counted, recorded, not_before_ms, .. } = &self.membership.absences;
-        let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
-        if is_idle || !self.may_record_absences(now) {
-            return Vec::new();
+/// The absences that this node must record now.
+pub(in crate::engine) fn updates_due(view: MembershipView<'_>, now: Now) -> Vec<(NodeId, AbsenceUpdate)> {
+    let AbsenceTimers { counted, recorded, not_before_ms, .. } = &view.membership.absences;
+    let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
+    if is_idle || !may_record_absences(view, now) {
+        return Vec::new();
+    }
+    let voters = view.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
+    let turn_ms = STAGGER_MS * voters.range(..view.own.id.node).count() as u64;
+    let is_back = |node: &NodeId| view.voters_reach(node) == Some(true);
+    let due = |(node, ms): (&NodeId, &u64)| {
+        let member = view.members().get(node).filter(|member| !member.left && !is_back(node))?;
+        let after_ms = member.expiry.after_ms;
+        let waited_ms = ms.saturating_sub(turn_ms);
+        let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
+        match waited_ms >= after_ms && !voters.contains(node) {
+            true => Some((*node, AbsenceUpdate::Expired)),
+            false => (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, AbsenceUpdate::Lasts(*ms))),
         }
-        let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-        let turn_ms = STAGGER_MS * voters.range(..self.own.id.node).count() as u64;
-        let is_back = |node: &NodeId| self.voters_reach(node) == Some(true);
-        let due = |(node, ms): (&NodeId, &u64)| {
-            let member = self.members().get(node).filter(|member| !member.left && !is_back(node))?;
-            let after_ms = member.expiry.after_ms;
-            let waited_ms = ms.saturating_sub(turn_ms);
-            let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
-            match waited_ms >= after_ms && !voters.contains(node) {
-                true => Some((*node, AbsenceUpdate::Expired)),
-                false => {
-                    (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, AbsenceUpdate::Lasts(*ms)))
-                }
-            }
-        };
-        let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, AbsenceUpdate::Ended));
-        back.chain(counted.iter().filter_map(due)).collect()
-    }
+    };
+    let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, AbsenceUpdate::Ended));
+    back.chain(counted.iter().filter_map(due)).collect()
+}
 
-    pub(super) fn may_record_absences(&self, now: Now) -> bool {
-        self.judges_absences() && self.is_up_to_date(now)
-    }
+pub(super) fn may_record_absences(view: MembershipView<'_>, now: Now) -> bool {
+    judges_absences(view) && view.is_up_to_date(now)
+}
 
-    fn judges_absences(&self) -> bool {
-        let has_quorum = || self.has_quorum() || self.config.planted(Mutant::ExpiredByMinority);
-        self.electorate.is_local_voter() && self.is_member() && has_quorum()
-    }
+fn judges_absences(view: MembershipView<'_>) -> bool {
+    let has_quorum = || view.has_quorum() || view.config.planted(Mutant::ExpiredByMinority);
+    view.electorate.is_local_voter() && view.is_member() && has_quorum()
 }
 
 /// The writes for some of these absences. Also returns true if a member stays because a VM may still run on it.

@@ -16,9 +16,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::expiry::{STAGGER_MS, WRITTEN_AT_ONCE};
+use super::MembershipView;
+use super::expiry::{STAGGER_MS, WRITTEN_AT_ONCE, may_record_absences};
 use super::member::{self, GONE_MS, Member};
-use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::crdt::Value;
 use crate::document::{Address, CellKey, Document, Edit, Write};
@@ -118,37 +118,24 @@ pub enum GoneUpdate {
     ForGood,
 }
 
-impl Membership {
-    /// Follows a change of a document with marks. Returns the forgotten nodes that still have a member document.
-    pub fn read_marks(&mut self, document: &Document) -> Vec<NodeId> {
-        self.members.read_marks(document);
-        self.members.keys().copied().filter(|node| self.members.is_forgotten(node)).collect()
+/// The records that this node must write now.
+pub(in crate::engine) fn updates_due(view: MembershipView<'_>, now: Now) -> Vec<(NodeId, GoneUpdate)> {
+    let ForgetTimers { counted_ms, by_node, by_time } = &view.membership.forget_timers;
+    let is_idle = by_time.first().is_none_or(|(due_ms, _)| due_ms > counted_ms);
+    if is_idle || !may_record_absences(view, now) {
+        return Vec::new();
     }
-}
-
-impl MembershipView<'_> {
-    /// The records that this node must write now.
-    pub(in crate::engine) fn forgettings_due(&self, now: Now) -> Vec<(NodeId, GoneUpdate)> {
-        let ForgetTimers { counted_ms, by_node, by_time } = &self.membership.forget_timers;
-        let is_idle = by_time.first().is_none_or(|(due_ms, _)| due_ms > counted_ms);
-        if is_idle || !self.may_record_absences(now) {
-            return Vec::new();
-        }
-        let voters = self.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-        let turn_ms = STAGGER_MS * voters.range(..self.own.id.node).count() as u64;
-        let due = by_time.iter().take_while(|(due_ms, _)| due_ms + turn_ms <= *counted_ms).map(|(_, node)| *node);
-        // A member that has just returned must catch up before it can say so.
-        let gone = due.filter(|node| !voters.contains(node) && !self.has_link_to_voter(node));
-        let record = |node| {
-            let member = self.members().get(&node)?;
-            let (_, gone_ms) = *by_node.get(&node)?;
-            Some((
-                node,
-                if gone_ms >= member.expiry.forget_ms { GoneUpdate::ForGood } else { GoneUpdate::For(gone_ms) },
-            ))
-        };
-        gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
-    }
+    let voters = view.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
+    let turn_ms = STAGGER_MS * voters.range(..view.own.id.node).count() as u64;
+    let due = by_time.iter().take_while(|(due_ms, _)| due_ms + turn_ms <= *counted_ms).map(|(_, node)| *node);
+    // A member that has just returned must catch up before it can say so.
+    let gone = due.filter(|node| !voters.contains(node) && !view.has_link_to_voter(node));
+    let record = |node| {
+        let member = view.members().get(&node)?;
+        let (_, gone_ms) = *by_node.get(&node)?;
+        Some((node, if gone_ms >= member.expiry.forget_ms { GoneUpdate::ForGood } else { GoneUpdate::For(gone_ms) }))
+    };
+    gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
 }
 
 /// The writes for these records.

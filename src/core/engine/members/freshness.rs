@@ -1,5 +1,16 @@
-//! Finds the time up to which this node has received the writes of its peers, so that timeouts do not act on stale
-//! data.
+//! Tells how current this node's data is: whether it has the data of its cluster at all, whether it has caught up since
+//! its start, and up to which time it has the writes of its peers.
+//!
+//! # Having the data
+//!
+//! A node that has just joined, or has lost its store, has never received the full state of its cluster, so its empty
+//! state must not be mistaken for the cluster's data.
+//!
+//! The node that creates a cluster has the data. Every other node gets it by a catch-up from a node that has it.
+//! A catch-up from another node is no proof, because that node may have lost its store too. The cluster id is no proof
+//! either, because a node stores the id before it catches up.
+//!
+//! # Being synced
 //!
 //! A timer that deletes data or takes over work does so because no renewal has arrived. But the renewal may wait in a
 //! socket, because this node was frozen or its link is slow. Old heartbeats wait there too, so their arrival proves
@@ -20,6 +31,8 @@ use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::message::{HeartbeatKind, Timestamps};
+use crate::engine::rows::keys::HAS_DATA;
+use crate::engine::rows::persist::{StoreTree, WriteBatch};
 use crate::engine::{Liveness, Mutant, Now};
 
 /// A longer pause between two ticks means that the process was frozen, in ms.
@@ -32,6 +45,23 @@ const DIAL_MS: u64 = 2_000;
 const ALONE_MS: u64 = 10_000;
 /// A node is up to date if it is synced up to this long ago, in ms. On a good link, that is three heartbeats at most.
 const UP_TO_DATE_MS: u64 = 3_000;
+
+/// A persistent flag that says whether this node has ever had the full state of its cluster, because it created the
+/// cluster or caught up from a node that had the state.
+#[derive(Debug)]
+pub(super) struct HasDataFlag {
+    /// This node has the data.
+    pub is_set: bool,
+    /// The value of the row [`HAS_DATA`].
+    stored: Option<bool>,
+}
+
+impl HasDataFlag {
+    /// The row is missing in a new store.
+    pub fn load(stored: Option<bool>) -> Self {
+        Self { is_set: stored.unwrap_or(false), stored }
+    }
+}
 
 /// Detects that this process has just started, or has woken from a freeze (a long gap between two ticks). Its data may
 /// then be stale, so timers must not act until it has synced with its peers.
@@ -53,6 +83,24 @@ impl WakeDetector {
 }
 
 impl<'a> MembershipView<'a> {
+    /// True if this node has had the whole state of its cluster at some time. The state may be old. The result stays
+    /// true for as long as the store exists.
+    pub fn has_data(&self) -> bool {
+        self.membership.has_data()
+    }
+
+    /// True if this node has the data, and has met another member since its start or is the only member. Until then,
+    /// the node may lack acknowledged writes, because its disk may have been restored from a copy.
+    ///
+    /// An ephemeral member counts only until it has had the time to answer. It has often ended together with this node.
+    pub fn has_caught_up(&self) -> bool {
+        let has_waited = self.membership.wake_detector.woke_ms.is_none();
+        let has_ended =
+            |id: &NodeId| has_waited && self.members().is_ephemeral(id) && self.liveness(id) == Liveness::Down;
+        let alone = || self.members().present().all(|id| id == self.own.id.node || has_ended(&id));
+        self.membership.cluster().is_some() && self.has_data() && (self.membership.has_synced || alone())
+    }
+
     /// The latest time up to which this node has the writes of at least half of the peers that it hears. A timer that
     /// deletes or expires must measure ages at this time. So one slow peer stops no timer here, and both sides of a
     /// partition go on. `None` after a start or a freeze, until the node has caught up.
@@ -85,9 +133,15 @@ impl<'a> MembershipView<'a> {
         Some(Now { wall_ms: now.wall_ms.saturating_sub(behind_ms), mono_us: now.mono_us - behind_ms * 1_000 })
     }
 
-    /// True if this node is [synced](Self::synced) up to a moment ago. A timer that takes over must check this.
+    /// True if this node is [synced](Self::synced_until) up to a moment ago. A timer that takes over must check this.
     pub fn is_up_to_date(&self, now: Now) -> bool {
         self.synced_until(now).is_some_and(|synced| now.mono_ms() <= synced.mono_ms() + UP_TO_DATE_MS)
+    }
+
+    /// True if this node is [up to date](Self::is_up_to_date) and reaches a quorum. Both sides of a partition soon
+    /// count as up to date, so check this instead if only one side may act.
+    pub fn is_up_to_date_with_quorum(&self, now: Now) -> bool {
+        self.has_quorum() && self.is_up_to_date(now)
     }
 
     /// True if the peer has sent something lately. After a link breaks, its peer counts while its ops are missing here.
@@ -102,6 +156,30 @@ impl<'a> MembershipView<'a> {
 }
 
 impl Membership {
+    /// See [`MembershipView::has_data`].
+    pub fn has_data(&self) -> bool {
+        self.data.is_set
+    }
+
+    /// True if this node has the data, and has caught up with another member since its start. Unlike
+    /// [`MembershipView::has_caught_up`], it makes no exception for a node that is alone.
+    pub fn has_current_data(&self) -> bool {
+        self.has_data() && self.has_synced
+    }
+
+    /// Call this when this node has all ops of a peer. `brings_data`: a catch-up has brought the data of the cluster.
+    pub fn on_synced(&mut self, brings_data: bool) {
+        self.has_synced = true;
+        self.data.is_set |= brings_data;
+    }
+
+    /// Adds the row of the flag, if it has changed.
+    pub fn take_rows(&mut self, rows: &mut WriteBatch) {
+        if self.data.stored.replace(self.has_data()) != Some(self.has_data()) {
+            rows.put(StoreTree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
+        }
+    }
+
     /// Call this on every tick, to notice a freeze. If the freeze was so long that the peers have closed their links,
     /// returns the time of its start, in ms.
     pub fn on_tick(&mut self, cx: &mut MembershipContext<'_>) -> Option<u64> {

@@ -15,8 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::MembershipView;
 use super::member::{Member, Members};
-use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::document::Edit;
 use crate::engine::{Config, Now};
@@ -92,14 +92,6 @@ impl Members {
     /// and must not choose the voters.
     pub(in crate::engine) fn is_barred_by_gate(&self, node: &NodeId) -> bool {
         self.get(node).map_or(0, |member| member.feature_level) < self.gate.opened
-    }
-}
-
-impl Membership {
-    /// Opens the gate up to this level, for this process. The record follows once this node has a member document.
-    pub fn open_gate(&mut self, level: u64, config: &Config) {
-        let gate = &mut self.members.gate;
-        gate.opened = gate.opened.max(level.min(own_level(config)));
     }
 }
 

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::member::Members;
 use super::membership::MembershipContext;
-use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::engine::message::{HOST_METRICS_BYTES_MAX, HostMetrics, Message};
 use crate::engine::paxos::Voters;
-use crate::engine::{Liveness, Now};
+use crate::engine::{Config, Liveness, Now};
 
 /// A node asks at most this often, in ms.
 const REQUEST_PAUSE_MS: u64 = 2_000;
@@ -56,36 +56,29 @@ impl HostMetricsTable {
     pub fn forget(&mut self, node: &NodeId) {
         self.known.remove(node);
     }
-}
 
-impl MembershipView<'_> {
-    /// The newest metrics of a host that this node has.
-    pub fn host_metrics(&self, node: &NodeId, now: Now) -> Option<HostMetrics> {
-        self.membership.host_metrics.known.get(node).map(|known| known.at(now))
+    pub fn get(&self, node: &NodeId, now: Now) -> Option<HostMetrics> {
+        self.known.get(node).map(|known| known.at(now))
     }
 
-    /// True if this node must ask for the metrics of some hosts, and has not asked just now.
-    pub fn may_request_host_metrics(&self, now: Now) -> bool {
-        let is_large = self.membership.members.present_len() > self.config.limits.voters;
-        is_large && now.mono_ms() >= self.membership.host_metrics.next_request_ms
+    pub fn awaited(&self) -> &BTreeSet<NodeId> {
+        &self.awaited
     }
 
-    /// True until all live peers have answered the last question.
-    pub fn awaits_host_metrics(&self) -> bool {
-        self.membership.host_metrics.awaited.iter().any(|node| self.link_liveness(node) == Liveness::Alive)
+    pub fn may_request(&self, members: &Members, config: &Config, now: Now) -> bool {
+        let is_large = members.present_len() > config.limits.voters;
+        is_large && now.mono_ms() >= self.next_request_ms
     }
-}
 
-impl Membership {
     /// Sets the metrics of this host. Longer ones than [`HOST_METRICS_BYTES_MAX`] are a bug of the caller.
-    pub fn set_host_metrics(&mut self, values: &[u8], cx: &MembershipContext<'_>) {
+    pub fn set_own(&mut self, values: &[u8], cx: &MembershipContext<'_>) {
         assert!(values.len() <= HOST_METRICS_BYTES_MAX, "the metrics of a host have {} bytes", values.len());
-        self.host_metrics.record(HostMetrics { node: cx.own.id.node, age_ms: 0, values: values.into() }, true, cx.now);
+        self.record(HostMetrics { node: cx.own.id.node, age_ms: 0, values: values.into() }, true, cx.now);
     }
 
     /// Sends the metrics of this host, unless the peer has them.
-    pub(super) fn send_host_metrics(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
-        let Some((own, link)) = self.host_metrics.known.get(&cx.own.id.node).zip(cx.peers.link_mut(&peer)) else {
+    pub fn send_own(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
+        let Some((own, link)) = self.known.get(&cx.own.id.node).zip(cx.peers.link_mut(&peer)) else {
             return;
         };
         if link.host_metrics_ms.replace(own.at_ms) != Some(own.at_ms) {
@@ -93,8 +86,9 @@ impl Membership {
         }
     }
 
-    pub fn request_host_metrics(&mut self, cx: &mut MembershipContext<'_>) {
-        if !self.view(cx).may_request_host_metrics(cx.now) {
+    /// Asks the voters for the metrics of all hosts, or the neighbours if no voter can answer.
+    pub fn request(&mut self, members: &Members, cx: &mut MembershipContext<'_>) {
+        if !self.may_request(members, cx.config, cx.now) {
             return;
         }
         let can_answer = |node: &NodeId| {
@@ -107,28 +101,29 @@ impl Membership {
             asked.extend(cx.peers.established_ids().filter(can_answer));
         }
         asked.iter().for_each(|peer| cx.send(*peer, &Message::AskHostMetrics));
-        self.host_metrics.awaited = asked;
-        self.host_metrics.next_request_ms = cx.now.mono_ms() + REQUEST_PAUSE_MS;
+        self.awaited = asked;
+        self.next_request_ms = cx.now.mono_ms() + REQUEST_PAUSE_MS;
     }
 
-    pub fn on_host_metrics_request(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
-        let direct = self.host_metrics.known.values().filter(|known| known.is_direct);
+    pub fn on_request(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
+        let direct = self.known.values().filter(|known| known.is_direct);
         cx.send(peer, &Message::HostMetrics { answers: true, hosts: direct.map(|known| known.at(cx.now)).collect() });
     }
 
-    pub fn on_host_metrics(
+    pub fn on_metrics(
         &mut self,
         peer: NodeId,
         answers: bool,
         hosts: Vec<HostMetrics>,
+        members: &Members,
         cx: &MembershipContext<'_>,
     ) {
         if answers {
-            self.host_metrics.awaited.remove(&peer);
+            self.awaited.remove(&peer);
         }
-        for host in hosts.into_iter().filter(|it| it.node != cx.own.id.node && self.members.is_present(&it.node)) {
+        for host in hosts.into_iter().filter(|it| it.node != cx.own.id.node && members.is_present(&it.node)) {
             let is_direct = host.node == peer && !answers;
-            self.host_metrics.record(host, is_direct, cx.now);
+            self.record(host, is_direct, cx.now);
         }
     }
 }

@@ -2,7 +2,7 @@
 //! that it wrote last is still current.
 //!
 //! A node writes the state of a worker or of a health check only when that state changes. So its silence can mean that
-//! nothing has changed, or that the node has failed. What it wrote last holds only while its incarnation is *at work*:
+//! nothing has changed, or that the node has failed. What it wrote last holds only while its incarnation is *live*:
 //! it runs, can be reached, and can write.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
 use crate::engine::{Event, Liveness, Now};
 
-/// For each member, the incarnation that is currently live and able to write (*at work*), and the previous such
+/// For each member, the incarnation that is currently live and able to write, and the previous such
 /// incarnation with the time at which it stopped. This tells for how long the status that an incarnation wrote may have
 /// been stale.
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct LiveIncarnations(BTreeMap<NodeId, MemberIncarnations>);
 #[derive(Debug, Default)]
 struct MemberIncarnations {
     current: Option<ReplicaId>,
-    /// The last incarnation that has stopped being at work, and the monotonic time at which it stopped, in ms.
+    /// The last incarnation that has stopped being live, and the monotonic time at which it stopped, in ms.
     previous: Option<(ReplicaId, u64)>,
 }
 
@@ -38,13 +38,13 @@ impl MembershipView<'_> {
         self.live_incarnation(&replica.node) == Some(*replica)
     }
 
-    /// The time since this incarnation of a node was last at work, in ms. `None` if this process does not know.
+    /// The time since this incarnation of a node was last live, in ms. `None` if this process does not know.
     pub fn not_live_for_ms(&self, replica: &ReplicaId, now: Now) -> Option<u64> {
-        let shift = self.membership.incarnations.0.get(&replica.node);
-        if self.is_live(replica) || shift.is_some_and(|shift| shift.current == Some(*replica)) {
+        let known = self.membership.incarnations.0.get(&replica.node);
+        if self.is_live(replica) || known.is_some_and(|known| known.current == Some(*replica)) {
             return Some(0);
         }
-        let (_, end_ms) = shift?.previous.filter(|(ended, _)| ended == replica)?;
+        let (_, end_ms) = known?.previous.filter(|(ended, _)| ended == replica)?;
         Some(now.mono_ms().saturating_sub(end_ms))
     }
 
@@ -74,26 +74,24 @@ impl MembershipView<'_> {
     }
 }
 
-impl Membership {
-    /// Records which incarnation of each of these members is at work now, and when the previous one stopped.
-    pub(super) fn update_live_incarnations(&mut self, nodes: &[NodeId], cx: &mut MembershipContext<'_>) {
-        let mut has_changed = false;
-        for node in nodes {
-            let view = self.view(cx);
-            let before = self.incarnations.0.get(node).and_then(|shift| shift.current);
-            let current = view.live_incarnation(node);
-            if current == before || !self.members.is_present(node) {
-                continue;
-            }
-            // A failure is noticed late, so it counts from the last time at which the peer was seen.
-            let lost = cx.peers.get(node).filter(|peer| peer.liveness == Liveness::Down && view.wants_link(node));
-            let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
-            let shift = self.incarnations.0.entry(*node).or_default();
-            *shift = MemberIncarnations { current, previous: before.map(|before| (before, end_ms)).or(shift.previous) };
-            has_changed = true;
+/// Records which incarnation of each of these members is live now, and when the previous one stopped.
+pub(super) fn update(membership: &mut Membership, nodes: &[NodeId], cx: &mut MembershipContext<'_>) {
+    let mut has_changed = false;
+    for node in nodes {
+        let view = membership.view(cx);
+        let before = membership.incarnations.0.get(node).and_then(|known| known.current);
+        let current = view.live_incarnation(node);
+        if current == before || !membership.members.is_present(node) {
+            continue;
         }
-        if has_changed {
-            cx.out.emit(Event::LiveIncarnationChanged);
-        }
+        // A failure is noticed late, so it counts from the last time at which the peer was seen.
+        let lost = cx.peers.get(node).filter(|peer| peer.liveness == Liveness::Down && view.wants_link(node));
+        let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
+        let known = membership.incarnations.0.entry(*node).or_default();
+        *known = MemberIncarnations { current, previous: before.map(|before| (before, end_ms)).or(known.previous) };
+        has_changed = true;
+    }
+    if has_changed {
+        cx.out.emit(Event::LiveIncarnationChanged);
     }
 }

@@ -12,6 +12,7 @@
 //! then. Once it knows of one, it closes the link, and the next one is an ordinary link.
 
 use super::gate::{self, ASSUMED_LEVEL, FEATURE_LEVEL};
+use super::member::Members;
 use super::membership::MembershipContext;
 use super::peer::Peers;
 use super::{Membership, member};
@@ -144,44 +145,42 @@ impl Peers {
     }
 }
 
-impl Membership {
-    /// Returns an inquiry if a link with this protocol must not be established yet.
-    pub fn inquiry_for(&self, protocol: u16, config: &Config) -> Option<GateInquiry> {
-        let is_unsure = self.members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
-        (protocol <= PROTOCOL_OF_0_4 && is_unsure).then(GateInquiry::default)
-    }
+/// Returns an inquiry if a link with this protocol must not be established yet.
+pub(in crate::engine) fn start_if_needed(protocol: u16, members: &Members, config: &Config) -> Option<GateInquiry> {
+    let is_unsure = members.gate.opened < ASSUMED_LEVEL && gate::own_level(config) == FEATURE_LEVEL;
+    (protocol <= PROTOCOL_OF_0_4 && is_unsure).then(GateInquiry::default)
+}
 
-    /// Handles a message that needs an established link, but came on another one.
-    pub fn on_early_message(
-        &mut self,
-        peer: NodeId,
-        message: &Message<'_>,
-        cx: &mut MembershipContext<'_>,
-    ) -> Result<(), DecodeError> {
-        let Some(record) = cx.peers.get_mut(&peer) else { return Ok(()) };
-        let Some(link) = &mut record.link else { return Ok(()) };
-        let Some(inquiry) = &mut link.inquiry else {
-            // The peer may have sent this message before it got our refusal.
-            cx.out.statistics.refused += 1;
-            return Ok(());
-        };
-        let (answer, finding) = inquiry.handle(message, cx.now.mono_ms())?;
-        answer.iter().for_each(|answer| link.wire.send((peer, link.id), answer, cx.state.replica_table(), cx.out));
-        // A peer without data is about to get ours. It needs the record with it, or its gate would stay closed.
-        let is_joining = matches!(message, Message::Heartbeat { has_data: false, .. }) && self.has_data();
-        match finding {
-            Some(GateFinding::Record) => self.open_gate(ASSUMED_LEVEL, cx.config),
-            Some(GateFinding::NoRecord) if !std::mem::replace(&mut record.has_closed_gate, true) => {
-                cx.out.emit(Event::ClosedGate { peer });
-            }
-            _ if is_joining => self.open_gate(ASSUMED_LEVEL, cx.config),
-            _ => {}
+/// Handles a message that needs an established link, but came on another one.
+pub(in crate::engine) fn on_early_message(
+    membership: &mut Membership,
+    peer: NodeId,
+    message: &Message<'_>,
+    cx: &mut MembershipContext<'_>,
+) -> Result<(), DecodeError> {
+    let Some(record) = cx.peers.get_mut(&peer) else { return Ok(()) };
+    let Some(link) = &mut record.link else { return Ok(()) };
+    let Some(inquiry) = &mut link.inquiry else {
+        // The peer may have sent this message before it got our refusal.
+        cx.out.statistics.refused += 1;
+        return Ok(());
+    };
+    let (answer, finding) = inquiry.handle(message, cx.now.mono_ms())?;
+    answer.iter().for_each(|answer| link.wire.send((peer, link.id), answer, cx.state.replica_table(), cx.out));
+    // A peer without data is about to get ours. It needs the record with it, or its gate would stay closed.
+    let is_joining = matches!(message, Message::Heartbeat { has_data: false, .. }) && membership.has_data();
+    match finding {
+        Some(GateFinding::Record) => membership.open_gate(ASSUMED_LEVEL, cx.config),
+        Some(GateFinding::NoRecord) if !std::mem::replace(&mut record.has_closed_gate, true) => {
+            cx.out.emit(Event::ClosedGate { peer });
         }
-        if self.members.gate.opened >= ASSUMED_LEVEL {
-            cx.out.push(Output::Disconnect { peer, link: link.id, reason: ENDED.into() });
-        }
-        Ok(())
+        _ if is_joining => membership.open_gate(ASSUMED_LEVEL, cx.config),
+        _ => {}
     }
+    if membership.members.gate.opened >= ASSUMED_LEVEL {
+        cx.out.push(Output::Disconnect { peer, link: link.id, reason: ENDED.into() });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,30 +1,21 @@
 //! The membership protocol on a link to a peer: the hello that admits or refuses the peer, heartbeats, and reports of
 //! the ops that are on this node's disk. It also keeps the list of unreachable members up to date.
+//!
+//! Heartbeats also carry a node's *attributes*: whether others can dial it, and whether it may vote. These are not in
+//! the member's replicated document, because they describe the running process, and are known only after its start.
 
 use super::membership::MembershipContext;
 use super::peer::{Link, Peer};
 use super::probes::ProbeState;
-use super::{Membership, MembershipView};
+use super::{Membership, incarnations};
 use crate::clock::{Clock, NodeId};
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Output};
 use crate::engine::message::{
-    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, Message, Timestamps,
+    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, MemberAttributes, Message, Reachability,
+    Timestamps,
 };
-
-impl<'a> MembershipView<'a> {
-    /// The current members that this node cannot reach. If it needs no link to a member, the view of the voters counts.
-    pub fn unreachable(&self) -> &'a [NodeId] {
-        &self.membership.unreachable
-    }
-
-    /// The highest seq of this replica that is known to be on the disk of a member.
-    pub fn own_seq_durable_at(&self, id: &NodeId) -> u64 {
-        let stable = if self.wants_link(id) { 0 } else { self.membership.overviews.own.stable.get(self.own.slot) };
-        self.peers.get(id).map_or(0, |peer| peer.durable.get(self.own.slot)).max(stable)
-    }
-}
 
 impl Membership {
     pub fn on_link_up(&self, peer: NodeId, link: LinkId, protocol: u16, cx: &mut MembershipContext<'_>) {
@@ -174,7 +165,7 @@ impl Membership {
             true => Vec::from_iter(self.members.present()),
             false => Vec::from_iter(changed),
         };
-        self.update_live_incarnations(&unreachable, cx);
+        incarnations::update(self, &unreachable, cx);
         unreachable.extend(&self.unreachable);
         let view = self.view(cx);
         let is_lost = |id: &NodeId| {
@@ -231,7 +222,7 @@ impl Membership {
     }
 
     /// `voters`: see `Consensus::version_to_report`.
-    pub fn send_heartbeat(&self, peer: NodeId, beat: HeartbeatKind, voters: u64, cx: &mut MembershipContext<'_>) {
+    pub fn send_heartbeat(&self, peer: NodeId, kind: HeartbeatKind, voters: u64, cx: &mut MembershipContext<'_>) {
         let Some(link) = cx.peers.link_mut(&peer).filter(|link| link.established) else { return };
         let digests = cx.state.digests();
         let report = link.next_report(cx.durable);
@@ -239,11 +230,34 @@ impl Membership {
         let has_data = self.has_data();
         let attributes = self.attributes;
         let cannot_write = self.cannot_write;
-        let status = HeartbeatStatus { kind: beat, cannot_write, votes: cx.electorate.durable_votes };
-        link.probing.on_sent(beat, cx.now);
+        let status = HeartbeatStatus { kind, cannot_write, votes: cx.electorate.durable_votes };
+        link.probing.on_sent(kind, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, status });
-        if beat == HeartbeatKind::Steady || self.prober.home == Some(peer) {
-            self.send_host_metrics(peer, cx);
+        if kind == HeartbeatKind::Steady || self.prober.home == Some(peer) {
+            self.host_metrics.send_own(peer, cx);
+        }
+    }
+
+    pub fn own_attributes(&self) -> MemberAttributes {
+        self.attributes
+    }
+
+    /// Sets the attributes that the next heartbeats carry.
+    pub fn set_attributes(&mut self, attributes: MemberAttributes) {
+        self.attributes = attributes;
+    }
+
+    /// Sets whether this node refuses writes.
+    pub fn set_cannot_write(&mut self, cannot_write: bool) {
+        self.cannot_write = cannot_write;
+        self.unreachable_for = None;
+    }
+
+    pub fn on_attributes(&self, peer: NodeId, attributes: MemberAttributes, cx: &mut MembershipContext<'_>) {
+        let before = cx.peers.get_mut(&peer).map(|peer| std::mem::replace(&mut peer.attributes, attributes));
+        // A reachable node needs no relays.
+        if before != Some(attributes) && self.attributes.reachability != Reachability::Reachable {
+            cx.out.emit(Event::NeighboursChanged);
         }
     }
 }

@@ -5,16 +5,16 @@ use std::ops::Deref;
 
 use serde_json::{Map, Value as Json, json};
 
+use super::MembershipView;
 use super::departed::ShrinkQueue;
 use super::eviction::departure_edit;
 use super::forgetting::ForgottenNodes;
 use super::gate::{self, FeatureGate};
-use super::{Membership, MembershipView};
 use crate::clock::{Dot, HybridTime, NodeId, ReplicaId};
 use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, Document, Edit};
 use crate::engine::paxos::StoreId;
-use crate::engine::{Config, Expiry, Liveness};
+use crate::engine::{Expiry, Liveness};
 use crate::history::audit::SignedHead;
 
 /// The field of a member's document that holds the signed head of its audit log, which is a hash chain.
@@ -224,7 +224,7 @@ impl Members {
         self.departure_count += 1;
     }
 
-    fn record_expiry(&mut self, node: NodeId, document: Option<&Document>) {
+    pub(super) fn record_expiry(&mut self, node: NodeId, document: Option<&Document>) {
         let entries = document.into_iter().flat_map(|it| it.cells_of(DEPARTURE)).flat_map(|cell| cell.live_entries());
         let Some(write) = entries.map(|entry| (entry.at, entry.dot)).max_by_key(|(at, _)| *at) else {
             if self.expired.remove(&node).is_some() {
@@ -305,89 +305,38 @@ impl Member {
     }
 }
 
-impl<'a> MembershipView<'a> {
-    /// The fields of this node's own member document. `signed_head`: the last head of its audit that it has published.
-    pub(in crate::engine) fn own_document(
-        &self,
-        addresses: &[String],
-        api: &str,
-        signed_head: Option<&SignedHead>,
-    ) -> Map<String, Json> {
-        let fields = [
-            ("name", json!(self.config.name)),
-            ("status", json!("joined")),
-            ("addresses", json!(addresses)),
-            ("api", json!(api)),
-            ("software", json!(self.config.software)),
-            ("replica", json!(self.own.id.to_string())),
-            ("acceptor", json!(self.electorate.store.to_string())),
-        ]
-        .map(|(field, value)| (field.to_owned(), value));
-        let mut fields = Map::from_iter(fields);
-        if !self.config.region.is_empty() {
-            fields.insert("region".into(), json!(self.config.region));
-        }
-        let Expiry { after_ms, forget_ms, is_ephemeral } = self.config.expiry;
-        fields.extend((forget_ms != Expiry::EPHEMERAL.forget_ms).then(|| (FORGET_AFTER_MS.into(), json!(forget_ms))));
-        fields.extend((after_ms != Expiry::PERMANENT.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
-        fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
-        fields.insert(gate::LEVEL.into(), json!(gate::own_level(self.config)));
-        let opened = self.members().gate.opened;
-        fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));
-        if let Some(signed_head) = signed_head {
-            fields.insert(AUDIT.into(), json!(signed_head.to_hex()));
-        }
-        fields
+/// The fields of this node's own member document. `signed_head`: the last head of its audit that it has published.
+pub(in crate::engine) fn own_document(
+    view: MembershipView<'_>,
+    addresses: &[String],
+    api: &str,
+    signed_head: Option<&SignedHead>,
+) -> Map<String, Json> {
+    let fields = [
+        ("name", json!(view.config.name)),
+        ("status", json!("joined")),
+        ("addresses", json!(addresses)),
+        ("api", json!(api)),
+        ("software", json!(view.config.software)),
+        ("replica", json!(view.own.id.to_string())),
+        ("acceptor", json!(view.electorate.store.to_string())),
+    ]
+    .map(|(field, value)| (field.to_owned(), value));
+    let mut fields = Map::from_iter(fields);
+    if !view.config.region.is_empty() {
+        fields.insert("region".into(), json!(view.config.region));
     }
-
-    /// How often this process has learned that its node had expired.
-    pub fn own_expiry_count(&self) -> u64 {
-        self.membership.own_expiry_count
+    let Expiry { after_ms, forget_ms, is_ephemeral } = view.config.expiry;
+    fields.extend((forget_ms != Expiry::EPHEMERAL.forget_ms).then(|| (FORGET_AFTER_MS.into(), json!(forget_ms))));
+    fields.extend((after_ms != Expiry::PERMANENT.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
+    fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
+    fields.insert(gate::LEVEL.into(), json!(gate::own_level(view.config)));
+    let opened = view.members().gate.opened;
+    fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));
+    if let Some(signed_head) = signed_head {
+        fields.insert(AUDIT.into(), json!(signed_head.to_hex()));
     }
-
-    /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
-    /// lost node that this node replaced under the same name.
-    pub fn is_predecessor(&self, replica: &ReplicaId) -> bool {
-        let is_replaced = |member: &Member| member.left && member.name == self.config.name;
-        let is_of_host =
-            replica.node == self.own.id.node || self.membership.members.get(&replica.node).is_some_and(is_replaced);
-        is_of_host && *replica != self.own.id
-    }
-}
-
-impl Membership {
-    /// Follows a change of a member's document. `member` is what `document` now says.
-    pub fn set_member(
-        &mut self,
-        node: NodeId,
-        member: Option<Member>,
-        document: Option<&Document>,
-        own: &NodeId,
-        config: &Config,
-    ) {
-        let place = |member: Option<&Member>| member.map(|member| (member.left, member.region.clone()));
-        if place(self.members.get(&node)) != place(member.as_ref()) {
-            self.tree_due = true;
-            self.unreachable_for = None;
-        }
-        self.changed.insert(node);
-        if member.as_ref().is_none_or(|member| member.left) {
-            self.host_metrics.forget(&node);
-            self.incarnations.forget(&node);
-        }
-        self.members.gate.update(node, member.as_ref());
-        self.open_gate(self.members.gate.recorded(), config);
-        self.members.shrink_queue.update(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
-        let has_expired = member.as_ref().is_some_and(Member::has_expired);
-        self.own_expiry_count += u64::from(node == *own && has_expired && !self.members.has_expired(own));
-        match member.as_ref().is_some_and(|member| !member.left && member.absent_ms > 0) {
-            true => self.absences.recorded.insert(node),
-            false => self.absences.recorded.remove(&node),
-        };
-        self.forget_timers.update(node, member.as_ref());
-        self.members.set(node, member);
-        self.members.record_expiry(node, document.filter(|_| has_expired));
-    }
+    fields
 }
 
 /// The name of a member's document.

@@ -7,24 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Electorate;
 use super::expiry::AbsenceTimers;
 use super::forgetting::ForgetTimers;
-use super::freshness::WakeDetector;
-use super::gate::FEATURE_LEVEL;
-use super::has_data::HasDataFlag;
+use super::freshness::{HasDataFlag, WakeDetector};
+use super::gate::{self, FEATURE_LEVEL};
 use super::host_metrics::HostMetricsTable;
 use super::incarnations::LiveIncarnations;
-use super::member::Members;
-use super::overview::Overviews;
+use super::member::{Member, Members};
+use super::overview::{Overviews, VoterlessReach};
 use super::peer::Peers;
 use super::probes::Prober;
-use super::reach::VoterlessReach;
 use super::tree::RelayTree;
-use crate::clock::{Clock, ClusterId, NodeId};
+use crate::clock::{Clock, ClusterId, NodeId, ReplicaId};
+use crate::document::Document;
 use crate::engine::keys::ReplicaIdentity;
-use crate::engine::message::{FoundingReadiness, MemberAttributes, Message, Overview};
+use crate::engine::message::{FoundingReadiness, HostMetrics, MemberAttributes, Message, Overview};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{LeaseState, QuorumError};
 use crate::engine::state::State;
-use crate::engine::{Config, Now};
+use crate::engine::{Config, Liveness, Now};
 
 /// This node's knowledge of its cluster: the cluster's id, the members and their liveness, and the links that this node
 /// needs.
@@ -168,6 +167,72 @@ impl Membership {
     pub fn on_cluster_stored(&mut self) -> Option<ClusterId> {
         self.cluster.filter(|_| !std::mem::replace(&mut self.is_cluster_durable, true))
     }
+
+    /// Follows a change of a member's document. `member` is what `document` now says.
+    pub fn set_member(
+        &mut self,
+        node: NodeId,
+        member: Option<Member>,
+        document: Option<&Document>,
+        own: &NodeId,
+        config: &Config,
+    ) {
+        let place = |member: Option<&Member>| member.map(|member| (member.left, member.region.clone()));
+        if place(self.members.get(&node)) != place(member.as_ref()) {
+            self.tree_due = true;
+            self.unreachable_for = None;
+        }
+        self.changed.insert(node);
+        if member.as_ref().is_none_or(|member| member.left) {
+            self.host_metrics.forget(&node);
+            self.incarnations.forget(&node);
+        }
+        self.members.gate.update(node, member.as_ref());
+        self.open_gate(self.members.gate.recorded(), config);
+        self.members.shrink_queue.update(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
+        let has_expired = member.as_ref().is_some_and(Member::has_expired);
+        self.own_expiry_count += u64::from(node == *own && has_expired && !self.members.has_expired(own));
+        match member.as_ref().is_some_and(|member| !member.left && member.absent_ms > 0) {
+            true => self.absences.recorded.insert(node),
+            false => self.absences.recorded.remove(&node),
+        };
+        self.forget_timers.update(node, member.as_ref());
+        self.members.set(node, member);
+        self.members.record_expiry(node, document.filter(|_| has_expired));
+    }
+
+    /// Follows a change of a document with marks. Returns the forgotten nodes that still have a member document.
+    pub fn read_marks(&mut self, document: &Document) -> Vec<NodeId> {
+        self.members.read_marks(document);
+        self.members.keys().copied().filter(|node| self.members.is_forgotten(node)).collect()
+    }
+
+    /// Opens the gate up to this level, for this process. The record follows once this node has a member document.
+    pub fn open_gate(&mut self, level: u64, config: &Config) {
+        self.members.gate.opened = self.members.gate.opened.max(level.min(gate::own_level(config)));
+    }
+
+    pub fn set_host_metrics(&mut self, values: &[u8], cx: &MembershipContext<'_>) {
+        self.host_metrics.set_own(values, cx);
+    }
+
+    pub fn request_host_metrics(&mut self, cx: &mut MembershipContext<'_>) {
+        self.host_metrics.request(&self.members, cx);
+    }
+
+    pub fn on_host_metrics_request(&self, peer: NodeId, cx: &mut MembershipContext<'_>) {
+        self.host_metrics.on_request(peer, cx);
+    }
+
+    pub fn on_host_metrics(
+        &mut self,
+        peer: NodeId,
+        answers: bool,
+        hosts: Vec<HostMetrics>,
+        cx: &MembershipContext<'_>,
+    ) {
+        self.host_metrics.on_metrics(peer, answers, hosts, &self.members, cx);
+    }
 }
 
 impl<'a> MembershipView<'a> {
@@ -210,5 +275,40 @@ impl<'a> MembershipView<'a> {
     /// True if this node's own document says that it is a member.
     pub(in crate::engine) fn is_member(&self) -> bool {
         self.members().is_present(&self.own.id.node)
+    }
+
+    /// The attributes of this node, or the last ones that a peer has sent. All other nodes have the default.
+    pub fn attributes(&self, node: &NodeId) -> MemberAttributes {
+        let of_peer = || self.peers.get(node).map(|peer| peer.attributes).unwrap_or_default();
+        if *node == self.own.id.node { self.membership.attributes } else { of_peer() }
+    }
+
+    /// How often this process has learned that its node had expired.
+    pub fn own_expiry_count(&self) -> u64 {
+        self.membership.own_expiry_count
+    }
+
+    /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
+    /// lost node that this node replaced under the same name.
+    pub fn is_predecessor(&self, replica: &ReplicaId) -> bool {
+        let is_replaced = |member: &Member| member.left && member.name == self.config.name;
+        let is_of_host =
+            replica.node == self.own.id.node || self.membership.members.get(&replica.node).is_some_and(is_replaced);
+        is_of_host && *replica != self.own.id
+    }
+
+    /// The newest metrics of a host that this node has.
+    pub fn host_metrics(&self, node: &NodeId, now: Now) -> Option<HostMetrics> {
+        self.membership.host_metrics.get(node, now)
+    }
+
+    /// True if this node must ask for the metrics of some hosts, and has not asked just now.
+    pub fn may_request_host_metrics(&self, now: Now) -> bool {
+        self.membership.host_metrics.may_request(self.members(), self.config, now)
+    }
+
+    /// True until all live peers have answered the last request for the metrics of hosts.
+    pub fn awaits_host_metrics(&self) -> bool {
+        self.membership.host_metrics.awaited().iter().any(|node| self.link_liveness(node) == Liveness::Alive)
     }
 }

@@ -7,15 +7,12 @@
 //! | `electorate` | the voters, and whether this node reaches a quorum |
 //! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`inquiry`] | whether the gate of a peer of version 0.4 is open |
-//! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
+//! | [`peer`], [`link`] | the state of one peer; hello, heartbeats, attributes and reports on its link |
 //! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
-//! | `has_data` | whether this node has the data of its cluster |
-//! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
-//! | `reach` | the liveness of members without a link, while no voter is reachable |
-//! | [`freshness`] | the time up to which this node has the writes of its peers |
-//! | `live_incarnation` | which incarnation of each member is live and able to write |
+//! | [`overview`] | which members are alive, also without a link; the stable clock and the clean-up clock |
+//! | [`freshness`] | whether this node has the data of its cluster, and up to which time |
+//! | `incarnations` | which incarnation of each member is live and able to write |
 //! | `copies` | the number of disks that have a write |
-//! | [`attributes`] | whether others can dial a node, and whether it may vote |
 //! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
 //! | [`host_metrics`] | the measurements of hosts, which travel outside the documents |
 //! | [`eviction`] | removal of a lost member, by a quorum |
@@ -24,7 +21,6 @@
 //! | [`forgetting`] | permanent removal of an ephemeral member that is gone |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
-pub mod attributes;
 mod copies;
 pub mod departed;
 pub mod detector;
@@ -36,7 +32,6 @@ pub mod forgetting;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod freshness;
 pub mod gate;
-pub(in crate::engine) mod has_data;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod host_metrics;
 mod incarnations;
@@ -51,7 +46,6 @@ pub mod peer;
 pub mod probes;
 #[cfg(test)]
 mod quiet_tests;
-mod reach;
 #[cfg(test)]
 mod tests;
 mod topology;

@@ -242,15 +242,15 @@ impl Membership {
 
     /// The link whose regular probe is due.
     fn next_probe_target(&mut self, is_steady: impl Fn(&NodeId) -> bool, cx: &MembershipContext<'_>) -> Option<NodeId> {
-        let Prober { due_ms, next_position: turn, .. } = &mut self.prober;
+        let Prober { due_ms, next_position, .. } = &mut self.prober;
         if cx.now.mono_ms() < *due_ms {
             return None;
         }
         *due_ms = (*due_ms + PROBE_MS).max(cx.now.mono_ms() + PROBE_MS - HEARTBEAT_MS);
         let live = cx.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
         let quiet = live.filter_map(|(id, peer)| Some((*id, peer.established().filter(|_| !is_steady(id))?)));
-        let (id, link) = quiet.min_by_key(|(_, link)| link.probing.position.wrapping_sub(*turn))?;
-        *turn = link.probing.position.wrapping_add(1);
+        let (id, link) = quiet.min_by_key(|(_, link)| link.probing.position.wrapping_sub(*next_position))?;
+        *next_position = link.probing.position.wrapping_add(1);
         Some(id)
     }
 

@@ -1,4 +1,4 @@
-//! Tests: quiet links, the metrics of hosts, and who is at work.
+//! Tests: quiet links, the metrics of hosts, and who is live.
 
 use std::collections::BTreeSet;
 

@@ -126,13 +126,13 @@ impl HeartbeatStatus {
 
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         let flags = r.u8()?;
-        let beat = match flags >> 1 {
+        let kind = match flags >> 1 {
             0 => HeartbeatKind::Steady,
             1 => HeartbeatKind::Probe,
             2 => HeartbeatKind::Answer,
             _ => return Err(DecodeError::Bounds("the kind of a heartbeat")),
         };
-        Ok(Self { kind: beat, cannot_write: flags & 1 == 1, votes: r.varint()? })
+        Ok(Self { kind, cannot_write: flags & 1 == 1, votes: r.varint()? })
     }
 }
 

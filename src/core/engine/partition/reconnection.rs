@@ -101,9 +101,7 @@ impl PartitionTracker {
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }
         }
-        let Some(AwayMember { since_ms, was_partitioned_before: was_cut_before, changed, .. }) =
-            self.away.remove(&peer)
-        else {
+        let Some(AwayMember { since_ms, was_partitioned_before, changed, .. }) = self.away.remove(&peer) else {
             return;
         };
         let walk = cx.documents.state.walk(&lacked, cx.documents.state.clock());
@@ -115,7 +113,7 @@ impl PartitionTracker {
             until_ms,
             restarted,
             kept_link,
-            was_partitioned_before: was_cut_before,
+            was_partitioned_before,
             low,
             high,
             has_arrived: false,

@@ -282,16 +282,15 @@ mod tests {
         assert!(!cuts.is_due(true, 5_000 + SETTLE_MS - 1));
         assert!(cuts.is_due(true, 5_000 + SETTLE_MS));
         assert!(!cuts.is_due(false, 5_000 + SETTLE_MS), "the search for conflicts is not finished");
-        let (clock, changed) = Default::default();
         cuts.mark_away(
             NODE,
             AwayMember {
                 since_ms: 5_500,
                 replica: None,
-                clock,
+                clock: Clock::default(),
                 is_confirmed: true,
                 was_partitioned_before: false,
-                changed,
+                changed: ChangesBySide::default(),
             },
         );
         assert!(!cuts.is_due(true, u64::MAX), "the member left again");

@@ -48,8 +48,8 @@ pub struct Lock {
     pub waiters: Vec<Waiter>,
     /// All new tokens are above this number. See [`Voters::floor`](super::Voters::floor).
     pub floor: u64,
-    /// What the earlier holders have written. [`Guard`](super::Guard) encodes it, because version 0.3 has no such
-    /// field.
+    /// What the earlier holders have written. [`DocumentRegister`](super::DocumentRegister) encodes it, because version
+    /// 0.3 has no such field.
     #[serde(skip)]
     pub handover: Handover,
 }

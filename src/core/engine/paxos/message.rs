@@ -70,7 +70,7 @@ pub enum ConsensusMessage {
         version: u64,
         registers: Vec<IdleRegister>,
     },
-    /// The answer to `IdleRegister`: the registers that are idle at the sender, too.
+    /// The answer to `Idle`: the registers that are idle at the sender, too.
     Agreed {
         version: u64,
         store: StoreId,

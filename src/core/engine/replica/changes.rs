@@ -57,7 +57,9 @@ impl Replica {
             [member::COLLECTION, schemas::COLLECTION, POLICIES, ADVISOR, fence::COLLECTION, vms::COLLECTION]
         {
             let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
-            names.iter().for_each(|name| drop(self.reread(name, now)));
+            for name in &names {
+                self.reread(name, now);
+            }
         }
         self.detect_conflicts(now, Conflicts::detect_in_all);
         self.indexes.declare_all(&mut lend!(indexes, self));
@@ -103,7 +105,9 @@ impl Replica {
                 if id.starts_with(forgetting::MARKS) {
                     self.reread_marks(name, now);
                 }
-                id.parse().into_iter().for_each(|node| self.reread_member(node, name, now));
+                if let Ok(node) = id.parse() {
+                    self.reread_member(node, name, now);
+                }
                 self.schemas.set_members(self.members().present_len())
             }
             Some((fence::COLLECTION, _)) => {

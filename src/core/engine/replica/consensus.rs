@@ -65,7 +65,9 @@ impl Replica {
         handle: impl FnOnce(&mut Consensus, &consensus::ConsensusContext<'_>) -> T,
     ) -> T {
         let done = handle(&mut self.consensus, &lend!(consensus, self, now));
-        self.consensus.take_actions().into_iter().for_each(|action| self.carry_out(action, now));
+        for action in self.consensus.take_actions() {
+            self.carry_out(action, now);
+        }
         done
     }
 
@@ -76,13 +78,10 @@ impl Replica {
                 if matches!(message, ConsensusMessage::Question { .. }) {
                     link.probing.expect_answer();
                 }
-                let messages = self
-                    .consensus
-                    .take_freed_update(link)
-                    .map(Message::Freed)
-                    .into_iter()
-                    .chain([Message::Ballot(message)]);
-                messages.for_each(|message| link.send(to, &message, self.state.replica_table(), &mut self.out));
+                if let Some(freed) = self.consensus.take_freed_update(link) {
+                    link.send(to, &Message::Freed(freed), self.state.replica_table(), &mut self.out);
+                }
+                link.send(to, &Message::Ballot(message), self.state.replica_table(), &mut self.out);
             }
             Action::Vote { peer, message } => self.on_vote(peer, message, now),
             Action::Emit(event) => self.out.emit(event),

@@ -42,7 +42,7 @@ pub enum HousekeepingWrite {
 impl Replica {
     /// Writes this node's own member document, with its name and addresses.
     pub fn announce_self(&mut self, addresses: &[String], api: &str, now: Now) -> Result<(), WriteError> {
-        let fields = self.membership().own_document(addresses, api, self.audit.published());
+        let fields = member::own_document(self.membership(), addresses, api, self.audit.published());
         self.write(&[(member::address(self.own.id.node)?, Write::Put(fields))], AwaitedDurability::Here, now).map(drop)
     }
 
@@ -72,15 +72,27 @@ impl Replica {
         let escalated: Vec<String> = overdue.into_iter().map(|conflict| conflict.id).collect();
         let published_store = self.members().get(&self.own.id.node).filter(|it| !it.left).and_then(|it| it.acceptor);
         let mut due = Vec::new();
-        due.extend(Some(escalated).filter(|conflicts| !conflicts.is_empty()).map(HousekeepingWrite::Escalations));
-        due.extend(self.audit.is_signed_head_due(&self.membership, now).then_some(HousekeepingWrite::SignedHead));
+        if !escalated.is_empty() {
+            due.push(HousekeepingWrite::Escalations(escalated));
+        }
+        if self.audit.is_signed_head_due(&self.membership, now) {
+            due.push(HousekeepingWrite::SignedHead);
+        }
         due.extend(self.votes.decided().map(HousekeepingWrite::Vote));
-        due.extend(published_store.filter(|store| *store != self.consensus.store()).map(|_| HousekeepingWrite::Store));
+        if published_store.is_some_and(|store| store != self.consensus.store()) {
+            due.push(HousekeepingWrite::Store);
+        }
         due.extend(membership.gate_record_due(now).map(HousekeepingWrite::Gate));
         due.extend(self.partitions.observation_due(&lend!(cuts, self, now)).map(HousekeepingWrite::Observation));
-        due.extend(Some(membership.absences_due(now)).filter(|due| !due.is_empty()).map(HousekeepingWrite::Absences));
-        due.extend(membership.shrinking_due(now).map(HousekeepingWrite::Departed));
-        due.extend(Some(membership.forgettings_due(now)).filter(|due| !due.is_empty()).map(HousekeepingWrite::Gone));
+        let absences = expiry::updates_due(membership, now);
+        if !absences.is_empty() {
+            due.push(HousekeepingWrite::Absences(absences));
+        }
+        due.extend(departed::shrinking_due(membership, now).map(HousekeepingWrite::Departed));
+        let forgettings = forgetting::updates_due(membership, now);
+        if !forgettings.is_empty() {
+            due.push(HousekeepingWrite::Gone(forgettings));
+        }
         due
     }
 
@@ -97,14 +109,16 @@ impl Replica {
                     self,
                     due.iter().filter_map(|conflict| escalation::escalation_write(conflict, node, now)).collect(),
                 ) {
-                    due.into_iter().for_each(|conflict| self.out.emit(Event::ConflictOverdue(Arc::new(conflict))));
+                    for conflict in due {
+                        self.out.emit(Event::ConflictOverdue(Arc::new(conflict)));
+                    }
                 }
             }
             HousekeepingWrite::SignedHead => {
                 let Some(signed_head) = self.audit.next_signed_head(&mut lend!(audit, self, now)) else { return };
                 let set = Edit::Set { field: member::AUDIT.into(), value: signed_head.to_hex().into() };
-                let published = write(self, edit_self(set)).then_some(signed_head);
-                self.audit.on_published(published, now);
+                let is_written = write(self, edit_self(set));
+                self.audit.on_published(is_written.then_some(signed_head), now);
             }
             HousekeepingWrite::Vote(id) => {
                 if let Some(writes) = self.votes.take_outcome(id, &self.conflicts, now) {

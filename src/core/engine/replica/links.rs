@@ -10,10 +10,10 @@ use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 use crate::engine::consensus::Consensus;
 use crate::engine::gossip::live::ParkedBatches;
-use crate::engine::members::MembershipView;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
+use crate::engine::members::{MembershipView, inquiry};
 use crate::engine::message::{BaseRound, HeartbeatKind, MemberAttributes, Message};
 use crate::engine::partition::PartitionTracker;
 use crate::engine::sync::Synchronizer;
@@ -114,7 +114,8 @@ impl Replica {
         self.send_heartbeats(&lacking, HeartbeatKind::Probe, now);
     }
 
-    /// Like [`Replica::request_durable_reports`]. In a large cluster, also asks the voters how many nodes have these ops.
+    /// Like [`Replica::request_durable_reports`]. In a large cluster, also asks the voters how many nodes have these
+    /// ops.
     pub fn request_copy_count(&mut self, clock: &Clock, now: Now) {
         self.request_durable_reports(clock, now);
         self.membership.request_copy_count(clock, &mut lend!(members, self, now));
@@ -177,7 +178,9 @@ impl Replica {
         slots: &mut PeerSlots,
         now: Now,
     ) -> Result<(), DecodeError> {
-        self.peers.get_mut(&peer).into_iter().for_each(|record| record.on_message(now));
+        if let Some(record) = self.peers.get_mut(&peer) {
+            record.on_message(now);
+        }
         match message {
             Message::Hello(hello) => {
                 if self.membership.on_hello(peer, hello, &mut lend!(members, self, now)) {
@@ -190,7 +193,7 @@ impl Replica {
             Message::Base(round) => self.search_base(peer, Some(round), now),
             Message::Part { .. } => {}
             _ if self.peers.established(&peer).is_none() => {
-                self.membership.on_early_message(peer, &message, &mut lend!(members, self, now))?;
+                inquiry::on_early_message(&mut self.membership, peer, &message, &mut lend!(members, self, now))?;
             }
             Message::Batch { batch, prompt } => {
                 self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(data, self, now))?;
@@ -203,7 +206,10 @@ impl Replica {
                 let cx = &mut lend!(members, self, now);
                 let must_answer = self.membership.on_heartbeat_status(peer, status, times.echo_ms, cx);
                 self.membership.on_attributes(peer, attributes, &mut lend!(members, self, now));
-                let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
+                let is_first = match self.peers.get_mut(&peer) {
+                    Some(record) => record.on_heartbeat(voters, has_data, now),
+                    None => false,
+                };
                 self.on_report(peer, &report, now);
                 self.partitions.on_heartbeat(peer, is_first, &lend!(cuts, self, now));
                 if self.sync.on_digests(peer, digests, has_data, is_first, &mut lend!(links, self, now)) {
@@ -277,7 +283,9 @@ impl Replica {
             | Message::ShardDigests { .. } => {
                 self.sync.handle_message(peer, message, slots, &mut lend!(links, self, now))?;
                 let finished = self.sync.finish_if_complete(&mut lend!(data, self, now));
-                finished.into_iter().for_each(|finished| self.on_session_finished(finished, now));
+                if let Some(finished) = finished {
+                    self.on_session_finished(finished, now);
+                }
             }
         }
         Ok(())
@@ -293,7 +301,7 @@ impl Replica {
             link.send(peer, &Message::Base(round), self.state.replica_table(), &mut self.out);
         }
         let Some(base) = base else { return };
-        link.inquiry = self.membership.inquiry_for(link.protocol, &self.config);
+        link.inquiry = inquiry::start_if_needed(link.protocol, self.membership.members(), &self.config);
         if link.inquiry.is_some() {
             return;
         }
@@ -311,7 +319,9 @@ impl Replica {
     }
 
     fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {
-        report.iter().for_each(|(slot, seq)| detect_rollback(peer, *slot, *seq, &mut lend!(links, self, now)));
+        for &(slot, seq) in report {
+            detect_rollback(peer, slot, seq, &mut lend!(links, self, now));
+        }
         let Some(record) = self.peers.get_mut(&peer) else { return };
         self.consensus.record_evidence(peer, record, report, self.state.replica_table());
         // The peer reports each seq only once. But the limit rises with a release, or if another member has the ops.

@@ -120,7 +120,7 @@ impl Replica {
             audit,
             ballots,
             quarantine,
-            own_incarnations: wrote,
+            own_incarnations,
             stopped,
             loss,
             ..
@@ -132,7 +132,9 @@ impl Replica {
         if config.hooks.planted(Mutant::RestoredDotsClaimed) {
             let earlier = |(of, id): &(Slot, &ReplicaId)| id.node == keys.node() && *of != slot;
             let last = state.replica_table().iter().filter(earlier).last().map(|(of, _)| of);
-            last.into_iter().for_each(|of| state.advance_clock(of, state.clock().get(of) + 1));
+            if let Some(of) = last {
+                state.advance_clock(of, state.clock().get(of) + 1);
+            }
         }
         state.set_hooks(config.hooks.clone());
         let mut hybrid = HybridClock::new(config.max_clock_skew_ms);
@@ -147,7 +149,7 @@ impl Replica {
             out: Outbox::new(&config.limits),
             peers: Peers::default(),
             membership,
-            fences: Fences::load(quarantine, wrote, &own),
+            fences: Fences::load(quarantine, own_incarnations, &own),
             writes: LocalWrites::new(),
             is_writing_together: false,
             inheritance: ShareInheritance::new(stopped),
@@ -206,11 +208,15 @@ impl Replica {
             Input::Backlog { peer, link } => self.sync.on_backlog(peer, link, &mut lend!(links, self, now)),
             Input::Persisted { ticket } => {
                 let waiting = self.disk.on_persisted(ticket, &mut lend!(disk, self, now));
-                waiting.into_iter().for_each(|waiting| self.on_committed(waiting, now));
+                if let Some(waiting) = waiting {
+                    self.on_committed(waiting, now);
+                }
             }
             Input::RedoSynced { ticket } => {
                 let waiting = self.disk.on_redo_synced(ticket, &mut lend!(disk, self, now));
-                waiting.into_iter().for_each(|waiting| self.on_committed(waiting, now));
+                if let Some(waiting) = waiting {
+                    self.on_committed(waiting, now);
+                }
             }
             Input::PersistFailed { ticket, reason } => {
                 self.disk.on_persist_failed(ticket, reason, &mut lend!(disk, self, now));
@@ -222,9 +228,9 @@ impl Replica {
                 }
             }
             Input::Observed(events) => {
-                events
-                    .into_iter()
-                    .for_each(|event| self.audit.record_routine_event(event, &mut lend!(audit, self, now)));
+                for event in events {
+                    self.audit.record_routine_event(event, &mut lend!(audit, self, now));
+                }
             }
             Input::Checked(broken) => self.detect_conflicts(now, |conflicts, cx| conflicts.on_checked(broken, cx)),
             Input::Tick => self.on_tick(now),
@@ -335,7 +341,9 @@ impl Replica {
         }
         self.apply_released_batches(now);
         // Make these writes early, so that they do not depend on the results of the steps below.
-        self.housekeeping_due(now).iter().for_each(|own| self.write_housekeeping(own, now));
+        for own in self.housekeeping_due(now) {
+            self.write_housekeeping(&own, now);
+        }
         self.conflicts.advance_escalation_scan(now);
         self.sync.on_tick(&mut lend!(links, self, now));
         if now.mono_us >= self.heartbeat_due_us {

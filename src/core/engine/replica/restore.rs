@@ -32,8 +32,8 @@ use crate::engine::{AwaitedDurability, Config, LoadedStore, Now, Replica};
 #[derive(Debug)]
 pub struct CheckpointContents(Replica);
 
-/// The first replica of a restored cluster. It stores nothing until [`RestoringReplica::finish`]. Then one atomic write stores
-/// everything, so a crash leaves either an empty store or the whole new cluster.
+/// The first replica of a restored cluster. It stores nothing until [`RestoringReplica::finish`]. Then one atomic write
+/// stores everything, so a crash leaves either an empty store or the whole new cluster.
 #[derive(Debug)]
 pub struct RestoringReplica {
     replica: Replica,
@@ -92,7 +92,8 @@ impl CheckpointContents {
 }
 
 impl RestoringReplica {
-    /// Creates the cluster `config.found` on an empty store. This node is its only member and its only voter.
+    /// Creates the cluster `config.cluster_to_create` on an empty store. This node is its only member and its only
+    /// voter.
     pub fn new(
         mut checkpoint: Checkpoint,
         config: Config,

@@ -149,7 +149,8 @@ impl Replica {
         self.commit_any(&planned, now)
     }
 
-    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`FinalShares`] explains the arguments.
+    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`FinalShares`] explains the
+    /// arguments.
     pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
         let schema = self.schemas.of(collection_of(name)).0;
         let marks = self.members().forgotten().by_node();

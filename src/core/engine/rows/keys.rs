@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `meta` | `cluster` | cluster id, 16 bytes |
 //! | `meta` | `replica/` slot u32 BE | replica id, seq, its chain's head (seq and hash), seq in the floor, recency u32 |
-//! | `meta` | `log` | the [`Header`](super::log::Header) of the first log file that the store lacks |
+//! | `meta` | `log` | the [`LogFileHeader`](super::log::LogFileHeader) of the first log file that the store lacks |
 //! | `meta` | `latest` | the latest stamp of any op, u64 |
 //! | `meta` | `digest` | clock digest, state digest, digest of the tombstones, number of entries |
 //! | `meta` | `restored` | the id of the checkpoint from which this store was restored, if any |

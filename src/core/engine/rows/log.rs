@@ -1,7 +1,7 @@
 //! The files of the write-ahead log.
 //!
-//! A file contains a [`LogFileHeader`], then records with consecutive numbers, then zeros. Each record fills whole sectors,
-//! and each sector has a checksum:
+//! A file contains a [`LogFileHeader`], then records with consecutive numbers, then zeros. Each record fills whole
+//! sectors, and each sector has a checksum:
 //!
 //! ```text
 //! sector   xxh3-64 of the rest | record's number u64 | record's hash u32 | record's length u32 | index u32 | data

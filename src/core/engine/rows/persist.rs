@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::keys::page_key;
 use super::log::LogAppend;
-use crate::document::page::Page;
+use crate::document::page::CellPage;
 
 /// A write that the replica asks its disk for: an append to the write-ahead log, or a flush to the store. At most one
 /// of each runs at the same time.
@@ -24,7 +24,7 @@ pub enum DiskWrite {
 pub struct Flush {
     pub(in crate::engine) rows: WriteBatch,
     /// The changed pages. They share their memory with the state, so the replica does not spend time on copies.
-    pub(in crate::engine) pages: Vec<(Arc<str>, Page)>,
+    pub(in crate::engine) pages: Vec<(Arc<str>, CellPage)>,
     /// True if this flush is also a commit. It then contains changes that are not in the log.
     pub is_commit: bool,
     /// The log record of this commit, from which the archive of past ops takes its batches. It has no batches if they
@@ -54,7 +54,7 @@ impl Flush {
 pub enum RowRef<'a> {
     Write(&'a StoreWrite),
     /// The name of a document, and one of its pages.
-    Page(&'a (Arc<str>, Page)),
+    Page(&'a (Arc<str>, CellPage)),
 }
 
 impl<'a> RowRef<'a> {

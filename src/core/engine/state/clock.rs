@@ -160,9 +160,9 @@ impl ClockDigests {
     }
 
     fn changed(&self, digest: u128, (slot, new, old): (Slot, u64, u64)) -> u128 {
-        let hash = |seq: u64| match self.replica_hashes.get(slot.index()).filter(|_| seq > 0) {
-            Some(replica) => fingerprint::entry_hash(*replica, seq, 0, HybridTime::default(), b"clock"),
-            None => 0,
+        let hash = |seq: u64| match self.replica_hashes.get(slot.index()) {
+            Some(replica) if seq > 0 => fingerprint::entry_hash(*replica, seq, 0, HybridTime::default(), b"clock"),
+            _ => 0,
         };
         digest.wrapping_sub(hash(old)).wrapping_add(hash(new))
     }

@@ -96,7 +96,8 @@ impl State {
     /// that loses its last value matters only if some register already has several types.
     pub(super) fn track_mixed_types(&mut self, at: u32, key: &[u8], gained: bool) {
         if (gained || self.stored[at as usize].conflict.is(MIXED))
-            && let Some(cell) = CellKey::decode(key).filter(|_| key != EXISTENCE_KEY)
+            && let Some(cell) = CellKey::decode(key)
+            && key != EXISTENCE_KEY
         {
             self.track_kind_relation(at, cell.field, None);
             if cell.tag == FieldKind::Map.tag()

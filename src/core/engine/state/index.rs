@@ -58,8 +58,8 @@ impl DotRun {
     }
 }
 
-/// A part of one replica's runs, sorted by seq. It is the unit that a [`DotIndexWalk`] shares with the index, and that a change
-/// copies.
+/// A part of one replica's runs, sorted by seq. It is the unit that a [`DotIndexWalk`] shares with the index, and that
+/// a change copies.
 #[derive(Clone, Debug)]
 struct DotRunBlock {
     /// The last seq of the last run. With this copy, a search reads only one block.

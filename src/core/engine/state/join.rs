@@ -1,14 +1,117 @@
-//! Merges the cells that a peer has sent into the state, at the end of a catch-up (one session of anti-entropy). This
-//! is the join of a state-based CRDT.
+//! Brings this state together with a peer's. At the end of a catch-up (one session of anti-entropy),
+//! [`State::join_document`] merges the cells that the peer has sent. This is the join of a state-based CRDT.
+//!
+//! What a join cannot find, a comparison of the two states finds, entry by entry. An entry is compared only if the
+//! clocks of both states cover it.
+//!
+//! A state may lack an entry although its clock covers the entry. There are two possible reasons. Either the entry is
+//! *dead* (a later op removed or replaced it), or a fault of the disk or memory destroyed it.
+//! [`iblt`](crate::engine::sync::iblt) finds the entries that only one side has. The next step depends on why the
+//! states were compared:
+//!
+//! - *In a catch-up below the sender's collection floor* (rule R3), the entries that only the receiver has are dead.
+//!   [`State::remove_dead_entries`] drops them.
+//! - *In a repair*, [`State::repair_document`] adds the entries that only the sender has. With [`RepairMode::Take`],
+//!   [`State::remove_dead_entries`] also drops the entries that only the receiver has.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use super::State;
-use crate::clock::{Clock, Dot};
-use crate::document::CellRef;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{NamedDocument, State};
+use crate::clock::{Clock, Dot, HybridTime};
+use crate::document::{CellRef, Document, EntryRef};
 use crate::engine::Mutant;
+use crate::engine::fingerprint::{self, ShardSet};
 use crate::engine::message::chunk::{StagedCell, StagedEntry};
 use crate::engine::rows::journal::JournalChange;
+
+/// The part of the state that two nodes compare entry by entry, in a catch-up or a repair. An entry belongs to it if
+/// `meet`, the minimum of the clocks of both nodes, covers the entry. If `shards` is set, its document must also be in
+/// one of these shards.
+#[derive(Clone, Debug)]
+pub struct ComparisonScope {
+    /// The salt for the hashes of the entries. Each session has its own salt.
+    pub salt: u64,
+    pub meet: Clock,
+    /// Tombstones above this clock are compared, too. `None`: no tombstones are compared.
+    pub tombstones_above: Option<Clock>,
+    pub shards: Option<ShardSet>,
+}
+
+/// Says whose entries a repair keeps, when this node and a peer (the *sender*) have applied the same ops but hold
+/// different data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RepairMode {
+    /// Keep the sender's entries. This node asked other nodes, and most of them agree with the sender.
+    Take,
+    /// Keep the entries of both sides, because nobody knows which side is right. If two different entries have the same
+    /// dot, both sides keep the later entry. If the times are equal, they keep the entry whose value sorts last.
+    Union,
+}
+
+/// The numbers of entries that a repair added and dropped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepairCounts {
+    pub added: usize,
+    pub dropped: usize,
+}
+
+impl ComparisonScope {
+    /// Calls `each` for every entry in the scope, with its salted hash.
+    pub fn for_each_entry<'a>(
+        &self,
+        documents: impl IntoIterator<Item = (&'a Arc<str>, &'a Document)>,
+        state: &State,
+        mut each: impl FnMut(&'a Arc<str>, CellRef<'a>, EntryRef<'a>, u64),
+    ) {
+        for (name, document) in documents {
+            let document_hash = fingerprint::document_hash(name);
+            if !self.includes_hash(document_hash) {
+                continue;
+            }
+            for cell in document.cells() {
+                let cell_hash = fingerprint::cell_hash(document_hash, cell.key);
+                for entry in cell.entries().filter(|entry| self.meet.covers(entry.dot)) {
+                    if entry.value.is_none() && !self.includes_tombstone(entry.dot) {
+                        continue;
+                    }
+                    let hash = state.entry_hash(&entry, cell.key, cell_hash);
+                    let salt = self.salt.wrapping_add(u64::from(entry.value.is_none()));
+                    each(name, cell, entry, xxh3_64_with_seed(&hash.to_le_bytes(), salt));
+                }
+            }
+        }
+    }
+
+    /// The hashes of the entries of these documents that are in the scope.
+    pub fn entry_hashes(&self, documents: &[NamedDocument], state: &State) -> Vec<u64> {
+        let mut items = Vec::new();
+        let documents = documents.iter().map(|(name, document)| (name, document));
+        self.for_each_entry(documents, state, |_, _, _, item| items.push(item));
+        items
+    }
+
+    fn includes_hash(&self, document_hash: u64) -> bool {
+        self.shards.as_ref().is_none_or(|shards| shards.contains(fingerprint::shard_of(document_hash)))
+    }
+
+    pub(in crate::engine) fn includes_document(&self, name: &str) -> bool {
+        self.shards.is_none() || self.includes_hash(fingerprint::document_hash(name))
+    }
+
+    /// Returns true if the comparison includes the tombstone with this dot.
+    fn includes_tombstone(&self, dot: Dot) -> bool {
+        self.tombstones_above.as_ref().is_some_and(|floor| !floor.covers(dot))
+    }
+
+    /// Returns true if the document has not changed since the comparison began.
+    fn covers_all_entries(&self, document: &Document) -> bool {
+        document.cells().flat_map(|cell| cell.entries()).all(|entry| self.meet.covers(entry.dot))
+    }
+}
 
 impl State {
     /// Joins a peer's cells of one document. Call this for all documents of a session in one step, and then merge the
@@ -19,7 +122,9 @@ impl State {
         let clock = self.clock().clone();
         let mut everything = Clock::new();
         if self.hooks.planted(Mutant::JoinDropsUncovered) {
-            self.replica_table.iter().for_each(|(slot, _)| everything.set(slot, Dot::SEQ_MAX));
+            for (slot, _) in self.replica_table.iter() {
+                everything.set(slot, Dot::SEQ_MAX);
+            }
         }
         let their_clock = if everything.is_empty() { their_clock } else { &everything };
         let seals = self.hooks.planted(Mutant::EndedReplicaSealed);
@@ -72,6 +177,105 @@ impl State {
             self.index.insert(dot, at);
         }
     }
+
+    /// Drops the entries whose hashes are in `dead`, and returns how many were dropped. If `unchanged` is true, skips
+    /// the documents that have changed since the comparison.
+    pub(in crate::engine) fn remove_dead_entries(
+        &mut self,
+        scope: &ComparisonScope,
+        dead: &BTreeSet<u64>,
+        unchanged: bool,
+    ) -> usize {
+        let mut doomed: Vec<(Arc<str>, Vec<u8>, Dot)> = Vec::new();
+        let documents = self.documents_from(std::ops::Bound::Unbounded);
+        let documents = documents.filter(|(_, document)| !unchanged || scope.covers_all_entries(document));
+        scope.for_each_entry(documents, self, |name, cell, entry, item| {
+            if dead.contains(&item) {
+                doomed.push((name.clone(), cell.key.to_vec(), entry.dot));
+            }
+        });
+        for (name, key, dot) in &doomed {
+            let at = self.find_or_create(name);
+            self.remove_entry(at, key, *dot);
+            self.release_if_empty(at);
+        }
+        doomed.len()
+    }
+
+    /// Checks the entries that arrived by gossip during the session. Drops such an entry if the sender's clock covers
+    /// it but the sender did not send it. The entry is dead at the sender, and its tombstone may already be deleted.
+    pub(in crate::engine) fn remove_dead_entries_since(
+        &mut self,
+        asked: &Clock,
+        theirs: &Clock,
+        sent: &BTreeSet<Dot>,
+    ) -> usize {
+        let mut doomed: Vec<(u32, Vec<u8>, Dot)> = Vec::new();
+        for at in self.documents_between(asked, theirs) {
+            for cell in self.stored(at).document.cells() {
+                let since = cell.entries().filter(|entry| !asked.covers(entry.dot) && theirs.covers(entry.dot));
+                let dead = since.filter(|entry| !sent.contains(&entry.dot));
+                doomed.extend(dead.map(|entry| (at, cell.key.to_vec(), entry.dot)));
+            }
+        }
+        for (at, key, dot) in &doomed {
+            self.remove_entry(*at, key, *dot);
+            self.release_if_empty(*at);
+        }
+        doomed.len()
+    }
+
+    /// Repairs one document: adds the entries in `theirs` that this state lacks. Counts the changes in `repaired`.
+    pub(in crate::engine) fn repair_document(
+        &mut self,
+        name: &str,
+        theirs: &[StagedCell<'_>],
+        scope: &ComparisonScope,
+        repaired: &mut RepairCounts,
+    ) {
+        if self.document(name).is_some_and(|document| !scope.covers_all_entries(document)) {
+            return;
+        }
+        let at = self.find_or_create(name);
+        for cell in theirs {
+            for entry in cell.entries.iter().map(|staged| staged.entry).filter(|entry| entry.value.is_some()) {
+                let ours = entry_at(&self.stored(at).document, cell.key, entry.dot);
+                let wins = ours.as_ref().is_none_or(|(at, value)| (entry.at, entry.value) > (*at, value.as_deref()));
+                if !scope.meet.covers(entry.dot) || !wins {
+                    continue;
+                }
+                if ours.is_some() {
+                    // Remove the old entry first, because the digest changes only when a dot is added or removed.
+                    self.remove_entry(at, cell.key, entry.dot);
+                    repaired.dropped += 1;
+                }
+                self.change_cell(at, cell.key, |old, packed| {
+                    let mut entries: Vec<EntryRef<'_>> = CellRef { key: cell.key, packed: old }.entries().collect();
+                    entries.push(entry);
+                    entries.sort_by_key(|entry| entry.dot);
+                    for entry in &entries {
+                        entry.encode_into(packed);
+                    }
+                });
+                repaired.added += 1;
+            }
+        }
+        self.release_if_empty(at);
+    }
+
+    /// Marks the changes of cells since the last batch or catch-up as those of a repair.
+    pub(in crate::engine) fn log_repair(&mut self) {
+        self.journal.push(&JournalChange::Repaired);
+    }
+
+    fn remove_entry(&mut self, at: u32, key: &[u8], dot: Dot) {
+        self.change_cell(at, key, |old, packed| {
+            let entries = CellRef { key, packed: old }.entries().filter(|entry| entry.dot != dot);
+            for entry in entries {
+                entry.encode_into(packed);
+            }
+        });
+    }
 }
 
 /// Writes the join of one cell into `packed`.
@@ -109,4 +313,29 @@ pub(super) fn zip_by_dot<A, B>(
         let b = b.next_if(|_| order.is_ge());
         Some((a.map(|(_, item)| item), b.map(|(_, item)| item)))
     })
+}
+
+fn entry_at(document: &Document, key: &[u8], dot: Dot) -> Option<(HybridTime, Option<Vec<u8>>)> {
+    let packed = document.entries_of(key);
+    let entry = CellRef { key, packed }.entries().find(|entry| entry.dot == dot)?;
+    Some((entry.at, entry.value.map(<[u8]>::to_vec)))
+}
+
+/// Damages the first cell of a field: `keep` writes what remains of each entry.
+#[cfg(test)]
+pub(in crate::engine) fn rot(
+    state: &mut State,
+    document: &str,
+    field: &str,
+    keep: impl Fn(EntryRef<'_>, &mut Vec<u8>),
+) {
+    let cell = state.document(document).unwrap().cells_of(field).next().unwrap();
+    let key = cell.key.to_vec();
+    let packed = cell.packed.to_vec();
+    let at = state.find(document).unwrap();
+    state.change_cell(at, &key, |_, _| {});
+    state.change_cell(at, &key, |_, new| {
+        CellRef { key: &key, packed: &packed }.entries().for_each(|entry| keep(entry, new));
+    });
+    state.index_added_dots();
 }

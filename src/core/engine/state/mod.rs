@@ -12,15 +12,11 @@
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
 mod clock;
-pub(super) mod compare;
 mod conflicts;
 mod feed;
-mod floor;
+mod garbage;
 mod index;
-mod join;
-mod leftovers;
-mod numbers;
-mod replay;
+pub(super) mod join;
 mod rows;
 mod snapshot;
 mod table;
@@ -53,8 +49,8 @@ use crate::engine::rows::journal::Journal;
 
 pub(super) use conflicts::NewSibling;
 pub(super) use feed::{ChangeFeed, FeedEntry};
+pub use garbage::{Leftovers, LeftoversSince};
 pub(super) use index::DotIndexWalk;
-pub use leftovers::{Leftovers, LeftoversSince};
 pub(super) use rows::ReplicaMark;
 pub(super) use snapshot::{DocumentCursor, NamedDocument};
 
@@ -246,6 +242,13 @@ impl State {
         self.feed.forget(position);
     }
 
+    /// Notes that readers may see other values of a document, although no cell has changed.
+    pub(super) fn mark_values_changed(&mut self, name: &str) {
+        if let Some(number) = self.find(name) {
+            self.feed_entry(number).has_new_values = true;
+        }
+    }
+
     /// Rises whenever a cell loses a value without getting a new one.
     pub(super) fn values_removed(&self) -> u64 {
         self.values_removed
@@ -333,14 +336,18 @@ impl State {
         if has_hidden || !self.stored[at as usize].visible {
             self.queue_leftover_check(at);
         }
-        mixed.iter().for_each(|key| self.track_mixed_types(at, key, true));
+        for key in &mixed {
+            self.track_mixed_types(at, key, true);
+        }
     }
 
     /// Makes the next flush write the whole state. A state that did not come from the store needs this.
     pub(super) fn mark_all_dirty(&mut self) {
         self.dirty = DirtyRows::default();
         for (stored, at) in self.stored.iter().zip(0..) {
-            stored.document.pages().iter().for_each(|page| self.dirty.mark_page_dirty(at, page.id));
+            for page in stored.document.pages() {
+                self.dirty.mark_page_dirty(at, page.id);
+            }
         }
     }
 

@@ -1,5 +1,8 @@
 //! Converts between the state and the key-value [rows](crate::engine::rows::keys) of the store. It tracks which rows
 //! the next flush must write, and reads the rows of the replicas back when a node starts.
+//!
+//! A start then recovers the changes since the last flush, by applying again what the write-ahead log has recorded. The
+//! [journal](crate::engine::rows::journal) defines these changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,12 +12,17 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::State;
 use super::table::DocumentNameIndex;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, Slot};
+use crate::document::batch::{Batch, FullIds, chain_hash};
 use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
+use crate::document::{CellRef, EntryRef};
+use crate::engine::rows::journal::{JournalChange, PortableBatch};
 use crate::engine::rows::keys::{page_key, replica_key};
 use crate::engine::rows::persist::{Flush, StoreTree};
 
 /// A flush is due when this many pages have changed. Small ops on many pages could otherwise make a huge flush.
 const FLUSH_PAGES: usize = 16_384;
+
+const UNKNOWN_REPLICA: DecodeError = DecodeError::Bounds("a replica that is not in the table");
 
 /// The dirty set of the state: the pages of documents and the rows of replicas that have changed since the last flush
 /// to the store.
@@ -176,5 +184,69 @@ impl State {
         row.extend_from_slice(&tombstone_digest.to_le_bytes());
         row.extend_from_slice(&entries.to_le_bytes());
         row
+    }
+
+    /// Repeats a change from the log. The caller handles the rows that are not part of the state.
+    pub(in crate::engine) fn replay(&mut self, change: &JournalChange<'_>) -> Result<(), DecodeError> {
+        if !matches!(change, JournalChange::Cell { .. }) {
+            self.index_added_dots();
+        }
+        match *change {
+            JournalChange::Replica(id) => _ = self.intern(id),
+            JournalChange::Batch { replica, previous, batch } => self.replay_batch(&replica, &previous, batch)?,
+            JournalChange::Cell { document, key, dropped, added } => self.replay_cell(document, key, dropped, added)?,
+            JournalChange::Joined { last, head, latest } => {
+                if last.slot().index() >= self.replica_table.len() {
+                    return Err(UNKNOWN_REPLICA);
+                }
+                self.latest = self.latest.max(latest);
+                self.restore_clock(last.slot(), last.seq(), head);
+            }
+            JournalChange::Floor(ref floor) => self.raise_floor(floor),
+            // A long log would otherwise leave an entry for each of its writes. See `finish_replay`.
+            JournalChange::End { .. } => {
+                self.feed.retain(|change| change.is_stale || change.concurrent_values.is_some())
+            }
+            JournalChange::Repaired | JournalChange::Row { .. } => {}
+        }
+        Ok(())
+    }
+
+    fn replay_batch(
+        &mut self,
+        id: &ReplicaId,
+        previous: &[u8; 32],
+        batch: PortableBatch<'_>,
+    ) -> Result<(), DecodeError> {
+        let PortableBatch { first, count, signature, ops } = batch;
+        let replica = self.replica_table.slot(id).ok_or(UNKNOWN_REPLICA)?;
+        if first != self.clock().get(replica) + 1 {
+            return Err(DecodeError::Bounds("the first seq of a batch"));
+        }
+        let batch = Batch { replica, first, count, signature, ops };
+        for (op, seq) in batch.read_ops(FullIds { replica_table: &self.replica_table })?.iter().zip(first..) {
+            self.apply(Dot::new(replica, seq), op);
+        }
+        self.restore_clock(replica, batch.last(), (batch.last(), chain_hash(previous, id, first, count, ops)));
+        Ok(())
+    }
+
+    fn replay_cell(&mut self, document: &str, key: &[u8], dropped: &[u8], added: &[u8]) -> Result<(), DecodeError> {
+        let added = CellRef { key, packed: added };
+        if added.entries().any(|entry| entry.dot.slot().index() >= self.replica_table.len()) {
+            return Err(UNKNOWN_REPLICA);
+        }
+        let stays = |entry: &EntryRef<'_>| !dropped.as_chunks().0.contains(&entry.dot.0.to_le_bytes());
+        let at = self.find_or_create(document);
+        self.change_cell(at, key, |old, packed| {
+            let mut entries: Vec<_> = CellRef { key, packed: old }.entries().filter(stays).collect();
+            entries.extend(added.entries());
+            entries.sort_by_key(|entry| entry.dot);
+            for entry in &entries {
+                entry.encode_into(packed);
+            }
+        });
+        self.release_if_empty(at);
+        Ok(())
     }
 }

@@ -25,8 +25,8 @@ pub(in crate::engine) struct DocumentCursor {
     numbers: UnvisitedNumbers,
 }
 
-/// The numbers of the documents that a [`DocumentCursor`] has yet to visit: all of the table, or those that the index of dots
-/// names.
+/// The numbers of the documents that a [`DocumentCursor`] has yet to visit: all of the table, or those that the index
+/// of dots names.
 #[derive(Debug)]
 enum UnvisitedNumbers {
     All(Range<u32>),
@@ -116,7 +116,7 @@ impl DocumentCursor {
                 self.table.release(budget);
                 break;
             };
-            let named = self.table.get(at as usize).filter(|_| is_new).and_then(StoredDocument::share);
+            let named = if is_new { self.table.get(at as usize).and_then(StoredDocument::share) } else { None };
             budget.spend(named.as_ref().map_or(1, |(_, document)| document.pages().len()));
             cost += named.as_ref().map_or(0, |(_, document)| cost_of(document));
             group.extend(named);

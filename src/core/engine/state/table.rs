@@ -1,5 +1,6 @@
-//! The two tables that hold the documents in memory. [`DocumentTable`] finds a document by its number, and [`DocumentNameIndex`] finds the
-//! number by the document's name. Both grow in small segments, so that no write has to move all documents.
+//! The two tables that hold the documents in memory. [`DocumentTable`] finds a document by its number, and
+//! [`DocumentNameIndex`] finds the number by the document's name. Both grow in small segments, so that no write has to
+//! move all documents.
 
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
@@ -108,9 +109,13 @@ impl DocumentNameIndex {
         let mut names = Self { segments, len: table.len() };
         // A segment that grows reads the hash of each of its documents again.
         let mut counts = vec![0; names.segments.len()];
-        table.iter().for_each(|stored| counts[names.segment_of(stored.hash)] += 1);
+        for stored in table.iter() {
+            counts[names.segment_of(stored.hash)] += 1;
+        }
         names.segments = counts.into_iter().map(HashTable::with_capacity).collect();
-        (0..table.len() as u32).for_each(|at| names.put(at, table));
+        for at in 0..table.len() as u32 {
+            names.put(at, table);
+        }
         names
     }
 
@@ -131,7 +136,9 @@ impl DocumentNameIndex {
             let split = self.segments.len() - (self.segments.len() + 1).next_power_of_two() / 2;
             let half = HashTable::with_capacity(self.segments[split].len() / 2);
             self.segments.push(half.clone());
-            std::mem::replace(&mut self.segments[split], half).into_iter().for_each(|at| self.put(at, table));
+            for at in std::mem::replace(&mut self.segments[split], half) {
+                self.put(at, table);
+            }
         }
     }
 

@@ -1,6 +1,12 @@
-//! Tracks which documents are *visible*, which means that they exist for readers and are neither deleted nor expired.
-//! It also tracks which documents have an [expiry](crate::document::expiry) mark.
+//! Finds the documents that are *visible*, which means that they exist for readers and are neither deleted nor expired.
+//! To that end it tracks each document's visibility, and which documents have an [expiry](crate::document::expiry)
+//! mark.
+//!
+//! A reader can also look up a document by its *number*, which is its position in the state's table. The indexes for
+//! searches store these small numbers instead of names. A document keeps its number while it exists. Later, another
+//! document of any collection may get the number.
 
+use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -31,6 +37,36 @@ impl State {
     /// Like [`State::visible`], for a whole collection.
     pub fn visible_in<'a>(&'a self, collection: &str) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
         self.visible(&format!("{collection}/"), None)
+    }
+
+    /// The document with this number, if readers see it.
+    pub fn visible_by_number(&self, number: u32) -> Option<(&Arc<str>, &Document)> {
+        let stored = self.stored.get(number as usize).filter(|stored| stored.visible)?;
+        Some((&stored.name, &stored.document))
+    }
+
+    /// Loads the names and the first pages of these documents into the CPU's cache. The cache misses of this loop
+    /// overlap. Without it, the copy of each document would wait for its own misses.
+    pub fn prefetch(&self, numbers: &[u32]) {
+        for (name, document) in numbers.iter().filter_map(|number| self.visible_by_number(*number)) {
+            let page = document.pages().first().and_then(|page| page.bytes().first());
+            black_box((name.bytes().next(), page.copied()));
+        }
+    }
+
+    /// The names that start with `prefix` and come after `after`, in order, with their numbers. Leaves out deleted
+    /// documents, but not those whose creation is missing. The iterator reads no document, so it is fast.
+    pub fn numbers_with_prefix<'a>(
+        &'a self,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&'a Arc<str>, u32)> + use<'a> {
+        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+        let end = end_of(prefix);
+        let is_empty = after.zip(end.as_deref()).is_some_and(|(after, end)| after >= end);
+        let bounds = (start, end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
+        let range = (!is_empty).then(|| self.ordered.range::<str, _>(bounds));
+        range.into_iter().flatten().map(|(name, number)| (name, *number))
     }
 
     /// Call this after the cell `key` has changed. Returns false if readers see no change. So watches report the
@@ -81,4 +117,12 @@ impl State {
             None => _ = self.visible.insert(collection.into(), usize::from(visible)),
         }
     }
+}
+
+/// The first string that sorts after all strings with this prefix. `None` if there is no such string.
+fn end_of(prefix: &str) -> Option<String> {
+    let mut end = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = end.pop()?;
+    end.push((last..=char::MAX).nth(1)?);
+    Some(end)
 }

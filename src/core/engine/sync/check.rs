@@ -20,7 +20,7 @@ use crate::clock::{Clock, NodeId};
 use crate::engine::context::LinkContext;
 use crate::engine::fingerprint::{SHARDS, ShardSet};
 use crate::engine::message::{Digests, Message, RequestClock};
-use crate::engine::state::compare::RepairMode;
+use crate::engine::state::join::RepairMode;
 use crate::engine::{Incident, Mutant, Now};
 
 /// The maximum number of peers to ask when a digest differs.
@@ -215,7 +215,8 @@ impl SelfChecker {
     /// everywhere.
     fn verdict(&self, round: &SelfCheckRound, cx: &LinkContext<'_>) -> Option<(NodeId, ShardSet, RepairMode)> {
         let now = cx.state.shard_digests();
-        let (mut wrong, mut unknown): (BTreeMap<NodeId, Vec<usize>>, BTreeMap<NodeId, Vec<usize>>) = Default::default();
+        let mut wrong: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        let mut unknown: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         let mut shards: Vec<usize> = round.answers.values().flat_map(ShardComparison::differs).collect();
         shards.sort_unstable();
         shards.dedup();

@@ -8,7 +8,7 @@
 //! | [`source`], [`chunk`](super::message::chunk), [`staged`] | its cells: at the sender, on the link, and at the receiver |
 //! | [`request_clock`] | the clock in a request, and the search for forks |
 //! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
-//! | [`reconcile`], [`compare`](super::state::compare), [`iblt`] | find the differences between two states |
+//! | [`reconcile`], [`join`](super::state::join), [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
 pub(crate) mod check;

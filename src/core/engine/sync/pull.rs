@@ -24,7 +24,7 @@ use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::fingerprint::ShardSet;
 use crate::engine::message::chunk::read_cells;
 use crate::engine::message::{ClockEntry, Message, SyncGoal, SyncMode};
-use crate::engine::state::compare::{ComparisonScope, RepairMode};
+use crate::engine::state::join::{ComparisonScope, RepairMode};
 use crate::engine::{Event, LinkId, Mutant, Now};
 
 /// Why this node pulls from a peer: to catch up on ops that it has missed, or to repair shards in which the self-check
@@ -186,7 +186,7 @@ impl Puller {
     fn new_pull(
         &mut self,
         peer: NodeId,
-        aim: PullPurpose,
+        purpose: PullPurpose,
         replica: Option<ReplicaId>,
         link: LinkId,
         cx: &LinkContext<'_>,
@@ -194,8 +194,8 @@ impl Puller {
         self.next_session = self.next_session.wrapping_add(1);
         Pull {
             peer,
-            has_kept: aim == PullPurpose::CatchUp && self.kept.cells.len() > 0,
-            purpose: aim,
+            has_kept: purpose == PullPurpose::CatchUp && self.kept.cells.len() > 0,
+            purpose,
             replica,
             link: Some(link),
             has_data: cx.peers.established(&peer).is_some_and(|link| link.has_data),

@@ -12,7 +12,7 @@ use crate::engine::context::LinkContext;
 use crate::engine::fingerprint::ShardSet;
 use crate::engine::members::peer::Peer;
 use crate::engine::message::Message;
-use crate::engine::state::compare::RepairMode;
+use crate::engine::state::join::RepairMode;
 use crate::engine::{Limits, Mutant, Now};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.

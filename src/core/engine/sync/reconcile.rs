@@ -15,7 +15,7 @@ use crate::document::codec::{ByteReader, DecodeError};
 use crate::engine::Incident;
 use crate::engine::context::{DataContext, LinkContext};
 use crate::engine::message::{ComparedSet, Message, WANTED_MAX};
-use crate::engine::state::compare::{RepairCounts, RepairMode};
+use crate::engine::state::join::{RepairCounts, RepairMode};
 use crate::engine::state::{DocumentCursor, State};
 use crate::engine::work::{WorkBudget, cost_of};
 

@@ -152,8 +152,7 @@ impl Puller {
 
     /// Hashes the kept cells, and subtracts them from the waiting symbols.
     fn decode_kept(&mut self, budget: &mut WorkBudget, cx: &mut LinkContext<'_>) {
-        let Some(Pull { peer, session, request_clock: asked, phase: PullPhase::Reusing(reuse), .. }) =
-            &mut self.current
+        let Some(Pull { peer, session, request_clock, phase: PullPhase::Reusing(reuse), .. }) = &mut self.current
         else {
             return;
         };
@@ -163,7 +162,9 @@ impl Puller {
                 return;
             }
             let before = decoder.own.len();
-            decoder.own.add(cells.map(|(document, cell)| staged_item(&cx.state, (*session, asked), document, &cell)));
+            decoder
+                .own
+                .add(cells.map(|(document, cell)| staged_item(&cx.state, (*session, request_clock), document, &cell)));
             budget.spend((decoder.own.len() - before).max(BLOCK_COST_MIN));
             *hashed += 1;
         }

@@ -14,7 +14,7 @@ use crate::engine::message::chunk::CellName;
 use crate::engine::message::{ComparedSet, Message, RequestClock, SyncGoal, SyncMode};
 use crate::engine::outgoing::send_live;
 use crate::engine::state::DocumentCursor;
-use crate::engine::state::compare::ComparisonScope;
+use crate::engine::state::join::ComparisonScope;
 use crate::engine::work::WorkBudget;
 use crate::engine::{Limits, Mutant, Now};
 

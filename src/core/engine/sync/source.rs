@@ -12,7 +12,7 @@ use crate::clock::{Clock, ReplicaTable};
 use crate::document::CellRef;
 use crate::engine::message::chunk::{CellName, ChunkWriter};
 use crate::engine::message::{Message, PieceHeader};
-use crate::engine::state::compare::ComparisonScope;
+use crate::engine::state::join::ComparisonScope;
 use crate::engine::state::{NamedDocument, State};
 use crate::engine::work::{WorkBudget, cost_of, count_visits};
 
@@ -192,7 +192,8 @@ impl ChunkSource {
         self.groups.into_iter().chain(self.unvisited)
     }
 
-    /// Begins a pass. Call [`ChunkSource::continue_hashing`] or [`ChunkSource::continue_filtering`] until it returns true.
+    /// Begins a pass. Call [`ChunkSource::continue_hashing`] or [`ChunkSource::continue_filtering`] until it returns
+    /// true.
     pub fn begin_pass(&mut self) {
         self.unvisited.extend(self.groups.drain());
         self.total_bytes = 0;

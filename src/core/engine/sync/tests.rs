@@ -12,7 +12,7 @@ use crate::engine::fixture::Fixture;
 use crate::engine::message::{ComparedSet, SyncGoal, SyncMode};
 use crate::engine::replica::lend;
 use crate::engine::state::State;
-use crate::engine::state::compare::rot;
+use crate::engine::state::join::rot;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Event, Incident};
 

@@ -1,8 +1,8 @@
 //! Finds the *base* of a new link: a vector clock whose ops both sides have on their disks. Later clocks are sent as
 //! differences from the base, so a large clock need not cross the link in full.
 //!
-//! Each side takes a frozen copy of its durable clock as its candidate. Then both send one [`BaseRound`] after the other,
-//! until the digests of the candidates are equal. A cycle has three rounds:
+//! Each side takes a frozen copy of its durable clock as its candidate. Then both send one [`BaseRound`] after the
+//! other, until the digests of the candidates are equal. A cycle has three rounds:
 //!
 //! 1. Each side names the rows that changed last. The receiver lowers its candidate to them.
 //! 2. Each side names the rows in which it was lower. The receiver lowers its candidate again.
@@ -152,8 +152,9 @@ impl LinkCodec {
                 (key, ours.clock.get(slot))
             }));
         }
-        let resting = ours.reference_clocks.iter().filter(|_| ours.round == 0).map(|(_, _, digest)| *digest).collect();
-        step.rounds.push(BaseRound { number: ours.round, digest: ours.digest, rows, floor_and_freed_digests: resting });
+        let floor_and_freed_digests =
+            ours.reference_clocks.iter().filter(|_| ours.round == 0).map(|(_, _, digest)| *digest).collect();
+        step.rounds.push(BaseRound { number: ours.round, digest: ours.digest, rows, floor_and_freed_digests });
         match ours.digest {
             EMPTY => step.base = Some(Clock::new()),
             _ => self.handshake.candidate = Some(ours),

@@ -5,7 +5,8 @@
 //! An increment may replace another replica's share only if two things hold:
 //!
 //! - **The share is final, and this node has it.** At a clean stop, a replica stops counting and adds itself to a
-//!   list of stopped replicas on its disk. After a crash, peers may have a later share than the disk, so that share stays.
+//!   list of stopped replicas on its disk. After a crash, peers may have a later share than the disk, so that share
+//!   stays.
 //! - **Nobody else takes it over.** A disk can be copied or rolled back. So a replica first claims the list: a quorum
 //!   changes the field `heir` of the member's document, if it still has the value that the list names.
 //!
@@ -95,7 +96,9 @@ impl ShareInheritance {
     fn save(&mut self, cx: &mut DataContext<'_>) {
         let ShareInheritance { stopped: StoppedReplicas { slots, .. }, has_counted, is_unsaved, .. } = self;
         slots.retain(|slot| cx.state.has_entries_of(Slot(*slot)));
-        slots.extend(has_counted.then_some(cx.own.slot.0));
+        if *has_counted {
+            slots.insert(cx.own.slot.0);
+        }
         if slots.len() > REPLICAS_MAX {
             slots.pop_first();
         }
@@ -103,7 +106,8 @@ impl ShareInheritance {
         cx.out.commit.request();
     }
 
-    /// The claim that is due. Ask a quorum for this change of the own member document, and call [`Self::on_claim_proposed`].
+    /// The claim that is due. Ask a quorum for this change of the own member document, and call
+    /// [`Self::on_claim_proposed`].
     pub fn claim_if_due(&mut self, membership: MembershipView<'_>, now: Now) -> Option<FieldsChange> {
         let is_open =
             self.claim == InheritanceClaim::Open && !self.has_stopped && self.stopped.slots.len() >= CLAIMED_MIN;

@@ -78,7 +78,8 @@ enum ArchiveRequest {
     Query(Selection),
 }
 
-/// What the caller must do for the [`HistoryExchange`] of history: send a message to a peer, or deliver the result of a query.
+/// What the caller must do for the [`HistoryExchange`]: send a message to a peer, or deliver the result of a
+/// query.
 #[derive(Debug)]
 pub enum ExchangeOutput {
     /// Send a message to the archive of another node.
@@ -173,8 +174,8 @@ pub struct HistoryExchange {
 
 impl HistoryExchange {
     /// `seed` must differ between the starts of a node.
-    pub fn new(patience_ms: u64, seed: u64) -> Self {
-        Self { timeout_ms: patience_ms, id: seed, ..Self::default() }
+    pub fn new(timeout_ms: u64, seed: u64) -> Self {
+        Self { timeout_ms, id: seed, ..Self::default() }
     }
 
     /// Removes and returns what the caller must do.

@@ -142,8 +142,14 @@ pub struct SegmentSummary {
 
 impl SegmentSummary {
     pub fn of_ops(covered: OpRanges) -> Self {
-        let (at, exact_from, omitted, origin) = Default::default();
-        Self { kind: SegmentKind::Ops, covered, at, exact_from, omitted, origin }
+        Self {
+            kind: SegmentKind::Ops,
+            covered,
+            at: HybridTime::default(),
+            exact_from: HybridTime::default(),
+            omitted: OmittedFields::default(),
+            origin: OpRanges::default(),
+        }
     }
 }
 
@@ -305,8 +311,16 @@ impl<'a> SegmentWriter<'a> {
     /// The dots of all ops must have the slots of `table`.
     pub fn new(table: &'a ReplicaTable) -> Self {
         let index = SegmentIndex { earliest: HybridTime::MAX, ..SegmentIndex::default() };
-        let (last_document, ops, block, file) = Default::default();
-        Self { table, positions: vec![None; table.len()], index, last_document, ops, block, file, taken: 0 }
+        Self {
+            table,
+            positions: vec![None; table.len()],
+            index,
+            last_document: String::new(),
+            ops: ByteWriter::default(),
+            block: ByteWriter::default(),
+            file: ByteWriter::default(),
+            taken: 0,
+        }
     }
 
     /// Adds all ops of a document. Add the documents in the order of their names.

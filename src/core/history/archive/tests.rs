@@ -60,8 +60,15 @@ impl Host {
             LiveStateInfo { replica_table, clock: Clock::new(), omitted: OmittedFields::default(), mutant: None };
         let archive = Archive::open(files.clone()).unwrap();
         let upkeep = ArchiveUpkeep::new(retention, 100);
-        let (document, latest, ahead_ms) = Default::default();
-        let mut host = Self { files, archive, upkeep, live, document, latest, ahead_ms };
+        let mut host = Self {
+            files,
+            archive,
+            upkeep,
+            live,
+            document: Document::default(),
+            latest: HybridTime::default(),
+            ahead_ms: 0,
+        };
         for seq in 1..=ops {
             host.write(10 * seq);
             host.tick(10 * seq);

@@ -29,7 +29,7 @@ const BASE_TO_OPS: u64 = 4;
 /// A tick visits every replica that has written within the retention, so an idle node ticks only once a minute.
 const IDLE_INTERVAL_MS_MAX: u64 = 60_000;
 
-/// A [`EarlyTruncation`] stays known for at least this long, so that a person sees its alert.
+/// An [`EarlyTruncation`] stays known for at least this long, so that a person sees its alert.
 const TRUNCATION_KNOWN_MS_MIN: u64 = 15 * 60_000;
 
 /// Says how much history a node keeps. The lower of the two limits applies.
@@ -71,7 +71,7 @@ pub struct EarlyTruncation {
     pub is_for_disk: bool,
     /// The document that has caused most of the history, if there is one.
     pub busiest: Option<String>,
-    /// If the writes go on, the next cut comes before this monotonic time.
+    /// If the writes go on, the next truncation comes before this monotonic time.
     known_until_ms: u64,
 }
 
@@ -130,29 +130,27 @@ pub struct ArchiveUpkeep {
 
 impl ArchiveUpkeep {
     /// Starts the upkeep of an archive with this retention.
-    pub fn new(retention: Retention, gap_ms: u64) -> Self {
+    pub fn new(retention: Retention, gap_timeout_ms: u64) -> Self {
         // History can be deleted only up to a base, so a short retention needs frequent bases.
         let retention = Retention { base_ms: retention.base_ms.min(retention.age_ms / 4).max(1), ..retention };
-        let (gap, snapshot, repaired, paused_until_ms, first_seen_ms, bytes, failure) = Default::default();
-        let (base_bytes, space, is_shrinking) = Default::default();
         Self {
             retention,
-            gap_timeout_ms: gap_ms,
-            gap,
+            gap_timeout_ms,
+            gap: None,
             gap_closed_ms: None,
-            snapshot,
-            repaired,
-            paused_until_ms,
-            first_seen_ms,
-            bytes,
-            base_bytes,
+            snapshot: None,
+            repaired: 0,
+            paused_until_ms: 0,
+            first_seen_ms: BTreeMap::new(),
+            bytes: 0,
+            base_bytes: 0,
             unmerged_bytes: 0,
             is_behind: false,
-            space,
+            space: None,
             is_disk_full: false,
-            is_shrinking,
+            is_shrinking: false,
             truncation: None,
-            failure,
+            failure: None,
         }
     }
 

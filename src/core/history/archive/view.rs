@@ -256,9 +256,9 @@ impl ArchiveView {
         Ok(changes)
     }
 
-    /// The newest changes within `range` whose stamp and document `is_wanted` accepts. Unlike [`ArchiveView::changes`], it can
-    /// end inside a large transaction, and it reads no segment that is too old for the result. Changes that differ only
-    /// in their writer count as one for `limit`.
+    /// The newest changes within `range` whose stamp and document `is_wanted` accepts. Unlike [`ArchiveView::changes`],
+    /// it can end inside a large transaction, and it reads no segment that is too old for the result. Changes that
+    /// differ only in their writer count as one for `limit`.
     pub fn newest_changes(
         &self,
         selection: &Selection,
@@ -441,9 +441,9 @@ impl PastState<'_> {
     }
 
     pub(super) fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
-        let LiveStateInfo { clock, mutant: flaw, .. } = &self.view.live;
+        let LiveStateInfo { clock, mutant, .. } = &self.view.live;
         ops.retain(|op| {
-            self.has_happened(op) && (clock.covers(op.entry.dot) || *flaw == Some(ArchiveMutant::DiscardedReturn))
+            self.has_happened(op) && (clock.covers(op.entry.dot) || *mutant == Some(ArchiveMutant::DiscardedReturn))
         });
         self.omitted.remove_ops(name, &mut ops, |_, _| ());
         let is_kept =
@@ -452,7 +452,7 @@ impl PastState<'_> {
         let mut packed = Vec::new();
         for cell in ops.chunk_by(|a, b| a.key == b.key) {
             // An op can name dots of other cells, such as the creation of its document. That replaces nothing.
-            let replaced = replaced_by(if *flaw == Some(ArchiveMutant::ReplacedAcrossCells) { &ops } else { cell });
+            let replaced = replaced_by(if *mutant == Some(ArchiveMutant::ReplacedAcrossCells) { &ops } else { cell });
             let alive = cell.iter().filter(|op| is_kept(op) && replaced.binary_search(&op.entry.dot).is_err());
             packed.clear();
             alive.for_each(|op| op.entry.encode_into(&mut packed));

@@ -1,8 +1,9 @@
 //! The hash chain that makes a node's audit log tamper-evident. Each record contains the hash of the previous one.
 //!
-//! [`AuditHashChain::append`] returns a row to store and moves the head. Call [`AuditHashChain::mark_durable`] once the row is durable. Only
-//! stored records are signed, so a crash that loses the newest rows does not contradict a signed head. A process starts
-//! with [`AuditHashChain::load`], or with [`AuditHashChain::resume`], which does not read every row. Then it calls [`AuditHashChain::append_started`].
+//! [`AuditHashChain::append`] returns a row to store and moves the head. Call [`AuditHashChain::mark_durable`] once the
+//! row is durable. Only stored records are signed, so a crash that loses the newest rows does not contradict a signed
+//! head. A process starts with [`AuditHashChain::load`], or with [`AuditHashChain::resume`], which does not read every
+//! row. Then it calls [`AuditHashChain::append_started`].
 
 use std::collections::VecDeque;
 
@@ -65,7 +66,7 @@ pub struct AppendedRecord {
     pub row: AuditRow,
 }
 
-/// The changes to the store that remove the oldest records from an audit chain. Such a removal is called a *cut*. The
+/// The changes to the store that remove the oldest records from an audit chain. Such a removal is called *pruning*. The
 /// caller must first store the new rows, and then remove the old keys. The two steps need not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChainPruning {
@@ -73,7 +74,7 @@ pub struct ChainPruning {
     pub base: Base,
     /// That start as the caller must store it.
     pub base_row: AuditRow,
-    /// The record about this cut.
+    /// The record about this pruning.
     pub record: AppendedRecord,
     /// The index of the first record to remove.
     pub first: u64,

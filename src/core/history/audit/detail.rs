@@ -20,7 +20,7 @@ pub const HOSTS: &str = "hosts";
 pub const VALUE: &str = "value";
 /// The resolver that settled the conflict.
 pub const STRATEGY: &str = "strategy";
-/// The clock before the change, see [`Mark`](super::Mark).
+/// The clock before the change, see [`RollbackMark`](super::RollbackMark).
 pub const BEFORE: &str = "before";
 /// The incarnation of the node, in hex.
 pub const INCARNATION: &str = "incarnation";

@@ -1,5 +1,5 @@
-//! The input and the result of a [`survey`](super::survey), which searches the audit for frequent, recurring and
-//! flapping conflicts.
+//! The input and the result of a [`PatternFinder`](super::PatternFinder), which searches the audit for frequent,
+//! recurring and flapping conflicts.
 
 pub use folkmoot_base::audit::{Count, FieldCount, Flapping, PairCount, Patterns};
 

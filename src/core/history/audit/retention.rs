@@ -33,7 +33,7 @@ impl Base {
         base
     }
 
-    /// Verifies that the node signed both the head and the cut.
+    /// Verifies that the node signed both the head and the time of the pruning.
     pub fn verify(&self, check: VerifySignatureFn<'_>) -> bool {
         self.signed_head.verify(check) && check(&self.signed_head.node, &self.message(), &self.signature)
     }

@@ -1,7 +1,7 @@
 //! Checks the rows of a chain against its signed heads, in a single pass. The rows must be sorted by key.
 //!
 //! A signed head proves its record. The record's `previous` hash proves the one before it, and so on, back to the base
-//! or to the first broken link. So the walk remembers where the current unbroken *run* of records started. Each
+//! or to the first broken link. So the verifier remembers where the current unbroken *run* of records started. Each
 //! matching signed head proves the whole run up to its record.
 
 use super::Kind;

@@ -13,9 +13,9 @@ fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
 
 fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<IndexedTask> {
     let queue = "q".to_owned();
-    let place = (Reverse(priority), (created_ms, created_ms));
+    let sort_key = (Reverse(priority), (created_ms, created_ms));
     let new = IndexedTask::of(&Task::of("t", &Default::default(), Vec::new()), 0, 0, Now::default());
-    Some(IndexedTask { queue, state, sort_key: place, due_ms, since_ms: due_ms as i64, ..new })
+    Some(IndexedTask { queue, state, sort_key, due_ms, since_ms: due_ms as i64, ..new })
 }
 
 fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {

@@ -95,8 +95,8 @@ impl Keys {
     pub(super) async fn change_keys(&self, edit: impl FnOnce(&mut Keyring) + Send + 'static) -> Result<(), KeysError> {
         // A broken node does not wait for the members, so its rotation must not continue.
         self.node.supervisor().check_intact().map_err(|_| KeysError::ShuttingDown)?;
-        let Self { node, distributor: keeper } = self.clone();
-        run_blocking(move || keeper.change_keys(&node.inner, edit)).await
+        let Self { node, distributor } = self.clone();
+        run_blocking(move || distributor.change_keys(&node.inner, edit)).await
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {

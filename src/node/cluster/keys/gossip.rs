@@ -1,9 +1,9 @@
 //! The gossip protocol that spreads new cluster keys during a rotation, and tells each node which keys the others have.
 //! Nothing here touches the network or the disk.
 //!
-//! Each node keeps a table with the [`HeldKeys`] of every member, and sends the changed rows to its neighbours. It sends
-//! a key to each neighbour that is among the key's recipients and lacks the key. So both the rows and the keys also
-//! reach members without a direct link.
+//! Each node keeps a table with the [`HeldKeys`] of every member, and sends the changed rows to its neighbours. It
+//! sends a key to each neighbour that is among the key's recipients and lacks the key. So both the rows and the keys
+//! also reach members without a direct link.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! The cluster key. Only nodes with this key can connect. It is kept in the data directory, and never in documents.
 //!
-//! [`startup`] chooses the key of a starting node, from its [`keyring`] or from a [`join`] string. [`invite`] makes such
-//! strings. [`rotate`] replaces the key. [`gossip`] decides what to send to the peers, and [`distributor`] does it.
+//! [`startup`] chooses the key of a starting node, from its [`keyring`] or from a [`join`] string. [`invite`] makes
+//! such strings. [`rotate`] replaces the key. [`gossip`] decides what to send to the peers, and [`distributor`] does
+//! it.
 
 mod distributor;
 mod error;

@@ -16,22 +16,13 @@ use folkmoot_fleet::Host;
 use super::super::read::paginate;
 use super::record::describe_ending;
 use super::{COLLECTION, DataSources, ResolveError};
-#[cfg(doc)]
-use crate::Node;
 use crate::data::DataNode;
 
 /// Lists, resolves and reopens the conflicts that one node sees, and shows the policies that resolve them
 /// automatically.
 #[derive(Clone, Debug)]
 pub struct Conflicts {
-    pub(super) node: DataNode,
-}
-
-impl DataNode {
-    /// See [`Node::conflicts`].
-    pub(crate) fn conflicts(&self) -> Conflicts {
-        Conflicts { node: self.clone() }
-    }
+    pub(in crate::data) node: DataNode,
 }
 
 impl Conflicts {

@@ -195,16 +195,16 @@ impl Conflicts {
             check_value_conflict(&conflict)?;
             let (dot, value) =
                 value_to_restore(id, &conflict.document, &conflict.siblings, conflict.value.as_ref(), dot)?;
-            let note = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
-            return Ok(OverruledValue { conflict, dot, value, record: into_json_object(note) });
+            let record = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
+            return Ok(OverruledValue { conflict, dot, value, record: into_json_object(record) });
         }
-        if let Ok(ResolutionRecord { document, field, siblings, value: decided, fields: mut note, .. }) =
+        if let Ok(ResolutionRecord { document, field, siblings, value: decided, fields: mut record, .. }) =
             self.decision(id)
         {
             let (dot, value) = value_to_restore(id, &document, &siblings, Some(&decided), dot)?;
             // The undo replaces `value` in the note. So keep the decided value as `undid`.
-            note.insert("undid".to_owned(), decided);
-            return Ok(OverruledValue { conflict: Conflict::past(id, &document, &field), dot, value, record: note });
+            record.insert("undid".to_owned(), decided);
+            return Ok(OverruledValue { conflict: Conflict::past(id, &document, &field), dot, value, record });
         }
         let dot = dot.unwrap_or(id);
         let replica = self.node.inner.replica.read();

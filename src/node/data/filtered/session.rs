@@ -96,12 +96,12 @@ pub(super) enum WatchStepOutcome {
 }
 
 impl WatchSession {
-    pub fn new(node: &DataNode, interest: FilteredWatchSpec, _weight: Arc<MemoryCharge>) -> Self {
+    pub fn new(node: &DataNode, interest: FilteredWatchSpec, _charge: Arc<MemoryCharge>) -> Self {
         let mirror = ReaderMirror::new(node.state.filtered.usage.clone());
         let due = VecDeque::new();
         Self {
             interest,
-            _charge: _weight,
+            _charge,
             mirror,
             due,
             scan: ScanPhase::Done,

@@ -15,6 +15,7 @@ use super::sessions::SessionHandle;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
+use crate::data::find::{matching_names, run_on_watch_thread};
 use crate::data::watch::WatchRegistration;
 use crate::runtime::watchers::WatchInterest;
 use crate::{Position, ResolvedDocument, WatchError};
@@ -85,18 +86,6 @@ impl FilteredWatchSpec {
     }
 }
 
-impl DataNode {
-    /// See [`Node::watch_where`].
-    pub(crate) fn watch_where(
-        &self,
-        prefix: &str,
-        filter: Filter,
-        since: Option<Position>,
-    ) -> Result<FilterEvents, WatchError> {
-        watch_filtered(self, &FilteredWatchSpec::new(prefix, filter)?, since).map(|(_, events)| events)
-    }
-}
-
 /// Like [`Node::watch_where`]. Also returns the position before the first event.
 pub fn watch_filtered(
     node: &DataNode,
@@ -120,7 +109,7 @@ pub fn watch_filtered(
                 WatchStepOutcome::Event(count, event) => yield (Position { run: reader.id, count }, event),
                 WatchStepOutcome::Search(after) => {
                     // The filter is valid. So a search fails only if the runtime shuts down.
-                    let search = reader.node.matching_names(interest.clone(), after, NAMES_AT_ONCE);
+                    let search = matching_names(&reader.node, interest.clone(), after, NAMES_AT_ONCE);
                     let Ok((names, next)) = search.await else { break };
                     with_session(&reader.session, resumes, |session| session.on_search_result(names, next));
                 }
@@ -166,5 +155,5 @@ async fn advance(
         return step(&reader.node);
     }
     let is_costly = reader.session.lock().is_costly();
-    reader.node.run_on_watch_thread(is_costly, move |node, _| Ok(step(node))).await.ok()?
+    run_on_watch_thread(&reader.node, is_costly, move |node, _| Ok(step(node))).await.ok()?
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
 use super::*;
+use crate::data::find::matching_names;
 use crate::data::watch::overflow_ring;
 use crate::{DocumentWrite, Node, Position, Query, WatchError, WriteBody};
 
@@ -181,7 +182,7 @@ async fn a_scan_does_not_test_the_documents_of_other_readers() {
     }
     let all = FilteredWatchSpec::new("c", Filter::parse("true").unwrap()).unwrap();
     let interest = FilteredWatchSpec { may_read: std::sync::Arc::new(|name| name == "c/mine"), ..all };
-    assert!(node.data().matching_names(interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
+    assert!(matching_names(node.data(), interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
 }
 
 #[tokio::test]

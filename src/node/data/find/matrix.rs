@@ -22,7 +22,8 @@ use super::scan::{CandidateDocument, CandidateSlices, SearchScan};
 /// each document. So it needs less memory than its documents.
 const MATRICES_MAX: usize = 32;
 
-/// A node's bounded cache of matrices. A [`EmbeddingMatrix`] has the compressed embeddings of one field, for vector search.
+/// A node's bounded cache of matrices. An [`EmbeddingMatrix`] has the compressed embeddings of one field, for vector
+/// search.
 ///
 /// A new matrix replaces the one with the lowest *worth*: its number of rows, plus the floor at its last use. The floor
 /// is the worth of the last matrix that was dropped. So searches in empty or small fields do not push out a large
@@ -69,7 +70,7 @@ impl MatrixCacheEntries {
 pub(super) struct EmbeddingMatrix {
     collection: String,
     field: String,
-    /// Only one search at a time updates the rows. The others give up their turns while they wait.
+    /// Only one search at a time updates the rows. The others give up their permits while they wait.
     updater: Arc<Semaphore>,
     progress: Mutex<MatrixProgress>,
     /// One row for each document that has a value in the field.

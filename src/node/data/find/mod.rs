@@ -1,9 +1,9 @@
 //! Finds documents by their values: filters, sorts and counts them.
 //!
-//! `request` has [`Query`] and [`Node::next_difference`](crate::Node::next_difference). `scan` visits the documents that match, with an index
-//! if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
-//! `cursors` keeps that order between pages. `validation` detects typos and wrong types. `scheduler` shares the threads.
-//! `defaults` supplies the values that a task does not store.
+//! `request` has [`Query`] and [`Node::find`](crate::Node::find). `scan` visits the documents that match, with an
+//! index if there is one. `search` makes a page from them, and `sorted` makes a page in the order of field values.
+//! `cursors` keeps that order between pages. `validation` detects typos and wrong types. `scheduler` shares the
+//! threads. `defaults` supplies the values that a task does not store.
 //!
 //! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
 //!
@@ -28,5 +28,7 @@ pub(crate) use cursors::forget_idle_cursors;
 pub(crate) use defaults::{WithDefaults, WithFormerNames};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
+pub(crate) use nearest::find_nearest;
+pub(crate) use request::matching_names;
 pub use request::{FindError, Found, Paging, Query, check_filter};
-pub(crate) use scheduler::{SearchPermit, SharedSearchState};
+pub(crate) use scheduler::{SearchPermit, SharedSearchState, run_on_search_thread, run_on_watch_thread};

@@ -20,6 +20,7 @@ use folkmoot_fleet::vector::{QueryVector, UnitVector};
 use super::embedder::{EmbedError, Embedder};
 use super::matrix::{EmbeddingMatrix, RankedCandidates};
 use super::scan::{CandidateDocument, SearchScan};
+use super::scheduler::run_on_search_thread;
 use super::search::select;
 use super::{FindError, Query};
 #[cfg(doc)]
@@ -41,34 +42,32 @@ pub struct Nearest {
     pub warning: Option<String>,
 }
 
-impl DataNode {
-    /// See [`Node::nearest`]. `embedder` computes the vector of a text. The result leaves out the `superseded`
-    /// documents.
-    pub(crate) async fn nearest(
-        &self,
-        collection: &str,
-        query: NearestQuery,
-        embedder: Option<&Embedder>,
-        superseded: impl Future<Output = BTreeSet<String>>,
-    ) -> Result<Nearest, FindError> {
-        check(&query)?;
-        let (vector, model) = match (&query.vector, &query.text) {
-            (Some(vector), None) => (vector.clone(), None),
-            (None, Some(text)) if !text.trim().is_empty() => {
-                let embedder = embedder.ok_or(FindError::Embed(EmbedError::NoEndpoint))?;
-                let mut vectors = embedder.embed(&[text]).await.map_err(FindError::Embed)?;
-                (vectors.remove(0), Some(embedder.model().to_owned()))
-            }
-            _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
-        };
-        let probe = QueryVector::of(UnitVector::of(&vector).map_err(FindError::Vector)?);
-        let scope = Exclusions { model, superseded: superseded.await };
-        let collection = collection.to_owned();
-        self.run_on_search_thread(move |node, turn| {
-            search(SearchScan::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
-        })
-        .await
-    }
+/// See [`Node::nearest`]. `embedder` computes the vector of a text. The result leaves out the `superseded`
+/// documents.
+pub(crate) async fn find_nearest(
+    node: &DataNode,
+    collection: &str,
+    query: NearestQuery,
+    embedder: Option<&Embedder>,
+    superseded: impl Future<Output = BTreeSet<String>>,
+) -> Result<Nearest, FindError> {
+    check(&query)?;
+    let (vector, model) = match (&query.vector, &query.text) {
+        (Some(vector), None) => (vector.clone(), None),
+        (None, Some(text)) if !text.trim().is_empty() => {
+            let embedder = embedder.ok_or(FindError::Embed(EmbedError::NoEndpoint))?;
+            let mut vectors = embedder.embed(&[text]).await.map_err(FindError::Embed)?;
+            (vectors.remove(0), Some(embedder.model().to_owned()))
+        }
+        _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
+    };
+    let probe = QueryVector::of(UnitVector::of(&vector).map_err(FindError::Vector)?);
+    let scope = Exclusions { model, superseded: superseded.await };
+    let collection = collection.to_owned();
+    run_on_search_thread(node, move |node, turn| {
+        search(SearchScan::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
+    })
+    .await
 }
 
 /// Says which documents a vector search leaves out, even if they match its filter: the superseded ones, and those whose
@@ -107,7 +106,7 @@ fn search(
     mut walk: SearchScan<'_>,
     query: NearestQuery,
     probe: QueryVector,
-    scope: Exclusions,
+    exclusions: Exclusions,
 ) -> Result<Nearest, FindError> {
     let NearestQuery { field, limit, filter, select, .. } = query;
     let texts = Query { filter, select, ..Query::default() };
@@ -117,7 +116,7 @@ fn search(
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;
-    let best = TopResults { field: &field, probe: &probe, exclusions: scope, limit, items: RefCell::default() };
+    let best = TopResults { field: &field, probe: &probe, exclusions, limit, items: RefCell::default() };
     best.fill(&walk, &matrix, &ranking)?;
     let items = show(&walk, best.items.into_inner(), &field, &columns.select)?;
     if items.is_empty() {

@@ -12,6 +12,7 @@ use folkmoot_fleet::vector::VectorError;
 use super::defaults::WithDefaults;
 use super::nearest::RESULT_BYTES_MAX;
 use super::scan::SearchScan;
+use super::scheduler::{run_on_search_thread, run_on_watch_thread};
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
 #[cfg(doc)]
@@ -41,7 +42,7 @@ pub struct Query {
     pub count_by: Option<String>,
     /// Search the state at this moment. A search of the past uses no index.
     pub at: Option<Moment>,
-    /// The maximum number of results. For [`Node::next_difference`], this is the size of one page, and the default is 1,000.
+    /// The maximum number of results. For [`Node::find`], this is the size of one page, and the default is 1,000.
     pub limit: Option<usize>,
 }
 
@@ -173,7 +174,7 @@ pub enum FindError {
 }
 
 impl DataNode {
-    /// See [`Node::next_difference`].
+    /// See [`Node::find`].
     pub(crate) async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         let past = match &query.at {
             Some(at) => {
@@ -183,43 +184,43 @@ impl DataNode {
         };
         let collection = collection.to_owned();
         let query = query.clone();
-        self.run_on_search_thread(move |node, turn| search(node, &collection, &query, &paging, past.as_ref(), turn))
+        run_on_search_thread(self, move |node, turn| search(node, &collection, &query, &paging, past.as_ref(), turn))
             .await
     }
+}
 
-    /// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns
-    /// the name after which the scan continues, or `None` at its end.
-    pub(crate) async fn matching_names(
-        &self,
-        FilteredWatchSpec { prefix, names: pattern, filter, may_read, .. }: FilteredWatchSpec,
-        after: Option<Arc<str>>,
-        limit: usize,
-    ) -> Result<(Vec<Arc<str>>, Option<Arc<str>>), FindError> {
-        self.run_on_watch_thread(true, move |node, turn| {
-            let (collection, prefix) = prefix.split_once('/').unwrap_or_default();
-            let walk = SearchScan::new(node, collection, prefix, None, turn);
-            let start = Instant::now();
-            let mut names = Vec::new();
-            let mut next = None;
-            walk.for_each_match_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
-                // The filter must not see other documents: its running time would reveal their values.
-                if pattern.matches(name) && may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
-                    names.push(name.clone());
-                }
-                next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());
-                Ok(if next.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-            })?;
-            Ok((names, next))
-        })
-        .await
-    }
+/// One step of a watch's scan: the names of up to `limit` matching documents after the name `after`. Also returns
+/// the name after which the scan continues, or `None` at its end.
+pub(crate) async fn matching_names(
+    node: &DataNode,
+    FilteredWatchSpec { prefix, names: pattern, filter, may_read, .. }: FilteredWatchSpec,
+    after: Option<Arc<str>>,
+    limit: usize,
+) -> Result<(Vec<Arc<str>>, Option<Arc<str>>), FindError> {
+    run_on_watch_thread(node, true, move |node, turn| {
+        let (collection, prefix) = prefix.split_once('/').unwrap_or_default();
+        let walk = SearchScan::new(node, collection, prefix, None, turn);
+        let start = Instant::now();
+        let mut names = Vec::new();
+        let mut next = None;
+        walk.for_each_match_within(after.as_deref(), &walk.restrictions(&filter), &mut |(name, _), reader| {
+            // The filter must not see other documents: its running time would reveal their values.
+            if pattern.matches(name) && may_read(name) && filter.test(&WithDefaults(reader)) == Ok(true) {
+                names.push(name.clone());
+            }
+            next = (names.len() == limit || start.elapsed() > SCAN_STEP_MAX).then(|| name.clone());
+            Ok(if next.is_none() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        Ok((names, next))
+    })
+    .await
 }
 
 /// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
 pub async fn check_filter(node: &DataNode, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
     let collection = collection.to_owned();
     let query = Query { prefix: prefix.to_owned(), ..Query::filter(filter) };
-    node.run_on_search_thread(move |node, turn| {
+    run_on_search_thread(node, move |node, turn| {
         let mut walk = SearchScan::new(node, &collection, &query.prefix, None, turn);
         let columns = walk.parse(&query)?;
         walk.check_names(&query, &columns)

@@ -68,22 +68,12 @@ impl<'a> SearchScan<'a> {
         collection: &'a str,
         prefix: &str,
         past: Option<past::MomentReader<'a>>,
-        turn: &'a SearchPermit,
+        permit: &'a SearchPermit,
     ) -> Self {
         let scope = format!("{collection}/{prefix}");
         let explanation = RefCell::default();
         let warning = RefCell::default();
-        Self {
-            node,
-            collection,
-            scope,
-            filter: None,
-            past,
-            permit: turn,
-            explanation,
-            warning,
-            missed_indexes: false.into(),
-        }
+        Self { node, collection, scope, filter: None, past, permit, explanation, warning, missed_indexes: false.into() }
     }
 
     /// Visits the matching documents with names after `after`. It may leave out those that `narrowed` excludes.

@@ -1,8 +1,9 @@
-//! Schedules searches on blocking threads in time slices, called *turns*, so that no search or watch has to wait until
-//! a slow one ends. Only a few turns run at once.
+//! Schedules searches on blocking threads in time slices, so that no search or watch has to wait until
+//! a slow one ends. Only a few slices run at once.
 //!
-//! Every search starts with a *quick* turn. If it takes longer, it queues for a *slow* turn. After each slow turn, it
-//! goes to the end of this queue again. Filtered watches have their own two queues, and each of their steps is short.
+//! Every search starts with a *quick* slice. If it takes longer, it queues for a *slow* slice. After each slow slice,
+//! it goes to the end of this queue again. Filtered watches have their own two queues, and each of their steps is
+//! short.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +20,11 @@ use super::cursors::Cursors;
 use super::matrix::MatrixCache;
 use crate::data::DataNode;
 
-/// The number of turns of each kind. Each turn may use a processor.
+/// The number of permits of each kind. Each permit may use a processor.
 const PERMITS_MAX: usize = 4;
-/// The length of a search's turn.
+/// The length of a search's time slice.
 const TIME_SLICE: Duration = Duration::from_millis(100);
-/// A search keeps its thread while it waits for its next turn. So searches get at most a quarter of Tokio's 512
+/// A search keeps its thread while it waits for its next slice. So searches get at most a quarter of Tokio's 512
 /// threads.
 const THREADS_MAX: usize = 128;
 /// The maximum number of large sorts at the same time. Each can take 128 MiB.
@@ -61,12 +62,12 @@ impl Default for SharedSearchState {
     }
 }
 
-/// The permit of a search to use a processor for one time slice. The search calls [`SearchPermit::yield_point`] often, to give way to
-/// other searches and to notice that it was cancelled. The search's thread also owns this value, so a cancelled search
-/// keeps its permit until the thread has really ended.
+/// The permit of a search to use a processor for one time slice. The search calls [`SearchPermit::yield_point`] often,
+/// to give way to other searches and to notice that it was cancelled. The search's thread also owns this value, so a
+/// cancelled search keeps its permit until the thread has really ended.
 pub(crate) struct SearchPermit {
     permit: Mutex<Option<OwnedSemaphorePermit>>,
-    /// The queue for the next turn.
+    /// The queue for the next slice.
     slow: Arc<Semaphore>,
     is_slice_over: AtomicBool,
     is_stopped: AtomicBool,
@@ -74,7 +75,7 @@ pub(crate) struct SearchPermit {
 }
 
 impl SearchPermit {
-    /// Fails if the search must stop. Blocks if the turn is over, so never call this while you hold a lock.
+    /// Fails if the search must stop. Blocks if the slice is over, so never call this while you hold a lock.
     pub(in crate::data) fn yield_point(&self) -> Result<(), FindError> {
         if self.is_stopped.load(Ordering::Relaxed) {
             return Err(FindError::Stopped);
@@ -82,7 +83,7 @@ impl SearchPermit {
         if self.is_slice_over.load(Ordering::Relaxed) { self.queue_again() } else { Ok(()) }
     }
 
-    /// Blocks until `places` has a free place. Other searches can use the turn in the meantime.
+    /// Blocks until `places` has a free place. Other searches can use the permit in the meantime.
     pub(super) fn acquire_yielding(&self, places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, FindError> {
         if let Ok(place) = places.clone().try_acquire_owned() {
             return Ok(place);
@@ -128,13 +129,13 @@ impl<R: Send + 'static> RunningSearch<R> {
     ) -> Result<Self, FindError> {
         let permit = Mutex::new(Some(take(turns).await?));
         let slow = node.state.searches.slow.clone();
-        let is_over = false.into();
+        let is_slice_over = false.into();
         let is_stopped = false.into();
-        let turn = Arc::new(SearchPermit { permit, slow, is_slice_over: is_over, is_stopped, stop: Notify::new() });
+        let search_permit = Arc::new(SearchPermit { permit, slow, is_slice_over, is_stopped, stop: Notify::new() });
         let node = node.clone();
-        let shared = turn.clone();
+        let shared = search_permit.clone();
         Ok(Self {
-            search_permit: turn,
+            search_permit,
             thread: tokio::task::spawn_blocking(move || node.if_intact(|| work(&node, &shared))?),
         })
     }
@@ -151,35 +152,33 @@ impl<R> Drop for RunningSearch<R> {
     }
 }
 
-impl DataNode {
-    /// Runs a search on a thread that may block. `work` must call [`SearchPermit::yield_point`] often.
-    pub(in crate::data) async fn run_on_search_thread<R: Send + 'static>(
-        &self,
-        work: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
-    ) -> Result<R, FindError> {
-        let thread = take(&self.state.searches.threads).await?;
-        let work = move |node: &DataNode, turn: &SearchPermit| {
-            let _thread = thread;
-            work(node, turn)
-        };
-        let mut run = RunningSearch::start(self, &self.state.searches.quick, work).await?;
-        loop {
-            match tokio::time::timeout(TIME_SLICE, run.result()).await {
-                Ok(result) => return result,
-                Err(_) => run.search_permit.is_slice_over.store(true, Ordering::Relaxed),
-            }
+/// Runs a search on a thread that may block. `work` must call [`SearchPermit::yield_point`] often.
+pub(crate) async fn run_on_search_thread<R: Send + 'static>(
+    node: &DataNode,
+    work: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
+) -> Result<R, FindError> {
+    let thread = take(&node.state.searches.threads).await?;
+    let work = move |node: &DataNode, turn: &SearchPermit| {
+        let _thread = thread;
+        work(node, turn)
+    };
+    let mut run = RunningSearch::start(node, &node.state.searches.quick, work).await?;
+    loop {
+        match tokio::time::timeout(TIME_SLICE, run.result()).await {
+            Ok(result) => return result,
+            Err(_) => run.search_permit.is_slice_over.store(true, Ordering::Relaxed),
         }
     }
+}
 
-    /// Runs one short step of a filtered watch on a thread that may block.
-    pub(crate) async fn run_on_watch_thread<R: Send + 'static>(
-        &self,
-        is_slow: bool,
-        step: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
-    ) -> Result<R, FindError> {
-        let SharedSearchState { watches, slow_watches, .. } = &self.state.searches;
-        RunningSearch::start(self, if is_slow { slow_watches } else { watches }, step).await?.result().await
-    }
+/// Runs one short step of a filtered watch on a thread that may block.
+pub(crate) async fn run_on_watch_thread<R: Send + 'static>(
+    node: &DataNode,
+    is_slow: bool,
+    step: impl FnOnce(&DataNode, &SearchPermit) -> Result<R, FindError> + Send + 'static,
+) -> Result<R, FindError> {
+    let SharedSearchState { watches, slow_watches, .. } = &node.state.searches;
+    RunningSearch::start(node, if is_slow { slow_watches } else { watches }, step).await?.result().await
 }
 
 #[cfg(test)]
@@ -196,7 +195,7 @@ mod tests {
                 std::thread::sleep(Duration::from_millis(2));
             }
         };
-        let endless = (0..2 * PERMITS_MAX).map(|_| node.data().run_on_search_thread(forever));
+        let endless = (0..2 * PERMITS_MAX).map(|_| run_on_search_thread(node.data(), forever));
         let slow = async {
             while node.data().state.searches.slow.available_permits() > 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
@@ -209,13 +208,13 @@ mod tests {
                     turn.yield_point()
                 })
             };
-            node.data().run_on_search_thread(three_turns).await
+            run_on_search_thread(node.data(), three_turns).await
         };
         tokio::select! {
             _ = futures::future::select_all(endless.map(Box::pin)) => panic!("an endless search has ended"),
             result = tokio::time::timeout(Duration::from_secs(20), slow) => result.unwrap().unwrap(),
         }
-        // The searches that wait for a turn stop too.
+        // The searches that wait for a permit stop too.
         let all_threads = node.data().state.searches.threads.acquire_many(THREADS_MAX as u32);
         drop(tokio::time::timeout(Duration::from_secs(20), all_threads).await.unwrap());
     }

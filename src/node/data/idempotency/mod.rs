@@ -28,6 +28,6 @@ mod tests;
 pub use folkmoot_contract::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
 pub use numbered::issue_ticket;
 pub use once::{IdempotencyError, IdempotentOutcome, KeyRetention, run_once};
-pub(crate) use once::{KeyBudget, key_usage};
+pub(crate) use once::{KeyBudget, key_usage, write_once};
 pub use record::ReplayedAnswer;
 pub(crate) use record::{IdempotentRequest, record_count};

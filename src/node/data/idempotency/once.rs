@@ -15,7 +15,7 @@ use super::record::{IdempotentRequest, ReplayedAnswer, RequestIdentity, record_c
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError, wait_clock_durable};
 
 /// Says how long nodes remember idempotency keys, and how many. Use the same values on all nodes: a key is forgotten
 /// everywhere when one node deletes it.
@@ -121,33 +121,25 @@ impl Drop for KeyQuotaGuard<'_> {
         let is_key = matches!(self.keyed.identity, RequestIdentity::Key { .. });
         // Callers without a token are admins, and may use all keys.
         if is_key && self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
-            let KeyBudget { retention, token_counts: shares } = &self.node.state.idempotency;
-            shares.add(scope, inner.started.elapsed(), retention.age);
+            let KeyBudget { retention, token_counts } = &self.node.state.idempotency;
+            token_counts.add(scope, inner.started.elapsed(), retention.age);
         }
     }
 }
 
-impl DataNode {
-    /// See [`Node::write_once`].
-    pub(crate) async fn write_once(
-        &self,
-        key: &IdempotencyKey,
-        writes: Vec<DocumentWrite>,
-        durability: Durability,
-    ) -> Result<Receipt, IdempotencyError> {
-        let node =
-            self.with_request(Some(IdempotentRequest::new(EMBEDDED, key, &[fingerprint_text(&writes).as_bytes()])?));
-        let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
-        Ok(match run_once(&node, durability, write).await? {
-            IdempotentOutcome::First(receipt) | IdempotentOutcome::Repeat(ReplayedAnswer { receipt, .. }) => receipt,
-        })
-    }
-
-    /// Stores the id of the item that this request creates, so that a repeat gets the same id. Call this before the
-    /// write. Does nothing if the request has no key.
-    pub(crate) fn record_created_id(&self, id: &str) {
-        self.keyed.iter().for_each(|keyed| keyed.set_created_id(id));
-    }
+/// Applies the writes unless this node knows the key already. See [`Node::write_once`].
+pub(crate) async fn write_once(
+    node: &DataNode,
+    key: &IdempotencyKey,
+    writes: Vec<DocumentWrite>,
+    durability: Durability,
+) -> Result<Receipt, IdempotencyError> {
+    let request = IdempotentRequest::new(EMBEDDED, key, &[fingerprint_text(&writes).as_bytes()])?;
+    let node = node.with_request(Some(request));
+    let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
+    Ok(match run_once(&node, durability, write).await? {
+        IdempotentOutcome::First(receipt) | IdempotentOutcome::Repeat(ReplayedAnswer { receipt, .. }) => receipt,
+    })
 }
 
 /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
@@ -186,9 +178,9 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
 /// The number of idempotency keys, and their limit. If an access token is nearer to its own limit, returns the number
 /// and the limit of that token instead.
 pub(crate) fn key_usage(node: &DataNode) -> (usize, usize) {
-    let KeyBudget { retention: KeyRetention { age, keys_max }, token_counts: shares } = &node.state.idempotency;
+    let KeyBudget { retention: KeyRetention { age, keys_max }, token_counts } = &node.state.idempotency;
     let used = record_count(&node.inner.replica.read());
-    let held = shares.largest(node.inner.started.elapsed(), *age);
+    let held = token_counts.largest(node.inner.started.elapsed(), *age);
     // Each new key of the token also takes one of the free keys.
     let share_max = (held + keys_max.saturating_sub(used)).div_ceil(2).max(held);
     if held.saturating_mul(*keys_max) > used.saturating_mul(share_max) { (held, share_max) } else { (used, *keys_max) }
@@ -218,6 +210,6 @@ async fn replay_answer(
 ) -> Result<Option<ReplayedAnswer>, IdempotencyError> {
     let Some(found) = keyed.find_earlier_attempt(node, durability)? else { return Ok(None) };
     let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
-    node.wait_clock_durable(&first_write, durability).await?;
+    wait_clock_durable(node, &first_write, durability).await?;
     Ok(Some(found.replay))
 }

@@ -85,7 +85,7 @@ impl IdempotentRequest {
         Self { scope: scope.to_owned(), address, identity, created_id: Mutex::default(), is_applied: false.into() }
     }
 
-    pub(super) fn set_created_id(&self, id: &str) {
+    pub(in crate::data) fn set_created_id(&self, id: &str) {
         *self.created_id.lock() = Some(id.to_owned());
     }
 

@@ -87,8 +87,9 @@ impl History {
         let silent: Vec<NodeId> = replica.members_with_unknown_ops(now).filter(is_silent).collect();
         let is_permanent = |node: &NodeId| !replica.members().is_ephemeral(node);
         let permanent = replica.members().present().filter(is_permanent).count();
-        let are_many = !silent.is_empty() && 2 * silent.iter().copied().filter(is_permanent).count() >= permanent;
-        UnreachedMembers { is_half_or_more: are_many, names: sorted_member_names(&replica, silent.into_iter()) }
+        let is_half_or_more =
+            !silent.is_empty() && 2 * silent.iter().copied().filter(is_permanent).count() >= permanent;
+        UnreachedMembers { is_half_or_more, names: sorted_member_names(&replica, silent.into_iter()) }
     }
 }
 

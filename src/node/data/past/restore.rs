@@ -172,7 +172,7 @@ impl RestoreRun<'_> {
         }
         Some(
             Handle::current()
-                .block_on(self.node.check_effect(0, address, WriteExtent::Whole(target)))
+                .block_on(impact::check_effect(&self.node, 0, address, WriteExtent::Whole(target)))
                 .err()?
                 .to_string(),
         )

@@ -159,14 +159,7 @@ impl MomentReader<'_> {
 /// Reads, compares and restores the past states of documents. All reads use today's schemas and policies.
 #[derive(Clone, Debug)]
 pub struct History {
-    pub(super) node: DataNode,
-}
-
-impl DataNode {
-    /// See [`Node::history`].
-    pub(crate) fn history(&self) -> History {
-        History { node: self.clone() }
-    }
+    pub(in crate::data) node: DataNode,
 }
 
 impl History {

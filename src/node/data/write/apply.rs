@@ -1,6 +1,6 @@
 //! Applies a local transaction. It passes [the checks](super::checks), is *planned* (turned into ops), and is applied
-//! to the replica by `commit`. A small transaction is planned under the replica's lock. A large one is planned on
-//! copies of its documents, so that other requests do not wait.
+//! to the replica by `apply_to_replica`. A small transaction is planned under the replica's lock. A large one is
+//! planned on copies of its documents, so that other requests do not wait.
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
@@ -11,6 +11,7 @@ use folkmoot_core::engine::{Now, Replica};
 use rustc_hash::FxHashMap;
 use tokio::sync::SemaphorePermit;
 
+use super::checks::{admit, check_disk_space, check_under_lock, check_vm_deletions};
 use super::durability::awaited;
 use super::group::{self, GroupCommitOutcome};
 use super::{DocumentWrite, Durability, Missing, WriteBody, WriteError, WriteOrigin};
@@ -95,7 +96,7 @@ impl DataNode {
     /// Applies a transaction in the cheapest way that keeps the lock brief: in a group, alone, or with a plan made on
     /// copies. The writes are visible when this returns.
     pub(super) async fn apply(&self, transaction: Transaction) -> Result<AppliedTransaction, WriteError> {
-        self.admit(&transaction).await?;
+        admit(self, &transaction).await?;
         let transaction = match group::apply(self, transaction).await {
             GroupCommitOutcome::Done(outcome) => return outcome,
             GroupCommitOutcome::Returned(transaction) => transaction,
@@ -133,8 +134,8 @@ impl DataNode {
         let step = self.inner.with_replica(|replica, now| {
             let writes = compute(replica, now)?;
             let needs_more_checks = origin == WriteOrigin::Client || writes.iter().any(DocumentWrite::deletes_vm);
-            debug_assert!(!needs_more_checks, "`check_request` and `check_vms` cannot run under the lock");
-            self.check_disk_space(&writes)?;
+            debug_assert!(!needs_more_checks, "`check_request` and `check_vm_deletions` cannot run under the lock");
+            check_disk_space(self, &writes)?;
             let writes = writes.into_iter().map(DocumentWrite::with_diffed_edits).collect();
             let transaction = Transaction::new(origin, writes, durability);
             Ok(self.apply_to_replica(replica, &transaction, PlanSource::UnderLock(&EditDrafts::inline()), now)?)
@@ -152,7 +153,7 @@ impl DataNode {
     ) -> Result<Option<Document>, WriteError> {
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), edits.to_vec()) };
         let transaction = Transaction::new(WriteOrigin::Owner, vec![write.with_diffed_edits()], Durability::Memory);
-        self.admit(&transaction).await?;
+        admit(self, &transaction).await?;
         let _turn = self.acquire_plan_permit(&transaction).await?;
         block_in_place(|| {
             let (resolved, planned) = self.plan_on_copies(&transaction)?;
@@ -213,7 +214,7 @@ impl DataNode {
         let turn = self.state.plan_queues.acquire(transaction.bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed or filled, during the wait.
         self.check_accepts_writes()?;
-        self.check_disk_space(&transaction.writes).map(|()| turn)
+        check_disk_space(self, &transaction.writes).map(|()| turn)
     }
 
     fn plan_on_copies(
@@ -225,7 +226,7 @@ impl DataNode {
             let copy = |write: &DocumentWrite| {
                 let name = write.address.as_str();
                 let schema = replica.schemas().of(write.address.collection()).0;
-                let document = write.reads_the_document().then(|| replica.state().document(name)).flatten();
+                let document = if write.reads_the_document() { replica.state().document(name) } else { None };
                 let copied = document.map(|document| DetachedDocument::new(&replica, name, document));
                 (replica.state().is_visible(name), schema.clone(), copied)
             };
@@ -233,7 +234,7 @@ impl DataNode {
             (copies, replica.write_snapshot(writes.iter().map(|write| &write.address)))
         };
         // If a VM starts after this check, its document changes, and the plan is not current anymore.
-        self.check_vm_deletions(writes)?;
+        check_vm_deletions(self, writes)?;
         let resolved = to_engine_writes(writes, |n| {
             DocumentBeforeWrite::from_copy(self, copies[n].0, &copies[n].1, copies[n].2.as_ref())
         })?;
@@ -249,7 +250,7 @@ impl DataNode {
         plan: PlanSource<'_>,
         now: Now,
     ) -> Result<AppliedTransaction, WriteError> {
-        self.check_under_lock(replica, transaction)?;
+        check_under_lock(self, replica, transaction)?;
         let writes = &transaction.writes[..];
         let awaited = awaited(transaction.durability);
         let Written { seq } = match plan {
@@ -262,7 +263,9 @@ impl DataNode {
                 replica.write_planned(resolved, *planned, awaited, now).map_err(|error| WriteError::of(resolved, error))
             }
         }?;
-        self.keyed.iter().for_each(|keyed| keyed.on_applied(writes));
+        if let Some(keyed) = &self.keyed {
+            keyed.on_applied(writes);
+        }
         let sessions = replica.sessions();
         let stable = self.inner.stable.read();
         let names = writes.iter().filter(|write| !write.has_only_increments()).map(|write| write.address.as_str());

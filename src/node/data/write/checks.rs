@@ -12,9 +12,9 @@
 //! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but [`WriteOrigin::Client`] |
 //! | | it changes a frozen field | [`WriteOrigin::Upkeep`] |
 //!
-//! Then [`resolve`](crate::data::plan::resolve) checks the preconditions, and the engine checks its fences, the size
-//! and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the checks of the
-//! node itself.
+//! Then [`to_engine_write`](crate::data::plan::to_engine_write) checks the preconditions, and the engine checks its
+//! fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the
+//! checks of the node itself.
 
 use std::sync::atomic::Ordering;
 
@@ -27,6 +27,7 @@ use folkmoot_fleet::vms::{self, Vms};
 use super::apply::Transaction;
 use super::{DocumentWrite, WriteBody, WriteError};
 use crate::data::DataNode;
+use crate::data::impact::check_effect;
 use crate::data::plan::{refuse_frozen, refuse_new_prerequisites, refuse_stop_of_held_vm};
 use crate::data::reserved::{check_client_write, check_schema_change};
 
@@ -66,25 +67,6 @@ impl Transaction {
 }
 
 impl DataNode {
-    /// Reads the replica, so the caller must not hold its lock.
-    pub(super) fn check_request(&self, origin: WriteOrigin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        if !matches!(origin, WriteOrigin::Client | WriteOrigin::Forced) {
-            return Ok(());
-        }
-        writes.iter().enumerate().try_for_each(|(index, write)| {
-            check_client_write(self, index, &write.address, (&write.body).into())?;
-            check_schema_change(self, index, &write.address, (&write.body).into())
-        })
-    }
-
-    /// Reads whole collections, so it can take seconds.
-    pub(super) async fn check_effects(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        for (index, write) in writes.iter().enumerate() {
-            self.check_effect(index, &write.address, (&write.body).into()).await?;
-        }
-        Ok(())
-    }
-
     /// Fails if this node takes no writes at all: not even deletions and essential ones.
     pub(crate) fn check_accepts_writes(&self) -> Result<(), WriteError> {
         self.check_not_stopping()?;
@@ -98,61 +80,6 @@ impl DataNode {
         self.inner.storage_failure().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }
 
-    /// Refuses writes while the disk is full. Deletions and small essential writes may still use the reserve of the
-    /// disk, because a limit must not block its own remedy.
-    pub(super) fn check_disk_space(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        let may_use_reserve = |write: &DocumentWrite| {
-            matches!(write.body, WriteBody::Delete) || is_essential(write) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
-        };
-        match self.inner.disk_shortage() {
-            Some(trouble) if !writes.iter().all(may_use_reserve) => Err(WriteError::Storage(trouble)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Checks the node and its disk, and then waits while the store is behind. Heartbeats, renewals and other small
-    /// writes to built-in collections never wait.
-    pub(super) async fn admit(&self, transaction: &Transaction) -> Result<(), WriteError> {
-        self.check_accepts_writes()?;
-        self.check_disk_space(&transaction.writes)?;
-        self.inner.bottleneck.record_writer_thread();
-        if transaction.is_urgent() {
-            return Ok(());
-        }
-        self.inner.pressure.admit(transaction.logged_bytes()).await
-    }
-
-    /// Refuses to delete a VM that a worker holds. This check takes the replica's lock itself, so the deletion of a VM
-    /// is never planned under that lock.
-    pub(super) fn check_vm_deletions(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
-        for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
-            // A node that restarted or is cut off does not know the lease. The VM may still run.
-            let vm = Vms::on(self.clone()).get(write.address.id());
-            if let Some(host) = vm.ok().filter(|vm| vm.is_held()).and_then(|vm| vm.host) {
-                return Err(WriteError::Runs { index, address: write.address.clone(), host });
-            }
-        }
-        Ok(())
-    }
-
-    /// The checks that must run in the step that applies the writes.
-    pub(super) fn check_under_lock(&self, replica: &Replica, transaction: &Transaction) -> Result<(), WriteError> {
-        let Transaction { writes, origin, .. } = transaction;
-        self.check_not_stopping()?;
-        self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))?;
-        if *origin == WriteOrigin::Upkeep {
-            return Ok(());
-        }
-        writes.iter().enumerate().try_for_each(|(index, write)| {
-            match (origin, write.address.collection()) {
-                (WriteOrigin::Client, vms::COLLECTION) => refuse_stop_of_held_vm(replica, index, write)?,
-                (WriteOrigin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
-                _ => {}
-            }
-            refuse_frozen(replica, index, write, writes)
-        })
-    }
-
     /// Fails if the node is stopping, leaving or broken. This check must run again under the replica's lock. Otherwise
     /// a write could come after the last flush.
     pub(in crate::data) fn check_not_stopping(&self) -> Result<(), WriteError> {
@@ -160,6 +87,84 @@ impl DataNode {
         let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
+}
+
+/// Reads the replica, so the caller must not hold its lock.
+pub(super) fn check_request(node: &DataNode, origin: WriteOrigin, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    if !matches!(origin, WriteOrigin::Client | WriteOrigin::Forced) {
+        return Ok(());
+    }
+    writes.iter().enumerate().try_for_each(|(index, write)| {
+        check_client_write(node, index, &write.address, (&write.body).into())?;
+        check_schema_change(node, index, &write.address, (&write.body).into())
+    })
+}
+
+/// Reads whole collections, so it can take seconds.
+pub(super) async fn check_effects(node: &DataNode, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    for (index, write) in writes.iter().enumerate() {
+        check_effect(node, index, &write.address, (&write.body).into()).await?;
+    }
+    Ok(())
+}
+
+/// Refuses writes while the disk is full. Deletions and small essential writes may still use the reserve of the
+/// disk, because a limit must not block its own remedy.
+pub(super) fn check_disk_space(node: &DataNode, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    let may_use_reserve = |write: &DocumentWrite| {
+        matches!(write.body, WriteBody::Delete) || is_essential(write) && write.body.bytes() <= ESSENTIAL_BYTES_MAX
+    };
+    match node.inner.disk_shortage() {
+        Some(trouble) if !writes.iter().all(may_use_reserve) => Err(WriteError::Storage(trouble)),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the node and its disk, and then waits while the store is behind. Heartbeats, renewals and other small
+/// writes to built-in collections never wait.
+pub(super) async fn admit(node: &DataNode, transaction: &Transaction) -> Result<(), WriteError> {
+    node.check_accepts_writes()?;
+    check_disk_space(node, &transaction.writes)?;
+    node.inner.bottleneck.record_writer_thread();
+    if transaction.is_urgent() {
+        return Ok(());
+    }
+    node.inner.pressure.admit(transaction.logged_bytes()).await
+}
+
+/// Refuses to delete a VM that a worker holds. This check takes the replica's lock itself, so the deletion of a VM
+/// is never planned under that lock.
+pub(super) fn check_vm_deletions(node: &DataNode, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
+        // A node that restarted or is cut off does not know the lease. The VM may still run.
+        let vm = Vms::on(node.clone()).get(write.address.id());
+        if let Some(host) = vm.ok().filter(|vm| vm.is_held()).and_then(|vm| vm.host) {
+            return Err(WriteError::Runs { index, address: write.address.clone(), host });
+        }
+    }
+    Ok(())
+}
+
+/// The checks that must run in the step that applies the writes.
+pub(super) fn check_under_lock(
+    node: &DataNode,
+    replica: &Replica,
+    transaction: &Transaction,
+) -> Result<(), WriteError> {
+    let Transaction { writes, origin, .. } = transaction;
+    node.check_not_stopping()?;
+    node.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(node, replica, writes))?;
+    if *origin == WriteOrigin::Upkeep {
+        return Ok(());
+    }
+    writes.iter().enumerate().try_for_each(|(index, write)| {
+        match (origin, write.address.collection()) {
+            (WriteOrigin::Client, vms::COLLECTION) => refuse_stop_of_held_vm(replica, index, write)?,
+            (WriteOrigin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
+            _ => {}
+        }
+        refuse_frozen(replica, index, write, writes)
+    })
 }
 
 /// True if the node needs this write even on a full disk. The others still count such a node as live, so they trust

@@ -3,25 +3,17 @@
 
 use std::time::Instant;
 
-use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::document::Edit;
 pub use folkmoot_core::engine::paxos::{Decision, Take};
+use folkmoot_fleet::deciding;
 pub use folkmoot_fleet::deciding::DecideError;
-use folkmoot_fleet::{Host, deciding};
 use json_patch::PatchOperation;
 use serde_json::Value as Json;
 
 use crate::data::write::{DocumentWrite, WriteBody};
-use crate::data::{DataNode, reserved};
 
 /// The result of asking a majority of the voters to change or read the `quorum` fields of a document.
 pub type Decided = deciding::Decided<Instant>;
-
-impl DataNode {
-    pub(crate) async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
-        reserved::check_decision(address)?;
-        deciding::decide(self, self.new_request_id(), address, decision).await
-    }
-}
 
 impl DocumentWrite {
     /// Converts the write into a decision.

@@ -25,51 +25,56 @@ pub(super) fn awaited(durability: Durability) -> AwaitedDurability {
     }
 }
 
-impl DataNode {
-    /// Waits until all ops that `clock` covers have reached `durability`.
-    pub(crate) async fn wait_clock_durable(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
-        let here = || self.inner.replica.read().disk().durable().covers_all(clock);
-        if durability != Durability::Memory && !here() {
-            self.inner.with_replica(Replica::commit_now)?;
+/// Waits until all ops that `clock` covers have reached `durability`.
+pub(crate) async fn wait_clock_durable(
+    node: &DataNode,
+    clock: &Clock,
+    durability: Durability,
+) -> Result<(), WriteError> {
+    let here = || node.inner.replica.read().disk().durable().covers_all(clock);
+    if durability != Durability::Memory && !here() {
+        node.inner.with_replica(Replica::commit_now)?;
+    }
+    wait_for_durability(node, durability, await_storage(node, node.inner.wait_durable(here, DISK_WAIT)), |_| {
+        clock.clone()
+    })
+    .await
+}
+
+/// Waits until the local disk has this replica's ops up to `seq`.
+pub(crate) async fn wait_seq_on_disk(node: &DataNode, seq: u64) -> Result<(), WriteError> {
+    await_storage(node, node.inner.wait_for_commit(seq, DISK_WAIT)).await
+}
+
+async fn await_storage(
+    node: &DataNode,
+    wait: impl Future<Output = Result<(), StorageTrouble>>,
+) -> Result<(), WriteError> {
+    let stored = wait.await;
+    node.inner.supervisor.check_intact()?;
+    stored.map_err(WriteError::NotDurable)
+}
+
+/// Waits for `durability`. `here` waits for the local disk. `ops` returns a clock that covers the write.
+pub(super) async fn wait_for_durability(
+    node: &DataNode,
+    durability: Durability,
+    here: impl Future<Output = Result<(), WriteError>>,
+    ops: impl FnOnce(&Replica) -> Clock,
+) -> Result<(), WriteError> {
+    let wanted = match durability {
+        Durability::Memory | Durability::Quorum => return Ok(()),
+        Durability::Local => return here.await,
+        Durability::Replicas(wanted) => wanted,
+    };
+    let clock = ops(&node.inner.replica.read());
+    let reached = || node.inner.replica.read().membership().copies_of_clock(&clock);
+    for _ in 0..REPLICAS_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
+        if node.inner.wait_until(POLL_INTERVAL, || reached() >= usize::from(wanted)).await {
+            return Ok(());
         }
-        self.wait_for_durability(durability, self.await_storage(self.inner.wait_durable(here, DISK_WAIT)), |_| {
-            clock.clone()
-        })
-        .await
+        node.inner.with_replica(|replica, now| replica.request_copy_count(&clock, now))?;
     }
-
-    /// Waits until the local disk has this replica's ops up to `seq`.
-    pub(crate) async fn wait_seq_on_disk(&self, seq: u64) -> Result<(), WriteError> {
-        self.await_storage(self.inner.wait_for_commit(seq, DISK_WAIT)).await
-    }
-
-    async fn await_storage(&self, wait: impl Future<Output = Result<(), StorageTrouble>>) -> Result<(), WriteError> {
-        let stored = wait.await;
-        self.inner.supervisor.check_intact()?;
-        stored.map_err(WriteError::NotDurable)
-    }
-
-    /// Waits for `durability`. `here` waits for the local disk. `ops` returns a clock that covers the write.
-    pub(super) async fn wait_for_durability(
-        &self,
-        durability: Durability,
-        here: impl Future<Output = Result<(), WriteError>>,
-        ops: impl FnOnce(&Replica) -> Clock,
-    ) -> Result<(), WriteError> {
-        let wanted = match durability {
-            Durability::Memory | Durability::Quorum => return Ok(()),
-            Durability::Local => return here.await,
-            Durability::Replicas(wanted) => wanted,
-        };
-        let clock = ops(&self.inner.replica.read());
-        let reached = || self.inner.replica.read().membership().copies_of_clock(&clock);
-        for _ in 0..REPLICAS_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
-            if self.inner.wait_until(POLL_INTERVAL, || reached() >= usize::from(wanted)).await {
-                return Ok(());
-            }
-            self.inner.with_replica(|replica, now| replica.request_copy_count(&clock, now))?;
-        }
-        self.inner.supervisor.check_intact()?;
-        Err(WriteError::NotReplicated { wanted, reached: reached().try_into().unwrap_or(u16::MAX) })
-    }
+    node.inner.supervisor.check_intact()?;
+    Err(WriteError::NotReplicated { wanted, reached: reached().try_into().unwrap_or(u16::MAX) })
 }

@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::apply::{AppliedTransaction, ApplyOutcome, QUICK_BYTES_MAX, Transaction};
-use super::{Durability, WriteError};
+use super::{Durability, WriteError, wait_seq_on_disk};
 use crate::Broken;
 use crate::data::DataNode;
 use crate::runtime::front_thread;
@@ -120,7 +120,7 @@ async fn run(node: DataNode, group: Arc<CommitGroup>) {
         }
     }
     let Some(seq) = waiting.last().and_then(|(_, applied)| applied.seq) else { return };
-    let stored = node.wait_seq_on_disk(seq).await;
+    let stored = wait_seq_on_disk(&node, seq).await;
     for (answer, applied) in waiting {
         drop(answer.send(GroupCommitOutcome::Done(stored.clone().map(|()| applied))));
     }

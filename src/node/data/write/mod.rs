@@ -21,6 +21,7 @@ mod request;
 mod transaction;
 
 pub(crate) use checks::WriteOrigin;
+pub(crate) use durability::{wait_clock_durable, wait_seq_on_disk};
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
 pub(crate) use group::OpenCommitGroup;

@@ -13,6 +13,7 @@ use folkmoot_core::engine::{Now, Replica};
 use futures::FutureExt;
 
 use super::apply::{AppliedTransaction, PlanSource, QUICK_BYTES_MAX, Transaction};
+use super::checks::{check_disk_space, check_request};
 use super::{DocumentWrite, Durability, WriteError, WriteId, WriteOrigin};
 use crate::SessionToken;
 use crate::data::idempotency::ReplayedAnswer;
@@ -96,11 +97,14 @@ fn checked(
     durability: Durability,
 ) -> Vec<Option<Transaction>> {
     let check = |writes: Option<Vec<DocumentWrite>>| {
-        let writes = writes.filter(|_| durability != Durability::Quorum)?;
+        if durability == Durability::Quorum {
+            return None;
+        }
+        let writes = writes?;
         let is_slow = writes.iter().any(|write| impact::needs_effect_check(write.address.collection()));
         let passes = !is_slow
-            && node.check_request(WriteOrigin::Client, &writes).is_ok()
-            && node.check_disk_space(&writes).is_ok();
+            && check_request(node, WriteOrigin::Client, &writes).is_ok()
+            && check_disk_space(node, &writes).is_ok();
         passes.then(|| Transaction::new(WriteOrigin::Client, writes, durability))
     };
     writes.into_iter().take(SHARED_WRITES_MAX).map(check).collect()
@@ -165,7 +169,9 @@ fn apply_each(
     for transaction in transactions {
         let work = transaction.as_ref().map_or(usize::MAX, |transaction| transaction.cost_bytes(replica));
         let mut outcome = WriteOutcome::Returned;
-        if let Some(transaction) = transaction.as_ref().filter(|_| work < SHARED_WRITE_BYTES_MAX) {
+        if let Some(transaction) = transaction.as_ref()
+            && work < SHARED_WRITE_BYTES_MAX
+        {
             if work > room || !(has_turn || admit_next()) {
                 break;
             }

@@ -3,13 +3,17 @@
 
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::{Host, deciding};
 use serde_json::{Map, Value as Json};
 
 use super::apply::{AppliedTransaction, Transaction};
+use super::checks::{check_effects, check_request};
+use super::decision::Decision;
+use super::durability::{wait_clock_durable, wait_for_durability, wait_seq_on_disk};
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId, WriteOrigin};
 #[cfg(doc)]
 use crate::Node;
-use crate::data::{DataNode, impact};
+use crate::data::{DataNode, impact, reserved};
 use crate::{DecideError, Decided, ResolvedDocument, SessionToken};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -58,11 +62,11 @@ impl DataNode {
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        self.check_request(origin, &writes)?;
+        check_request(self, origin, &writes)?;
         if origin == WriteOrigin::Client
             && writes.iter().any(|write| impact::needs_effect_check(write.address.collection()))
         {
-            Box::pin(self.check_effects(&writes)).await?;
+            Box::pin(check_effects(self, &writes)).await?;
         }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
@@ -132,9 +136,9 @@ impl DataNode {
                     ops.join(&replica.membership().own_ops_clock(seq));
                     ops
                 };
-                self.wait_for_durability(durability, self.wait_seq_on_disk(seq), with_own).await?;
+                wait_for_durability(self, durability, wait_seq_on_disk(self, seq), with_own).await?;
             }
-            None => Box::pin(self.wait_clock_durable(&ops, durability)).await?,
+            None => Box::pin(wait_clock_durable(self, &ops, durability)).await?,
         }
         Ok(Receipt {
             dot: seq.map(|seq| self.inner.first_write.with_seq(seq)),
@@ -180,6 +184,12 @@ impl DataNode {
         }
         let detail = format!("other writers changed {address} {TRIES_MAX} times in a row");
         Err(WriteError::Busy { detail }.into())
+    }
+
+    /// Asks a majority of the voters to change the `quorum` fields of a document.
+    pub(crate) async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
+        reserved::check_decision(address)?;
+        deciding::decide(self, self.new_request_id(), address, decision).await
     }
 }
 

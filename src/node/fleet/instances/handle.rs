@@ -48,8 +48,13 @@ struct Discovery {
 
 impl Default for Discovery {
     fn default() -> Self {
-        let (registering, catalog, is_ready) = Default::default();
-        Self { registering, catalog, index: watch::Sender::new(0), started: Instant::now(), is_ready }
+        Self {
+            registering: Mutex::default(),
+            catalog: Mutex::default(),
+            index: watch::Sender::new(0),
+            started: Instant::now(),
+            is_ready: AtomicBool::new(false),
+        }
     }
 }
 

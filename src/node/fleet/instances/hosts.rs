@@ -8,7 +8,7 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
-/// A member is unreachable after it was down at this many looks in a row. A short stall must not reload every proxy.
+/// A member is unreachable after it was down at this many checks in a row. A short stall must not reload every proxy.
 const DOWN_CHECKS: u32 = 4;
 /// A member is lost when the voters have not reached it for this long, in ms. Its address may belong to another host.
 const LOST_MS: u64 = 60_000;
@@ -38,7 +38,7 @@ pub struct MemberHost {
 #[derive(Debug, Default)]
 pub(super) struct MemberHosts {
     pub by_name: BTreeMap<String, Arc<MemberHost>>,
-    /// The members that are down, and at how many looks.
+    /// The members that are down, and at how many checks.
     down: BTreeMap<NodeId, u32>,
     /// The members that no voter reaches, and since when, in ms. Empty without a quorum.
     missed: BTreeMap<NodeId, u64>,

@@ -21,7 +21,7 @@ use super::vectors::{ModelEmbedding, try_embed};
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
-use crate::data::find::{FindError, Nearest};
+use crate::data::find::{FindError, Nearest, find_nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::fleet::messages::{Messages, Sent, knowledge_message};
 
@@ -93,7 +93,8 @@ impl Knowledge {
 
     /// See [`Node::nearest`].
     pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
-        self.node.nearest(collection, query, self.shared.embedder.as_ref(), self.superseded_in(collection)).await
+        let embedder = self.shared.embedder.as_ref();
+        find_nearest(&self.node, collection, query, embedder, self.superseded_in(collection)).await
     }
 
     pub(crate) fn shared(&self) -> &SharedKnowledge {

@@ -12,7 +12,7 @@
 //! | `statement` | reads the documents of statements, and prepares them for the index |
 //! | `state` | follows the documents, and knows which statements are superseded |
 //! | `upkeep` | writes conflicts and replacements |
-//! | `schedule` | the work that waits for this member's turn |
+//! | `schedule` | the work that this member delays according to its rank |
 //! | `vectors` | stores vectors beside their texts |
 
 mod handle;

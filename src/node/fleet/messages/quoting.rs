@@ -79,8 +79,8 @@ fn contradiction_messages(
     Some(sources.into_iter().take(RECIPIENTS_MAX).map(to).collect())
 }
 
-/// False if [`conflict_messages`] has no reports. Most conflicts concern nobody, and this tells so without a view of the
-/// document.
+/// False if [`conflict_messages`] has no reports. Most conflicts concern nobody, and this tells so without a view of
+/// the document.
 pub(super) fn may_have_reports(conflict: &Conflict, replica: &Replica) -> bool {
     let collection = collection_of(&conflict.document);
     conflict.escalated == Some(To::Notify)

@@ -236,7 +236,7 @@ impl Alerts {
     fn sample(&self, state: &mut EvaluationState) -> (AlertSample, Option<ClusterId>) {
         let monitor = &self.monitor;
         let inner = &self.monitor.node.inner;
-        // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
+        // Reading the status of the keys takes the replica's lock, so it must run before this function takes the lock.
         let misses_voters = !inner.replica.read().consensus().down_voters().is_empty();
         let key = misses_voters.then(|| monitor.members.keys().status().ok()).flatten();
         let storage_trouble = inner.storage_trouble();

@@ -211,9 +211,7 @@ pub(super) fn inspect_queues(monitor: &Monitor) -> Option<Vec<Condition>> {
     // Without a quorum, this node sees no claims.
     monitor
         .node
-        .read_replica(|replica| {
-            replica.membership().has_quorum() && replica.membership().is_up_to_date(monitor.node.now())
-        })
+        .read_replica(|replica| replica.membership().is_up_to_date_with_quorum(monitor.node.now()))
         .then_some(())?;
     Some(Tasks::of(&monitor.node).activity().ok()?.iter().filter_map(stuck_queue_condition).collect())
 }

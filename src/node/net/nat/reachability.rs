@@ -67,7 +67,7 @@ impl ReachabilityTracker {
         links.iter().filter_map(take).collect()
     }
 
-    /// The time of the next call to [`take_due_requests`](Self::due), if nothing else happens.
+    /// The time of the next call to [`take_due_requests`](Self::take_due_requests), if nothing else happens.
     pub fn next_due_ms(&self, now: u64) -> Option<u64> {
         self.peers.values().filter_map(|peer| peer.due_at).filter(|at| *at > now).min()
     }

@@ -102,13 +102,13 @@ impl CircuitPlanner {
         }
     }
 
-    /// False while a member needs a circuit, or has just got one. [`start_due_dials`](Self::due) must then run more often than
-    /// every [`STABLE_MS`], or it forgets the failed attempts.
+    /// False while a member needs a circuit, or has just got one. [`start_due_dials`](Self::start_due_dials) must then
+    /// run more often than every [`STABLE_MS`], or it forgets the failed attempts.
     pub fn is_settled(&self) -> bool {
         self.targets.is_empty()
     }
 
-    /// The time of the next call to [`start_due_dials`](Self::due), if nothing else happens.
+    /// The time of the next call to [`start_due_dials`](Self::start_due_dials), if nothing else happens.
     pub fn next_due_ms(&self, now: u64) -> Option<u64> {
         self.targets.values().map(|target| target.due_at).filter(|at| *at > now).min()
     }

@@ -51,19 +51,20 @@ struct NatTaskContext {
 impl NatTraversal {
     /// Also returns the transport for circuits.
     pub fn new(shared: Arc<TransportState>) -> (Self, CircuitTransport) {
-        let (open, opens) = mpsc::channel(PENDING_MAX as usize);
+        let (open, stream_requests) = mpsc::channel(PENDING_MAX as usize);
         let (circuits, incoming) = mpsc::channel(PENDING_MAX as usize);
         let requester = NatRequester(open);
         let limits = &shared.config.limits;
-        let routes = CircuitPlanner::new(
+        let circuit_planner = CircuitPlanner::new(
             shared.local,
             Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, rand::random()),
         );
         let relay = Relay::new(shared.clone(), requester.clone());
         let dial_backs = Semaphore::new(DIAL_BACKS_MAX);
-        let tasks = Arc::new(NatTaskContext { shared, requester: requester.clone(), relay, circuits, dial_backs });
+        let task_context =
+            Arc::new(NatTaskContext { shared, requester: requester.clone(), relay, circuits, dial_backs });
         (
-            Self { task_context: tasks, circuit_planner: routes, dials: HashMap::new(), stream_requests: opens },
+            Self { task_context, circuit_planner, dials: HashMap::new(), stream_requests },
             CircuitTransport { requester, incoming },
         )
     }

@@ -10,7 +10,7 @@
 //! handle       the operations for programs and the API; status and metrics
 //! retention    chooses the checkpoints to delete
 //! pruning      deletes them, also for the disk budget
-//! reading      reads a chain piece by piece. Needs no node
+//! reader       reads a chain piece by piece. Needs no node
 //! catalog      names and lists the checkpoints of a destination. Needs no node
 //! source       chooses the checkpoint for a path that a person gives. Needs no node
 //! rescue       makes a checkpoint from a store with a damaged log. Needs no node

@@ -170,10 +170,19 @@ impl CheckpointWriter {
             (None, None) => return Ok(None),
         };
         let is_local = data_dir.is_some_and(|dir| destination.is_within(dir));
-        let (shipping, next_ms, series, health) = Default::default();
         let keep = schedule.keep;
         let mount_file = data_dir.filter(|_| !is_local).map(|dir| dir.join(MOUNT_FILE));
-        Ok(Some(Self { destination, every, keep, is_local, mount_file, shipping, next_ms, series, health }))
+        Ok(Some(Self {
+            destination,
+            every,
+            keep,
+            is_local,
+            mount_file,
+            shipping: ShippingHandle::default(),
+            next_ms: Mutex::default(),
+            series: Arc::default(),
+            health: Mutex::default(),
+        }))
     }
 
     pub fn with_keys(mut self, keys: CheckpointKeys) -> Arc<Self> {

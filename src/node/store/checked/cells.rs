@@ -2,8 +2,8 @@
 //! sorted [runs](crate::store::runs), as in a log-structured merge tree.
 //!
 //! Up to version 0.3, each row of this tree was a record of its own. Such a *loose* row stays until a flush replaces
-//! it, or until [`Store::convert_loose_cells`] moves it. Each batch that puts a key into a run also removes its loose row. So no
-//! key is in both places, and a start can read a store at any stage of its conversion.
+//! it, or until [`Store::convert_loose_cells`] moves it. Each batch that puts a key into a run also removes its loose
+//! row. So no key is in both places, and a start can read a store at any stage of its conversion.
 
 use std::ops::ControlFlow;
 

@@ -38,8 +38,9 @@ impl Store {
     /// row counts. After an error, the next write must be the same flush.
     pub fn flush(&mut self, mut rows: Vec<RowRef<'_>>, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
         let mut run = self.sort_and_begin_run(&mut rows)?;
-        let Some(dir) = self.dir.clone().filter(|_| batches(&rows).nth(1).is_some()) else {
-            return self.write(self.flatten(&rows, &mut run)?);
+        let dir = match &self.dir {
+            Some(dir) if batches(&rows).nth(1).is_some() => dir.clone(),
+            _ => return self.write(self.flatten(&rows, &mut run)?),
         };
         if self.redo_end.is_none() {
             if let Some(cipher) = &self.cipher {
@@ -92,7 +93,10 @@ impl Store {
         let end = writer.finish().map_err(unknown)?;
         self.redo_end = Some(end);
         // With this watermark, a start notices if the file gets lost.
-        self.watermark.iter().try_for_each(|watermark| watermark.raise(end)).map_err(unknown)
+        match &self.watermark {
+            Some(watermark) => watermark.raise(end).map_err(unknown),
+            None => Ok(()),
+        }
     }
 
     fn apply_redo(&mut self, dir: &Path, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {

@@ -108,10 +108,18 @@ impl Fences {
         own: &ReplicaIdentity,
     ) -> Self {
         let unstored = wrote.insert(own.id.incarnation).then_some(own.id.incarnation);
-        let (by_slot, frozen, reported, released) = Default::default();
         let own = (own.id, own.slot);
         let quarantine = Quarantine::load(quarantine);
-        Self { own, by_slot, frozen, quarantine, reported, released, wrote, unstored }
+        Self {
+            own,
+            by_slot: BTreeMap::new(),
+            frozen: BTreeSet::new(),
+            quarantine,
+            reported: BTreeMap::new(),
+            released: BTreeSet::new(),
+            wrote,
+            unstored,
+        }
     }
 
     /// Adds the rows that the disk lacks.
