@@ -40,7 +40,10 @@ impl History {
         let archive = &self.node.inner.io.history.archive;
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let snapshot = block_in_place(|| snapshot.finish());
-        let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
+        // If the new cluster has written nothing yet, the latest stamp is that of the checkpoint. The history must not
+        // begin there, because it lacks the writes between the checkpoint and the loss of the old cluster.
+        let now_ms = inner.now().wall_ms;
+        let at = snapshot.latest.clamp(HybridTime::end_of_ms(now_ms.saturating_sub(1)), HybridTime::end_of_ms(now_ms));
         let is_committed = || inner.replica.read().disk().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
         if archive.keeps_history() && is_committed() {
