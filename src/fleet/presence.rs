@@ -119,7 +119,10 @@ impl PresenceFields {
 
 /// True if these edits of the document with this name only change the key of one node, as a silence does.
 pub fn changes_only_presence(name: &str, edits: &[Edit]) -> bool {
-    matches!((PresenceFields::of(name), edits), (Some(presence), [Edit::SetKey { field, .. }]) if field == presence.nodes)
+    matches!(
+        (PresenceFields::of(name), edits),
+        (Some(presence), [Edit::SetKey { field, .. }]) if field == presence.nodes
+    )
 }
 
 fn is_true(value: Option<&[u8]>) -> bool {

@@ -76,7 +76,8 @@ async fn cost_of_read(node: &NodeInfo, path: &str, span: Duration) -> Result<f64
 }
 
 /// The processor time in seconds for the metrics of one request, and for those of one use of the lock. The second loop
-/// takes the same steps as `Stopwatch` in `runtime/replica_lock.rs`. Both loops run with warm caches and without contention.
+/// takes the same steps as `Stopwatch` in `runtime/replica_lock.rs`. Both loops run with warm caches and without
+/// contention.
 fn costs_of_updates(calls: u32) -> (f64, f64) {
     let metrics = Metrics::new(Vec::new);
     let timing = Mutex::new(DurationHistogram::default());

@@ -507,7 +507,9 @@ mod tests {
         #[test]
         fn parsing_and_evaluation_never_panic(text in "[a-z0-9 .()\\[\\]{}+*/<>=!&|?:,'\"-]{0,40}", n in any::<i64>()) {
             if let Ok(expression) = Expression::parse(&text) {
-                let _ = expression.evaluate(&Variables::new(&StepBudget::default()).with("a", &json!(n)).with("b", &json!({"c": [n, "x"]})));
+                let _ = expression.evaluate(
+                    &Variables::new(&StepBudget::default()).with("a", &json!(n)).with("b", &json!({"c": [n, "x"]})),
+                );
             }
         }
     }

@@ -115,7 +115,7 @@ pub struct Ledger {
     rows: VecDeque<u64>,
     /// The number of the newest entries that have no row yet.
     unsaved: usize,
-    /// The number of the newest entries that `overruled_count` does not include yet.
+    /// The number of the newest entries that `overruled` does not include yet.
     uncounted: usize,
     overruled: u64,
 }

@@ -230,7 +230,8 @@ proptest! {
             let document = ("a", &fields);
             let result = cel.test(&document).ok();
             prop_assert_eq!(native.test(&document).ok(), result, "{:?}", fields);
-            let is_found = native.ranges(&path).is_none_or(|ranges| ranges.contains(&SortKey::of(&path.read(&document))));
+            let is_found =
+                native.ranges(&path).is_none_or(|ranges| ranges.contains(&SortKey::of(&path.read(&document))));
             prop_assert!(is_found || result != Some(true), "an index misses {:?}", fields);
         }
     }

@@ -206,21 +206,23 @@ fn not_joined(replica: &Replica) -> Option<Condition> {
 
 fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Condition> {
     let (reached, voters) = replica.membership().voters_reached();
-    replica.consensus().down_voters().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(move |node| {
-        let host = name_of(replica, node);
-        let needed = voters / 2 + 1;
-        let advice = if replica.membership().has_quorum() { REPLACE } else { RECOVER };
-        let old_key = match facts.missed_rotation.contains(node) {
-            true => "It has missed a rotation of the key, so it needs a new join string. ",
-            false => "",
-        };
-        let text = format!(
-            "voter {host} is unreachable. This node reaches {reached} of {voters} voters. A decision needs {needed}. \
-             {old_key}{advice}"
-        );
-        let details = json!({ "host": host, "reached": reached, "voters": voters });
-        Condition { subject: host, ..with(Condition::new("voter_lost", text), details) }
-    })
+    replica.consensus().down_voters().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(
+        move |node| {
+            let host = name_of(replica, node);
+            let needed = voters / 2 + 1;
+            let advice = if replica.membership().has_quorum() { REPLACE } else { RECOVER };
+            let old_key = match facts.missed_rotation.contains(node) {
+                true => "It has missed a rotation of the key, so it needs a new join string. ",
+                false => "",
+            };
+            let text = format!(
+                "voter {host} is unreachable. This node reaches {reached} of {voters} voters. \
+                 A decision needs {needed}. {old_key}{advice}"
+            );
+            let details = json!({ "host": host, "reached": reached, "voters": voters });
+            Condition { subject: host, ..with(Condition::new("voter_lost", text), details) }
+        },
+    )
 }
 
 /// One condition for each member that runs an outdated version. A member that is down is left out, because it shows no

@@ -216,7 +216,9 @@ pub trait KnowledgeView {
     fn is_withdrawn(&self, conflict: &KnowledgeConflict, replacement: &str) -> bool {
         conflict.successor.as_deref() != Some(replacement)
             // The pair may have lost against this very replacement, in another conflict.
-            && conflict.pair.iter().all(|it| self.has_unchanged(it) && !self.conflicts().leads_to(it.name(), replacement))
+            && conflict.pair.iter().all(|it| {
+                self.has_unchanged(it) && !self.conflicts().leads_to(it.name(), replacement)
+            })
     }
 
     /// Decides what a conflict needs next, by comparing it with the current statements.

@@ -58,8 +58,8 @@ pub(crate) struct DataState {
     pub conflicts: ConflictTracker,
     /// Weak, because the directory must be unlocked when the node has stopped.
     pub(super) dir: Weak<DataDir>,
-    /// Locked while a background task saves its own state (a `StateFile`) to a file. The data directory stays locked for
-    /// that time.
+    /// Locked while a background task saves its own state (a `StateFile`) to a file. The data directory stays locked
+    /// for that time.
     pub saving: Arc<tokio::sync::Mutex<()>>,
     pub filtered: WatchSessions,
     pub tables: UpkeepState,

@@ -123,7 +123,8 @@ impl NetworkBehaviour for Pairing {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
-        // The margin is for the handshakes that `HandshakeLimiter` has ended, until their tasks have closed the sockets.
+        // The margin is for the handshakes that `HandshakeLimiter` has ended, until their tasks have closed the
+        // sockets.
         let max = self.context.shared.handshakes_max.load(Relaxed) + PENDING_MAX as usize;
         has_room(self.accepting.len(), max, "incoming handshakes")?;
         self.accepting.insert(id);

@@ -78,29 +78,30 @@ impl Watch {
         let prefix = self.prefix.clone();
         let from = start.time.parse::<Moment>().map_err(PastError::from)?;
         let events = async_stream::try_stream! {
-                   // A replay reads the disk, so it has the lower limit of `/v1/watch`.
-                   let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
-                   let (changes, coverage) = replay_where(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
-                   let first = coverage.at;
-                   let skipped = start.sent.unwrap_or(0);
-                   let position = |time: Time, sent| {
-                       ReplayPosition { live: start.live, sent: Some(sent), time: time.to_string() }.to_string()
-                   };
-                   // The node may have dropped old history while the client was away.
-                   if start.sent.is_none() || !coverage.complete {
-                       yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
-                   }
-                   let mut time = first;
-                   let mut count = 0;
-                   for await change in changes {
-                       let PastChange { at, address, document } = change?;
-                       count = if at == time { count + 1 } else { 1 };
-        time = at;
-                       if at != first || count > skipped {
-                           yield event(&address, document, Some(at), position(at, count));
-                       }
-                   }
-               };
+            // A replay reads the disk, so it has the lower limit of `/v1/watch`.
+            let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
+            let (changes, coverage) =
+                replay_where(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
+            let first = coverage.at;
+            let skipped = start.sent.unwrap_or(0);
+            let position = |time: Time, sent| {
+                ReplayPosition { live: start.live, sent: Some(sent), time: time.to_string() }.to_string()
+            };
+            // The node may have dropped old history while the client was away.
+            if start.sent.is_none() || !coverage.complete {
+                yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
+            }
+            let mut time = first;
+            let mut count = 0;
+            for await change in changes {
+                let PastChange { at, address, document } = change?;
+                count = if at == time { count + 1 } else { 1 };
+                time = at;
+                if at != first || count > skipped {
+                    yield event(&address, document, Some(at), position(at, count));
+                }
+            }
+        };
         Ok(Box::pin(events))
     }
 }

@@ -60,7 +60,8 @@ impl Audit {
         let siblings = decision.get("siblings").and_then(Json::as_array);
         let replicas = siblings.into_iter().flatten().filter_map(|sibling| sibling["replica"].as_str());
         let detail = json!({
-            STRATEGY: MANUAL, VALUE: decision.get("value").map(abbreviated), "how": decision.get("how").map(abbreviated),
+            STRATEGY: MANUAL,
+            VALUE: decision.get("value").map(abbreviated), "how": decision.get("how").map(abbreviated),
             NODES: nodes_of_replicas(replicas), "dot": decision.get("dot"), "written_at": writer,
             BEFORE: before.map(|mark| mark.to_value()),
         });

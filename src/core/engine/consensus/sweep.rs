@@ -72,7 +72,7 @@ const WARNINGS_FACTOR: usize = 16;
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
 /// is not freed.
 const CHECKED_BYTES: usize = 64 << 10;
-/// The maximum number of registers to repair for one `IdleRegister` message.
+/// The maximum number of registers to repair for one `Idle` message.
 const REPAIRED_AT_ONCE: usize = 16;
 
 /// This voter's progress in garbage-collecting unused registers during the current epoch.

@@ -97,8 +97,8 @@ pub struct Member {
 }
 
 /// The table of the cluster's members, as read from their replicated documents. It also contains all permanent members
-/// that have ever left, so recurring work should iterate over [`Members::present`] or [`Members::present_entries`] instead of
-/// the whole table.
+/// that have ever left, so recurring work should iterate over [`Members::present`] or [`Members::present_entries`]
+/// instead of the whole table.
 #[derive(Clone, Debug, Default)]
 pub struct Members {
     all: BTreeMap<NodeId, Member>,

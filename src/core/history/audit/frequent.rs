@@ -76,7 +76,10 @@ mod tests {
             for key in 0..12 {
                 let truth = keys.iter().filter(|other| **other == key).count() as u64;
                 let count = counted.get(&key).copied().unwrap_or(0);
-                prop_assert!(count <= truth && count + frequent.undercount_max() >= truth, "{}: {} of {}", key, count, truth);
+                prop_assert!(
+                    count <= truth && count + frequent.undercount_max() >= truth,
+                    "{}: {} of {}", key, count, truth
+                );
             }
         }
     }

@@ -50,8 +50,8 @@ struct SessionEntry {
     idle_since: Instant,
 }
 
-/// A stream's handle on the session of its filtered watch. The node keeps a session as long as it has a `SessionHandle`. Once
-/// the last one is dropped, the session is idle, and the node may forget it.
+/// A stream's handle on the session of its filtered watch. The node keeps a session as long as it has a
+/// `SessionHandle`. Once the last one is dropped, the session is idle, and the node may forget it.
 #[derive(Debug)]
 pub(super) struct SessionHandle {
     pub node: DataNode,

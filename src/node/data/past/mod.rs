@@ -1,9 +1,9 @@
 //! Reads past states of documents from the archive, and writes them back.
 //!
 //! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
-//! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through time.
-//! `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result. All
-//! reads use today's schemas and policies. `recent` lists the latest changes of all documents.
+//! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through
+//! time. `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result.
+//! All reads use today's schemas and policies. `recent` lists the latest changes of all documents.
 
 mod diff;
 mod error;

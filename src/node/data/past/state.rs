@@ -273,8 +273,8 @@ pub(crate) fn resolve_copy(node: &DataNode, name: &str, document: &Document) -> 
     node.resolve_detached(&copied, now)
 }
 
-/// Like [`resolve_copy`], without what describes only the present: the times to live, and the lists of expired and stale
-/// fields.
+/// Like [`resolve_copy`], without what describes only the present: the times to live, and the lists of expired and
+/// stale fields.
 pub(super) fn resolve_past(node: &DataNode, name: &str, document: &Document) -> Option<ResolvedDocument> {
     let ResolvedDocument { mut view, etag, .. } = resolve_copy(node, name, document)?;
     view.ttl_ms.clear();

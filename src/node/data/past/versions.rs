@@ -223,8 +223,9 @@ fn read_versions(
     Ok(versions)
 }
 
-/// A cache for a replay of the history. Each document that changes often in the current batch gets a [`DocumentTimeline`],
-/// which moves from one version to the next, so that the replay need not rebuild each version from the archive.
+/// A cache for a replay of the history. Each document that changes often in the current batch gets a
+/// [`DocumentTimeline`], which moves from one version to the next, so that the replay need not rebuild each version
+/// from the archive.
 struct TimelineCache {
     busy: HashMap<String, Option<DocumentTimeline>>,
     until: HybridTime,
