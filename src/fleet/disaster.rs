@@ -1,5 +1,5 @@
-//! Restores a lost cluster from a checkpoint. The hosts and reservations of the old cluster no longer count, so VMs,
-//! tasks and capacity are reset by the same rules as in an import.
+//! Restores a lost cluster from a checkpoint. The hosts and reservations of the old cluster no longer count, so running
+//! VMs become stopped, unfinished tasks become pending, and all capacity is free. An import follows the same rules.
 
 use std::sync::Arc;
 

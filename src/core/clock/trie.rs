@@ -23,7 +23,8 @@ pub struct TrieNode {
     children: Vec<Subtree>,
 }
 
-/// A shared subtree, with a hash of its seqs that lets a comparison skip equal subtrees.
+/// A subtree of the trie that stores a version vector. Copies of the vector share it, and a hash of its sequence
+/// numbers lets a comparison skip equal subtrees.
 #[derive(Clone, Default)]
 struct Subtree {
     /// The sum of `seq * weight(slot)`. Seqs have 40 bits, so the chance of a collision is at most 2^-88.
@@ -32,7 +33,8 @@ struct Subtree {
     node: Option<Arc<TrieNode>>,
 }
 
-/// The position of a node in its trie. The default is the root.
+/// The position of a node in the trie that stores a version vector: its level, and the first replica slot (a local
+/// replica number) that it covers. The default is the root.
 #[derive(Clone, Copy, Default)]
 pub struct TriePosition {
     level: usize,

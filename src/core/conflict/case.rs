@@ -35,7 +35,8 @@ pub struct Case<'a> {
     pub inputs: ResolverInputs<'a>,
 }
 
-/// The extra inputs of the resolver `advisor`, and the evaluation budget of expressions.
+/// What some resolvers need besides the conflicting values: the trained model and the facts about the conflict from
+/// which `advisor` predicts a person's choice, and the budget that limits the cost of CEL expressions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ResolverInputs<'a> {
     /// The active model. `None` if the advisor is off.

@@ -1,4 +1,5 @@
-//! Resolvers that choose one value: a sibling, or the value from before the concurrent writes.
+//! The resolvers that settle a conflict by choosing one value instead of merging: one of the concurrent values
+//! (*siblings*), or the value from before the concurrent writes.
 
 use std::cmp::Ordering;
 

@@ -1,4 +1,5 @@
-//! Applies a schema to documents: resolves contested registers and checks rules. Expressions are parsed only once.
+//! Applies a schema to documents: resolves the fields that have concurrent values, and checks the conditions (*rules*)
+//! that the schema sets for whole documents. Their CEL expressions are parsed only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::document::{DocumentView, Schema, Sibling, path};
 /// The maximum number of errors that a conflict shows.
 const FAILURES_MAX: usize = 4;
 
-/// Resolves contested registers and checks the rules of one collection.
+/// The schema of one collection with its CEL expressions parsed. It resolves the fields of a document that have
+/// concurrent values, and checks whether the document breaks a rule of the schema.
 #[derive(Debug, Default)]
 pub struct ConflictDetector {
     schema: Arc<Schema>,

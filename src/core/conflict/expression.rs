@@ -67,7 +67,7 @@ fn unknown_function(tree: &IdedExpr) -> Option<String> {
     called.into_iter().find(|name| is_unknown(name)).map(str::to_owned)
 }
 
-/// The expression does not parse. Lines and columns count from 1.
+/// A syntax error in a CEL expression, such as the condition of a rule or a policy. Lines and columns count from 1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column} of the expression `{text}`: {cause}")]
 pub struct ExpressionError {

@@ -33,7 +33,8 @@ pub struct Policies {
     pub members: usize,
 }
 
-/// A policy with its version, and with the parsed condition and resolver settings of each rule.
+/// A conflict policy (ordered rules that choose the resolver of a conflict) that is ready to be applied: it has the
+/// policy's version, and the parsed condition and resolver settings of each rule.
 #[derive(Debug)]
 struct CompiledPolicy {
     policy: Policy,

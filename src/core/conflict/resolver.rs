@@ -43,7 +43,8 @@ impl CompiledSettings {
     }
 }
 
-/// The result of a resolver and its fallbacks.
+/// The result of trying a field's resolver, and then its fallbacks, on concurrent values: which resolver was used, what
+/// it decided, and why the others failed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ResolverOutcome {
     /// The first resolver that settles the conflict or waits for a decision. If all resolvers fail, this is the first

@@ -17,7 +17,8 @@ pub const TEXT_BYTES_MAX: usize = 256 << 10;
 /// 0.4 ns, so a merge takes at most about 50 ms.
 const WORK_MAX: u64 = 1 << 27;
 
-/// The reason why texts do not merge.
+/// The reason why a three-way merge of concurrent edits to a text failed: the edits collide, or the texts are too long
+/// or too different to compare.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TextMergeError {
     #[error("the texts are longer than {} KiB together", TEXT_BYTES_MAX >> 10)]

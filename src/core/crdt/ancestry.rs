@@ -187,7 +187,8 @@ pub fn with_stable_base(bytes: &[u8], replaced: &LiveEntry<'_>, is_stable: bool)
     Some(Ancestry { own, origin: 0, merged: 0, dropped: 0, ancestors }.encode())
 }
 
-/// One written value of a register, identified by its chain and its depth in the register's history.
+/// One value in the history of a register, kept to find the common ancestor for a three-way merge. It is identified by
+/// its *chain* (a series of one replica's writes, each descending from the one before) and its depth in the history.
 #[derive(Clone, Copy, Debug)]
 struct RegisterVersion<'a> {
     chain: u64,
@@ -212,7 +213,8 @@ impl<'a> RegisterVersion<'a> {
     }
 }
 
-/// A decoded entry of a register that keeps its base: the entry's own version, and what it records about its ancestors.
+/// A decoded value of a register, together with its record of the earlier values that it descends from. Comparing the
+/// records of concurrent values gives their common ancestor, which a three-way merge needs.
 #[derive(Debug)]
 struct Ancestry<'a> {
     own: RegisterVersion<'a>,

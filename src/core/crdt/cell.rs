@@ -134,8 +134,8 @@ impl<'a> CellRef<'a> {
     }
 }
 
-/// Iterates over the entries in the order of their dots. It stops at invalid bytes. Use [`entries_are_well_formed`] to
-/// detect such bytes.
+/// Iterates over the values and tombstones in the packed bytes of one cell (the smallest unit of a document that
+/// merges), ordered by the ids of their ops. It stops at invalid bytes, which [`entries_are_well_formed`] detects.
 #[derive(Clone, Debug)]
 pub struct CellEntries<'a> {
     rest: &'a [u8],

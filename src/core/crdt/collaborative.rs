@@ -144,7 +144,8 @@ pub struct EditDraft {
     edit: EditPayload,
 }
 
-/// What an [`EditDraft`] will store: nothing, one Automerge change, or a new snapshot of the whole value.
+/// What a computed edit of a `text` or `json` field will store when it is written: nothing, one Automerge change, or a
+/// new snapshot of the whole value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum EditPayload {
     Nothing,
@@ -152,7 +153,8 @@ enum EditPayload {
     Snapshot(Vec<u8>),
 }
 
-/// A hash of the bytes of one stored snapshot or change. The cache and the drafts use it to recognize the entry.
+/// A hash of one stored Automerge snapshot or change of a `text` or `json` field. The cache of loaded values and the
+/// precomputed edits use it to recognize the state that they were built from.
 type EntryHash = [u8; 16];
 
 /// The hashes of all stored snapshots and changes of a field. They identify the state from which a cached Automerge

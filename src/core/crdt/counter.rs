@@ -586,9 +586,9 @@ pub fn copies_are_unused(document: &dyn CellLookup, cell: CellRef<'_>, replica_t
         && !entries.iter().any(|(kind, entry)| Fold::of(entry).is_some_and(|fold| fold.is_cancelled(*kind, &removed)))
 }
 
-/// The members whose latest writes have not arrived, as hashes of their node ids. These writes may be concurrent with
-/// any removal of a counter, so the copies of removed shares that they could need must be kept: see
-/// [`copies_await_absent_member`].
+/// The members whose latest writes have not arrived at this node, as hashes of their node ids. Such a write may be an
+/// increment that is concurrent with the removal of a counter, and would bring the removed count back. So the record of
+/// the removed count must be kept for readers to subtract: see [`copies_await_absent_member`].
 #[derive(Clone, Debug, Default)]
 pub struct AbsentMembers(BTreeSet<u64>);
 

@@ -33,7 +33,8 @@ impl WriteAuthor<'_> {
     }
 }
 
-/// The reason why a type refuses a write. The caller adds the name of the field, and drops the ops of the write.
+/// The reason why a field's CRDT type refuses a write, such as a removal from a grow-only set. The caller adds the name
+/// of the field, and drops the ops of the write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrdtRefusal {
     Count(CountError),

@@ -26,7 +26,7 @@ pub const BATCH_BYTES_MAX: usize = 16 << 20;
 /// [`value::VALUE_BYTES_MAX`](crate::crdt::value::VALUE_BYTES_MAX).
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
 
-/// The dots that an op supersedes. Most ops supersede none or one.
+/// The ids (*dots*) of the earlier ops whose values an op overwrites or removes. Most ops supersede none or one.
 pub type Dots = SmallVec<[Dot; 2]>;
 
 /// An op: one change of one cell of a document, which stores a value or a removal and names the entries that it
@@ -72,7 +72,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Defines how encoded ops refer to replicas. A name never starts with 0: that byte stands for the batch's own replica.
+/// Defines how replicas are identified in the binary encoding of ops: by a node's short local numbers on a link, or by
+/// full ids in signatures and on disk. A name never starts with 0, because that byte stands for the batch's author.
 pub trait ReplicaNaming {
     fn write(&self, slot: Slot, writer: &mut ByteWriter);
     /// Reads a name, and returns our slot of the replica.

@@ -47,7 +47,8 @@ pub struct EditDrafts {
     quick: Cell<usize>,
 }
 
-/// Says what [`EditDrafts`] does if a plan needs an edit that has not been computed yet.
+/// Says what happens if a write needs an edit of a `text` or `json` field that has not been computed in advance. Such
+/// an edit can be too slow to compute while the replica's lock is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DraftMode {
     /// Computes missing drafts, however long that takes.

@@ -29,8 +29,8 @@ pub enum TouchedPages {
     Nothing,
 }
 
-/// The position of an existing cell, or the position at which to insert a new cell. It is valid until the document
-/// changes.
+/// The result of looking up a key in a stored document: the position of the cell (a unit that merges, such as a
+/// register) with that key, or the position at which to insert it. It is valid until the document changes.
 #[derive(Clone, Copy, Debug)]
 pub struct CellPosition(Option<(usize, PageLocation)>);
 
@@ -205,7 +205,8 @@ impl CellLookup for Document {
     }
 }
 
-/// Iterates over the rest of one page, and then over the later pages.
+/// Iterates over the cells of a stored document (its registers, counters, set elements and so on) in the order of their
+/// keys. The cells are packed into pages, so it reads the rest of one page and then the later pages.
 struct Cursor<'a> {
     cells: PageCells<'a>,
     later: std::slice::Iter<'a, CellPage>,
@@ -225,7 +226,8 @@ impl<'a> Iterator for Cursor<'a> {
     }
 }
 
-/// Like [`Cursor`], but skips cells and pages without values.
+/// Iterates over the cells of a stored document (its registers, counters, set elements and so on) that have a value.
+/// Unlike [`Cursor`], it skips the cells and the whole pages that hold only tombstones.
 struct LiveCursor<'a>(Cursor<'a>);
 
 impl<'a> Iterator for LiveCursor<'a> {

@@ -53,7 +53,8 @@ pub(super) enum PageLocation {
     Vacant { at: usize },
 }
 
-/// The bytes are not a valid page.
+/// The error for bytes from disk that are not a valid page of a document, that is, a sequence of well-formed cells in
+/// the order of their keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the bytes are not a sequence of cells in ascending order")]
 pub struct MalformedPage;

@@ -75,7 +75,8 @@ pub struct Over {
     pub sum: Option<String>,
 }
 
-/// The kind of conflict that a broken rule causes.
+/// The kind of conflict that is reported when documents break a rule of their schema: fields that contradict each
+/// other, an exceeded limit, or two claims to one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Class {

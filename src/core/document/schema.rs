@@ -72,7 +72,8 @@ pub struct Schema {
     pub(super) renamed_to: BTreeMap<String, String>,
 }
 
-/// A schema as it appears in TOML or JSON.
+/// The schema of a collection as a user writes it in TOML or JSON. It is only used for parsing, and is then converted
+/// into the schema that the node works with.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawSchema {
@@ -123,7 +124,8 @@ struct CheckedDeclaration {
     renamed_from: Vec<String>,
 }
 
-/// The merge rules of one field.
+/// How a schema says that one field merges: its CRDT type, the resolver for concurrent values, and options such as a
+/// time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
     /// The type, which decides how concurrent writes merge.
@@ -387,7 +389,8 @@ pub(crate) fn from_json<T: de::DeserializeOwned>(text: &str) -> Result<T, Schema
     parse(text).map_err(|JsonError { line, column, cause, .. }| SchemaError { line, column, cause })
 }
 
-/// A field as it appears in TOML or JSON.
+/// The declaration of one field in a schema (its type, resolver and options), as a user writes it in TOML or JSON and
+/// before it is validated.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Declaration {

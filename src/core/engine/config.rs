@@ -5,7 +5,8 @@ use super::{Limits, Mutant};
 use crate::clock::{ClusterId, Incarnation};
 use crate::conflict::CustomResolvers;
 
-/// The configuration of a replica.
+/// The settings with which the replication engine of a node starts, such as the node's name, and whether it creates or
+/// joins a cluster.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The name of this node. Two live nodes never have the same name.

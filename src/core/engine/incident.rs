@@ -164,11 +164,12 @@ impl Incident {
     }
 }
 
-/// A node id, as text.
+/// A node id in the text form in which an incident report shows it to the operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct NodeIdText(pub String);
 
-/// A replica id, as text.
+/// The id of a replica (one incarnation of a node), in the text form in which an incident report shows it to the
+/// operator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct ReplicaIdText(pub String);
 

@@ -35,7 +35,7 @@ const NODE_BYTES: usize = 128 << 20;
 /// Indexes can always have this fraction of the memory budget.
 const BUDGET_PER_INDEXES: usize = 8;
 
-/// One index of a collection.
+/// A secondary index that finds the documents of one collection by the value of one field.
 #[derive(Debug)]
 pub struct FieldIndex {
     /// The indexed field, or a part of it.
@@ -44,7 +44,8 @@ pub struct FieldIndex {
     pub index: SecondaryIndex,
 }
 
-/// The indexes of all collections.
+/// The in-memory secondary indexes of all collections, with which searches find documents by the value of a field. They
+/// follow the state's change feed to stay up to date.
 #[derive(Debug, Default)]
 pub struct SecondaryIndexes {
     tables: BTreeMap<Box<str>, CollectionIndexes>,
@@ -63,7 +64,8 @@ pub struct SecondaryIndexes {
     version: u64,
 }
 
-/// The indexes of one collection.
+/// The secondary indexes that the schema of one collection declares, with the progress of building them and the changed
+/// documents that still need indexing.
 #[derive(Debug, Default)]
 struct CollectionIndexes {
     /// `collection/`.

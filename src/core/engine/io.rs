@@ -1,4 +1,6 @@
-//! The inputs and outputs of the replica.
+//! The interface between the replica, a state machine that does no I/O itself, and the node or simulator that drives
+//! it. Inputs tell the replica what has happened, for example that a message has arrived. Outputs tell the caller what
+//! to do, such as send a message or write to the disk.
 
 use std::sync::Arc;
 
@@ -11,7 +13,8 @@ use crate::clock::{ClusterId, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 use crate::conflict::detect::{BrokenRules, CrossDocumentCheck};
 
-/// The current time. The caller passes it to the replica.
+/// The current time, on both the wall clock and a monotonic clock. The replica reads no clock itself, so the caller
+/// passes this in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
     /// Milliseconds since the Unix epoch. This clock may jump.
@@ -48,7 +51,8 @@ pub enum Liveness {
     Down,
 }
 
-/// Something that happened outside the replica.
+/// An outside event that the caller feeds into the replica's state machine, such as a new connection, a received
+/// message or a finished disk write.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// The node has seen routine events, such as an alert. The audit records them.
@@ -117,7 +121,8 @@ pub enum Input {
     Tick,
 }
 
-/// An action for the caller. The node carries it out, and the simulator simulates it.
+/// An action that the replica asks its caller to perform, such as sending a message or writing to the disk, because the
+/// replica does no I/O itself. The node carries it out, and the simulator simulates it.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message on a link.
@@ -180,7 +185,8 @@ pub struct UnverifiedSignature {
     pub signature: [u8; 64],
 }
 
-/// An event for the embedding program.
+/// A notification from the replica to the program that embeds it, for example that documents have changed, that writes
+/// are durable, or that the disk has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "a step has few events, and a box would allocate for each decision")]
 pub enum Event {

@@ -28,7 +28,8 @@ pub trait NodeKeys: fmt::Debug + Send + Sync {
     fn verify(&self, node: &NodeId, message: &[u8; 32], signature: &[u8; 64]) -> bool;
 }
 
-/// ed25519 (RFC 8032). A node's id is its public key.
+/// The keys of a real node, which signs its batches of ops and verifies those of others with ed25519 (RFC 8032). A
+/// node's id is its public key.
 pub struct Ed25519 {
     key: SigningKey,
 }

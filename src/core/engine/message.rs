@@ -41,7 +41,8 @@ pub const PROTOCOL_OF_0_4: u16 = 3;
 /// cell is never split across chunks.
 pub const MESSAGE_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 16);
 
-/// The first message on a link, in both directions. A node that joins a cluster sends it again.
+/// The handshake message, which both sides of a link send first to say who they are and which cluster they belong to. A
+/// node that joins a cluster sends it again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
     pub replica: ReplicaId,
@@ -77,7 +78,7 @@ pub struct Digests {
     pub state: u128,
 }
 
-/// Why a node refuses another.
+/// The reason that a node gives a peer for refusing its connection in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LinkRefusal {
     OtherCluster {

@@ -47,9 +47,9 @@ pub struct ClockReports {
     next_request_ms: u64,
 }
 
-/// What this node's clock reports say about the other members: the time up to which it has heard from all of them, and
-/// the unreachable members that are exceptions. It is cached, because computing it visits all members. See the fields
-/// of the same names in [`ClockReport`].
+/// Tells up to which time the past is final, because no late writes of other members can still arrive, and which
+/// unreachable members are exceptions. It is cached, because computing it visits all members. See the fields of the
+/// same names in [`ClockReport`].
 #[derive(Debug, Default)]
 struct FinalitySummary {
     final_until: HybridTime,

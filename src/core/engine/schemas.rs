@@ -26,7 +26,8 @@ pub const ADVISOR_MODEL: &str = "model";
 /// The field that holds the definition of a schema, a policy or a model, as JSON.
 pub const DEFINITION: &str = "definition";
 
-/// The source of a schema.
+/// Says where the schema of a collection comes from: a user has declared it, it is built in, or there is none and the
+/// types of the fields are inferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Origin {

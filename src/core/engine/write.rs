@@ -26,7 +26,7 @@ use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Planner, Schema, Write, reading};
 
-/// The reason why nothing was written.
+/// The reason why this node refused a local write, such as an edit that does not fit its document. Nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
     /// An edit does not fit its document.
@@ -85,7 +85,8 @@ fn fenced_until(state: FenceState) -> &'static str {
     }
 }
 
-/// The result of a write.
+/// The result of a successful local write: the sequence number of its last op, with which the caller can wait until the
+/// write is durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
     /// The seq of the last op of the write. `None` if nothing had to change.
@@ -255,7 +256,8 @@ pub enum AwaitedDurability {
     Members,
 }
 
-/// Plans and applies the writes of this node.
+/// Carries out the writes that are made on this node. It turns the requested edits into CRDT ops (which is called
+/// *planning*), and applies them to the state.
 #[derive(Debug)]
 pub(super) struct LocalWrites {
     /// Write snapshots share it.

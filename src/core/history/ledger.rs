@@ -94,7 +94,8 @@ impl LedgerEntry {
     }
 }
 
-/// The changes of the ledger that the caller must write to the store: rows to put, and keys to remove.
+/// The rows to put and the keys to remove, which the caller must write to the store to save the *ledger*: the log of
+/// values that were written concurrently with others.
 #[derive(Debug, Default)]
 pub struct LedgerRowChanges {
     /// The keys and values to store.
@@ -103,7 +104,8 @@ pub struct LedgerRowChanges {
     pub remove: Vec<Vec<u8>>,
 }
 
-/// A bounded record of concurrent values, and of what became of them.
+/// A bounded log of the values that were written concurrently to the same field, and of the winner among them. It lets
+/// a user find and restore a value that lost a conflict.
 #[derive(Debug, Default)]
 pub struct Ledger {
     entries: VecDeque<(u64, LedgerEntry)>,

@@ -102,8 +102,9 @@ impl fmt::Display for FieldPath {
     }
 }
 
-/// A bare field name in a query. It may be a typo, so the caller checks that the field exists. A name that starts with
-/// `doc` is not a mention: it may name a field that no document has yet.
+/// A place where the text of a query names a field directly, as in `host == "ash"`. The name may be a typo, so the
+/// caller checks that the field exists. The form `doc.host` is not a mention, because it may name a field that no
+/// document has yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldMention {
     /// The name of the field.

@@ -46,7 +46,8 @@ impl Area {
     }
 }
 
-/// One area's share of the health score.
+/// The points that one area, such as quorum or storage, adds to a node's health score of 0 to 100, and the alerts that
+/// have cost the area points.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AreaScore {
     /// The area that is rated.

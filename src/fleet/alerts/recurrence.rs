@@ -33,7 +33,8 @@ pub struct RecurringConflicts {
     by_document: BTreeMap<String, PeriodBitmap>,
 }
 
-/// The recent periods in which one document had a conflict, as a sliding bitmap.
+/// A sliding bitmap of the recent ten-second periods in which one document had a conflict. It tells whether the
+/// document's conflicts recur often enough for an alert.
 #[derive(Clone, Copy, Debug, Default)]
 struct PeriodBitmap {
     /// The number of the latest period with a conflict.

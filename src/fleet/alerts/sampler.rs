@@ -37,7 +37,8 @@ pub struct HostFacts {
     pub missed_rotation: Vec<NodeId>,
 }
 
-/// The facts that tell whether a checkpoint is overdue.
+/// The age of the node's last checkpoint, and the interval at which checkpoints are due. An alert uses them to tell
+/// whether the next one is overdue.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointAge {
     /// The time since the last verified checkpoint had the current state. Without one, the time since the start.

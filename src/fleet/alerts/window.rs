@@ -26,7 +26,8 @@ pub enum MetricStatus {
     Breached(f64, String),
 }
 
-/// The sliding window of samples that one alert rule keeps for one subject, and its latest result.
+/// The recent samples of one time series of a metric, which an alert rule tests against a threshold or against their
+/// mean. It also keeps the result of the latest test.
 #[derive(Debug, Default)]
 pub(super) struct MetricWindow {
     /// Pairs of the monotonic time in ms and the value, the oldest first.

@@ -110,7 +110,8 @@ pub(super) fn count(replica: &Replica) -> usize {
     documents(replica).count()
 }
 
-/// The name, age and size of a replicated entry, from which the cleanup chooses the copies to delete.
+/// The name, age and size of a cache entry that is replicated as a document. The cache's cleanup uses them to choose
+/// which of these documents to delete.
 pub(super) struct CleanupCandidate<'a> {
     pub name: &'a str,
     pub age_ms: u64,

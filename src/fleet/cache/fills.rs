@@ -12,7 +12,8 @@ use folkmoot_core::clock::Clock;
 use super::FILLS_MAX;
 use super::request::{FillLease, Key};
 
-/// A running computation of a missing value: its lease, and the callers that wait for it.
+/// A cache miss whose value one caller is computing. It has that caller's lease on the key, and the other callers,
+/// which wait for the result instead of computing it again.
 #[derive(Debug)]
 pub(super) struct Fill {
     pub lease: FillLease,

@@ -21,7 +21,7 @@ pub const INVALIDATIONS: &str = "invalidations";
 /// a key removes an unrelated entry. All nodes must use the same number.
 const BUCKETS: u64 = 16_384;
 
-/// Selects the entries to invalidate.
+/// Selects the cached tool results to invalidate on all nodes: by key, by tool, by tag, or all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
     /// One entry.

@@ -126,7 +126,8 @@ pub struct Hit {
     pub expires_in_ms: u64,
 }
 
-/// The result of looking for a key.
+/// The result of looking up a key in the cache: either the value, or a miss that tells the caller whether to compute
+/// the value and whether it may store it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
     /// The cache has the value.

@@ -31,7 +31,8 @@ pub struct Freed {
     pub thing: String,
 }
 
-/// The capacity of a worker, as read from its document.
+/// The capacity of a worker, as this node reads it from the worker's capacity document: the limits on its resources,
+/// each replica's share of them, and the reservations for things such as VMs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
     /// The name of the worker.

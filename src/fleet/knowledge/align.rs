@@ -7,7 +7,8 @@ use super::text::{ClausePart, Term};
 
 type Pairs<'a> = Vec<(&'a Term, &'a Term)>;
 
-/// The terms of two clauses, sorted into equal pairs, opposed pairs, and terms without a partner.
+/// The result of matching the terms (word stems, names and quantities) of two clauses of natural language: equal pairs,
+/// opposed pairs, and terms without a partner. It shows whether one statement repeats or contradicts another.
 #[derive(Debug)]
 pub struct ClauseAlignment<'a> {
     pub same: Pairs<'a>,

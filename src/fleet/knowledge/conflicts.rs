@@ -74,8 +74,8 @@ impl KnowledgeConflict {
     }
 }
 
-/// All knowledge conflicts, indexed by the statements that they involve. Their decisions form a graph that tells which
-/// statement supersedes which.
+/// All pairs of statements that contradict, repeat or overlap each other, indexed by statement. The decisions about
+/// these pairs form a graph that tells which statement supersedes which.
 #[derive(Debug, Default)]
 pub struct KnowledgeConflicts {
     /// By the names of their documents.
@@ -156,9 +156,9 @@ impl KnowledgeConflicts {
     }
 }
 
-/// The next action that a knowledge conflict needs, so that the documents match its decision. The upkeep carries out
-/// the removals, and the node that compares the statements carries out the writes. A *replacement* is a new statement
-/// that supersedes both statements of the conflict.
+/// The next step in carrying out the decision about a *knowledge conflict*: two statements that contradict, repeat or
+/// overlap each other. A background task does the removals, and the node that compares the statements does the writes.
+/// A *replacement* is a new statement that supersedes both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisputeAction<'a> {
     /// The decision for the replacement with this name no longer holds, so the replacement must go.
@@ -173,8 +173,9 @@ pub enum DisputeAction<'a> {
     Done,
 }
 
-/// Access to an in-memory copy of the knowledge conflicts, and of at least the statements that they name. The provided
-/// methods work out from this copy which statements are superseded, and what each conflict needs next.
+/// Access to an in-memory copy of the *knowledge conflicts* (pairs of statements that contradict, repeat or overlap
+/// each other), and of at least the statements that they name. The provided methods work out from this copy which
+/// statements are superseded, and what each conflict needs next.
 pub trait KnowledgeView {
     /// Finds a statement by its name.
     fn statement(&self, name: &str) -> Option<&Statement>;

@@ -62,8 +62,8 @@ pub struct SimilarityIndex {
     places: BTreeMap<String, (String, u32)>,
 }
 
-/// The inverted index of the items of one kind, such as `fact`. Each kind has its own, because only items of the same
-/// kind are compared.
+/// An inverted index from words to the statements of one kind, such as `fact`. It finds candidates for duplicates and
+/// contradictions. Each kind has its own index, because only statements of the same kind are compared.
 #[derive(Debug, Default)]
 struct KindIndex {
     slots: Vec<Option<IndexedItem>>,
@@ -74,7 +74,8 @@ struct KindIndex {
     postings: FxHashMap<u64, Vec<u32>>,
 }
 
-/// What a check needs to filter and rank an item without reading it: a hash of its id, and its time.
+/// The time of an indexed statement, and a hash of its id. The search for duplicates and contradictions uses them to
+/// filter and rank its candidates without reading the statements themselves.
 #[derive(Clone, Copy, Debug)]
 struct RankingKey {
     /// A hash of the id. It breaks ties the same way on every node, whatever the order of the slots.

@@ -38,7 +38,8 @@ pub struct Item {
     pub at_ms: u64,
 }
 
-/// The reason why a document is not a valid item. Nothing was changed.
+/// The reason why a document is not a valid *item*, which is a statement in the knowledge that agents share. Nothing
+/// was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Invalid {

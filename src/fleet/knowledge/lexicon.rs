@@ -16,7 +16,8 @@ static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
     toml::from_str(include_str!("lexicon.toml")).map_or_else(|_| Lexicon::default(), Lexicon::of)
 });
 
-/// The content of `lexicon.toml`, which explains each list.
+/// The parsed file `lexicon.toml`: the lists of English stop words, synonyms, opposites and units with which statements
+/// are compared. The file explains each list.
 #[derive(Deserialize)]
 struct LexiconFile {
     stop: String,

@@ -91,7 +91,7 @@ pub struct TextQuery {
     is_english: bool,
 }
 
-/// One word of a query.
+/// One word of a full-text query, with the forms of it, such as its stem, that count as a match in a text.
 #[derive(Clone, Debug)]
 struct QueryWord {
     /// The forms of the word, each with its weight.

@@ -27,7 +27,8 @@ const PRONOUNS: [&str; 8] = ["it", "he", "she", "they", "we", "you", "i", "who"]
 /// Terms leave these out, but they change the meaning: `C++` and `C#`, or `< 5` and `> 5`.
 const SYMBOLS: &str = "<>≤≥≠+#$€£¥₹";
 
-/// Where a term stands in its clause: in the subject, or after one of two kinds of verbs.
+/// Where a word stands in a clause of natural language: in the subject, after a verb of state, or after another verb.
+/// This helps to decide whether two clauses that differ in the word contradict each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClausePart {
     /// Before the verb.
@@ -156,8 +157,8 @@ fn parts(word: &str) -> impl Iterator<Item = &str> {
     word.split(move |c| !whole && matches!(c, '-' | '/' | '_' | '.')).filter(|part| !part.is_empty())
 }
 
-/// The parser that turns the words of one clause into terms. It has the terms so far, and the negation, bound and
-/// grammar that apply to the next term.
+/// Parses one clause of a statement into *terms*: the word stems, names and quantities by which statements are
+/// compared. It holds the terms so far, and what applies to the next one, such as a negation or `at least`.
 #[derive(Default)]
 struct ClauseParser {
     terms: Vec<Term>,

@@ -26,8 +26,8 @@ pub(super) const NUMBER_MAX: u64 = (1 << 48) - 1;
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 const ENTRY_LEN: usize = 16;
 
-/// An offset in one stream of messages: the hash of the stream's name, and the number of a message in it. A
-/// [`Position`] has one mark for each stream.
+/// How far a receiver has come in one *stream*: the messages that one replica wrote into one mailbox with one priority.
+/// It has the hash of the stream's name and the number of a message. A [`Position`] has one offset for each stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamOffset {
     pub stream: u64,

@@ -37,8 +37,8 @@ pub enum Delivery {
     Dropped(Dropped),
 }
 
-/// The next messages of an inbox, the highest priority first. Within a priority, the notices come first, and then the
-/// messages in the order of their numbers.
+/// The next messages for a receiver, the highest priority first. Within a priority, the notices about dropped messages
+/// come first, and then the messages in the order of their sequence numbers.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
     start: Position,
@@ -185,7 +185,8 @@ pub(super) fn stored_position(replica: &Replica, task: Option<&str>, name: &str)
     stored
 }
 
-/// Merges the streams of an inbox, or of all mailboxes of a task, into one page.
+/// Builds one page of messages in the order of delivery, for one receiver or from all mailboxes of a task. To do so, it
+/// merges the sorted *streams* in which messages are stored, one for each writer, mailbox and priority.
 struct StreamMerger<'a> {
     replica: &'a Replica,
     is_wanted: &'a dyn Fn(&OutgoingMessage) -> bool,

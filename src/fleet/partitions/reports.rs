@@ -51,8 +51,8 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
     by_first.into_values().collect()
 }
 
-/// A union-find structure over the indexes of observations, which groups those that belong to the same partition. Each
-/// set is represented by its first member.
+/// A union-find structure that groups the nodes' records of unreachable members (*observations*) by the network
+/// partition to which they belong. It works on their indexes, and the lowest index represents each set.
 struct UnionFind {
     parents: Vec<usize>,
 }

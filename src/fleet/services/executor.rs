@@ -25,7 +25,8 @@ struct Job<T> {
     waker: Waker,
 }
 
-/// The jobs that must be polled again, and the waker of the workflow that polls them.
+/// The run queue of the small executor for health checks: the futures that were woken and must be polled again, and the
+/// waker of the task that polls them.
 #[derive(Default)]
 struct ReadyQueue {
     jobs: Mutex<BTreeSet<JobId>>,

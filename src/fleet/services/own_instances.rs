@@ -38,8 +38,9 @@ pub struct OwnInstances {
     changes: Arc<UnwrittenChanges>,
 }
 
-/// The dirty set of the instances whose health has changed only in memory, as when the node could not write a result.
-/// It has the names of their documents, and a signal that wakes the reader, because no change of a document will.
+/// The dirty set of the service instances whose health has changed only in memory, as when the node could not write the
+/// result of a check. It has the names of their documents, and a signal that wakes the task that follows the instances,
+/// because no change of a document will wake it.
 #[derive(Debug, Default)]
 struct UnwrittenChanges {
     names: Mutex<BTreeSet<Arc<str>>>,
@@ -73,7 +74,8 @@ pub struct OwnInstance {
     has_ended: AtomicBool,
 }
 
-/// The state of all checks of one instance, and of its recovery command.
+/// The state of all health checks of one service instance on this node, and of the command that tries to recover the
+/// instance when they fail.
 #[derive(Debug)]
 struct InstanceState {
     checks: Vec<CheckState>,
@@ -86,7 +88,7 @@ struct CheckState {
     failing_since_ms: Option<u64>,
 }
 
-/// How far the recovery command of an instance has come.
+/// Whether the command that tries to recover a failing service instance is idle, is requested, or has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RecoveryState {
     Off,
@@ -99,7 +101,8 @@ enum RecoveryState {
 /// check. The instance's recovery command uses the index 0.
 type InstanceCheckKey = (u64, usize);
 
-/// The state of the workflow that checks the instances of this node, and runs their recovery commands.
+/// The state of the background task that runs the health checks of the service instances on this node, and the commands
+/// that try to recover failing ones.
 struct InstanceChecker<H, P> {
     host: H,
     prober: P,

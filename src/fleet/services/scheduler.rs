@@ -109,7 +109,8 @@ pub(super) struct CheckAttempt<P> {
     pub was_recovering: bool,
 }
 
-/// What has ended, as the scheduler reports it: a check, a wait for a heartbeat, or a recovery command.
+/// What the scheduler of health checks reports to its caller: a check has a result, a heartbeat came in time, or the
+/// command that tries to recover a service has ended.
 #[derive(Clone, Copy)]
 pub(super) enum SchedulerEvent {
     /// A probe has ended, or a heartbeat is overdue.

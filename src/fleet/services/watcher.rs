@@ -21,7 +21,8 @@ use super::scheduler::CheckResult;
 use super::spec::{precedence, subject_hash};
 use super::status::{Health, HealthReport, ServiceRecord};
 
-/// This node's state for one service: the service's document, the timer for a takeover, and the duty to check it.
+/// Decides whether this node runs the health check of one service. It has the service's document, the timer for taking
+/// over when the reports of the checking node stop, and the state of the check while this node runs it.
 #[derive(Debug)]
 pub(super) struct ServiceWatcher {
     pub record: ServiceRecord,

@@ -102,7 +102,8 @@ struct IndexedTask {
 /// ahead. The second is uncapped, and breaks ties.
 type QueueSortKey = (Reverse<i64>, (u64, u64));
 
-/// The part of the index for one queue: the ids of its tasks, sorted in several ways.
+/// The in-memory index of one task queue: the ids of its tasks, sorted by state, age, priority and due time. It finds
+/// the next task to hand out, and counts tasks, without reading their documents.
 #[derive(Debug, Default)]
 struct IndexedQueue {
     /// The ids in each state. No set is empty.

@@ -1,7 +1,9 @@
-//! Writes this node's member document again when it has become wrong.
+//! The background task that repairs this node's *member document*, which tells the cluster that the node is a member
+//! and at which addresses it listens.
 //!
-//! If the node was evicted or has expired, but still runs, it becomes a member again. And a copy of the node's data
-//! directory announces its own addresses under the node's id, which is corrected soon after the copy has stopped.
+//! If the node was evicted or has expired, but still runs, the new write makes it a member again. The document is also
+//! wrong after a copy of the node's data directory has announced its own addresses under the node's id. The task
+//! corrects that soon after the copy has stopped.
 
 use std::time::Duration;
 

@@ -86,8 +86,9 @@ impl CleanupRound {
     }
 }
 
-/// The members for which the rounds do not wait, because they are away or have expired. What they may still change must
-/// not be freed.
+/// The members that the garbage collection of expired documents does not wait to hear from, because they are away or
+/// their membership has expired. They may return with concurrent writes, so data that they may still change must not be
+/// freed.
 #[derive(Debug, Default)]
 struct AbsenceTracker {
     /// The members that are away. Each knows no op outside its clock.

@@ -46,7 +46,9 @@ pub(super) async fn remove_needless<H: UpkeepHost>(host: H) {
     }
 }
 
-/// The task's own copy of the conflicts, the vectors and their statements, with the checks that are due.
+/// The state of the background task that removes obsolete conflicts, merged statements and embedding vectors from the
+/// agents' shared knowledge. It has its own copy of the conflicts, the vectors and their statements, and a queue of
+/// those that it must check.
 struct KnowledgeCleanup<H: UpkeepHost> {
     host: H,
     /// The position in the changes of the host.

@@ -32,8 +32,9 @@ const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60
 /// One look at the replica finds the documents of this many ops.
 const OPS_AT_ONCE: u64 = 16_384;
 
-/// The progress of the wait that precedes a fold of counters: which forgotten nodes the fold covers, and which members
-/// must still confirm that they have the same ops. It is saved, because the wait can outlast a restart.
+/// The wait before counters are compacted by merging (*folding*) the entries of nodes that have left for good. It says
+/// which nodes are covered, and which members must still confirm that they have the same ops of these nodes. It is
+/// saved, because the wait can outlast a restart.
 #[derive(Debug, Serialize, Deserialize)]
 struct FoldBarrier {
     /// The number of the last mark of forgotten nodes when the wait began.
@@ -43,8 +44,9 @@ struct FoldBarrier {
     awaited: BTreeSet<NodeId>,
 }
 
-/// How far this process has folded the counters: the vector clock of the forgotten nodes whose shares it has folded,
-/// and the total number of their ops.
+/// How far this process has compacted the CRDT counters, by merging (*folding*) the entries of nodes that have left for
+/// good into one. It has the vector clock of the nodes that are done and the total number of their ops, so that the
+/// next pass can skip them.
 #[derive(Debug, Default)]
 struct FoldProgress {
     clock: Clock,

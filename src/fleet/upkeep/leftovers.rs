@@ -29,8 +29,9 @@ fn pause_ms(replica: &Replica) -> u64 {
     replica.config().limits.leftovers_ms / (7 * 24)
 }
 
-/// What the sweep of leftovers needs to know from the [cleanup](super::cleanup), which hears from all members in
-/// rounds: which ops are so old that no concurrent write can still arrive, and which members were absent.
+/// Tells the garbage collection of hidden data, such as the records of removed counters, what is safe to free: which
+/// ops are so old that no concurrent write can still arrive, and which members were absent. The
+/// [cleanup](super::cleanup) learns this by hearing from all members in rounds.
 pub(super) struct CleanupProgress<'a> {
     /// A round has just ended.
     pub has_ended: bool,
@@ -43,7 +44,8 @@ pub(super) struct CleanupProgress<'a> {
     pub old: Option<Clock>,
 }
 
-/// The progress of the sweep that frees leftovers, and what decides when the next one starts.
+/// The state of the background scan that frees *leftovers*, the hidden edits that lost against a concurrent deletion,
+/// and the records of removed counters. It says where the scan continues, and decides when the next one starts.
 #[derive(Debug, Default)]
 pub(super) struct LeftoverSweep {
     /// The name after which the sweep continues. Set while a sweep is under way.
@@ -103,7 +105,8 @@ impl LeftoverSweep {
     }
 }
 
-/// The inputs from which one step of the sweep decides which cells to free.
+/// Decides which hidden data of a document the garbage collection may free: an edit that lost against a deletion (a
+/// *leftover*) after its retention, and the record of a removed counter once no concurrent write can still arrive.
 struct LeftoverRules<'a> {
     ages: &'a WriteAges,
     rounds: &'a CleanupProgress<'a>,

@@ -53,8 +53,8 @@ use crate::host::{Host, locked, timeout_at};
 use crate::presence::HeartbeatTable;
 use crate::write::WriteError;
 
-/// What the background tasks of the upkeep need from their node, beyond [`Host`]: changes of the members, a way to
-/// remove documents, and a little local storage. A real node and the simulator both implement it.
+/// What the background tasks for clean-up and failover (the *upkeep*) need from their node, beyond [`Host`]: changes of
+/// the members, a way to remove documents, and a little local storage. A real node and the simulator both implement it.
 pub trait UpkeepHost: Host {
     /// The tables that the tasks share with each other, and with requests.
     fn upkeep_state(&self) -> &UpkeepState;
@@ -142,8 +142,8 @@ impl UpkeepState {
     }
 }
 
-/// The arguments with which [`tasks`] starts the upkeep: the parts and settings of a node that an [`UpkeepHost`] does
-/// not provide.
+/// The arguments with which [`tasks`] starts a node's background tasks for clean-up and failover (the *upkeep*): the
+/// parts and settings of the node that an [`UpkeepHost`] does not provide.
 pub struct UpkeepOptions<H> {
     /// The node's cache.
     pub cache: Cache<H>,

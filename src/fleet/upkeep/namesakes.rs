@@ -1,4 +1,5 @@
-//! Lets a new host take the place of a lost member with the same name.
+//! The background task that evicts an unreachable member with the same name as this node, so that a replacement host
+//! can take the place of a lost one without an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -69,7 +69,8 @@ pub struct VmRun<T> {
     pub failover: FailoverMode,
 }
 
-/// The result of stopping a VM.
+/// The result of stopping a VM. It tells whether the voters have also released the VM's lock, so that another worker
+/// can run it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VmStop {

@@ -26,8 +26,9 @@ pub(crate) struct MembershipHandle {
     pub(super) key_distributor: Arc<KeyDistributor>,
 }
 
-/// What this node keeps in memory about its own membership, outside the replica. All clones of [`MembershipHandle`]
-/// share it.
+/// What this node keeps in memory about its own membership, and does not replicate: the API address that it announced,
+/// the totals for replication lag, and signs that it was dropped from its cluster or created a second one by accident.
+/// All clones of [`MembershipHandle`] share it.
 #[derive(Debug, Default)]
 pub(super) struct LocalMemberState {
     /// The address of the API in this node's member document. It is `None` before the first announcement.

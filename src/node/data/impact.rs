@@ -1,5 +1,5 @@
-//! Finds out what a new schema or policy would do to the documents that exist. A definition reaches every node within
-//! a second, so a write of one is refused if it would delete documents or affect many of them, unless it is forced.
+//! Finds out what a new schema or conflict policy would do to the documents that exist. Such a definition reaches every
+//! node within a second, so it is refused if it would delete documents or affect many of them, unless it is forced.
 //!
 //! The check runs like a search: on a thread of its own, and with the replica's lock for a few documents at a time.
 

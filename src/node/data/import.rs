@@ -25,7 +25,7 @@ use crate::data::reserved::{WriteExtent, check_client_write, check_schema_change
 use crate::data::write::decision::{DecideError, Decision};
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError, WriteOrigin};
 
-/// The reason why a document was not imported completely.
+/// The reason why a document from a backup was not imported, or was imported only in part.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {

@@ -20,7 +20,8 @@ const WAITING_BYTES_MAX: usize = 96 << 20;
 const WAITING_BYTES_MIN: usize = 16 << 10;
 const WAIT: Duration = Duration::from_secs(30);
 
-/// The three queues in which writes wait before they are planned outside the replica's lock.
+/// The three bounded queues in which expensive writes wait to be *planned*, that is, turned into CRDT ops outside the
+/// replica's lock. Small writes, large writes and merges of texts each have their own queue.
 #[derive(Debug)]
 pub struct PlanQueues {
     small: PlanQueue,
@@ -29,7 +30,8 @@ pub struct PlanQueues {
     wait: Duration,
 }
 
-/// One queue of writes. `waiting` limits the bytes that wait, and `planning` is the single permit to plan a write.
+/// A bounded queue in which expensive writes wait to be *planned* (turned into CRDT ops), one at a time. `waiting`
+/// limits the bytes that wait, and `planning` is the single permit to plan a write.
 #[derive(Debug)]
 struct PlanQueue {
     waiting: Semaphore,

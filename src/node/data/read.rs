@@ -100,7 +100,7 @@ enum ListStopReason {
     Full,
 }
 
-/// The documents that a list request has collected.
+/// Collects the documents for one page of a collection's listing, up to a number of documents and a total size.
 struct ListPageBuilder {
     resolved: Vec<(String, ResolvedDocument)>,
     limit: usize,

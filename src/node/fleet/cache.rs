@@ -1,4 +1,5 @@
-//! The Rust API for the cache of tool results. [`folkmoot_fleet::cache`] explains how it works.
+//! The Rust API for the cache of tool results, which lets AI agents reuse the result of an earlier tool call.
+//! [`folkmoot_fleet::cache`] explains how it works.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::data::DataNode;
 
 use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
-/// A handle to this node's cache of tool results. Entries live in the node's memory and can be replicated, and an
-/// invalidation reaches all nodes.
+/// A handle to this node's cache for the results of tool calls, such as those of AI agents. Entries live in the node's
+/// memory and can be replicated, and an invalidation reaches all nodes.
 #[derive(Clone, Debug)]
 pub struct Cache(pub(crate) cache::Cache<DataNode>);
 

@@ -1,5 +1,5 @@
-//! The Rust API for the capacity of workers. [`folkmoot_fleet::capacity`] explains how the limits are
-//! enforced.
+//! The Rust API for the capacity of workers, the hosts and programs that take tasks and VMs. It limits their resources,
+//! and reserves shares of them. [`folkmoot_fleet::capacity`] explains how the limits are enforced.
 
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;

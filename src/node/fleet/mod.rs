@@ -18,8 +18,9 @@ mod vm_status;
 pub(crate) mod vms;
 pub(crate) mod workers;
 
-/// The handles of the applications that keep state in memory, so that all callers of a node share that state. The other
-/// handles, such as those of tasks and VMs, need only the node, and are made on demand.
+/// Holds the handles of those built-in applications that keep state in memory, such as the cache and service discovery,
+/// so that all callers of a node share that state. The other handles, such as those of tasks and VMs, need only the
+/// node, and are made on demand.
 #[derive(Debug)]
 pub(crate) struct Fleet {
     pub cache: cache::Cache,

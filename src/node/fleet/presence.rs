@@ -7,8 +7,9 @@ use folkmoot_fleet::presence::{PresenceFields, PresenceUpdate};
 
 use crate::data::DataNode;
 
-/// A heartbeat of a worker or an agent that has just arrived, with the edits that it needs, if any. Create it before
-/// the write of the request begins, because `new` locks the replica.
+/// A heartbeat that has just arrived from a worker or an agent. Most heartbeats stay in memory, but some must also edit
+/// the sender's document, and this value has those edits. Create it before the write of the request begins, because
+/// `new` locks the replica.
 pub(super) struct Heartbeat<'a> {
     node: &'a DataNode,
     address: &'a Address,

@@ -24,7 +24,7 @@ pub(super) enum Urgency {
 /// the same time.
 pub(super) const FIRST_JITTER_MS: u64 = 50;
 
-/// Exponential backoff with jitter.
+/// Computes the wait before the next attempt to dial a peer: exponential backoff with jitter.
 #[derive(Debug)]
 pub(super) struct Backoff {
     ms_min: u64,

@@ -30,8 +30,9 @@ pub struct AddressClaim {
     name: ClaimField,
 }
 
-/// The newest [`AddressClaim`] that this node has received, with the IP address of its sender. `None` until a claim
-/// arrives.
+/// The newest [`AddressClaim`] that this node has received, with the IP address of its sender. With such a message, a
+/// cluster says that it has a member at this address, which warns a host that has lost its disk and created a second
+/// cluster. `None` until a claim arrives.
 pub type LatestClaim = Option<(AddressClaim, IpAddr)>;
 
 impl AddressClaim {

@@ -12,7 +12,8 @@ use super::network_keys::NetworkKeys;
 use super::protocol::ProtocolRange;
 use crate::secret::Secret;
 
-/// The settings of one transport.
+/// The settings of a node's peer-to-peer transport, such as its keys, the addresses that it listens on and dials, and
+/// the peers that it accepts.
 #[derive(Clone)]
 pub struct Config {
     /// The ed25519 seed. Its public key is this node's [`NodeId`].

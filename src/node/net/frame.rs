@@ -72,7 +72,8 @@ pub(super) enum FrameError {
     Probes,
 }
 
-/// Collects messages for one frame at a time.
+/// Packs outgoing messages for a peer into a frame, the unit that is written to the stream, and compresses the frame if
+/// that makes it smaller.
 #[derive(Debug, Default)]
 pub(super) struct FrameEncoder {
     payload: Vec<u8>,

@@ -32,7 +32,8 @@ const HELLO_BYTES: usize = 24;
 /// The time limit for the acceptor's answer. libp2p allows 10 s for the whole greeting.
 pub(super) const GREETING_MAX: Duration = Duration::from_secs(5);
 
-/// A random name for a link, chosen by the opener and known to both ends. 0 stands for no link.
+/// A random id for a link (the one long-lived stream between two nodes), with which both ends tell whether they mean
+/// the same link. The node that opens the link chooses it. 0 stands for no link.
 pub(super) type LinkNonce = u64;
 
 /// A message of the greeting in which two nodes agree whether a new stream becomes their link, or their current link

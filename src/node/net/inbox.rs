@@ -9,7 +9,8 @@ use super::event::Event;
 /// The size of an event without its message.
 const EVENT_BYTES: usize = 128;
 
-/// An event and a permit. The permit reserves space in the inbox until the node receives the event.
+/// A network event that waits in the channel from the transport to the node. Its semaphore permit counts the event's
+/// bytes against the channel's limit until the node receives it.
 type QueuedEvent = (Event, Option<OwnedSemaphorePermit>);
 
 /// The sending end of the bounded channel on which the links pass their events to the node.

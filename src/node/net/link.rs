@@ -67,10 +67,11 @@ pub(super) struct LinkSetup {
     pub after: Option<JoinHandle<()>>,
 }
 
-/// Tells the swarm loop that a link has ended.
+/// The notice to the transport's event loop that the stream with a peer (its link) has ended: the peer, the link's id,
+/// and the reason.
 pub(super) type EndedLink = (NodeId, LinkId, LinkEndReason);
 
-/// How a link ended.
+/// Why the stream with a peer (its link) ended, as a text, and whether the peer violated the protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LinkEndReason {
     pub reason: String,

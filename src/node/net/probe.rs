@@ -1,4 +1,5 @@
-//! Finds out whether a node listens at an address, without its cluster key.
+//! Finds out whether a node listens at an address. It only opens a plain TCP connection and makes no handshake, so it
+//! works without the key of that node's cluster.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -102,7 +102,8 @@ async fn wait(shared: &TransportState, inbox: &EventSender, ms: u64) -> bool {
     false
 }
 
-/// A single run of the transport, from its start to a shutdown or a panic.
+/// The transport's event loop from one start until a shutdown or a panic, with the channels that close its links and
+/// wait for their end. After a panic, the supervisor replaces it with a new run.
 struct TransportRun {
     body: SwarmLoop,
     /// Ends all links.

@@ -14,7 +14,8 @@ use super::audit_text::describe;
 use crate::Broken;
 use crate::data::DataNode;
 
-/// The reason why an audit cannot be read, exported or imported.
+/// The reason why an audit log (a node's signed record of events, conflicts and decisions) cannot be read, exported or
+/// imported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuditError {

@@ -8,7 +8,8 @@ use folkmoot_core::clock::NodeId;
 use crate::LinkFaults;
 use crate::runtime::handle::Runtime;
 
-/// Injects faults into one node, for tests.
+/// The handle with which a test injects faults into one running node, such as blocked peers, delayed messages or a
+/// wrong clock.
 #[derive(Clone, Debug)]
 pub struct Chaos {
     runtime: Arc<Runtime>,

@@ -1,4 +1,4 @@
-//! A timeout for futures that are usually ready at once.
+//! A cheaper timeout for futures that are usually ready at once. It creates a timer only if the future has to wait.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -32,8 +32,8 @@ const COUNTED_BYTES_MAX: usize = 64 << 20;
 /// needs far less.
 const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
 
-/// A write that waits for the log thread or the store thread, with the ticket under which its result is reported. A
-/// thread's queue has at most one job, because the replica waits for the result.
+/// A disk write that is queued for the thread of the write-ahead log or that of the store, with the id under which its
+/// result is reported. A thread's queue has at most one job, because the replica waits for the result.
 struct DiskJob<T> {
     ticket: DiskWriteId,
     write: Arc<T>,

@@ -75,7 +75,8 @@ pub(crate) struct IoHandles {
     conflict_warnings: parking_lot::Mutex<LogRateLimiter>,
 }
 
-/// The receiving ends of the channels in [`IoHandles`]. They wait here until the runtime exists, and `IoWorkers::start`
+/// The background workers for the replica's I/O (disk, history, timer, and checks of signatures and rules) before they
+/// start. It holds the receiving ends of the channels in [`IoHandles`] until the runtime exists, and `IoWorkers::start`
 /// then spawns the threads and tasks that read them.
 pub(crate) struct IoWorkers {
     history: HistoryThread,

@@ -1,5 +1,5 @@
-//! Tells from the name of a document or collection whether it is a system or internal one, and looks up the names of
-//! members by their node ids.
+//! Classifies documents and collections by their names: *system* ones are only for admins, and *internal* ones, such as
+//! messages and the cache, have an interface of their own. Also looks up the names of members by their node ids.
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::address::collection_of;

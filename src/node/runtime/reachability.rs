@@ -1,5 +1,6 @@
-//! Connects the replica with the transport's support for NAT. The transport finds out whether peers can dial this node.
-//! The replica knows which members suit as relays.
+//! Passes information for NAT traversal between the network transport and the replica (the state machine that knows the
+//! members). The transport finds out whether peers can dial this node, and the replica knows which members can relay
+//! connections for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

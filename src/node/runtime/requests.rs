@@ -18,9 +18,9 @@ use crate::runtime::handle::Runtime;
 /// overflowed, it asks the voters for the lock again.
 const PASSED_MAX: usize = 256;
 
-/// This node's open requests to the quorum of voters, each with the channel on which its task waits for the answer. It
-/// also tells waiting tasks that they got a lock, and holds back the decisions of a cluster that may have been created
-/// by mistake.
+/// This node's open requests for a consensus decision, such as a lock, each with the channel on which its task waits
+/// for the answer. It also tells waiting tasks that they got a lock. In a newly created cluster, it delays requests
+/// until an existing cluster has had time to report that this host is one of its members.
 #[derive(Debug)]
 pub(crate) struct PendingQuorumRequests {
     waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,

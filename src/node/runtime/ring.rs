@@ -19,8 +19,8 @@ use crate::runtime::watchers::{RingFollower, WatchInterest, Watcher};
 /// The maximum number of watches that can be open at the same time.
 pub const WATCHES_MAX: usize = 65_536;
 
-/// An entry in the ring buffer of recent changes: the name of a changed document, or a note of about 400 bytes about a
-/// conflict.
+/// An entry in the node's change feed, the ring buffer from which watches learn what has changed. It is the name of a
+/// changed document, or a summary of a conflict (about 400 bytes).
 #[derive(Debug, Clone)]
 pub(crate) enum RingEntry {
     Document(Arc<str>),

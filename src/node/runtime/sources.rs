@@ -5,8 +5,8 @@ use std::fmt;
 
 use folkmoot_core::document::address::collection_of;
 
-/// The one or two collections from which the data in a conflict comes, or in a message that quotes a document. A client
-/// needs access to all of them to see that data.
+/// Names the one or two collections whose data appears in a conflict report, or in a message that quotes a document.
+/// The API uses it for access control: a client sees that data only if it may read all of these collections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataSources {
     /// The data can also come from other documents of this document's collection.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::ReplicaId;
 
-/// Identifies a write by its last op. It prints as `<replica>:<seq>`.
+/// The id that a client gets for a write: the replica that made the write, and the sequence number of the write's last
+/// operation in that replica's log. It prints as `<replica>:<seq>`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct WriteId {
     replica: ReplicaId,

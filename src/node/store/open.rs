@@ -123,7 +123,7 @@ pub(super) fn open_raw_backend(dir: &Path, kind: StoreKind) -> Result<Box<dyn Ba
     })
 }
 
-/// The backend that keeps the records.
+/// The storage engine in which a node keeps its data: sled, redb, or only memory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]

@@ -96,7 +96,8 @@ impl<'a> RedoWriter<'a> {
     }
 }
 
-/// Reads the redo file of a large flush. It yields each batch with its number, after it has verified the checksum.
+/// Reads the redo file, a journal that makes a large write to the store atomic, so that its batches can be applied,
+/// also after a crash. It yields each batch with its number, after it has verified the checksum.
 pub(super) struct RedoReader {
     file: File,
     pub header: RedoHeader,

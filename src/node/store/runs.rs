@@ -40,10 +40,11 @@ const ROW_HEAD_BYTES: usize = 6;
 
 pub(super) const CATALOG_KEY: &[u8] = b"";
 
-/// One write to the backend that stores the sorted runs: a key and its new value. `None` removes the key.
+/// One write to the key-value backend that holds the sorted runs of the store's LSM tree: a key and its new value.
+/// `None` removes the key.
 pub(super) type RunRecord = (Vec<u8>, Option<Vec<u8>>);
-/// Records of sorted runs as they were read from the backend: keys and values, in the order of the keys. The value of a
-/// *pack* holds many rows of one run.
+/// Key-value records that were read from the backend, in the order of their keys. Each is a *pack*: a block with many
+/// rows of one sorted run of the store's LSM tree.
 pub(super) type Packs = Vec<(Vec<u8>, Vec<u8>)>;
 /// A callback that reads the records of sorted runs (*packs*) from the backend, from the first key up to but excluding
 /// the second.

@@ -83,7 +83,8 @@ pub enum ModelParseError {
     Shape(String),
 }
 
-/// The answer of the model to one conflict.
+/// The answer of the advisor's classifier to one conflict: the resolver that people would probably choose, or the
+/// reason why it makes no suggestion.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Advice {
     /// The model suggests a resolver.

@@ -99,8 +99,8 @@ pub fn train(decisions: &[Decision]) -> Result<Model, TooFew> {
     })
 }
 
-/// A decision as a training example. Each feature is identified by its index in the weights. `class` is the chosen
-/// strategy.
+/// A person's decision on a conflict, in the numeric form from which the advisor's classifier learns. Each feature is
+/// identified by its index in the weights, and `class` is the resolver that the person chose.
 struct TrainingExample {
     features: Vec<(usize, f64)>,
     class: usize,

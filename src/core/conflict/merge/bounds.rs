@@ -1,4 +1,5 @@
-//! Limits for a merge. The values come from other nodes, so they are measured before anything else reads them.
+//! Limits on the size and the depth of the JSON values in a three-way merge, which bound its time and its stack. The
+//! values come from other nodes, so they are measured before anything else reads them.
 
 use serde_json::Value as Json;
 

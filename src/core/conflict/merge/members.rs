@@ -1,4 +1,5 @@
-//! Aligns the members of objects and lists: finds the same key or element in the base and in every side.
+//! Aligns the members of JSON objects and lists for a three-way merge: finds the same key or element in the common
+//! ancestor (the *base*) and in each concurrent version (a *side*).
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -15,7 +16,8 @@ static IN_ORDER: LazyLock<bool> = LazyLock::new(|| {
     map.keys().next().is_some_and(|first| first == "a")
 });
 
-/// Iterates over the entries of one object, sorted by key.
+/// Iterates over the members of a JSON object in the order of their keys, so that a three-way merge can step through
+/// several versions of the object together.
 #[derive(Debug)]
 pub(super) struct SortedMembers<'a> {
     head: Option<(&'a str, &'a Json)>,
@@ -63,8 +65,8 @@ impl<'a> SortedMembers<'a> {
     }
 }
 
-/// The object key that the merge is currently visiting, as it steps through the sorted keys of the base and of all
-/// sides together.
+/// The key of a JSON object that a three-way merge is currently visiting, as it steps through the sorted keys of the
+/// common ancestor and of all concurrent versions together.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AlignedKey<'a> {
     pub name: &'a str,

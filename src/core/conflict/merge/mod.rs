@@ -98,7 +98,8 @@ pub struct Merged {
     pub refused: Option<String>,
 }
 
-/// The merge failed. Sides are counted from 0, in the order in which they were given.
+/// The reason why a three-way merge of JSON values failed. The concurrent versions (*sides*) are counted from 0, in the
+/// order in which they were given.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum MergeError {
     /// The number of sides is 0 or above the limit.

@@ -25,7 +25,8 @@ impl SideChange {
     }
 }
 
-/// How the conflict at a path was resolved.
+/// How a three-way merge resolved conflicting changes at one path of a JSON value. The merge's report gives this as the
+/// reason why a change won or lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MergeReason {
     /// The path's strategy chose a value or combined several.
@@ -101,7 +102,8 @@ pub(super) struct MergeReportBuilder<'a> {
     pub settled: Vec<RawSettledPath>,
 }
 
-/// An [`OverruledChange`] while the merge runs.
+/// A change that lost against a concurrent one in a three-way merge, as it is recorded while the merge runs. It borrows
+/// the lost value, and becomes an [`OverruledChange`] in the final report.
 #[derive(Debug)]
 pub(super) struct RawOverruledChange<'a> {
     pub path: MergePath,
@@ -110,7 +112,8 @@ pub(super) struct RawOverruledChange<'a> {
     pub why: MergeReason,
 }
 
-/// A [`SettledPath`] while the merge runs.
+/// A path that concurrent versions changed differently, and how the three-way merge resolved it. It is recorded while
+/// the merge runs, and becomes a [`SettledPath`] in the final report.
 #[derive(Debug)]
 pub(super) struct RawSettledPath {
     pub path: MergePath,

@@ -226,7 +226,7 @@ fn choice<T: Clone>(json: &Json, choices: &[(&str, T)], what: &str) -> Result<T,
     found.map(|(_, choice)| choice.clone()).ok_or_else(|| format!("unknown {what} {given}: use one of {}", names()))
 }
 
-/// The rules as read from TOML or JSON, before validation.
+/// A user's configuration of the three-way merge, as it was read from TOML or JSON and before it is validated.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 #[derive(Default)]

@@ -14,7 +14,8 @@ use super::path::{BorrowedPath, MergePath, MergePathStep};
 use super::report::{MergeReason, MergeReportBuilder, RawOverruledChange, RawSettledPath};
 use super::rules::{ListRule, MergeRules, Strategy};
 
-/// A callback for each change that the result lacks. It receives the path and the side's value at this path.
+/// A callback with which a three-way merge is verified. It is called for each change that one of the merged versions
+/// made but the result lacks, and receives the path and that version's value there.
 type OnMissingChange<'t, 'a> = &'t mut dyn FnMut(&BorrowedPath<'_>, Option<&'a Json>) -> Result<(), MergeError>;
 
 /// Compares `side` with `base`, and reports each change that is missing from `result`.

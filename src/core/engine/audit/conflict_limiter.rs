@@ -34,7 +34,7 @@ pub struct ConflictRecordLimiter {
     groups: BTreeMap<Kind, ConflictSummaryGroup>,
 }
 
-/// The conflicts beyond the rate limit that will share one summary record.
+/// Conflicts that appeared too fast to get an audit record each, and that will share one summary record.
 #[derive(Debug, Default)]
 struct ConflictSummaryGroup {
     since_ms: u64,

@@ -21,7 +21,7 @@ pub struct ImportedChains {
     bytes: usize,
 }
 
-/// The chain was not imported. Nothing was stored.
+/// The reason why the exported audit log of another node could not be imported into this node. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainImportError {

@@ -50,7 +50,8 @@ const DISTRUST_MS: u64 = 3_600_000;
 /// records were removed one at a time.
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// The audit log of this node.
+/// The audit log of this node: a tamper-evident hash chain of records about conflicts, decisions, and changes of
+/// members, policies and access tokens.
 #[derive(Debug)]
 pub struct Audit {
     pub(super) keys: Arc<dyn NodeKeys>,

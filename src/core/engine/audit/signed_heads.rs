@@ -20,7 +20,8 @@ pub const OWN_SIGNED_HEADS_MAX: usize = 2_048;
 /// signed heads for each node, the total is about 80 MB.
 pub const NODES_MAX: usize = 4_096;
 
-/// The signed heads of audit chains that this node stores, by the node that signed them.
+/// The signed heads that this node stores, by signer. A signed head is a member's signature over the newest record of
+/// its audit log, so a later change of that log can be detected.
 #[derive(Debug)]
 pub struct SignedHeads {
     of: BTreeMap<NodeId, BTreeMap<(u64, Hash), SignedHead>>,

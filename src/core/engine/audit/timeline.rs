@@ -42,7 +42,8 @@ pub struct RoutineEventLimiter {
     next_report_ms: u64,
 }
 
-/// Counts the events that exceeded the budget, until one summary record reports them.
+/// Counts the routine events, such as lost members or alerts, that got no audit record of their own because of the rate
+/// limit. One summary record reports them later.
 #[derive(Debug)]
 struct SuppressedEvents {
     kind: Kind,

@@ -79,7 +79,8 @@ impl CheckpointHeader {
     }
 }
 
-/// One item in the blocks of a checkpoint file.
+/// One record in the body of a checkpoint file, such as a row of metadata, a consensus register, or a page of a
+/// document.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CheckpointRecord<'a> {
     /// A row of the store's tree `meta`: a replica, the latest stamp, or the digests.
@@ -140,7 +141,7 @@ impl<'a> CheckpointRecord<'a> {
 #[derive(Debug, Default)]
 pub struct CompressedBlocks(Vec<(u64, Vec<u8>)>);
 
-/// Collects records, and compresses them into blocks.
+/// Collects the records of a checkpoint file, such as the pages of documents, and compresses them into blocks.
 #[derive(Default)]
 pub(super) struct BlockWriter {
     records: ByteWriter,
@@ -175,7 +176,7 @@ impl BlockWriter {
     }
 }
 
-/// Joins a header and blocks into the bytes of a file.
+/// Assembles the bytes of a checkpoint file from its header and its compressed blocks, and adds their checksums.
 #[derive(Debug)]
 pub struct FileWriter {
     output: ByteWriter,

@@ -23,7 +23,8 @@ use crate::history::ledger::{Ledger, LedgerRowChanges};
 
 type ById = BTreeMap<Box<str>, Arc<Conflict>>;
 
-/// The conflicts that this node currently lists.
+/// This node's list of current conflicts, which are concurrent values of a field and broken rules of a schema. It also
+/// tracks the documents that still have to be checked for conflicts.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     by_id: ById,
@@ -109,8 +110,8 @@ impl DetectionProgress {
     }
 }
 
-/// The cached result of checking one document for conflicts: how each of its contested registers was resolved, and
-/// which conflicts it has.
+/// The cached result of checking one document for conflicts: how each register with concurrent values was resolved, and
+/// which conflicts the document has. Reads use it instead of running the resolvers again.
 #[derive(Debug, Default)]
 pub(super) struct Detection {
     pub settlements: Vec<RegisterResolution>,

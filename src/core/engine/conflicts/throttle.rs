@@ -21,8 +21,9 @@ const TIMED_US_MIN: u64 = 5_000;
 /// A check counts for at most this many times its steps, because the whole process may have been frozen during it.
 const SLOWDOWN_MAX: u64 = 32;
 
-/// Tracks how much time the expressions of each collection have used, and when a collection that has exceeded its share
-/// may be checked again.
+/// A rate limit that keeps expensive rules and policies from stalling the node. It tracks how much time their
+/// evaluation has taken for each collection, and when a collection that has exceeded its share may be checked for
+/// conflicts again.
 #[derive(Debug, Default)]
 pub(super) struct DetectionThrottle {
     /// The time up to which each collection has used its share, in µs.

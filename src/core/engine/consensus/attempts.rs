@@ -44,7 +44,8 @@ const URGENT_ROUNDS: u64 = 1 << AHEAD_MAX;
 /// The length of that pause, in µs. It covers a round trip to any place on earth.
 const PAUSE_US: u64 = 500_000;
 
-/// One of this node's requests to the voters, which waits for its register or is running.
+/// A request of this node to change a consensus register, for example to take a lock. Requests for one register
+/// run one at a time, so it is either running or waiting for its turn.
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub id: QuorumRequestId,

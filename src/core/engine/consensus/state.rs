@@ -47,7 +47,8 @@ impl ConsensusContext<'_> {
     }
 }
 
-/// An action that the replica carries out for the consensus.
+/// A side effect that the consensus code asks the replica to carry out, such as sending a message or writing to the
+/// disk. The consensus code does no I/O itself.
 #[derive(Debug)]
 pub(in crate::engine) enum Action {
     /// Send this on an established link.

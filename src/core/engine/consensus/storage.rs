@@ -56,8 +56,8 @@ const REGISTER: u8 = b'/';
 /// Marks a [`DurabilityEvidence::seq`] as a number of commits with votes. No op has such a seq.
 const VOTES: u64 = 1 << 63;
 
-/// The changed rows of the consensus that wait for the next commit, with the id of their store and a checksum over all
-/// its rows.
+/// The write buffer for a voter's durable Paxos state, such as its promises and accepted values. It holds the changed
+/// rows until the next commit, the id of their store, and a checksum over all rows that reveals lost ones at a start.
 #[derive(Debug)]
 pub(super) struct ConsensusStorage {
     pub id: StoreId,

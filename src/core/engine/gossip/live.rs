@@ -82,7 +82,7 @@ impl ParkedBatches {
     }
 }
 
-/// Why a batch was not applied.
+/// The reason why a batch of ops that arrived by gossip was not applied to this node's state.
 enum NotApplied {
     Duplicate,
     /// This node lacks an earlier batch of the replica, or a dot that the batch supersedes.

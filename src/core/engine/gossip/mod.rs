@@ -1,4 +1,4 @@
-//! Gossip: how a new batch reaches every node.
+//! Gossip: how a new batch of ops (a signed group of one node's writes) reaches every node.
 //!
 //! | | |
 //! |---|---|

@@ -1,6 +1,8 @@
-//! Applies the node's own batches that were recovered from a damaged store. The other members then pull them.
+//! Applies the batches of this node's own writes that were recovered from its damaged store, so that they are not lost.
+//! The other members then pull them.
 //!
-//! A batch can replace ops of a member that is away. So the node keeps each batch until its clock covers it.
+//! A batch can depend on ops that only an unreachable member has. So the node keeps each batch until its vector clock
+//! shows that the batch has been applied.
 
 use std::collections::VecDeque;
 
@@ -12,7 +14,8 @@ use crate::engine::rows::journal::PortableBatch;
 use crate::engine::state::State;
 use crate::engine::sync::Synchronizer;
 
-/// The recovered batches that the node has not applied yet. The size of the damaged logs limits them.
+/// The batches of this node's own writes that were recovered from its damaged store, and that wait to be applied again
+/// once the ops that they depend on have arrived. The size of the damaged write-ahead logs limits them.
 #[derive(Debug)]
 pub struct SalvagedBatches {
     /// The batches of each replica, oldest first. Only the first batch of a queue can be applied.

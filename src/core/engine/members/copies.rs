@@ -1,4 +1,5 @@
-//! Counts the disks that have a write, for the durability `replicas:N`.
+//! Counts the nodes that have stored a write on their disks. A write with the durability `replicas:N` is acknowledged
+//! once there are N of them.
 //!
 //! Peers report their durable ops. In a large cluster, a node may have fewer peers than a write needs. It then asks the
 //! voters, because all members report to them.

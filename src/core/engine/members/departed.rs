@@ -20,8 +20,9 @@ const DROPPED: [&str; 9] =
 /// The number of documents in one write.
 const REDUCED_AT_ONCE: usize = 64;
 
-/// The members that have left, and whose documents have not been shrunk yet. Each has the time of its document's last
-/// change in ms, from which the wait before the shrinking counts.
+/// The members that have left the cluster, and whose documents still have fields that only a running member needs, such
+/// as addresses. These fields are removed after a delay, which counts from the time of the document's last change, in
+/// ms.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ShrinkQueue {
     by_node: BTreeMap<NodeId, u64>,

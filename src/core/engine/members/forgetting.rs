@@ -109,7 +109,8 @@ impl ForgetTimers {
     }
 }
 
-/// The update that a voter writes about an ephemeral member that has left or expired.
+/// What a voter records about an ephemeral member (a short-lived host) that has left or timed out: either for how long
+/// it has been gone, or that it is now removed for good.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GoneUpdate {
     /// The member has been gone for this long, in ms.

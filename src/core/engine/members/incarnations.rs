@@ -18,7 +18,8 @@ use crate::engine::{Event, Liveness, Now};
 #[derive(Debug, Default)]
 pub(super) struct LiveIncarnations(BTreeMap<NodeId, MemberIncarnations>);
 
-/// The current and the previous live incarnation of one member.
+/// The incarnation (one run of the process) of a member that is now reachable and able to write, and the previous such
+/// incarnation. Readers use them to tell whether a status that the member wrote is still current.
 #[derive(Debug, Default)]
 struct MemberIncarnations {
     current: Option<ReplicaId>,

@@ -34,9 +34,9 @@ pub const ENDED: &str = "the gate of version 0.4 is open, so the nodes link agai
 /// The time between two questions, in ms.
 const PAUSE_MS: u64 = 2_000;
 
-/// The state of the compatibility check on one link to a peer of version 0.4. The check reads the peer's member
-/// documents through a catch-up, and looks for a record that the feature gate is open. The link is not established
-/// meanwhile.
+/// The state of a compatibility check on a link to a peer of version 0.4, during a rolling upgrade. The check reads the
+/// peer's member documents through a catch-up, and looks for a record that its cluster allows the data format that this
+/// version writes. The link stays unestablished meanwhile, so that older members get no writes that they would misread.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct GateInquiry {
     /// The running catch-up, and the clock of its snapshot.
@@ -47,8 +47,8 @@ pub(in crate::engine) struct GateInquiry {
     due_ms: u64,
 }
 
-/// The result of one search of the peer's member documents: whether they record that the feature gate is open up to
-/// [`ASSUMED_LEVEL`].
+/// The result of a compatibility check during a rolling upgrade: whether the peer's member documents record that its
+/// cluster allows [`ASSUMED_LEVEL`], the data format that this version writes. This node sends it no ops until they do.
 enum GateFinding {
     Record,
     NoRecord,

@@ -62,7 +62,8 @@ impl DepartureKind {
     }
 }
 
-/// A member, as its document describes it.
+/// A node that belongs or belonged to the cluster, as its replicated document `members/<node id>` describes it: its
+/// name, its addresses, and whether it has left.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Member {
     /// The readable name of the node.

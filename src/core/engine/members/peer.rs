@@ -112,7 +112,8 @@ impl Peers {
     }
 }
 
-/// What this node knows about another node.
+/// What this node knows about another node: the current connection to it, whether it seems alive, and which ops it has
+/// reported as durable.
 #[derive(Debug)]
 pub struct Peer {
     /// The current connection, if there is one.

@@ -24,7 +24,8 @@ const GATEWAYS: usize = 2;
 /// A gateway tries this many members of lost groups: those of about four groups.
 const SEARCHED_MAX: usize = 128;
 
-/// Region and number of a group.
+/// Identifies a relay group, a set of fully connected members within one region, by the region and the group's number
+/// in it.
 type GroupName = (String, usize);
 
 /// The overlay along which batches are relayed in a cluster that is too large for a full mesh, as one node sees it. It

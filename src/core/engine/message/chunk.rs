@@ -22,7 +22,8 @@ pub struct StagedCell<'a> {
     pub entries: Vec<StagedEntry<'a>>,
 }
 
-/// One entry of a cell, as a catch-up transfers it: either in full, or only as its dot.
+/// One version of a cell (the smallest replicated part of a document), as a peer sends it in a catch-up. It comes in
+/// full, or only as its dot (the id of its write) if the receiver has already seen that write.
 #[derive(Clone, Copy, Debug)]
 pub struct StagedEntry<'a> {
     pub entry: EntryRef<'a>,

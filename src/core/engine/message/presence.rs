@@ -108,7 +108,7 @@ pub struct Overview {
     pub unwritable: BTreeSet<NodeId>,
 }
 
-/// The metrics of one host.
+/// The latest measurements of one host, such as its load, in the form in which nodes send them to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostMetrics {
     pub node: NodeId,

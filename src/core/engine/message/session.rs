@@ -56,7 +56,8 @@ impl SyncGoal {
     }
 }
 
-/// How a session finds the entries that the receiver lacks.
+/// How the sender in an anti-entropy session finds the data that the receiver lacks: it sends what is new, sends
+/// everything, or compares the two states first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
     /// Sends the cells with new entries. This mode requires that the sender still has all tombstones that the receiver
@@ -68,7 +69,8 @@ pub enum SyncMode {
     Compare,
 }
 
-/// Says which of the two set reconciliations of a catch-up session a message belongs to.
+/// Says what a set reconciliation message of a catch-up compares: the states of the two nodes, or the data left from an
+/// interrupted catch-up with the sender's snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ComparedSet {
     /// The entries of both states.

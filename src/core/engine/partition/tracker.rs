@@ -121,7 +121,7 @@ pub(super) struct SideSearch {
 /// The names of the documents that one side has changed during a partition.
 pub(super) type SideNames = BTreeSet<Arc<str>>;
 
-/// The documents that were changed during a partition.
+/// The names of the documents that each side of a network partition changed, for the report of that partition.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct ChangesBySide {
     /// Changed on this side.

@@ -23,7 +23,7 @@ pub struct AcceptedValue {
     pub value: RegisterBytes,
 }
 
-/// A question from a proposer to a voter, about one register.
+/// A Paxos request (prepare or accept) from a proposer to a voter, about one register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Question {
     /// Asks the voter to refuse older ballots from now on, and to report the value that it accepted last.
@@ -41,7 +41,7 @@ impl Question {
     }
 }
 
-/// A voter's answer to a [`Question`].
+/// A Paxos acceptor's reply to a prepare or accept request (a [`Question`]): it has promised, accepted or refused.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Answer {
     Promised {

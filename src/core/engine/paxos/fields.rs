@@ -30,7 +30,8 @@ pub struct DecidedFields {
     recent: VecDeque<(RequestId, u64)>,
 }
 
-/// The value of one decided field, with the version of the write that set it.
+/// The value of one field that changes only by consensus, as its Paxos register stores it, with the version of the
+/// write that set it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct RegisterField {
     pub version: u64,
@@ -59,7 +60,7 @@ pub struct FieldsChange {
     pub proposed: Option<u64>,
 }
 
-/// Whether a change of quorum fields was applied.
+/// Whether a conditional write to fields that change only by consensus was applied, and if not, why.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum FieldsOutcome {
     /// The conditions held, and the change was applied.
@@ -76,7 +77,8 @@ pub enum FieldsOutcome {
     Unknown,
 }
 
-/// The answer of the voters to a change of fields.
+/// The result of a conditional write that went through consensus: whether it was applied, and the document's lock and
+/// quorum fields after the decision.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct FieldsVerdict {
     /// Whether a change of quorum fields was applied.

@@ -33,7 +33,8 @@ pub const CLAIM_MS: u64 = 1_000;
 /// quartz clocks differ by about 0.1 %.
 pub const DRIFT: u64 = 10;
 
-/// The id of one request. A client repeats a request under the same id if its result is unknown.
+/// The id of one client request to the voters, such as a request for a lock. A client that does not know the result
+/// repeats the request under the same id, so that the repeat is recognized.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
@@ -54,7 +55,7 @@ pub struct Lock {
     pub handover: Handover,
 }
 
-/// The current grant of a lock.
+/// The current grant of a lock: which client holds it, and how long its lease is.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Holding {
     /// The name of the client that has the lock.
@@ -69,7 +70,7 @@ pub struct Holding {
     pub unclaimed: bool,
 }
 
-/// A request for a lock.
+/// A client's request to acquire a lock. It waits in the lock's queue while another client holds the lock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Waiter {
     /// The name of the client that wants the lock.

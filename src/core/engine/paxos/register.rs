@@ -1,5 +1,6 @@
-//! The value of a document's register: its lock and its decided fields. They share one register, so that each write
-//! happens either before or after a change of the holder.
+//! The value of a document's consensus register: its lock, and its *decided* fields, which only a quorum can change.
+//! They share one register, so that each write to these fields happens either before or after a change of the lock's
+//! holder.
 
 use serde::{Deserialize, Serialize};
 

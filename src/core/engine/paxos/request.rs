@@ -166,7 +166,7 @@ impl<V> ChangeResult<V> {
     }
 }
 
-/// The id of one request to the voters.
+/// Identifies a request that this node has submitted to consensus, so that the caller can match the result to it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct QuorumRequestId(pub u64);
 

@@ -1,6 +1,7 @@
-//! The housekeeping writes that a node makes on a tick, without a request from a client. They record escalated
-//! conflicts, the results of votes on conflicts, signed heads of the audit log, the id of the node's consensus store,
-//! the opening of the feature gate, absent members, and reports of partitions.
+//! The housekeeping writes that a node makes on a tick, without a request from a client. They record facts about the
+//! cluster in replicated documents: escalated conflicts, the results of votes on conflicts, signed heads of the audit
+//! log, the id of the node's consensus store, absent members, and reports of partitions. They also record when a
+//! rolling upgrade has enabled new features (the *feature gate*).
 
 use std::sync::Arc;
 
@@ -16,7 +17,8 @@ use crate::engine::partition::documents_of_report;
 use crate::engine::write::WriteError;
 use crate::engine::{AwaitedDurability, Event, Now, Replica};
 
-/// A housekeeping write that a node makes without a request from a client. Each is one transaction.
+/// A write that a node makes without a request from a client, to record a fact about the cluster, such as an absent
+/// member or the outcome of a vote. Each is one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HousekeepingWrite {
     /// Escalates the conflicts with these ids.

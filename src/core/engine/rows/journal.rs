@@ -153,8 +153,9 @@ fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
     Ok(clock)
 }
 
-/// A signed batch of ops that names replicas by their full ids instead of this node's slots, so that it can be read
-/// without the replica table. The format is: version, first, count, signature, ops.
+/// A signed batch of ops in a form that can be read without this node's replica table, because it names replicas by
+/// their full ids instead of their positions in that table (*slots*). The format is: version, first, count, signature,
+/// ops.
 #[derive(Debug, Clone, Copy)]
 pub struct PortableBatch<'a> {
     pub first: u64,

@@ -63,14 +63,16 @@ impl LogFileHeader {
     }
 }
 
-/// Encrypts the records of a log. `file` is the number in the name of the file, and `number` is that of the record.
+/// Encrypts and decrypts the records of the write-ahead log. `file` is the number in the name of the log file, and
+/// `number` is that of the record.
 pub trait RecordCipher {
     fn encrypt_record(&self, file: u64, number: u64, record: &[u8]) -> Vec<u8>;
     /// Returns `None` unless the bytes were encrypted with this key, and for this place.
     fn decrypt_record(&self, file: u64, number: u64, stored: &[u8]) -> Option<Vec<u8>>;
 }
 
-/// A record to append to the log.
+/// A request to append one commit's record to the write-ahead log on disk. It holds the bytes of the record, its
+/// number, and the header of the file that it belongs in.
 #[derive(Debug)]
 pub struct LogAppend {
     pub file: LogFileHeader,
@@ -124,7 +126,8 @@ fn write_sectors(number: u64, record: &[u8], sectors: &mut Vec<u8>) {
     }
 }
 
-/// A sector with a correct checksum.
+/// A fixed-size block that was read from a file of the write-ahead log, and whose checksum is correct. It holds one
+/// piece of a record, and says which piece of which record that is.
 struct Sector<'a> {
     number: u64,
     hash: u32,

@@ -49,7 +49,8 @@ impl Flush {
     }
 }
 
-/// A borrowed key-value row of a [`Flush`]: either a plain write, or a changed page of a document.
+/// A borrowed key-value row that a [`Flush`] writes to the store on disk: either a plain write of one key, or a changed
+/// page (a part of a document's encoded data).
 #[derive(Clone, Copy, Debug)]
 pub enum RowRef<'a> {
     Write(&'a StoreWrite),

@@ -31,8 +31,8 @@ pub(in crate::engine) struct FeedEntry {
     pub concurrent_values: Option<Box<ConcurrentValues>>,
 }
 
-/// The part of a feed entry that conflict detection reads: the concurrent values that a change has left in the
-/// document. They may have to be recorded in the ledger of overruled values.
+/// The concurrent values that a change has left in a document, as the change feed reports them to conflict detection.
+/// They may have to be recorded in the ledger, which preserves the values that lose a conflict.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct ConcurrentValues {
     /// The entries that became siblings. An entry may be listed more than once.

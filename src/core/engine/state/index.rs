@@ -1,4 +1,5 @@
-//! An index that maps each dot to its document. The dots of each replica are sorted by seq.
+//! An index from each *dot* (the id of an op: its replica and its sequence number, or seq) to the document that the op
+//! wrote to. It lets anti-entropy find the documents that a peer lacks. The dots of each replica are sorted by seq.
 //!
 //! Up to 16 consecutive dots of one document form a *run*, which takes 12 bytes. A run without a live dot stays until
 //! its block is compacted, so look into the document to see whether a dot is still live. A catch-up walks the index
@@ -58,8 +59,9 @@ impl DotRun {
     }
 }
 
-/// A part of one replica's runs, sorted by seq. It is the unit that a [`DotIndexWalk`] shares with the index, and that
-/// a change copies.
+/// A block of the index from ops to documents. It holds some of one replica's *runs* (consecutive ops on the same
+/// document), sorted by seq. Blocks are copy-on-write: a [`DotIndexWalk`] shares them with the index, and a change
+/// copies only the blocks that it touches.
 #[derive(Clone, Debug)]
 struct DotRunBlock {
     /// The last seq of the last run. With this copy, a search reads only one block.
@@ -244,8 +246,9 @@ impl DotIndex {
     }
 }
 
-/// An iterator over the numbers of the documents that may hold a dot between two version vectors. It reads a snapshot
-/// of the index's blocks, and returns a document once for each of its runs.
+/// An iterator over the numbers of the documents that may hold a write between two version vectors, which tells
+/// anti-entropy what to send. It reads a snapshot of the index, and returns a document once for each *run* of
+/// consecutive ops that wrote to it.
 #[derive(Debug)]
 pub struct DotIndexWalk(Vec<(Arc<Vec<DotRun>>, Range<usize>)>);
 

@@ -52,7 +52,8 @@ pub enum RepairMode {
     Union,
 }
 
-/// The numbers of entries that a repair added and dropped.
+/// How many CRDT entries a repair added and dropped. A repair reconciles this node's data with a peer's after the two
+/// have silently diverged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
     pub added: usize,

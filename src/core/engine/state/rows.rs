@@ -35,9 +35,9 @@ pub(super) struct DirtyRows {
     distinct_pages: usize,
 }
 
-/// The size of the replica table, the clock and the collection floor at one moment. A flush or a checkpoint compares
-/// the state with its previous mark, and writes only the rows of the replicas that have changed since. The default mark
-/// has no replicas.
+/// Remembers the per-replica metadata at one moment, so that the next flush or checkpoint writes only the rows of the
+/// replicas that have changed since. It holds the number of known replicas, the version vector, and the collection
+/// floor (the clock up to which tombstones may have been dropped). The default mark has no replicas.
 ///
 /// A row also holds the head of the replica's chain of batches. The mark can do without it, because the head changes
 /// only with the seq.

@@ -25,8 +25,8 @@ pub(in crate::engine) struct DocumentCursor {
     numbers: UnvisitedNumbers,
 }
 
-/// The numbers of the documents that a [`DocumentCursor`] has yet to visit: all of the table, or those that the index
-/// of dots names.
+/// The documents that a [`DocumentCursor`] over a snapshot has yet to visit, by their positions in the document table.
+/// These are either all documents, or only those that the index lists for the ops that a peer lacks.
 #[derive(Debug)]
 enum UnvisitedNumbers {
     All(Range<u32>),

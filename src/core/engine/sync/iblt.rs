@@ -51,7 +51,8 @@ impl Symbol {
     }
 }
 
-/// Generates the indexes of the symbols that contain a given item, in ascending order. The first index is 0.
+/// Chooses the coded symbols of the IBLT (invertible Bloom lookup table) that contain a given item. It generates their
+/// indexes pseudo-randomly from the item, in ascending order. The first index is 0.
 #[derive(Clone, Copy, Debug)]
 struct SymbolMapping {
     next: u64,
@@ -152,7 +153,7 @@ impl Encoder {
     }
 }
 
-/// The difference of two sets.
+/// The result of set reconciliation: the items that only the peer has, and those that only this node has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SetDifference {
     /// The items that only the sender of the symbols has.

@@ -52,16 +52,17 @@ struct ServeSession {
     unlinked_ms: Option<u64>,
 }
 
-/// A chunk that was sent but not acknowledged yet. It is kept so that it can be sent again if the session resumes on a
-/// new link.
+/// A chunk of anti-entropy data that this node has sent, and that the peer has not acknowledged yet. It is kept so that
+/// it can be sent again if the session resumes on a new link.
 #[derive(Clone, Debug)]
 struct UnackedChunk {
     chunk: Chunk,
     sent_ms: u64,
 }
 
-/// The preparation that the sender of a catch-up must finish before it can send symbols or cells. Each kind reads the
-/// whole snapshot, so it is spread over several steps of the replica.
+/// The preparation that the sender of an anti-entropy session must finish before it can send data, or the coded symbols
+/// for a set reconciliation. Each kind reads the sender's whole snapshot, so it is spread over several steps of the
+/// replica.
 #[derive(Debug)]
 enum ServeWork {
     /// Moves the snapshot into the source.

@@ -40,8 +40,8 @@ pub(super) struct ChunkSource {
     sent_bytes: usize,
 }
 
-/// A sorted run of documents from the sender's snapshot, small enough to process in one step. Groups are ordered by
-/// their first names, so that a heap can merge them.
+/// A group of documents that an anti-entropy session has yet to send, sorted by name and small enough to process
+/// without stalling the node. Groups are ordered by their first names, so that a heap can merge them.
 #[derive(Debug)]
 pub(super) struct SortedDocuments(VecDeque<NamedDocument>);
 

@@ -34,8 +34,9 @@ pub struct BaseHandshake {
     early: Option<BaseRound>,
 }
 
-/// This node's current proposal for the base of a link. It starts as the node's durable clock, and is lowered in each
-/// round until its digest equals that of the peer's proposal.
+/// This node's current proposal for the *base* of a link: a vector clock that both sides know, so that later clocks can
+/// be sent as differences from it. It starts as the node's durable clock, and is lowered in each round of the handshake
+/// until its digest equals that of the peer's proposal.
 #[derive(Debug)]
 struct BaseCandidate {
     clock: Clock,
@@ -46,7 +47,8 @@ struct BaseCandidate {
     reference_clocks: Vec<(ClockRole, Clock, u128)>,
 }
 
-/// The clocks and settings of the replica that the search for a link's base reads.
+/// The clocks and settings of the replica that the handshake of a new link reads. The handshake finds a *base*: a
+/// vector clock that both sides know, so that later clocks can be sent as differences from it.
 pub(in crate::engine) struct BaseHandshakeContext<'a> {
     pub config: &'a Config,
     pub state: &'a State,
@@ -56,8 +58,8 @@ pub(in crate::engine) struct BaseHandshakeContext<'a> {
     pub freed: &'a Clock,
 }
 
-/// The result of one step of the search for a link's base: the messages to send to the peer, and the base once it is
-/// found.
+/// The result of one step of the handshake in which two peers agree on a *base*, the vector clock from which later
+/// clocks are sent as differences. It holds the messages to send to the peer, and the base once it is found.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct BaseHandshakeStep {
     /// The rounds to send.

@@ -1,4 +1,5 @@
-//! Sends and receives the messages of a link. A replica is announced before the first message that names it.
+//! Encodes and decodes the messages on a link to a peer. Messages name replicas by small numbers, so the sender
+//! announces the full id of a replica before the first message that uses its number.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ const PART_BYTES: usize = 1 << 20;
 /// The maximum size of such a row: 48 bytes in the clock, and 10 in the floor.
 const ROW_BYTES_MAX: usize = 58;
 
-/// The state that encodes and decodes the messages of one link.
+/// Encodes and decodes the messages on the link to one peer. To keep them small, it remembers which replica ids and
+/// vector clocks both sides already know.
 #[derive(Debug, Default)]
 pub struct LinkCodec {
     pub(super) handshake: BaseHandshake,

@@ -65,7 +65,8 @@ enum ArchiveMessage {
     Refused,
 }
 
-/// What a node can ask of the archive of a peer.
+/// What a node can ask of a peer's archive of past ops: a list of what the peer has, missing ops, a stored snapshot, or
+/// the history of some documents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum ArchiveRequest {
     /// The ops that the peer has, and the summaries of its bases. Both name only ops within these ranges.
@@ -93,7 +94,7 @@ pub enum ExchangeOutput {
     Answer(Result<Box<ArchiveView>>),
 }
 
-/// The request that this node has open at a peer, with the part of the reply that has arrived.
+/// A request for history that this node has sent to a peer's archive, with the part of the reply that has arrived.
 #[derive(Debug)]
 struct Download {
     peer: NodeId,
@@ -135,7 +136,7 @@ enum ReplyBody {
     Base(Arc<Segment>),
 }
 
-/// A reply that this node is sending to a peer, part by part.
+/// The reply to a peer's request for history from this node's archive, while it is being sent part by part.
 #[derive(Debug)]
 struct Reply {
     id: u64,

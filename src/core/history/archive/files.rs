@@ -99,8 +99,8 @@ impl ArchiveFiles for MemoryFiles {
     }
 }
 
-/// The file of a segment while it is being written. It is written in pieces, because a segment can be as large as the
-/// state. Dropping an unfinished draft deletes its file.
+/// A file of the archive of past ops (a *segment*) while it is being written. It is written in pieces, because it can
+/// be as large as the state. Dropping this value before the file is finished deletes the file.
 #[derive(Debug)]
 pub(super) struct UnfinishedSegment {
     files: Arc<dyn ArchiveFiles>,

@@ -15,7 +15,8 @@ use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::codec::{ByteReader, DecodeError};
 
-/// The read position of a [`SegmentMerger`] in one of its segments: the current block, and the current document in it.
+/// The read position in one input of a k-way merge of *segments*, the archive's sorted files of past ops. It holds the
+/// current block of the file, and the current document in that block.
 struct SegmentCursor {
     segment: Arc<Segment>,
     slots: Vec<Slot>,
@@ -54,8 +55,8 @@ impl SegmentCursor {
     }
 }
 
-/// Iterates over the selected documents of several segments in the order of their names, and gathers the ops of each
-/// document from all segments.
+/// A k-way merge of *segments*, the archive's sorted files of past ops. It iterates over the selected documents in the
+/// order of their names, and gathers the ops of each document from all segments.
 pub struct SegmentMerger {
     cursors: Vec<SegmentCursor>,
     selection: Selection,

@@ -112,7 +112,8 @@ impl<'a> PastOp<'a> {
     }
 }
 
-/// What a segment holds: ops, a snapshot, or only the mark of deleted history.
+/// What a file of the history archive (a *segment*) holds: past ops, a snapshot from which reads can start, or only a
+/// marker that says up to which time the history was deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SegmentKind {
     /// Contains all ops that it covers.
@@ -172,7 +173,7 @@ pub struct BlockHandle {
     checksum: u64,
 }
 
-/// Where the bytes of a segment are: in memory, or in a file.
+/// Where to read the bytes of a *segment* (an immutable set of archived ops): from memory, or from a file.
 #[derive(Debug)]
 pub enum SegmentSource {
     Memory(Vec<u8>),
@@ -292,7 +293,8 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     decoded.map(|(value, _)| value).map_err(|error| ArchiveError::Damaged(error.to_string()))
 }
 
-/// Builds the bytes of a segment.
+/// Encodes a *segment*, an immutable file of the history archive. It takes past ops in the order of their documents,
+/// packs them into compressed blocks, and ends the file with an index.
 #[derive(Debug)]
 pub struct SegmentWriter<'a> {
     table: &'a ReplicaTable,

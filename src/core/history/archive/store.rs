@@ -47,7 +47,8 @@ pub struct Archive {
     damage: Mutex<Option<ArchiveDamage>>,
 }
 
-/// The files that the archive could not use since it was opened.
+/// Reports the damaged files that the archive of past ops has found since it was opened: how many there are, and what
+/// was wrong with the latest one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchiveDamage {
     /// The number of damaged files.
@@ -56,7 +57,8 @@ pub struct ArchiveDamage {
     pub last_cause: String,
 }
 
-/// The committed batches of ops that are not in a segment yet.
+/// Committed batches of ops that wait in memory until the archive sorts them by document into a *segment*, the form in
+/// which past ops are read and stored.
 #[derive(Debug, Default)]
 struct UnindexedBatches {
     batches: VecDeque<(OpRange, Vec<u8>)>,
@@ -258,8 +260,8 @@ fn segment_of(
     Ok(writer.finish(&summary))
 }
 
-/// A temporary replica table for decoding batches that name replicas by their full ids. It gives each new replica the
-/// next slot.
+/// A temporary table that maps full replica ids to small numbers (*slots*), which the archive needs to decode batches
+/// of ops. It gives each new replica the next slot.
 #[derive(Default)]
 struct GrowingTable(RefCell<ReplicaTable>);
 

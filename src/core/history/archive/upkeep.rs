@@ -32,7 +32,7 @@ const IDLE_INTERVAL_MS_MAX: u64 = 60_000;
 /// An [`EarlyTruncation`] stays known for at least this long, so that a person sees its alert.
 const TRUNCATION_KNOWN_MS_MIN: u64 = 15 * 60_000;
 
-/// Says how much history a node keeps. The lower of the two limits applies.
+/// Says how much history a node keeps, as a maximum age and a maximum size. History is deleted when it exceeds either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     /// How long history is kept, in milliseconds.

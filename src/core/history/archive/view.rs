@@ -63,7 +63,8 @@ pub struct ArchiveView {
     trusted_until: HybridTime,
 }
 
-/// A change of one document by one transaction.
+/// An entry in the list of past changes that the archive returns. It says which document a transaction changed, when,
+/// and on which replica.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ArchivedChange {
     /// The stamp of the change.

@@ -10,7 +10,8 @@ use super::row::{BASE_KEY, index_of};
 use super::signed_head::SignedHead;
 use crate::clock::NodeId;
 
-/// A row cannot be exported. The export continues with the other lines, but an import will refuse the result.
+/// The error for a stored record of the audit log that is damaged, and so cannot be exported. The export continues with
+/// the other lines, but an import will refuse the result.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{} cannot be exported: {error}; verify the chain to see what else is wrong", row(.index))]
 pub struct ExportError {
@@ -24,8 +25,8 @@ fn row(index: &Option<u64>) -> String {
     index.map_or("a row that is not a record".to_owned(), |index| format!("record {index}"))
 }
 
-/// Iterates over the lines of an export: a header, the signed heads, the records, and an end line. They have no line
-/// breaks.
+/// Exports a node's audit log as JSON lines, so that it can be verified elsewhere. It yields a header, the signed heads
+/// of the hash chain, the records, and an end line, all without line breaks.
 pub struct Export<'a, I: Iterator> {
     node: NodeId,
     rows: Peekable<I>,

@@ -13,7 +13,7 @@
 //! | [`signed_head`], [`retention`] | signed chain heads; removing old records so that the rest stays verifiable |
 //! | [`verify`](mod@verify), [`verifier`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |
 //! | [`index`], [`query`] | finding records |
-//! | [`pattern_finder`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and how they were settled |
+//! | [`pattern_finder`], [`patterns`], [`frequent`] | frequent, recurring and flapping conflicts, and their outcomes |
 //! | [`rollback`] | states to go back to |
 //! | [`export`](mod@export), [`import`](mod@import), [`imported_chains`] | JSON lines, and the chains of other nodes |
 //!

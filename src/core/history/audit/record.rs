@@ -123,7 +123,8 @@ pub struct Record {
     pub hash: Hash,
 }
 
-/// The row is not a valid record. Nothing was changed.
+/// The reason why stored bytes cannot be read as a record of the audit log: they are malformed, or do not match their
+/// hash. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
@@ -155,7 +156,8 @@ impl Record {
     }
 }
 
-/// A record that borrows from its row. Its hash was not checked, see [`RecordRef::has_valid_hash`].
+/// A decoded record of the audit log that borrows its texts from the stored bytes, to avoid copying them. Its hash was
+/// not checked, see [`RecordRef::has_valid_hash`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RecordRef<'a> {
     /// The position of the record in its chain.

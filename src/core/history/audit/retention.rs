@@ -10,7 +10,8 @@ use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 const VERSION: u8 = 1;
 
-/// The signed head of the last removed record. The remaining chain starts after this record.
+/// The starting point of an audit chain whose oldest records were removed. It holds the signed index and hash of the
+/// last removed record, so that the remaining records can still be verified.
 ///
 /// ```text
 /// base       version u8 | signed head slice | cut_at_ms varint | signature (64)

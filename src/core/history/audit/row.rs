@@ -19,7 +19,8 @@ pub const BASE_KEY: &[u8] = &[0];
 
 const IMPORTED: u8 = 0xff;
 
-/// A key and its value, for the store.
+/// A key-value pair that the caller must write to the store for the audit log. It holds either one encoded record, or
+/// the signed starting point of a chain whose oldest records were removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditRow {
     pub key: Vec<u8>,

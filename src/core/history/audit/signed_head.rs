@@ -16,9 +16,10 @@ use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 const VERSION: u8 = 1;
 
-/// Signs 32 bytes with the key of this node.
+/// A callback that signs a 32-byte hash with this node's private key. The audit uses it to sign the head of its chain.
 pub type SignFn<'a> = &'a dyn Fn(&[u8; 32]) -> [u8; 64];
-/// Verifies that a node signed 32 bytes.
+/// A callback that checks whether a signature over a 32-byte hash comes from the given node. The audit uses it to
+/// verify the signed heads of a chain.
 pub type VerifySignatureFn<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
 
 /// A node's signed statement that its audit chain has a record with this index and hash. Other nodes keep it, so that

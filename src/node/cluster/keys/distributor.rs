@@ -28,7 +28,8 @@ const GREETING_TIME: Duration = Duration::from_secs(2);
 /// The interval at other times.
 const IDLE_EVERY: Duration = Duration::from_secs(4);
 
-/// Owns the keyring of a running node, and its state in the gossip about keys.
+/// Holds the cluster keys of a running node, which are the shared secrets that nodes need to connect. It saves each
+/// change to the disk, and exchanges new keys with the peers by gossip during a rotation.
 pub(crate) struct KeyDistributor {
     /// The keys as they are on the disk.
     pub(super) ring: RwLock<Keyring>,

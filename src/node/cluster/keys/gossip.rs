@@ -83,7 +83,8 @@ pub(super) struct KeyGossip {
     received: Vec<KeyGeneration>,
 }
 
-/// What this node has already sent on one link: the table up to this value of `KeyGossip::changes`, and these keys.
+/// What the gossip about cluster keys has already sent to one peer, so that it sends nothing twice: the table of who
+/// has which key, up to this value of `KeyGossip::changes`, and these keys.
 #[derive(Debug, Default)]
 struct SentOnLink {
     changes: u64,

@@ -1,4 +1,5 @@
-//! Makes the join string of a running cluster, and shows which members have which key.
+//! Makes the join string of a running cluster, the secret invitation with which a new host becomes a member. Also shows
+//! which members have which cluster key.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A cluster key, and its public id.
+//! A cluster key, which is the shared secret that nodes need to connect, and the public id that names it.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Undoes a deletion that won over a concurrent edit.
+//! Undoes the deletion of a document that won over a concurrent edit. It rebuilds the document from the history as it
+//! would be without the deletion, and creates it again.
 
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Conflict;

@@ -65,7 +65,8 @@ struct CrossSideConflict {
     conflict: WriteConflict,
 }
 
-/// The way to make the chosen side win one conflict of a partition.
+/// The step that makes the chosen side of a healed network partition win one conflict: either resolving a conflict that
+/// is still listed, or an ordinary write to the document.
 enum ResolveAction {
     /// Resolves a listed conflict, which records a decision.
     Resolve(String, Resolution),

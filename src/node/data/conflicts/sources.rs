@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 
 use crate::runtime::sources::DataSources;
 
-/// Remembers the second collection whose data a conflict shows, by the conflict's id, because the API needs it to
-/// decide who may see the conflict. Usually this is the `over` collection of a broken rule, whose documents the rule
-/// counts. The schema alone is not enough: a conflict ends a moment after its rule is removed, and in that moment the
-/// schema no longer names the collection.
+/// Remembers, by a conflict's id, the second collection whose data the conflict shows, because the API needs it to
+/// decide who may see the conflict. Usually the conflict is a broken schema rule that counts the documents of another
+/// collection (its `over`). The schema alone is not enough: a conflict ends a moment after its rule is removed, and in
+/// that moment the schema no longer names the collection.
 #[derive(Debug, Default)]
 pub(crate) struct ConflictSourceCache(Mutex<BTreeMap<String, String>>);
 

@@ -14,7 +14,8 @@ use super::sources::ConflictSourceCache;
 use crate::runtime::driver::ConflictEvent;
 use crate::runtime::handle::Runtime;
 
-/// What a node remembers about conflicts outside the replica, for permissions, metrics and alerts.
+/// A node's in-memory bookkeeping about conflicts: the collections whose data each one shows, which decide who may see
+/// it, and the counts for the metrics and for the alert about recurring conflicts.
 #[derive(Debug, Default)]
 pub(crate) struct ConflictTracker {
     source_cache: ConflictSourceCache,

@@ -60,7 +60,8 @@ pub(super) struct ReaderMirror {
     usage: Arc<WatchMemoryUsage>,
 }
 
-/// What is needed to take back one event of a filtered watch.
+/// An entry in the undo log of a filtered watch. It takes one event back out of the node's record of what the reader
+/// was sent, so that a reader that has lost the event can resume before it.
 #[derive(Debug)]
 enum UndoEntry {
     /// The name of a document, and its hash before the event.

@@ -1,4 +1,4 @@
-//! Values that a query sees, although the document does not store them.
+//! Supplies the values that a search sees although the document does not store them, such as built-in defaults.
 //!
 //! A task stores no `state` while it is pending, because only a quorum can write that field. Without a default, the
 //! filter `state == "pending"` would find nothing.

@@ -77,7 +77,8 @@ pub(super) struct EmbeddingMatrix {
     rows: RwLock<BTreeMap<Arc<str>, EmbeddingRow>>,
 }
 
-/// Says up to which change of the documents and the schemas a matrix is current.
+/// Says up to which change of the documents and the schemas an in-memory index for vector search (a *matrix*) is
+/// current, so that the next search reads only the later changes.
 #[derive(Debug, Clone, Copy, Default)]
 struct MatrixProgress {
     /// The rows include all changes up to this position in the ring.

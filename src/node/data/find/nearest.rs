@@ -70,8 +70,8 @@ pub(crate) async fn find_nearest(
     .await
 }
 
-/// Says which documents a vector search leaves out, even if they match its filter: the superseded ones, and those whose
-/// embeddings come from another model.
+/// Says which documents a vector search leaves out, even if they match its filter: statements of the agents' shared
+/// knowledge that another statement has superseded, and documents whose embeddings come from another model.
 struct Exclusions {
     /// The model that computed the vector of the query. The vectors of other models are not comparable.
     model: Option<String>,

@@ -34,7 +34,8 @@ const SLICE_COST: usize = 16_384;
 /// The cost of copying one page of a document.
 const PAGE_COST: usize = 32;
 
-/// The name of a document, and a copy of it.
+/// A document that a search must test against its filter: its name, and a copy that can be read without the replica's
+/// lock.
 pub(super) type CandidateDocument = (Arc<str>, Document);
 /// An indexed field, and the ranges in which its value must lie for a document to match. It lets a search skip
 /// documents with the help of the index.

@@ -29,7 +29,8 @@ const CHANGED_MAX: usize = 1_000;
 /// The start of 2024, in ms. No write is older, so an earlier stamp comes from a clock that was not set after a boot.
 const FIRST_WRITE_MS: u64 = 1_704_067_200_000;
 
-/// Documents in the order of their names, including deleted ones.
+/// An iterator over the documents as they were at one moment, in the order of their names and including deleted ones. A
+/// diff or a restore compares two of these.
 pub(crate) type DocumentIter<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
 
 /// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,

@@ -63,7 +63,8 @@ impl Transaction {
     }
 }
 
-/// The result of applying a transaction.
+/// A transaction that was applied to the local replica, but may not be durable yet. It names the ops that the writer
+/// must wait for, and has the session token for reading the write at other nodes.
 #[derive(Debug)]
 pub(crate) struct AppliedTransaction {
     /// The seq of the last op. `None` if the documents already had these values.
@@ -80,7 +81,8 @@ pub(super) enum ApplyOutcome {
     TooSlow,
 }
 
-/// The writes of a transaction, with their preconditions checked and their patches applied.
+/// The writes of a transaction in the plain form that the CRDT engine accepts, each with the name of its document.
+/// Their preconditions are already checked, and their patches applied.
 type EngineWrites = Vec<(Address, Write)>;
 
 /// Says where the ops of a transaction come from: they are computed now under the replica's lock, or were computed

@@ -1,16 +1,17 @@
-//! The checks of a local write, in the order in which they run. If one fails, nothing is written.
+//! The checks of a local write, in the order in which they run. If one fails, nothing is written. `Client`,
+//! `Forced` and `Upkeep` are variants of [`WriteOrigin`], which says who makes the write.
 //!
 //! | check | refuses a write if | exempt |
 //! |---|---|---|
-//! | `check_request` | its document is reserved, or it is an unusable definition | all but [`WriteOrigin::Client`] and [`WriteOrigin::Forced`] |
-//! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but [`WriteOrigin::Client`] |
+//! | `check_request` | its document is reserved, or it is an unusable definition | all but `Client` and `Forced` |
+//! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but `Client` |
 //! | `check_accepts_writes` | the node is stopping or locked out, or its disk has failed | |
 //! | `check_disk_space` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
 //! | `check_vm_deletions` | it deletes a VM that runs | |
 //! | `check_under_lock` | the node has begun to stop, or a repeat of the request came first | |
-//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but [`WriteOrigin::Client`] |
-//! | | it changes a frozen field | [`WriteOrigin::Upkeep`] |
+//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but `Client` |
+//! | | it changes a frozen field | `Upkeep` |
 //!
 //! Then [`to_engine_write`](crate::data::plan::to_engine_write) checks the preconditions, and the engine checks its
 //! fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the

@@ -35,7 +35,8 @@ struct CommitGroup {
     is_full: Notify,
 }
 
-/// A transaction that waits in a group, with the channel for its outcome.
+/// A transaction that waits to be applied and committed together with those of other clients (group commit), with the
+/// channel that returns its outcome to the writer.
 struct QueuedTransaction {
     /// The handle of the request, with its idempotency key.
     node: DataNode,

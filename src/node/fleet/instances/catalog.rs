@@ -58,7 +58,8 @@ pub(super) struct InstanceCatalog {
     unreadable: BTreeSet<Arc<str>>,
 }
 
-/// The instances of one service, and the index of their last change.
+/// The registered instances of one service in the catalog for service discovery, with the version number (`index`) of
+/// their last change, on which watchers wait.
 #[derive(Debug, Default)]
 struct ServiceInstances {
     index: u64,

@@ -34,7 +34,8 @@ pub struct MemberHost {
     pub(super) cannot_write: bool,
 }
 
-/// All members as hosts of instances, with the state that keeps a short stall from making one unreachable.
+/// Service discovery's view of the cluster's members, on which service instances run: the address of each, and whether
+/// it is reachable. It also tracks how long a member has been down, so that a short stall does not make it unreachable.
 #[derive(Debug, Default)]
 pub(super) struct MemberHosts {
     pub by_name: BTreeMap<String, Arc<MemberHost>>,

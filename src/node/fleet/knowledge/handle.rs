@@ -25,8 +25,8 @@ use crate::data::find::{FindError, Nearest, find_nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::fleet::messages::{Messages, Sent, knowledge_message};
 
-/// The result of adding a statement to the shared knowledge: its id, the receipt of the write, and the existing
-/// statements that it is related to.
+/// The result of adding a statement to the knowledge that agents share: its id, the receipt of the write, and the
+/// existing statements that it repeats, contradicts or overlaps.
 #[derive(Debug, Clone)]
 pub struct Added {
     /// The id of the item.

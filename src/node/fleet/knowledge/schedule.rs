@@ -1,5 +1,5 @@
-//! An async delay queue for the background work on knowledge, built on a [`DelayQueue`]. Each member delays the work
-//! according to its place among the members, so that usually only the first one does it.
+//! An async delay queue, built on a [`DelayQueue`], for the background work on the knowledge that agents share. Every
+//! member sees the same work, but delays it according to its rank among the members, so usually only the first does it.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ pub(super) const RETRY: Duration = Duration::from_secs(1);
 /// While the followed documents keep changing, their names are collected at this interval.
 pub(super) const COLLECT_EVERY: Duration = Duration::from_millis(20);
 
-/// A queue of names that need work, from which a background task takes each name when it is due.
+/// A delay queue for the background work on the knowledge that agents share. It holds the names of the items that need
+/// work, and a background task waits on it and takes each name when its delay has passed.
 #[derive(Debug, Default)]
 pub(super) struct AsyncDelayQueue {
     waiting: Mutex<DelayQueue<Instant>>,

@@ -107,8 +107,8 @@ impl Knowledge {
     }
 }
 
-/// One result of a search: a statement, and the cosine similarity of its embedding to the query if it was found by its
-/// meaning.
+/// One result of a search in the knowledge that agents share: a statement, and the cosine similarity of its embedding
+/// to the query if it was found by its meaning.
 type StatementMatch<'a> = (&'a Statement, Option<f64>);
 
 /// The statements that match a text, the best first. Matches by words and matches by meaning alternate. Only the

@@ -71,7 +71,8 @@ impl SharedKnowledge {
     }
 }
 
-/// The copy of all statements and their conflicts, with the index, as of one position in the node's changes.
+/// A node's in-memory copy of the statements that agents share as knowledge, with the conflicts between them and the
+/// index that finds similar ones. It remembers the last document change that it includes, so that it can catch up.
 #[derive(Debug, Default)]
 pub(super) struct KnowledgeState {
     /// All statements by name, also those that do not fit into the index.

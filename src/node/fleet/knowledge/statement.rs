@@ -1,5 +1,5 @@
-//! Reads the documents of the shared knowledge at this node, finds out when and where each statement was written, and
-//! converts a statement to the form that the index compares.
+//! Reads the documents that hold *statements*, the texts that agents share as knowledge. Finds out when and where each
+//! was written, and converts it for the similarity index, which detects duplicates and contradictions.
 
 use std::collections::BTreeMap;
 

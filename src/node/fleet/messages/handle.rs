@@ -21,7 +21,8 @@ use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::WatchInterest;
 use crate::{DataSources, DocumentWrite, Receipt, WatchError};
 
-/// Sends messages, and reads the inboxes of receivers.
+/// A handle to the messages that workers and agents exchange through replicated mailboxes. It sends messages, reads and
+/// subscribes to inboxes, and acknowledges what was received.
 #[derive(Clone)]
 pub struct Messages {
     node: DataNode,

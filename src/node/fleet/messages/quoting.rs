@@ -1,6 +1,6 @@
-//! Builds the messages whose bodies the node writes itself: the broadcast of an item of knowledge, and the reports of
-//! contradictions and conflicts. They quote the affected texts and values, shortened to fit. Every node builds the same
-//! messages from the same state.
+//! Builds the messages that the node itself composes for workers and agents: the broadcast of an item of their shared
+//! knowledge, and the reports of contradictions in that knowledge and of conflicting writes. The messages quote the
+//! affected texts and values, shortened to fit. Every node builds the same messages from the same state.
 
 use std::collections::BTreeSet;
 

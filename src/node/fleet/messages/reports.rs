@@ -35,7 +35,8 @@ const REPORTERS_MAX: u64 = 3;
 /// The maximum number of waiting reports. Each takes a few hundred bytes.
 const WAITING_MAX: usize = 100_000;
 
-/// A conflict about which this node may have to send messages.
+/// A queued conflict that this node may have to report to the affected workers or agents by a message, unless another
+/// member reports it first.
 #[derive(Debug)]
 struct PendingReport {
     /// The id of the conflict.

@@ -52,7 +52,8 @@ pub(crate) async fn run_checks(services: Services) {
     }
 }
 
-/// The [`Prober`] of a real node, which uses the network and starts processes.
+/// Carries out the health checks of services on a real node: it sends HTTP requests, opens TCP connections and runs
+/// commands. It implements [`Prober`].
 #[derive(Clone)]
 pub(crate) struct NodeProber {
     services: Services,

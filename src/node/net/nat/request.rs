@@ -76,8 +76,8 @@ impl NatRequester {
     }
 }
 
-/// An order to open a stream for a request, in the form of a libp2p upgrade. When the stream is open, the upgrade hands
-/// it to the task that waits for it.
+/// The libp2p upgrade that opens a stream for one request of NAT traversal, which asks a peer to relay a connection or
+/// to dial back. It hands the open stream to the task that waits to send the request.
 #[derive(Debug)]
 pub struct OpenStream(oneshot::Sender<Stream>);
 

@@ -19,7 +19,8 @@ const STABLE_MS: u64 = 2_000;
 /// The maximum number of concurrent attempts. It lets a node reach a full mesh in one step.
 const DIALS_MAX: usize = 32;
 
-/// How well a peer suits as a relay. The variants are ordered from best to worst.
+/// How well a peer suits as a relay, which forwards a connection to a member that this node cannot dial. The variants
+/// are ordered from best to worst, and the node tries the best relay first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RelayRank {
     /// All members can dial the peer, and it is in the region of this node.

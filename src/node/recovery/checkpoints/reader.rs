@@ -28,7 +28,8 @@ const PIECE_BYTES_MAX: usize = 8 << 20;
 /// A running shipper may soon merge its newest files. So this many are read at once, if they are small.
 const NEWEST_FILES: usize = 32;
 
-/// A checkpoint as one full file that is not encrypted, in pieces. After an error, the file is incomplete.
+/// The bytes of an exported checkpoint (a backup of the whole state), as a stream of chunks. Together they form one
+/// self-contained file that is not encrypted. If the stream yields an error, the file is incomplete.
 pub type Export = BoxStream<'static, Result<Vec<u8>>>;
 
 /// A checkpoint file that is being read and decrypted piece by piece, from a directory or a bucket.

@@ -1,4 +1,5 @@
-//! Chooses the checkpoints that a retention rule deletes.
+//! Chooses the old checkpoints (backups) to delete. The retention rule keeps the newest few, one for each recent hour
+//! and day, and all those that a kept checkpoint builds on.
 
 use std::collections::BTreeSet;
 

@@ -178,8 +178,8 @@ struct Shipper<'a> {
     node: &'a DataNode,
 }
 
-/// What the task that uploads incremental backups last read from the replica. It uses this to notice new changes, and
-/// to record in each file whether the node had a quorum, and which members it could not reach.
+/// A summary of the node's state, as the task that uploads incremental backups last saw it. The task uses it to notice
+/// new changes, and to record in each file whether the node had a quorum, and which members it could not reach.
 #[derive(Default)]
 struct ReplicaObservation {
     baseline: ShippingBaseline,

@@ -41,7 +41,8 @@ const JITTER: f64 = 0.2;
 /// New ids ignore foreign ids above this time (the year 2255), so that they keep their 13 digits and sort as text.
 const FOREIGN_MS_MAX: u64 = 9_000_000_000_000;
 
-/// The settings for a node's checkpoints.
+/// The settings for a node's checkpoints (backups of the whole state): where they go, how often they are written, and
+/// which of them are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
     /// A directory, or `s3://BUCKET/PREFIX`. Choose a place that survives the loss of this host. The default,

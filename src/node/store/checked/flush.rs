@@ -21,8 +21,9 @@ const ROW_BYTES_MIN: usize = 512;
 /// A large flush needs this many times its size on the disk: once for the redo file, and about twice for the backend.
 const DISK_COPIES: u64 = 3;
 
-/// A step that a large flush has completed, as the store reports it to the caller. Such a flush is first written to a
-/// redo file, which is then synced, and applied to the store batch by batch.
+/// The progress of a large flush, which writes the changes of many commits to the store, as reported to the caller
+/// after each step. To be atomic, such a flush is first written to a journal (the redo file), which is then synced, and
+/// applied to the store batch by batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushStep {
     /// One more batch is in the redo file.

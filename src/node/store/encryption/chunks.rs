@@ -11,7 +11,8 @@ use super::cipher::{Cipher, CipherContext, OVERHEAD_BYTES};
 const CHUNK_BYTES: usize = 16 << 10;
 const STORED_BYTES: usize = CHUNK_BYTES + OVERHEAD_BYTES;
 
-/// Encrypts a file piece by piece. Without a cipher, the pieces stay as they are.
+/// Encrypts a file in chunks while it is written, so that a reader can later decrypt only the part that it needs.
+/// Without a cipher, the data passes through unchanged.
 #[derive(Debug, Default)]
 pub struct Encryptor {
     cipher: Option<Cipher>,

@@ -76,7 +76,8 @@ pub fn change(request: RequestId, known: Option<&Fence>, next: &Fence) -> Fields
     }
 }
 
-/// The replicas whose writes this node refuses, and their quarantined batches.
+/// The *fenced* replicas, whose writes after a certain sequence number this node refuses because a quorum has decided
+/// so. It also holds their refused batches in quarantine, until they are released or discarded.
 #[derive(Debug)]
 pub struct Fences {
     own: (ReplicaId, Slot),

@@ -24,7 +24,8 @@ pub struct Quarantine {
     changed: Vec<(Slot, u64)>,
 }
 
-/// The size of one replica's quarantined batches.
+/// How many writes of one fenced replica this node holds back in quarantine, and how many batches did not fit. A
+/// replica is *fenced* when a quorum has decided to refuse its further writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QuarantineSize {
     /// The number of batches of writes.

@@ -30,7 +30,8 @@ use crate::runtime::ring::WATCHES_MAX;
 /// The number of VMs to visit while writers wait.
 const PAGE: usize = 64;
 
-/// How much of a limit is in use.
+/// One measurement of a hard limit, such as disk space or the number of watches: the amount in use, and the maximum.
+/// The node raises an alert when the two are close.
 #[derive(Clone, Debug)]
 pub struct LimitUsage {
     limit: Limit,
@@ -96,8 +97,8 @@ impl fmt::Debug for LimitGauges {
     }
 }
 
-/// Usage figures that cost too much to count in each check of the limits. Another inspection counts them, such as the
-/// one that reads all access tokens anyway.
+/// Counts that the alert about hard limits needs, but that cost too much to take each time: the number of access
+/// tokens. The periodic check for expiring tokens reads them all anyway, and stores their number here.
 #[derive(Default)]
 pub(crate) struct CachedUsageCounts {
     pub tokens: usize,
