@@ -114,7 +114,7 @@ impl Lines<'_> {
             let width = text_width(name) + 32;
             if x > 12 && x + width > WIDTH {
                 x = 12;
-                y = y + 18;
+                y += 18;
             }
             canvas.draw(&Rectangle::new([(x, y - 2), (x + 14, y + 2)], color.filled()))?;
             text(canvas, name, (x + 19, y), 15, HPos::Left)?;

@@ -115,7 +115,7 @@ impl Disk {
             None => return false,
             Some(DiskWrite::Append(append)) => {
                 self.write_log(&append, &append.sectors());
-                self.log_end = self.log_end + append.bytes();
+                self.log_end += append.bytes();
                 self.watermark = append.number;
                 for change in JournalChange::read_all(&append.record) {
                     if let Ok(JournalChange::Row { tree, key, value }) = change {

@@ -202,8 +202,8 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
         let name = format!("{collection}/{}", document.id);
         unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
         let misfits = trial.violations(&name, document.fields);
-        all = all + 1;
-        misfitting = misfitting + u64::from(!misfits.is_empty());
+        all += 1;
+        misfitting += u64::from(!misfits.is_empty());
         misfits.iter().try_for_each(|misfit| {
             let line = || format!("{}\t{}", word(&name), word(misfit));
             output.either(&json!({ "document": name, "misfit": misfit }), line)

@@ -73,7 +73,7 @@ impl Backlog {
         raised.into_iter().for_each(|at| self.raise(at, priority));
         let (result, pending) = oneshot::channel();
         self.writes.insert((Reverse(priority), self.added), (Arc::new(request), result));
-        self.added = self.added + 1;
+        self.added += 1;
         self.bytes = bytes;
         Ok(pending)
     }

@@ -176,7 +176,7 @@ impl Sender {
             if error.is_stale_ticket() {
                 // Take a new id, because a copy of this process may use the old one.
                 self.ticket = None;
-                renewals = renewals + 1;
+                renewals += 1;
                 if renewals > RENEWALS_MAX {
                     let cause =
                         "refuses its own tickets, so nothing was written: each URL must lead to exactly one node";

@@ -76,7 +76,7 @@ impl Merge {
             for (host, amount) in &side.planned {
                 match put(&fleet.clients[*host], self.id, side.value - amount, &side.options).await {
                     Ok(clock) => {
-                        side.value = side.value - amount;
+                        side.value -= amount;
                         side.options.clock = clock;
                         side.writers.insert(*host);
                     }

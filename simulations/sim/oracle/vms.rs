@@ -104,7 +104,7 @@ struct Pin {
 impl Pins {
     pub fn order_begins(&mut self, vm: usize) {
         let pin = self.0.entry(vm).or_default();
-        pin.begun = pin.begun + 1;
+        pin.begun += 1;
         pin.host = None;
     }
 

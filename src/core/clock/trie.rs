@@ -54,7 +54,7 @@ impl TrieNode {
         let mut rest = slot;
         for bits in CHILD_BITS {
             node = node.child(rest >> bits).1;
-            rest = rest & ((1 << bits) - 1);
+            rest &= (1 << bits) - 1;
         }
         node.seq(rest)
     }

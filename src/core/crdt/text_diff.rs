@@ -57,7 +57,7 @@ pub fn diff_splices<'t>(old: &str, new: &'t str) -> Vec<TextSplice<'t>> {
         let delete = old[stretch.old.clone()].chars().count();
         let difference = TextSplice { at, delete, insert: &new[stretch.new] };
         counted = stretch.old.end;
-        at = at + delete;
+        at += delete;
         difference
     };
     found.into_iter().map(place).collect()

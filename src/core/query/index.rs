@@ -154,7 +154,7 @@ impl SecondaryIndex {
         while count < documents {
             let (key, found) = next()?;
             last = key;
-            count = count + found.len();
+            count += found.len();
         }
         Some((KeyRanges::between(first.min(last), first.max(last)), first == last))
     }

@@ -85,7 +85,7 @@ fn each_in_name(name: &str, visit: &mut impl FnMut(&str)) {
             }
         }
         first = first.or(Some(start));
-        runs = runs + 1;
+        runs += 1;
     }
     if let Some(first) = first.filter(|_| runs > 1) {
         visit(&name[first..end]);

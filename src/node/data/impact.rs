@@ -237,8 +237,8 @@ fn check_document_rules(
             found.retain(|conflict| before.iter().all(|old| old.id != conflict.id));
         }
         found.first().into_iter().for_each(|conflict| broken.add(|| violation(conflict)));
-        progress.steps = progress.steps + spent.total_steps();
-        progress.checked = progress.checked + 1;
+        progress.steps += spent.total_steps();
+        progress.checked += 1;
     }
     Ok(())
 }
@@ -309,8 +309,8 @@ fn policy_findings(node: &DataNode, turn: &SearchPermit, name: &str, policy: Pol
             let field = now.field.as_deref().unwrap_or_default();
             changed.add(|| format!("`{field}` of {} from {} to {}", now.document, shown(now), shown(then)));
         }
-        progress.steps = progress.steps + slice.steps;
-        progress.checked = progress.checked + slice.conflicts as u64;
+        progress.steps += slice.steps;
+        progress.checked += slice.conflicts as u64;
         after = slice.last;
         if after.is_none() || progress.must_end() {
             break;

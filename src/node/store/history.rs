@@ -171,7 +171,7 @@ impl ArchiveFiles for HistoryDir {
         self.check_room(&to, bytes.len() as u64)?;
         durable::write_behind(&to.file, &to.encryptor.push(bytes.to_vec())).map_err(|error| self.failed(error))?;
         self.limiter.get().into_iter().for_each(|limiter| limiter.throttle(to.resumed.elapsed()));
-        to.bytes = to.bytes + bytes.len() as u64;
+        to.bytes += bytes.len() as u64;
         to.resumed = Instant::now();
         self.unfinished.lock().insert(name, to);
         Ok(())

@@ -102,8 +102,8 @@ impl CrossDocumentCheck {
         for (collection, detector) in &self.detectors {
             let ViolationCollector { listed, documents, reads, .. } =
                 check_collection_rules(detector, copies(collection), copies);
-            broken.documents = broken.documents + documents;
-            broken.reads = broken.reads + reads;
+            broken.documents += documents;
+            broken.reads += reads;
             broken.by_collection.push((collection.clone(), listed.into_iter().map(Arc::new).collect()));
         }
         broken

@@ -108,7 +108,7 @@ impl Conflicts {
         let check = CrossDocumentCheck::new(
             due.map(|collection| (collection.clone(), cx.schemas.detector(&collection))).collect(),
         );
-        self.checks_begun = self.checks_begun + 1;
+        self.checks_begun += 1;
         self.has_new_schema = false;
         PendingRuleCheck { unread: check.collections().map(|collection| (collection.into(), None)).collect(), check }
     }

@@ -248,7 +248,7 @@ impl Consensus {
     pub(super) fn store_freed(&mut self, freed: FreedClock) {
         self.storage.put_freed(&self.freed, &freed);
         self.freed = freed;
-        self.freed_revision = self.freed_revision + 1;
+        self.freed_revision += 1;
     }
 
     /// Stores these voters as the current ones.

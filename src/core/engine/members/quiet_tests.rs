@@ -36,8 +36,8 @@ fn run(world: &mut TestCluster, ms: u64, frozen: Option<usize>) -> Vec<usize> {
             heartbeats[from] += usize::from(Message::kind(&wire[0].1) == "heartbeat");
             world.deliver(from, to);
         }
-        world.now.wall_ms = world.now.wall_ms + 100;
-        world.now.mono_us = world.now.mono_us + 100_000;
+        world.now.wall_ms += 100;
+        world.now.mono_us += 100_000;
         let running = (0..world.nodes.len()).filter(|node| Some(*node) != frozen);
         running.for_each(|node| world.input(node, crate::engine::Input::Tick));
     }

@@ -190,7 +190,7 @@ impl Lock {
             // The request was repeated, or the lock was passed to this waiter. The holder restarts its lease, so the
             // watchers must restart their timers.
             held.unclaimed = false;
-            held.renewal = held.renewal + 1;
+            held.renewal += 1;
             return LockVerdict::Granted(self.clone());
         }
         if self.held.is_none() {
@@ -241,7 +241,7 @@ impl LockChange {
             Self::Acquire { waiter, waits, expired } => lock.acquire(waiter, *waits, *expired),
             Self::Renew { token } if is_current(lock, *token) => {
                 if let Some(held) = &mut lock.held {
-                    held.renewal = held.renewal + 1;
+                    held.renewal += 1;
                     held.unclaimed = false;
                 }
                 LockVerdict::Current(lock.clone())

@@ -102,7 +102,7 @@ impl Postings {
             }
             if runs.len() < BLOCK_RUNS {
                 runs.push(DotRun::new(seq, document, true));
-                self.runs = self.runs + 1;
+                self.runs += 1;
                 block.last = seq;
                 return;
             }
@@ -164,8 +164,8 @@ impl Postings {
         count_visits(old.len());
         let mut kept = Vec::from_iter(old.iter().copied().filter(|run| !run.is_dead()));
         let dropped = old.len() - kept.len();
-        self.runs = self.runs - dropped;
-        self.dead_runs = self.dead_runs - dropped;
+        self.runs -= dropped;
+        self.dead_runs -= dropped;
         let before = at.checked_sub(1).filter(|before| self.blocks[*before].runs.len() + kept.len() <= BLOCK_RUNS);
         if let Some(before) = before {
             kept.splice(..0, self.blocks[before].runs.iter().copied());

@@ -310,7 +310,7 @@ impl ChunkSource {
                     chunk.push(name, cell);
                 }
             }
-            self.done_bytes = self.done_bytes + document.bytes();
+            self.done_bytes += document.bytes();
             self.begun_bytes = 0;
             count_visits(1);
             if group.0.len() > 1 {

@@ -85,8 +85,8 @@ impl StagingBuffer {
         if later.len > 0 {
             self.blocks.append(&mut later.blocks);
             self.last = later.last;
-            self.len = self.len + later.len;
-            self.bytes = self.bytes + later.bytes;
+            self.len += later.len;
+            self.bytes += later.bytes;
         }
     }
 

@@ -35,7 +35,7 @@ impl SegmentCursor {
             if self.ops.end == self.block.len() {
                 let Some(block) = self.segment.index.blocks.get(self.next_block) else { return Ok(()) };
                 self.block = self.segment.read_block(block)?;
-                self.next_block = self.next_block + 1;
+                self.next_block += 1;
                 self.ops = 0..0;
             }
             let mut reader = ByteReader::new(&self.block[self.ops.end..]);

@@ -170,7 +170,7 @@ fn a_timeline_gives_the_same_versions_as_single_reads() {
         for at in (0..420).step_by(5).map(HybridTime::from_ms) {
             if !timeline.can_advance_to(&view, at) {
                 timeline = start(at);
-                starts = starts + 1;
+                starts += 1;
             }
             let (_, read) =
                 view.at(at).documents(&Selection::default()).next().transpose().unwrap().unwrap_or_default();
@@ -224,8 +224,8 @@ fn a_download_continues_after_lost_and_repeated_parts() {
         let Some(ExchangeOutput::Send { message, .. }) = client.take_outputs().pop() else { continue };
         server.handle_message(&peer.archive, id, &message, &peer.now(ms));
         let Some(ExchangeOutput::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
-        parts = parts + 1;
-        bytes = bytes + message.len();
+        parts += 1;
+        bytes += message.len();
         let copies = if parts % 15 == 0 { 0 } else { 2 };
         (0..copies).for_each(|_| client.handle_message(&host.archive, id, &message, &now));
     }

@@ -52,7 +52,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> ExportReader<I> {
                     let (row, hash) = self.record(*record, &mut walk)?;
                     is_joined |= self.has_reached(&walk, held)?;
                     keep(AuditRow { key: imported_key(&node, &row.key), bytes: row.bytes });
-                    records = records + 1;
+                    records += 1;
                     last = Some(hash);
                 }
                 ExportLine::End(end) => break end,

@@ -94,7 +94,7 @@ impl Drop for SessionHandle {
 impl SessionTable {
     fn release(&mut self, id: u32) {
         let Some(kept) = self.by_id.get_mut(&id) else { return };
-        kept.readers = kept.readers - 1;
+        kept.readers -= 1;
         kept.idle_since = Instant::now();
         if kept.readers == 0 {
             self.idle.insert((kept.idle_since, id));

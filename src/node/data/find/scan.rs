@@ -163,7 +163,7 @@ impl<'a> SearchScan<'a> {
                     cost += PAGE_COST * document.pages().len();
                     copies.push((name.clone(), document.clone()));
                 }
-                cost = cost + 1;
+                cost += 1;
                 last = Some(name);
                 if cost >= SLICE_COST {
                     break;

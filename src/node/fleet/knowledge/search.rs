@@ -57,7 +57,7 @@ impl Knowledge {
                 item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
                 items.push(item);
                 last = Some(statement);
-                bytes = bytes + statement.content.len();
+                bytes += statement.content.len();
             }
             KnowledgeListing { items, next: None }
         })

@@ -92,7 +92,7 @@ impl ShippedFiles {
         if let Some(file) = self.files.iter_mut().find(|file| file.id == merge.replaced) {
             let content = (merge.content.len() <= SMALL_BYTES).then(|| merge.content[..].into());
             file.bytes = bytes;
-            file.level = file.level + 1;
+            file.level += 1;
             file.content = content;
         }
     }

@@ -55,7 +55,7 @@ impl Peer {
             }
         };
         if frame["type"] == "event" {
-            self.seq = self.seq + 1;
+            self.seq += 1;
             self.position = frame["position"].as_str().unwrap().to_owned();
             assert_eq!(frame["seq"], self.seq);
         }
