@@ -373,8 +373,8 @@ fn a_planted_violation_is_seen() {
         ("node/new/mod.rs", ""),
         ("core/engine/sync/pull.rs", "\nimpl Replica { fn start_pull(&mut self) {} }"),
         ("core/engine/sync/pull.rs", "\nimpl State { fn set_clock(&mut self) {} }"),
-        ("core/engine/sync/pull.rs", "use crate::engine::gossip::live::Parked;"),
-        ("core/engine/members/peer.rs", "use crate::engine::{Config, Loaded};"),
+        ("core/engine/sync/pull.rs", "use crate::engine::gossip::live::ParkedBatches;"),
+        ("core/engine/members/peer.rs", "use crate::engine::{Config, LoadedStore};"),
         ("core/engine/members/fence/mod.rs", "use super::super::consensus::Consensus;"),
         ("core/engine/state/mod.rs", "use super::conflicts::Conflicts;"),
         ("core/engine/message.rs", "use super::*;"),
@@ -414,12 +414,12 @@ fn only_three_methods_move_the_clock_of_the_state() {
     let code = |path: &str| &sources.iter().find(|source| source.path == path).unwrap().code;
     let state = code("core/engine/state/mod.rs");
     let clock = code("core/engine/state/clock.rs");
-    for (code, name) in [(state, "State"), (clock, "Rows")] {
+    for (code, name) in [(state, "State"), (clock, "StateClock")] {
         let fields = code.split_once(&format!("struct {name} {{")).unwrap().1.split_once("\n}").unwrap().0;
         assert!(!words(fields).contains(&"pub"), "`{name}` has a field that is not private");
     }
-    let changes = [".set(", ".raise(", ".join(", ".meet(", ".clone_from(", " = "].map(|it| format!("rows.clock{it}"));
-    let moves = |body: &&str| changes.iter().any(|it| body.contains(it)) || body.contains("&mut self.rows.clock");
+    let changes = [".set(", ".raise(", ".join(", ".meet(", ".clone_from(", " = "].map(|it| format!("clock.clock{it}"));
+    let moves = |body: &&str| changes.iter().any(|it| body.contains(it)) || body.contains("&mut self.clock.clock");
     let movers = Vec::from_iter(clock.split(" fn ").filter(moves).map(|body| words(body)[0]));
     assert_eq!(movers, ["advance_clock", "join_clock", "restore_clock"]);
 }
