@@ -12,9 +12,9 @@ use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
 use crate::engine::{Event, Liveness, Now};
 
-/// For each member, the incarnation that is currently live and able to write, and the previous such
-/// incarnation with the time at which it stopped. This tells for how long the status that an incarnation wrote may have
-/// been stale.
+/// For each member, the incarnation (one run of its process) that is live and able to write, and the previous one with
+/// the time at which it stopped. A status such as "this worker is up" holds only while the incarnation that wrote it is
+/// live, so this tells since when nobody has kept it current.
 #[derive(Debug, Default)]
 pub(super) struct LiveIncarnations(BTreeMap<NodeId, MemberIncarnations>);
 
