@@ -98,17 +98,19 @@ fn replica(cluster: ClusterId, now: Now) -> Replica {
 pub fn store(bytes: &[u8]) {
     let file = LogFileHeader { store: [0; 16], acceptor: [0; 16], first: 1, cluster: None };
     let mut loader = StoreLoader::default();
-    let mut log = Vec::new();
-    let mut number = 0;
+    let mut records = Vec::new();
     for (tree, key, value) in rows(bytes).chain([(Some(StoreTree::Meta), POSITION, &*file.encode())]) {
         let Some(tree) = tree else {
-            number += 1;
-            log.extend(LogAppend { file, number, record: value.to_vec() }.sectors());
+            records.push(value.to_vec());
             continue;
         };
         if loader.load_row(tree, key, value).is_err() {
             break;
         }
+    }
+    let mut log = Vec::new();
+    for (number, record) in (1..).zip(records) {
+        log.extend(LogAppend { file, number, record }.sectors());
     }
     if let Ok(mut replay) = loader.into_replay(Hooks::default()) {
         let _ = replay.apply_file(1, &log).and_then(|()| replay.finish(0));

@@ -46,7 +46,7 @@ fn each_node_lists_the_first_documents_that_break_a_rule_and_counts_the_others()
             let name = name(random % 200);
             let breaks = usize::from(random / 200 % 10 >= tenths);
             breaking.iter_mut().for_each(|names| _ = names.remove(&name));
-            if random / 2_000 % 8 > 0 {
+            if !(random / 2_000).is_multiple_of(8) {
                 world.put(0, &name, json!({ "breaks": breaks }));
                 breaking[breaks].insert(name);
             } else if world.replica(0).view(&name).is_some() {
