@@ -7,14 +7,14 @@
 //! sides. Each side has a rank, and a higher rank means newer. The order in which the sides are passed does not matter.
 //!
 //! ```
-//! use folkmoot_core::conflict::merge::{Rules, Side, merge};
+//! use folkmoot_core::conflict::merge::{MergeRules, Side, merge};
 //! use serde_json::json;
 //!
 //! let base = json!({"replicas": 2, "image": "web:1"});
 //! let scaled = json!({"replicas": 5, "image": "web:1"});
 //! let upgraded = json!({"replicas": 2, "image": "web:2"});
 //! let sides = [Side { value: &scaled, rank: 1 }, Side { value: &upgraded, rank: 2 }];
-//! let merged = merge(Some(&base), &sides, &Rules::default(), &|_| Ok(())).unwrap();
+//! let merged = merge(Some(&base), &sides, &MergeRules::default(), &|_| Ok(())).unwrap();
 //! assert_eq!(merged.value, json!({"replicas": 5, "image": "web:2"}));
 //! assert!(merged.overruled.is_empty());
 //! ```
