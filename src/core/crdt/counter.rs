@@ -407,7 +407,7 @@ pub(super) struct ShareOrigin {
     replica: ReplicaId,
     /// The replica's earlier shares in this cell have lower seqs.
     seq: u64,
-    /// True if the share has [taken over](take_over) other shares.
+    /// True if the share has [taken over](merge_inherited_shares) other shares.
     has_inherited: bool,
     /// False if the count of this share, and the counts of the shares that it took over, have only grown.
     has_fallen: bool,

@@ -3,8 +3,8 @@
 //! supersedes them.
 //!
 //! `lww` shows the latest sibling, `fww` the earliest, and `mv` all of them. In a `contested` register a resolver
-//! chooses, and may need the [base](based) of the siblings. [`flag`](super::flag) and [`extreme`](super::extreme) are
-//! registers with other rules for reading. If a field has registers of several kinds, their entries count together.
+//! chooses, and may need the [base](ancestry) of the siblings. [`flag`](super::flag) and [`extreme`](super::extreme)
+//! are registers with other rules for reading. If a field has registers of several kinds, their entries count together.
 
 use std::collections::BTreeSet;
 

@@ -80,7 +80,7 @@ impl KnowledgeConflict {
 pub struct KnowledgeConflicts {
     /// By the names of their documents.
     pub by_name: BTreeMap<String, KnowledgeConflict>,
-    /// The conflicts that [name](KnowledgeConflict::names) each statement.
+    /// The conflicts that [name](KnowledgeConflict::statement_names) each statement.
     pub by_statement: BTreeMap<String, BTreeSet<String>>,
     /// The conflicts that can supersede each statement. They are kept apart from `by_statement`, because one statement
     /// can be in thousands of other conflicts.

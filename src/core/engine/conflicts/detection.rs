@@ -37,9 +37,9 @@ const EXPRESSION_WEIGHT: u64 = 8;
 /// The cost of a conflict that begins or ends, and of an entry in the ledger. A portion so has about 140 new conflicts
 /// of two values, however many fields of a document have one.
 const RECORD_STEPS: u64 = STEPS_MAX / 512;
-/// When a node starts, each collection gets this many [shares of time](Pace) to check its documents with siblings,
-/// which is about three seconds. Further documents are checked later, and the audit then records their settled
-/// conflicts a second time.
+/// When a node starts, each collection gets this many [shares of time](DetectionThrottle) to check its documents with
+/// siblings, which is about three seconds. Further documents are checked later, and the audit then records their
+/// settled conflicts a second time.
 const SHARES_AT_START: usize = 64;
 
 impl Conflicts {

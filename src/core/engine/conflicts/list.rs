@@ -92,7 +92,7 @@ pub(in crate::engine) enum DetectionFinding {
 }
 
 /// How far conflict detection has caught up with the changes of the documents. A caller that needs an up-to-date list
-/// of conflicts takes one value, and waits until a later one [covers](Progress::covers) it.
+/// of conflicts takes one value, and waits until a later one [covers](DetectionProgress::covers) it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DetectionProgress {
     /// See [`Conflicts::is_behind`].

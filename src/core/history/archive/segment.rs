@@ -206,7 +206,7 @@ impl SegmentSource {
 #[derive(Debug)]
 pub struct Segment {
     /// For a base, `covered` is empty here. It names every incarnation that the cluster has seen, which is too much to
-    /// keep in memory for each base. Ask the view, or read the [whole summary](Segment::whole_summary).
+    /// keep in memory for each base. Ask the view, or read the [whole summary](Segment::read_full_summary).
     pub summary: SegmentSummary,
     pub index: SegmentIndex,
     pub source: SegmentSource,
