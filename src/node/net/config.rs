@@ -118,6 +118,8 @@ pub struct TransportLimits {
     pub inbox_bytes_max: usize,
     /// A link is closed if its peer reads nothing for this long.
     pub write_stall_max: Duration,
+    /// The maximum time that a shutdown spends on sending queued messages. Peers fetch the rest in a catch-up.
+    pub shutdown_flush_max: Duration,
     /// The first wait before dialling a peer again. It doubles with each failure.
     pub backoff_ms_min: u64,
     /// The longest wait before dialling a peer again. During a known partition the wait is at most 1 s at first, and up
@@ -134,6 +136,7 @@ impl Default for TransportLimits {
             queues_bytes_max: 1 << 30,
             inbox_bytes_max: 64 << 20,
             write_stall_max: Duration::from_secs(20),
+            shutdown_flush_max: Duration::from_secs(2),
             backoff_ms_min: 200,
             backoff_ms_max: 30_000,
         }

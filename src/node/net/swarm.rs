@@ -39,8 +39,6 @@ const TICK_MS: u64 = 500;
 const RESTING_TICK_MS: u64 = 10_000;
 /// Planning visits all peers. So the loop pauses between two plans, for 1 ms per this many members and connections.
 const PEERS_PER_PAUSE_MS: usize = 50;
-/// The maximum time that `shutdown` spends on sending queued messages.
-const FLUSH_MAX: Duration = Duration::from_secs(2);
 /// The interval between two Kademlia searches for more peers.
 const WALK_EVERY: Duration = Duration::from_secs(60);
 
@@ -205,7 +203,7 @@ impl SwarmLoop {
     }
 
     /// After a request to stop, flushes the links. Returns true when all links and connections are closed, or when
-    /// [`FLUSH_MAX`] has passed.
+    /// `shutdown_flush_max` has passed.
     fn has_stopped(&mut self) -> bool {
         assert!(!self.shared.crash.swap(false, Relaxed), "crashed for a test");
         if self.flushing_since.is_none() && self.shared.stop.load(Relaxed) {
@@ -224,7 +222,8 @@ impl SwarmLoop {
                 let _ = self.swarm.disconnect_peer_id(peer);
             }
         }
-        is_flushed && self.pairing().connection_count() == 0 || since.elapsed() >= FLUSH_MAX
+        is_flushed && self.pairing().connection_count() == 0
+            || since.elapsed() >= self.shared.config.limits.shutdown_flush_max
     }
 
     /// Starts the dials that are due. Returns the time of the next one.

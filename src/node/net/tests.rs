@@ -496,12 +496,13 @@ async fn a_frame_over_the_limit_closes_the_link_and_is_counted() {
 
 #[tokio::test]
 async fn shutdown_sends_what_is_queued() {
-    let (mut alice, to_bob, mut bob, _) = pair().await;
+    // With this limit, only an empty queue can end the shutdown within the test's patience.
+    let of_alice = TransportLimits { shutdown_flush_max: 2 * PATIENCE, ..TransportLimits::default() };
+    let (mut alice, to_bob, mut bob, _) = pair_with(of_alice, TransportLimits::default()).await;
     for n in 0..2_000u32 {
         alice.handle.send_in_lane(Lane::Data, bob.id, to_bob, n.to_le_bytes().into()).unwrap();
     }
-    let began = Instant::now();
-    let (_, received) = tokio::join!(alice.handle.clone().shutdown(), async {
+    let (ended, received) = tokio::join!(timeout(PATIENCE, alice.handle.clone().shutdown()), async {
         let mut received = 0;
         bob.until("LinkDown", |event| match event {
             Event::Message { .. } => {
@@ -515,7 +516,7 @@ async fn shutdown_sends_what_is_queued() {
         received
     });
     assert_eq!(received, 2_000);
-    assert!(began.elapsed() < Duration::from_secs(4));
+    ended.expect("the shutdown ends once all is sent");
     let rest = alice.drain(20_000).await;
     assert!(matches!(rest.last(), Some(Event::LinkDown { .. })), "{rest:?}");
     assert!(alice.events.receiver.is_closed());
