@@ -12,8 +12,7 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot::document::Edit;
-use folkmoot::{Collection, Node, SessionToken};
+use folkmoot::{Collection, CollectionError, Node, SessionToken};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +60,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     hall.wait_for(&there, PATIENCE).await?;
     field.wait_for(&here, PATIENCE).await?;
 
-    let chores = board.list()?;
+    let chores = all_chores(&board)?;
     for (id, chore) in &chores {
         println!(
             "{id}  {}  {} attempts  {}",
@@ -75,7 +74,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         assert_eq!(chore.state, "done");
     }
     assert_eq!(chores.len(), CHORES);
-    assert_eq!(chores, remote_board.list()?);
+    assert_eq!(chores, all_chores(&remote_board)?);
     assert_eq!(hall.cluster().status().state_digest, field.cluster().status().state_digest);
     println!("both boards are equal");
 
@@ -84,16 +83,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// A list has a result for each document. This program gives up if one of them is no chore.
+fn all_chores(board: &Collection<Chore>) -> Result<Vec<(String, Chore)>, CollectionError> {
+    board.list()?.into_iter().map(|(id, chore)| chore.map(|chore| (id, chore))).collect()
+}
+
 /// Each agent of `names` does every chore once. Returns a token, so that another node can wait for these writes.
 async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<SessionToken, Box<dyn Error>> {
     let mut written = SessionToken::default();
     for name in names {
         for (id, _) in board.list()? {
             // Concurrent edits are merged, so no increment and no mark is lost.
-            let tried = vec![Edit::incr("attempts", 1), Edit::add("marks", *name)];
-            written.merge(&board.edit(&id, tried).await?.token);
+            written.merge(&board.incr(&id, "attempts", 1).await?.token);
+            written.merge(&board.add(&id, "marks", *name).await?.token);
             // An update reads the value, changes it, and writes the difference. If another write on this node comes in
-            // between, the update starts again.
+            // between, the update starts again. It does not wait for other nodes, which is why it cannot count.
             written.merge(&board.update(&id, |chore| chore.state = "done".into()).await?.token);
         }
     }

@@ -14,7 +14,6 @@
 //!
 //! ```
 //! use folkmoot::Node;
-//! use folkmoot::document::Edit;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -31,7 +30,7 @@
 //!
 //!     let vms = node.collection::<Vm>("vms")?;
 //!     vms.put("vm-1", &Vm { power_state: "running".into(), restarts: 0 }).await?;
-//!     vms.edit("vm-1", vec![Edit::incr("restarts", 1)]).await?;
+//!     vms.incr("vm-1", "restarts", 1).await?;
 //!     vms.update("vm-1", |vm| vm.power_state = "stopped".into()).await?;
 //!
 //!     assert_eq!(vms.get("vm-1")?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
@@ -81,7 +80,7 @@ pub use folkmoot_core::engine::session::SessionToken;
 #[cfg(feature = "node")]
 pub use folkmoot_fleet::write::{Broken, WriteError};
 #[cfg(feature = "node")]
-pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, WriteId};
+pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, TypedItems, WriteId};
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use folkmoot_sim as sim;
@@ -109,7 +108,7 @@ pub mod document {
     pub use folkmoot_base::lock::Reserved;
     pub use folkmoot_contract::IdempotencyKey;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::document::{DocumentView, PlanError};
+    pub use folkmoot_core::document::{DocumentView, Indivisible, PlanError};
     #[cfg(feature = "node")]
     pub use folkmoot_core::engine::session::Dropped;
     #[cfg(feature = "node")]

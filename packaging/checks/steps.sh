@@ -34,11 +34,11 @@ use_single_host() {
 }
 
 write_data() {
-    check "root writes through the socket" folkmoot put vms/kept '{"note":"before the upgrade"}'
+    check "root writes through the socket" folkmoot put notes/kept '{"note":"before the upgrade"}'
     node=$(folkmoot --json status | grep -o '"node":"[^"]*"' | sed -n 1p)
 }
 
 check_data() {
-    check "$1" prints "before the upgrade" folkmoot get vms/kept
+    check "$1" prints "before the upgrade" folkmoot get notes/kept
     check "the node has its old id" prints "$node" folkmoot --json status
 }

@@ -55,6 +55,7 @@ fn request((address, write): (Address, Write)) -> BatchWrite {
         Write::Put(fields) => (Verb::Put, Some(fields), None),
         Write::Edits(edits) | Write::Upsert(edits) => (Verb::Patch, None, Some(edits)),
         Write::Diff(write) => return BatchWrite { diff: Some(true), ..request((address, *write)) },
+        Write::Indivisible(_, write) => return request((address, *write)),
         Write::Revision(revision) => (Verb::Patch, Some(revision.into_values()), None),
         Write::Delete => (Verb::Delete, None, None),
     };

@@ -2,8 +2,9 @@
 
 use serde_json::{Value as Json, json};
 
+use crate::nested::{PathWrite, differences};
 use crate::schema::{Field, Kind, Resolver};
-use crate::write::{Fields, Operation, PatchStep, Verb, Write, spliced};
+use crate::write::{Fields, Operation, PatchStep, Verb, Write, merged, spliced};
 
 /// An undeclared field that clients change beside the field under test. Add it to the schema.
 pub const OTHER: &str = "other";
@@ -50,6 +51,7 @@ pub enum Route {
     Put,
     ConditionalPut,
     Import,
+    Update,
     MergePatch,
     JsonPatch,
     Operations,
@@ -58,10 +60,11 @@ pub enum Route {
 }
 
 impl Route {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Put,
         Self::ConditionalPut,
         Self::Import,
+        Self::Update,
         Self::MergePatch,
         Self::JsonPatch,
         Self::Operations,
@@ -77,18 +80,31 @@ impl Action {
 
 const TEXT_EDITS: usize = 6;
 const JSON_EDITS: usize = 18;
+const NESTED_EDITS: usize = 18;
 /// The edit that adds an element whose name is the same for all clients.
 const SHARED_NAME: usize = 17;
 
 impl Usage {
+    /// A map whose keys hold nested objects, and sometimes other values.
+    pub const NESTED: Self = Self { kind: Kind::Map, inner: Kind::Map };
+    /// One key of such a map.
+    const NESTED_KEY: Self = Self { kind: Kind::Undeclared, inner: Kind::Map };
+
+    fn of_key(self) -> Self {
+        if self == Self::NESTED { Self::NESTED_KEY } else { Self { kind: self.inner, inner: Kind::Lww } }
+    }
+
     /// Everything that clients do with such a field, by every route.
     pub fn actions(self) -> Vec<Action> {
         use Change::{Delete, Incr, Other, Same, Set, Unset};
         let mut changes = Vec::from_iter(changes_of(self.kind).into_iter().chain([Other]).map(|change| (None, change)));
         if matches!(self.kind, Kind::Map | Kind::Undeclared) {
-            let of_keys =
-                changes_of(self.inner).into_iter().filter(|it| !matches!(it, Change::Add(_) | Change::Remove(_)));
-            changes.extend(of_keys.map(|change| (Some("a"), change)));
+            let mut of_keys = changes_of(self.of_key().kind);
+            of_keys.retain(|it| !matches!(it, Change::Add(_) | Change::Remove(_)));
+            if self == Self::NESTED {
+                of_keys.extend((0..NESTED_EDITS).map(Change::Edit));
+            }
+            changes.extend(of_keys.into_iter().map(|change| (Some("a"), change)));
             changes.extend((self.inner != Kind::Contested(Resolver::Rollback)).then_some((Some("b"), Set(1))));
         }
         let mut actions = vec![Action::new(Delete, Route::Operations)];
@@ -100,7 +116,8 @@ impl Usage {
                 actions
                     .extend([Route::MergePatch, Route::Operations, Route::Batch].map(|route| of(Some(Unset), route)));
             }
-            if change == Set(1) && changes_of(if key.is_some() { self.inner } else { self.kind }).contains(&Incr(4)) {
+            let kind = if key.is_some() { self.of_key().kind } else { self.kind };
+            if change == Set(1) && changes_of(kind).contains(&Incr(4)) {
                 actions.extend([Route::Operations, Route::Batch].map(|route| of(Some(Incr(4)), route)));
             }
         }
@@ -166,6 +183,8 @@ struct Forms {
     whole: Option<Json>,
     verb: Option<Verb>,
     steps: Option<Vec<PatchStep>>,
+    /// A merge patch, in place of the one that follows from `whole`.
+    patch: Option<Json>,
 }
 
 /// Makes the writes of one document. It never uses a letter twice.
@@ -201,7 +220,7 @@ impl Client {
         let (name, usage) = match change {
             Change::Delete => return Some(vec![vec![Write::Delete]]),
             Change::Other => (OTHER, usage),
-            _ if key.is_some() => (name, Usage { kind: usage.inner, inner: Kind::Lww }),
+            _ if key.is_some() => (name, usage.of_key()),
             _ => (name, usage),
         };
         key = key.filter(|_| name != OTHER);
@@ -216,13 +235,18 @@ impl Client {
             Route::Operations | Route::Batch => Write::Operations(operations(name, key, forms.verb?)),
             Route::JsonPatch => Write::JsonPatch(forms.steps?),
             Route::MergePatch => {
-                let patch = merge_patch(old.as_ref(), forms.whole?, matches!(change, Change::Edit(_) | Change::Echo));
+                let only_changes = matches!(change, Change::Edit(_) | Change::Echo);
+                let patch = match forms.patch {
+                    Some(patch) => patch,
+                    None => merge_patch(old.as_ref(), forms.whole?, only_changes),
+                };
                 let patch = if let Some(key) = key { json!({key: patch}) } else { patch };
                 Write::MergePatch(Fields::from_iter([(name.to_owned(), patch)]))
             }
             Route::Put => Write::Put(with(fields, name, key, forms.whole?)),
             Route::ConditionalPut => Write::ConditionalPut(with(fields, name, key, forms.whole?)),
             Route::Import => Write::Import(with(fields, name, key, forms.whole?)),
+            Route::Update => Write::Update(with(fields, name, key, forms.whole?)),
         };
         Some(match (first, write, route) {
             (None, write, Route::Batch) => {
@@ -246,12 +270,14 @@ impl Client {
                 whole: Some(Json::Null),
                 verb: Some(Verb::Unset),
                 steps: Some(vec![PatchStep::Remove(path.into())]),
+                patch: None,
             },
             Change::Incr(by) => Forms { verb: Some(Verb::Incr(by)), ..Forms::default() },
             Change::Add(element) => Forms {
                 whole: Some(items().into_iter().filter(|it| it != element).chain([json!(element)]).collect()),
                 verb: Some(Verb::Add(json!(element))),
                 steps: Some(vec![PatchStep::Add(format!("{path}/-"), json!(element))]),
+                patch: None,
             },
             Change::Remove(element) => Forms {
                 whole: Some(items().into_iter().filter(|it| it != element).collect()),
@@ -260,7 +286,9 @@ impl Client {
                     .iter()
                     .position(|it| it == element)
                     .map(|at| vec![PatchStep::Remove(format!("{path}/{at}"))]),
+                patch: None,
             },
+            Change::Edit(n) if usage == Usage::NESTED_KEY => edit_nested(n, old, path),
             _ if usage.kind == Kind::Text => self.edit_text(change, old.map_or(Some(""), Json::as_str)?, path)?,
             Change::Edit(SHARED_NAME) if old?["u"].as_array()?.iter().any(|user| user["name"] == "=") => return None,
             _ => {
@@ -296,6 +324,13 @@ impl Client {
     /// Sample 0 is the value from which most programs start.
     fn sample(&mut self, usage: Usage, n: usize) -> Json {
         let samples = match usage.kind {
+            _ if usage == Usage::NESTED_KEY => json!([
+                {"x": {"p": 1, "y": {"q": 1}}, "n": 1, "l": [1]},
+                {"x": {"p": 2, "r": 2}, "n": 1},
+                12,
+                {},
+                {"x": "s", "n": 4}
+            ]),
             Kind::Undeclared => json!([["y", "x"], 12, ["x", "w"], "a", {"a": 1, "c": 2}]),
             Kind::Pncounter => json!([100, 0, 12, 150]),
             Kind::Gcounter => json!([100, 120, 150, 0]),
@@ -316,7 +351,7 @@ impl Client {
                 return json!({"v": n, "confidence": ([0.5, 0.9, 0.2, 0.9][n % 4])});
             }
             Kind::Map => {
-                let mut inner = |n| self.sample(Usage { kind: usage.inner, inner: Kind::Lww }, n);
+                let mut inner = |n| self.sample(usage.of_key(), n);
                 return match n {
                     2 => json!({}),
                     // The invariant of `rollback` is about one key.
@@ -368,10 +403,52 @@ fn edit_object(change: Change, kind: Kind, path: &str, letter: &str) -> Vec<Patc
     }]
 }
 
+/// Changes one place in a nested object. All clients write the same values, so that equal leaves meet, too.
+fn edit_nested(n: usize, old: Option<&Json>, path: &str) -> Forms {
+    let (inner, value) = match n {
+        0 => ("x/p", json!(5)),
+        1 => ("x/p", json!(6)),
+        // Most programs start with this value, so a patch names it without changing it.
+        2 => ("x/p", json!(1)),
+        3 => ("x/y/q", json!(7)),
+        4 => ("x/y/r", json!(7)),
+        5 => ("n", json!(8)),
+        6 => ("x", json!(9)),
+        7 => ("x/y", json!(9)),
+        8 => ("x", json!({"r": 3})),
+        9 => ("x/p", json!({"q": 3})),
+        10 => ("x/y", json!({})),
+        11 => ("l", json!([2])),
+        12 => ("x/p", Json::Null),
+        13 => ("x/y/q", Json::Null),
+        14 => ("x/y", Json::Null),
+        15 => ("x", Json::Null),
+        16 => ("n", Json::Null),
+        _ => return Forms { steps: Some(vec![PatchStep::Add(format!("{path}/l/0"), json!(3))]), ..Forms::default() },
+    };
+    let place = format!("{path}/{inner}");
+    let step = if value.is_null() { PatchStep::Remove(place) } else { PatchStep::Add(place, value.clone()) };
+    let patch = inner.rsplit('/').fold(value, |value, name| Json::from_iter([(name, value)]));
+    let new = merged(old, &patch);
+    Forms { steps: Some(vec![step]), patch: Some(patch), ..whole(new, path) }
+}
+
+/// The JSON Patch that a client sends for an `update`: a step for each leaf or object that is new, changed or gone.
+pub fn update_steps(old: &Fields, new: &Fields) -> Vec<PatchStep> {
+    let step = |PathWrite { path, value }: PathWrite| {
+        let pointer = format!("/{}", path.join("/"));
+        match value {
+            Some(value) => PatchStep::Add(pointer, value),
+            None => PatchStep::Remove(pointer),
+        }
+    };
+    differences(&[], old, new).into_iter().map(step).collect()
+}
+
 fn whole(value: Json, path: &str) -> Forms {
     let verb = Verb::Set(value.clone());
     let step = PatchStep::Add(path.to_owned(), value.clone());
-    Forms { whole: Some(value), verb: Some(verb), steps: Some(vec![step]) }
+    Forms { whole: Some(value), verb: Some(verb), steps: Some(vec![step]), patch: None }
 }
 
 /// Readers see concurrent `mv` values in an array. A client writes back the latest one.

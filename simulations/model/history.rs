@@ -2,6 +2,7 @@
 
 use serde_json::Value as Json;
 
+use crate::nested::PathWrite;
 use crate::schema::{Field, Kind};
 use crate::tree::Edit;
 
@@ -54,10 +55,12 @@ pub(crate) enum What {
     Value(Version),
     Increment(i64),
     Element(Json),
-    /// An element of the default was removed.
+    /// An element of the default or of a plain array was removed.
     Without(Json),
-    /// A whole map was written. Its keys are facts of their own.
-    Map,
+    /// A map or a set of this type was named, so it exists even if it is empty. Its content is in facts of its own.
+    Container(Kind),
+    /// A leaf or an object inside a key was named or removed.
+    Nested(PathWrite),
     /// The first edit of a missing field.
     Start {
         shape: Shape,
@@ -129,7 +132,8 @@ impl History {
     /// True if a node cannot make this write without storing something.
     pub fn must_store(&self, write: usize) -> bool {
         let counts = |fact: &&Fact| match &fact.what {
-            What::Document | What::Value(_) | What::Increment(_) | What::Element(_) | What::Map => true,
+            What::Document | What::Value(_) | What::Increment(_) | What::Element(_) => true,
+            What::Container(_) | What::Nested(_) => true,
             What::Edit(edit) => fact.write == write && !edit.is_empty(),
             _ => false,
         };
@@ -177,6 +181,15 @@ impl Fact {
         !self.is_lost(creations) && !self.counts_anywhere() && (self.creations.0 & !creations.0).count_ones() >= 4
     }
 
+    pub fn is_increment(&self) -> bool {
+        matches!(self.what, What::Increment(_))
+    }
+
+    /// True for an edit that leaves no value of its own in the field.
+    pub fn is_touch(&self) -> bool {
+        matches!(self.what, What::Touch(_) | What::Nested(PathWrite { value: None, .. }))
+    }
+
     pub fn is_removal(&self) -> bool {
         matches!(self.what, What::Removal)
     }
@@ -202,6 +215,10 @@ impl Fact {
         self.version().map(|version| &version.value)
     }
 
+    pub fn path_write(&self) -> Option<&PathWrite> {
+        if let What::Nested(write) = &self.what { Some(write) } else { None }
+    }
+
     /// The shape of the fact as a part of its field, or as a part of its key.
     pub fn shape(&self, in_key: bool) -> Shape {
         match &self.what {
@@ -209,11 +226,11 @@ impl Fact {
             What::Value(version) if version.value.is_i64() => Shape::Counter,
             What::Value(version) if version.value.is_array() => Shape::Set,
             What::Increment(_) => Shape::Counter,
-            What::Element(_) | What::Without(_) => Shape::Set,
-            What::Map => Shape::Map,
+            What::Container(Kind::Map) => Shape::Map,
+            What::Container(_) | What::Element(_) | What::Without(_) => Shape::Set,
             What::Start { shape, .. } | What::Touch(shape) => *shape,
             What::Edit(_) => Shape::Tree,
-            What::Document | What::Value(_) | What::Removal => Shape::Plain,
+            What::Document | What::Value(_) | What::Nested(_) | What::Removal => Shape::Plain,
         }
     }
 }

@@ -6,7 +6,8 @@ use std::fmt;
 use serde_json::{Value as Json, json};
 
 use crate::history::{History, Writes};
-use crate::read::Reader;
+use crate::nested::NestedSiblings;
+use crate::read::{Reader, is_missing};
 use crate::schema::Schema;
 use crate::tree::Tree;
 use crate::write::Fields;
@@ -57,6 +58,7 @@ pub(crate) enum Siblings {
     AtLeast(Vec<Json>),
     /// Some values are listed.
     Some,
+    Nested(NestedSiblings),
 }
 
 impl History {
@@ -117,9 +119,18 @@ impl<'a> Outcome<'a> {
     pub fn example(&self) -> Option<Json> {
         match &self.pattern {
             Pattern::Value(value) => Some(value.clone()),
-            Pattern::Keys(keys) => keys.iter().map(|(key, all)| Some((*key, all.first()?.example()?))).collect(),
+            Pattern::Keys(keys) => {
+                let present = keys.iter().filter(|(_, all)| !all.first().is_some_and(is_missing));
+                present.map(|(key, all)| Some((*key, all.first()?.example()?))).collect()
+            }
             _ => None,
         }
+    }
+
+    /// True if the pattern allows several values for one of its keys.
+    pub fn has_uncertain_key(&self) -> bool {
+        let Pattern::Keys(keys) = &self.pattern else { return false };
+        keys.values().any(|all| all.windows(2).any(|pair| pair[0].example() != pair[1].example()))
     }
 
     fn allows(&self, value: Option<&Json>, key: Option<&str>, listed: &Listed<'_>) -> bool {
@@ -129,7 +140,8 @@ impl<'a> Outcome<'a> {
             (Pattern::Tree(tree), Some(value)) => tree.find(value).is_some(),
             (Pattern::Keys(keys), Some(Json::Object(members))) => {
                 let allows = |key, all: &[Self]| all.iter().any(|one| one.allows(members.get(key), Some(key), listed));
-                members.len() == keys.len() && keys.iter().all(|(key, all)| allows(*key, all))
+                members.keys().all(|key| keys.contains_key(key.as_str()))
+                    && keys.iter().all(|(key, all)| allows(*key, all))
             }
             _ => false,
         };
@@ -139,6 +151,7 @@ impl<'a> Outcome<'a> {
             }
             Siblings::AtLeast(all) => all.iter().all(|it| listed.contains(it) || Some(it) == value),
             Siblings::Some => !listed.is_empty(),
+            Siblings::Nested(siblings) => siblings.allows(value, listed),
         })
     }
 }
@@ -165,6 +178,7 @@ impl fmt::Display for Outcome<'_> {
             Siblings::Exactly(all) if !all.is_empty() => write!(f, " with the siblings {}", json!(all)),
             Siblings::AtLeast(all) if !all.is_empty() => write!(f, " with at least the siblings {}", json!(all)),
             Siblings::Some => f.write_str(" with siblings"),
+            Siblings::Nested(siblings) => write!(f, " with the live leaves {}", siblings.describe()),
             _ => Ok(()),
         }
     }

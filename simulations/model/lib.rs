@@ -14,16 +14,18 @@
 //! | `history` | facts, and who has seen them |
 //! | `record` | what a write names and removes, and when it is refused |
 //! | `read`, `resolve` | the result for each type; resolvers and their base |
+//! | `nested` | edits inside the object of a key |
 //! | `tree` | `text` and `json` |
 //! | `judge` | compares a document with the allowed results |
 //! | [`client`] | makes writes, for the tests of this crate and for the simulator |
 //!
-//! The model knows nothing of the ledger, of limits, of times to live, or of reserved collections. It follows the
-//! letters of a text and the elements of a list by their values, so these must be unique.
+//! The model knows nothing of the ledger, of limits, of times to live, of reserved collections, or of indivisible
+//! values. It follows the letters of a text and the elements of a list by their values, so these must be unique.
 
 pub mod client;
 mod history;
 mod judge;
+mod nested;
 mod read;
 mod record;
 mod resolve;

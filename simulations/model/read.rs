@@ -37,8 +37,11 @@ impl<'a> Reader<'a> {
         // "If the deletion has seen only some of the creations, edits of a field that build on each other can share
         // their fate."
         let mut lost = self.all().filter(|fact| fact.is_live(self.seen) && fact.is_lost(creations));
+        // The page does not say how `inner` merges the leaves that a node without the schema has written.
+        let has_foreign_leaves = self.field.inner != Kind::Undeclared && has_nested_edits(&live);
         if lost.any(|lost| live.iter().any(|it| !it.is_concurrent(lost) && !it.counts_anywhere()))
             || live.iter().any(|it| it.may_be_lost(creations))
+            || has_foreign_leaves
         {
             return vec![Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) }];
         }
@@ -66,8 +69,12 @@ impl<'a> Reader<'a> {
         }
         let may_be_missing = outcomes.iter().any(is_missing);
         outcomes.retain(|outcome| !is_missing(outcome));
+        let mut siblings = certain_values(&others);
+        if matches!(kind, Kind::Pncounter | Kind::Gcounter) {
+            siblings.extend(self.counts(&own));
+        }
         for outcome in &mut outcomes {
-            outcome.siblings = Siblings::AtLeast(certain_values(&others));
+            outcome.siblings = Siblings::AtLeast(siblings.clone());
             // The page does not say whether a map from such a node is one value that a register can merge.
             if kind.accepts(&json!({})) && kind != Kind::Map {
                 *outcome = Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) };
@@ -81,28 +88,19 @@ impl<'a> Reader<'a> {
 
     /// "Without a schema": the type of the latest write is shown, and the values of other types are siblings.
     pub fn undeclared(self, live: &[&'a Fact], in_key: bool) -> Vec<Outcome<'a>> {
-        let edits_set = |fact: &&Fact| matches!(fact.what, What::Touch(Shape::Set));
-        let edits = Vec::from_iter(live.iter().copied().filter(edits_set));
-        // The exception for a whole array beside edits of a set that leave no element.
-        let makes_set = |edit: &Fact| !self.all().filter(edits_set).any(|earlier| earlier.is_live(edit.origin.seen));
-        let has_element =
-            |edit: &Fact| live.iter().any(|it| it.write == edit.write && matches!(it.what, What::Element(_)));
-        let mut outcomes = self.inferred(live, in_key, !edits.is_empty());
-        if !edits.is_empty() && !edits.iter().any(|edit| makes_set(edit) || has_element(edit)) {
-            outcomes.extend(self.inferred(live, in_key, false));
+        if in_key && has_nested_edits(live) {
+            return self.nested(live);
         }
-        outcomes
-    }
-
-    fn inferred(self, live: &[&'a Fact], in_key: bool, is_set: bool) -> Vec<Outcome<'a>> {
-        let is_counter = live.iter().any(|it| matches!(it.what, What::Increment(_)) && it.key.is_some() == in_key);
+        let is_set = has_become_set(live);
+        let is_counter = live.iter().any(|it| it.is_increment() && it.key.is_some() == in_key);
         let shape = |fact: &Fact| match fact.shape(in_key) {
             Shape::Counter if !is_counter => Shape::Plain,
             Shape::Set if !is_set => Shape::Plain,
             shape => shape,
         };
+        let facts_of = |wanted: Shape| Vec::from_iter(live.iter().copied().filter(|fact| shape(fact) == wanted));
         let read = |wanted: Shape| {
-            let facts = Vec::from_iter(live.iter().copied().filter(|fact| shape(fact) == wanted));
+            let facts = facts_of(wanted);
             match wanted {
                 Shape::Map => self.map(&facts),
                 Shape::Set => self.set(&facts),
@@ -114,13 +112,15 @@ impl<'a> Reader<'a> {
         if shapes.len() < 2 {
             return read(shapes.first().copied().unwrap_or(Shape::Plain));
         }
-        // A write that only removes an element or a key may count as the latest write, or not.
-        let touches = live.iter().take_while(|fact| matches!(fact.what, What::Touch(_))).count();
+        // A write that only removes an element, a key or a leaf may count as the latest write, or not.
+        let touches = live.iter().take_while(|fact| fact.is_touch()).count();
         let winners = distinct(live.iter().take(touches + 1).map(|fact| shape(fact)));
+        let counts = self.counts(&facts_of(Shape::Counter));
         let mut outcomes = Vec::new();
         for winner in winners {
             let losers = shapes.iter().filter(|shape| **shape != winner);
-            let siblings = Siblings::AtLeast(losers.flat_map(|shape| certain_values(&read(*shape))).collect());
+            let overruled = losers.flat_map(|shape| certain_values(&read(*shape)));
+            let siblings = Siblings::AtLeast(overruled.chain(counts.clone()).collect());
             let shown = read(winner).into_iter().filter(|outcome| !is_missing(outcome));
             outcomes.extend(shown.map(|outcome| Outcome { siblings: siblings.clone(), ..outcome }));
         }
@@ -155,56 +155,42 @@ impl<'a> Reader<'a> {
     }
 
     fn counter(self, live: &[&'a Fact], kind: Kind) -> Vec<Outcome<'a>> {
+        let counts = self.counts(live);
+        let winner = if kind == Kind::Gcounter { counts.iter().max_by(|a, b| compare(a, b)) } else { counts.first() };
+        match winner.cloned() {
+            Some(count) => vec![Outcome::among(count, counts)],
+            None => vec![Outcome::of(Pattern::Missing)],
+        }
+    }
+
+    /// The count that each assignment would give, the latest first. Without assignments, there is only one count.
+    pub fn counts(self, live: &[&'a Fact]) -> Vec<Json> {
         let amount = |fact: &&Fact| if let What::Increment(by) = fact.what { Some(by) } else { None };
         let unseen = |by: &Fact| live.iter().filter(|fact| !by.has_seen(fact)).filter_map(amount).sum::<i64>();
-        let assigned = live.iter().filter_map(|fact| fact.value()?.as_i64().map(|value| (value, value + unseen(fact))));
-        let (values, counts): (Vec<i64>, Vec<i64>) = assigned.unzip();
-        if live.is_empty() {
-            return vec![Outcome::of(Pattern::Missing)];
+        let assigned = live.iter().filter_map(|fact| fact.value()?.as_i64().map(|value| value + unseen(fact)));
+        let mut counts = Vec::from_iter(assigned);
+        if counts.is_empty() && !live.is_empty() {
+            let default = self.default_of_edits(live).and_then(Json::as_i64).unwrap_or(0);
+            counts.push(default + live.iter().filter_map(amount).sum::<i64>());
         }
-        if self.may_revive_increments(live) {
-            return vec![Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) }];
-        }
-        if let Some(count) = if kind == Kind::Gcounter { counts.iter().max() } else { counts.first() } {
-            // The page does not say whether a sibling includes the increments that it had not seen.
-            let among = |siblings: &Vec<i64>| Outcome::among(json!(count), siblings.iter().map(|n| json!(n)).collect());
-            return vec![among(&counts), among(&values)];
-        }
-        let sum: i64 = live.iter().filter_map(amount).sum();
-        let count = |default: Option<&Json>| json!(default.and_then(Json::as_i64).unwrap_or(0) + sum);
-        self.starts(live).into_iter().map(|default| Outcome::of(Pattern::Value(count(default)))).collect()
+        counts.into_iter().map(Json::from).collect()
     }
 
-    /// The exception for a node that increments after a restart, beside the removal of its earlier increments.
-    fn may_revive_increments(self, live: &[&Fact]) -> bool {
-        let is_increment = |fact: &&Fact| matches!(fact.what, What::Increment(_));
-        live.iter().copied().filter(is_increment).any(|new| {
-            let is_of_earlier_run = |old: &Fact| old.origin.node == new.origin.node && old.origin.run != new.origin.run;
-            let mut removed = self.all().filter(is_increment).filter(|old| !old.is_live(self.seen));
-            removed.any(|old| old.key == new.key && is_of_earlier_run(old) && self.is_beside_end_of(old, new))
-        })
+    /// "The default counts as long as one of the edits that found the field missing is left."
+    fn default_of_edits(self, live: &[&Fact]) -> Option<&'a Json> {
+        let has_start = live.iter().any(|it| matches!(it.what, What::Start { from_default: true, .. }));
+        self.field.default.as_ref().filter(|_| has_start)
     }
 
-    /// True if `fact`, or an earlier increment of the same run, was written while `old` was still live.
-    fn is_beside_end_of(self, old: &Fact, fact: &Fact) -> bool {
-        let is_of_run = |it: &&Fact| (it.origin.node, it.origin.run) == (fact.origin.node, fact.origin.run);
-        self.all().filter(is_of_run).any(|it| matches!(it.what, What::Increment(_)) && old.is_live(it.origin.seen))
-    }
-
-    /// The values from which the live edits may start: the default, or nothing.
+    /// The values from which the live edits of a set may start: the default, or nothing.
     fn starts(self, live: &[&Fact]) -> Vec<Option<&'a Json>> {
-        let starts = Vec::from_iter(live.iter().filter(|it| matches!(it.what, What::Start { from_default: true, .. })));
         let wholes = Vec::from_iter(live.iter().filter_map(|fact| fact.version()));
-        if starts.is_empty() || wholes.iter().any(|whole| whole.knows_default) {
-            return vec![None];
+        match self.default_of_edits(live) {
+            _ if wholes.iter().any(|whole| whole.knows_default) => vec![None],
+            // The page does not say whether a node that knows no default replaces it.
+            Some(default) if !wholes.is_empty() => vec![Some(default), None],
+            default => vec![default],
         }
-        // "A removal takes the default away with the edits that it has seen." It has not seen these edits.
-        let is_certain = wholes.is_empty() && starts.iter().any(|start| !self.is_beside_removal(start));
-        [self.field.default.as_ref()].into_iter().chain((!is_certain).then_some(None)).collect()
-    }
-
-    fn is_beside_removal(self, fact: &Fact) -> bool {
-        self.all().any(|other| other.is_removal() && other.is_concurrent(fact))
     }
 
     fn set(self, live: &[&'a Fact]) -> Vec<Outcome<'a>> {
@@ -223,10 +209,9 @@ impl<'a> Reader<'a> {
         }
         for default in self.starts(live) {
             let kept = default.and_then(Json::as_array).into_iter().flatten().filter(|element| !is_removed(element));
-            match sorted(named.clone().chain(kept)) {
-                elements if elements.is_empty() => outcomes.extend(self.empty(live, json!([]))),
-                elements => outcomes.push(Outcome::of(Pattern::Value(json!(elements)))),
-            }
+            let elements = sorted(named.clone().chain(kept));
+            let exists = !elements.is_empty() || is_named(live);
+            outcomes.push(Outcome::of(if exists { Pattern::Value(json!(elements)) } else { Pattern::Missing }));
         }
         outcomes
     }
@@ -236,23 +221,33 @@ impl<'a> Reader<'a> {
         for (key, fact) in live.iter().filter_map(|fact| Some((fact.key.as_deref()?, *fact))) {
             keys.entry(key).or_default().push(fact);
         }
-        if keys.is_empty() {
-            return self.empty(live, json!({}));
-        }
-        let keys = keys.into_iter().map(|(key, facts)| (key, self.place(self.field.inner, &facts, true)));
-        vec![Outcome::of(Pattern::Keys(keys.collect()))]
-    }
-
-    /// A map or a set without content. Beside a removal, it is "missing or empty".
-    fn empty(self, live: &[&Fact], value: Json) -> Vec<Outcome<'a>> {
-        let is_certain = live.iter().any(|fact| match fact.what {
-            What::Value(_) | What::Map => true,
-            What::Start { .. } => !self.is_beside_removal(fact),
-            _ => false,
-        });
-        let patterns = [(!live.is_empty()).then_some(Pattern::Value(value)), (!is_certain).then_some(Pattern::Missing)];
+        let outcomes_of_keys = keys.into_iter().map(|(key, facts)| (key, self.place(self.field.inner, &facts, true)));
+        let keys = BTreeMap::from_iter(outcomes_of_keys);
+        let may_be_missing = !is_named(live) && keys.values().all(|all| all.iter().any(is_missing));
+        let may_exist = is_named(live) || !keys.is_empty();
+        let patterns = [may_exist.then_some(Pattern::Keys(keys)), may_be_missing.then_some(Pattern::Missing)];
         patterns.into_iter().flatten().map(Outcome::of).collect()
     }
+}
+
+/// "Empty maps and sets": true if one of these facts names the map or the set itself.
+fn is_named(live: &[&Fact]) -> bool {
+    let names = |fact: &&Fact| matches!(fact.what, What::Value(_) | What::Container(_) | What::Without(_));
+    live.iter().filter(|fact| fact.key.is_none()).any(names)
+}
+
+/// True if an edit that is left has made an undeclared field a set: it has added an element, or named the set.
+pub(crate) fn has_become_set(live: &[&Fact]) -> bool {
+    let is_edit = |write: usize| live.iter().any(|it| it.write == write && matches!(it.what, What::Touch(Shape::Set)));
+    live.iter().any(|fact| match fact.what {
+        What::Container(Kind::Orset | Kind::Gset) | What::Without(_) => true,
+        What::Element(_) => is_edit(fact.write),
+        _ => false,
+    })
+}
+
+fn has_nested_edits(live: &[&Fact]) -> bool {
+    live.iter().any(|fact| fact.path_write().is_some())
 }
 
 /// True if the declared type can merge the fact.
@@ -273,7 +268,7 @@ pub(crate) fn is_missing(outcome: &Outcome<'_>) -> bool {
 /// The value of these results, if it is the same in all of them.
 pub(crate) fn certain_values(outcomes: &[Outcome<'_>]) -> Vec<Json> {
     match &distinct(outcomes.iter().map(Outcome::example))[..] {
-        [Some(value)] => vec![value.clone()],
+        [Some(value)] if !outcomes.iter().any(Outcome::has_uncertain_key) => vec![value.clone()],
         _ => Vec::new(),
     }
 }

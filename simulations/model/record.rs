@@ -4,7 +4,8 @@ use serde_json::Value as Json;
 
 use crate::history::{Fact, History, Origin, Shape, Version, WRITES_MAX, What, Writes};
 use crate::judge::{Document, Outcome, Pattern};
-use crate::read::{Reader, fits, is_missing};
+use crate::nested::{PathWrite, differences, merge_patch_writes, named_path, value_at};
+use crate::read::{Reader, fits, has_become_set, is_missing};
 use crate::resolve::compare;
 use crate::schema::{Field, Kind, Schema};
 use crate::tree::{Comparison, Edit, Tree, hash, names_a_value};
@@ -27,14 +28,24 @@ type Done = Result<(), Rejection>;
 enum Naming<'a> {
     /// A plain put, or a write that creates the document.
     Put,
-    /// A patch or an operation with a whole value.
+    /// An operation with a whole value.
     Whole,
+    /// A patch with a whole value. It writes a nested object leaf by leaf.
+    Leaves,
     /// Only what differs from the shown value.
     Differences,
+    /// Like `Differences`, but it writes a new nested object leaf by leaf, and sets no counter.
+    Update,
     /// A merge patch of a `json` field.
     Keys(&'a Json),
     /// A splice, or a step of a JSON Patch inside a `json` field. `named` has its value below its path.
     Part { named: &'a Json, moved: Option<&'a Json> },
+}
+
+impl Naming<'_> {
+    fn names_only_differences(self) -> bool {
+        matches!(self, Self::Differences | Self::Update)
+    }
 }
 
 impl History {
@@ -83,13 +94,18 @@ impl<'a> Writer<'a> {
     fn write(&mut self, write: &Write) -> Done {
         if !self.exists {
             require(matches!(write, Write::Put(_) | Write::Import(_) | Write::Operations(_)), Refused)?;
-            self.end(|_| true);
+            // "A creation by operations keeps these increments in all fields, and starts from their count."
+            let keeps_increments = matches!(write, Write::Operations(_));
+            self.end(|fact| !(keeps_increments && fact.counts_anywhere()));
             self.state("", None, What::Document);
-            self.shown.extend(self.schema.0.iter().filter_map(|it| Some((it.name.to_owned(), it.default.clone()?))));
+            for field in &self.schema.0 {
+                self.read_again(field, None);
+            }
         }
         match write {
             Write::Put(fields) => self.put(fields, Naming::Put),
             Write::ConditionalPut(fields) => self.put(fields, Naming::Differences),
+            Write::Update(fields) => self.put(fields, Naming::Update),
             // An import may write values that a client cannot.
             Write::Import(fields) if self.exists => self.put(fields, Naming::Differences).or(Err(Unspecified)),
             Write::Import(fields) => self.put(fields, Naming::Put).or(Err(Unspecified)),
@@ -120,7 +136,7 @@ impl<'a> Writer<'a> {
             match new {
                 Some(value) => self.assign(field, None, value, naming)?,
                 // A field that the node does not show is no difference.
-                None if naming == Naming::Differences && self.shown(field, None).is_none() => {}
+                None if naming.names_only_differences() && self.shown(field, None).is_none() => {}
                 None if self.exists => self.unset(field)?,
                 None => {}
             }
@@ -130,7 +146,7 @@ impl<'a> Writer<'a> {
 
     fn merge(&mut self, field: &Field, patch: &Json) -> Done {
         // The manual does not say whether a patch that removes only missing keys is a write of the field.
-        let only_removes = patch.as_object().is_some_and(|keys| keys.values().all(Json::is_null));
+        let only_removes = patch.is_object() && !has_leaf(patch);
         let reader = self.reader(field);
         let shown = self.shown(field, None);
         let has_lost_edits = reader.all().any(|fact| fact.is_live(self.seen) && fact.is_lost(self.creations));
@@ -138,10 +154,9 @@ impl<'a> Writer<'a> {
         self.end_lost_edits(field);
         match patch {
             Json::Null => self.operate(field, None, &Verb::Unset),
-            Json::Object(keys) if self.shows_map(field) => keys.iter().try_for_each(|(key, patch)| {
-                let value = merged(self.shown(field, Some(key)), patch);
-                self.operate(field, Some(key), &if patch.is_null() { Verb::Unset } else { Verb::Set(value) })
-            }),
+            Json::Object(keys) if self.shows_map(field) => {
+                keys.iter().try_for_each(|(key, patch)| self.merge_key(field, key, patch))
+            }
             // The manual does not say whether an empty patch of an object has a path.
             Json::Object(keys) if keys.is_empty() && self.shown(field, None).is_some_and(Json::is_object) => {
                 Err(Unspecified)
@@ -149,7 +164,24 @@ impl<'a> Writer<'a> {
             Json::Object(_) if field.kind == Kind::Json => {
                 self.edit_tree(field, &merged(self.shown(field, None), patch), Naming::Keys(patch))
             }
-            _ => self.operate(field, None, &Verb::Set(merged(self.shown(field, None), patch))),
+            _ => self.patch_value(field, None, Some(merged(self.shown(field, None), patch))),
+        }
+    }
+
+    fn merge_key(&mut self, field: &Field, key: &str, patch: &Json) -> Done {
+        let shown = self.shown(field, Some(key)).cloned();
+        match (&shown, patch) {
+            (_, Json::Null) => self.patch_value(field, Some(key), None),
+            (Some(Json::Object(old)), Json::Object(patch)) if field.inner == Kind::Undeclared => {
+                let writes = merge_patch_writes(&[], old, patch);
+                // The manual does not say whether a patch that names nothing in a key is an edit of the map.
+                let is_settled = self.is_only(field, Shape::Map) && self.is_named(field, Kind::Map);
+                require(is_settled || !writes.is_empty(), Unspecified)?;
+                self.begin_edit(field, Shape::Map);
+                writes.iter().for_each(|write| self.write_path(field, key, write));
+                Ok(())
+            }
+            _ => self.patch_value(field, Some(key), Some(merged(shown.as_ref(), patch))),
         }
     }
 
@@ -172,9 +204,18 @@ impl<'a> Writer<'a> {
             return self.patch(&PatchStep::Add(to.clone(), value));
         }
         step.apply(&mut root).ok_or(Refused)?;
-        let verb = |value: Option<&Json>| value.cloned().map_or(Verb::Unset, Verb::Set);
         match (key, field.kind, step) {
-            (Some(key), ..) if self.shows_map(field) => self.operate(field, Some(key), &verb(root[name].get(key))),
+            (Some(key), ..) if self.shows_map(field) => {
+                let path = named_path(self.shown(field, Some(key)).filter(|_| field.inner == Kind::Undeclared), names);
+                if path.is_empty() {
+                    return self.patch_value(field, Some(key), root[name].get(key).cloned());
+                }
+                let value = value_at(&root[name][key], &path).cloned();
+                self.begin_edit(field, Shape::Map);
+                self.write_path(field, key, &PathWrite { path, value });
+                self.shown.insert(field.name.to_owned(), root[name].clone());
+                Ok(())
+            }
             (Some(_), Kind::Json, _) => {
                 let value = if let PatchStep::Add(_, it) | PatchStep::Replace(_, it) = step { it } else { &Json::Null };
                 let path = step.path().rsplit('/').take(step.path().matches('/').count());
@@ -192,11 +233,20 @@ impl<'a> Writer<'a> {
                 self.operate(field, None, &Verb::Remove(element.clone()))
             }
             (Some(_), Kind::Orset | Kind::Gset | Kind::Mv, _) => Err(Unspecified),
-            _ => self.operate(field, None, &verb(root.get(name))),
+            _ => self.patch_value(field, None, root.get(name).cloned()),
         }
     }
 
+    /// A patch gives a field or a key a new value, or removes it.
+    fn patch_value(&mut self, field: &Field, key: Option<&str>, value: Option<Json>) -> Done {
+        self.change(field, key, &value.map_or(Verb::Unset, Verb::Set), Naming::Leaves)
+    }
+
     fn operate(&mut self, field: &Field, key: Option<&str>, verb: &Verb) -> Done {
+        self.change(field, key, verb, Naming::Whole)
+    }
+
+    fn change(&mut self, field: &Field, key: Option<&str>, verb: &Verb, naming: Naming<'_>) -> Done {
         self.end_lost_edits(field);
         let kind = kind_at(field, key);
         let shown = self.shown(field, key).cloned();
@@ -208,10 +258,10 @@ impl<'a> Writer<'a> {
             require(is_map && self.shown(field, None).is_none_or(Json::is_object), Refused)?;
         }
         match (verb, key) {
-            (Verb::Set(value), None) => self.assign(field, None, value, Naming::Whole)?,
+            (Verb::Set(value), None) => self.assign(field, None, value, naming)?,
             (Verb::Set(value), Some(_)) => {
                 self.begin_edit(field, Shape::Map);
-                self.assign(field, key, value, Naming::Whole)?;
+                self.assign(field, key, value, naming)?;
             }
             (Verb::Unset, None) => self.unset(field)?,
             (Verb::Unset, Some(key)) if shown.is_some() => self.unset_key(field, key),
@@ -220,10 +270,12 @@ impl<'a> Writer<'a> {
             (Verb::Incr(by), _) => {
                 takes(&[Kind::Pncounter, Kind::Gcounter], Json::is_i64)?;
                 require(kind != Kind::Gcounter || *by >= 0, Refused)?;
-                // The manual does not say whether an increment ends a conflict with a value of another type.
-                let is_other = |fact: &&Fact| is_at(fact, field, key) && fact.shape(key.is_some()) != Shape::Counter;
-                require(self.is_missing(field) || !self.reader(field).live().iter().any(is_other), Unspecified)?;
+                let is_other = |fact: &Fact| is_at(fact, field, key) && fact.shape(key.is_some()) != Shape::Counter;
+                // The exception for an older value: the first edit of a declared counter may name the whole value.
+                let is_declared = key.is_none() && kind != Kind::Undeclared;
+                require(!is_declared || !self.reader(field).live().into_iter().any(is_other), Unspecified)?;
                 self.begin_edit(field, if key.is_some() { Shape::Map } else { Shape::Counter });
+                self.end(is_other);
                 self.state(field.name, key, What::Increment(*by));
             }
             (Verb::Add(element), None) => {
@@ -249,13 +301,25 @@ impl<'a> Writer<'a> {
         }
         // The next operation of this write starts from the result.
         if !matches!(field.kind, Kind::Text | Kind::Json) || *verb == Verb::Unset {
-            let value = self.reader(field).field().first().and_then(Outcome::example);
-            match value.or_else(|| field.default.clone()) {
-                Some(value) => self.shown.insert(field.name.to_owned(), value),
-                None => self.shown.remove(field.name),
-            };
+            self.read_again(field, key);
         }
         Ok(())
+    }
+
+    /// Notes what the node shows now. The other keys stay as they are, because the page may allow them several values.
+    fn read_again(&mut self, field: &Field, key: Option<&str>) {
+        let value = self.reader(field).field().first().and_then(Outcome::example);
+        let value = value.or_else(|| field.default.clone());
+        if let Some(key) = key
+            && let Some(value) = &value
+            && let Some(Json::Object(keys)) = self.shown.get_mut(field.name)
+        {
+            keys.remove(key);
+            keys.extend(value.get(key).map(|new| (key.to_owned(), new.clone())));
+            return;
+        }
+        self.shown.remove(field.name);
+        self.shown.extend(value.map(|value| (field.name.to_owned(), value)));
     }
 
     /// Writes the whole value of a field or a key.
@@ -263,7 +327,17 @@ impl<'a> Writer<'a> {
         let kind = kind_at(field, key);
         let shown = self.shown(field, key).cloned();
         let is_shown = shown.as_ref() == Some(value);
-        if naming == Naming::Differences && is_shown {
+        if naming.names_only_differences() && is_shown {
+            return Ok(());
+        }
+        if naming == Naming::Update && self.is_counter(field, key) {
+            // The manual does not say whether a value of another type sets an undeclared counter, or removes it.
+            return Err(if kind == Kind::Undeclared && !value.is_i64() { Unspecified } else { Refused });
+        }
+        if let Some(key) = key.filter(|_| kind == Kind::Undeclared)
+            && let Some(writes) = nested_writes(shown.as_ref(), value, naming)
+        {
+            writes.iter().for_each(|write| self.write_path(field, key, write));
             return Ok(());
         }
         // "A document that was read can always be written back", but the manual does not say how a misfit then merges.
@@ -289,7 +363,9 @@ impl<'a> Writer<'a> {
                     self.state(field.name, None, What::Touch(Shape::Map));
                 }
             }
-            Kind::Orset | Kind::Gset if naming == Naming::Differences && shown.as_ref().is_some_and(Json::is_array) => {
+            Kind::Orset | Kind::Gset
+                if naming.names_only_differences() && shown.as_ref().is_some_and(Json::is_array) =>
+            {
                 let old = items(shown.as_ref());
                 let new = items(Some(value));
                 // The manual does not say whether another order of the same elements is a difference.
@@ -297,17 +373,27 @@ impl<'a> Writer<'a> {
                 old.iter().filter(|it| !new.contains(it)).for_each(|it| self.edit_set(field, it, false));
                 new.iter().filter(|it| !old.contains(it)).for_each(|it| self.edit_set(field, it, true));
             }
-            _ => {
-                let is_set = |fact: &&Fact| matches!(fact.what, What::Touch(Shape::Set));
-                let keeps_set = naming == Naming::Put && is_shown && key.is_none() && value.is_array();
-                let keeps_set = keeps_set && self.reader(field).live().iter().any(is_set);
-                self.write_value(field, key, value);
-                if keeps_set {
-                    self.state(field.name, None, What::Touch(Shape::Set));
-                }
+            // "Writing a whole array ends the set, unless it is a plain put of the shown array."
+            Kind::Undeclared if naming == Naming::Put && is_shown && key.is_none() && self.shows_set(field) => {
+                self.end(|fact| field.is_named(fact.field));
+                self.state(field.name, None, What::Container(Kind::Orset));
+                items(Some(value)).iter().for_each(|it| self.state(field.name, None, What::Element(it.clone())));
             }
+            _ => self.write_value(field, key, value),
         }
         Ok(())
+    }
+
+    /// Names or removes one place in the nested object of a key.
+    fn write_path(&mut self, field: &Field, key: &str, write: &PathWrite) {
+        let is_replaced = |fact: &Fact| match &fact.what {
+            What::Nested(older) => older.is_replaced_at(&write.path),
+            // The reader leaves out the replaced parts of a whole object.
+            What::Value(version) if version.value.is_object() => write.path.is_empty(),
+            _ => true,
+        };
+        self.end(|fact| is_at(fact, field, Some(key)) && is_replaced(fact));
+        write.split().into_iter().for_each(|part| self.state(field.name, Some(key), What::Nested(part)));
     }
 
     /// "A plain put stores its own value beside the better one", unless that is older than the schema.
@@ -337,7 +423,7 @@ impl<'a> Writer<'a> {
         let is_assignment =
             value.is_i64() && (kind != Kind::Undeclared || self.shown(field, key).is_some_and(Json::is_i64));
         let stays = |fact: &Fact| {
-            let is_increment = matches!(fact.what, What::Increment(_)) && fact.key.is_some() == in_key;
+            let is_increment = fact.is_increment() && fact.key.is_some() == in_key;
             Some(fact.id) == earliest || (is_increment && is_assignment)
         };
         self.end(|fact| is_at(fact, field, key) && !stays(fact));
@@ -354,11 +440,11 @@ impl<'a> Writer<'a> {
             self.end(|fact| field.is_named(fact.field));
             self.shown.remove(field.name);
         }
-        if naming == Naming::Differences && self.shows_map(field) {
+        if naming.names_only_differences() && self.shows_map(field) {
             self.begin_edit(field, Shape::Map);
         } else {
-            self.end(|fact| field.is_named(fact.field) && fact.key.is_none());
-            self.state(field.name, None, What::Map);
+            self.end(|fact| field.is_named(fact.field) && fact.key.as_ref().and_then(|key| value.get(key)).is_none());
+            self.state(field.name, None, What::Container(Kind::Map));
         }
         let old = self.shown(field, None).and_then(Json::as_object).cloned().unwrap_or_default();
         old.keys().filter(|key| value.get(key).is_none()).for_each(|key| self.unset_key(field, key));
@@ -367,11 +453,12 @@ impl<'a> Writer<'a> {
 
     fn edit_set(&mut self, field: &Field, element: &Json, adds: bool) {
         self.begin_edit(field, Shape::Set);
-        self.end(|fact| field.is_named(fact.field) && matches!(&fact.what, What::Element(old) if old == element));
+        let is_about = |fact: &Fact| matches!(&fact.what, What::Element(old) | What::Without(old) if old == element);
+        self.end(|fact| field.is_named(fact.field) && is_about(fact));
         self.state(field.name, None, What::Touch(Shape::Set));
         if adds {
             self.state(field.name, None, What::Element(element.clone()));
-        } else if items(field.default.as_ref()).contains(element) {
+        } else if items(field.default.as_ref()).contains(element) || self.is_in_plain_array(field, element) {
             self.state(field.name, None, What::Without(element.clone()));
         }
     }
@@ -449,13 +536,23 @@ impl<'a> Writer<'a> {
         self.state(field.name, None, What::Touch(Shape::Map));
     }
 
-    /// An edit starts a missing field. It ends a conflict with values of other types.
+    /// An edit starts a missing field. It ends a conflict with values of other types, and names a map or a set that
+    /// no other write names.
     fn begin_edit(&mut self, field: &Field, shape: Shape) {
         if self.is_missing(field) {
             self.end(|fact| field.is_named(fact.field));
             self.state(field.name, None, What::Start { shape, from_default: field.default.is_some() });
         }
         self.end(|fact| field.is_named(fact.field) && fact.shape(false) != shape);
+        let container = match shape {
+            Shape::Map => Kind::Map,
+            Shape::Set if field.kind == Kind::Gset => Kind::Gset,
+            Shape::Set => Kind::Orset,
+            _ => return,
+        };
+        if !self.is_named(field, container) {
+            self.state(field.name, None, What::Container(container));
+        }
     }
 
     /// "A write of a field first removes its overruled edits."
@@ -478,6 +575,38 @@ impl<'a> Writer<'a> {
 
     fn shows_map(&self, field: &Field) -> bool {
         matches!(field.kind, Kind::Map | Kind::Undeclared) && self.shown(field, None).is_some_and(Json::is_object)
+    }
+
+    /// True if the node shows an undeclared field as a set.
+    fn shows_set(&self, field: &Field) -> bool {
+        self.shown(field, None).is_some_and(Json::is_array) && has_become_set(&self.reader(field).live())
+    }
+
+    /// True if the field or key is declared as a counter, or shows the count of its increments.
+    fn is_counter(&self, field: &Field, key: Option<&str>) -> bool {
+        let counts = |fact: &Fact| fact.is_increment() && fact.key.as_deref() == key;
+        match kind_at(field, key) {
+            Kind::Pncounter | Kind::Gcounter => true,
+            Kind::Undeclared if self.shown(field, key).is_some_and(Json::is_i64) => {
+                self.reader(field).live().into_iter().any(counts)
+            }
+            _ => false,
+        }
+    }
+
+    /// True if a write that is left has named the field as a map or a set of this type.
+    fn is_named(&self, field: &Field, container: Kind) -> bool {
+        self.reader(field).live().iter().any(|fact| match &fact.what {
+            What::Container(kind) => *kind == container,
+            What::Value(version) => version.kind == container,
+            _ => false,
+        })
+    }
+
+    /// True if the set has taken the element over from an array that was not written as a set.
+    fn is_in_plain_array(&self, field: &Field, element: &Json) -> bool {
+        let mut versions = self.reader(field).live().into_iter().filter_map(Fact::version);
+        versions.any(|version| version.kind == Kind::Undeclared && items(Some(&version.value)).contains(element))
     }
 
     /// True if the node shows nothing, or the default in place of nothing.
@@ -509,6 +638,21 @@ impl<'a> Writer<'a> {
             fact.ended_by = fact.ended_by.with(self.number);
         }
     }
+}
+
+/// The paths that a write of a key names in its nested object. `None` if it writes the key whole.
+fn nested_writes(shown: Option<&Json>, value: &Json, naming: Naming<'_>) -> Option<Vec<PathWrite>> {
+    let new = value.as_object()?;
+    match (shown.and_then(Json::as_object), naming) {
+        (Some(old), Naming::Differences | Naming::Update) => Some(differences(&[], old, new)),
+        (_, Naming::Leaves | Naming::Update) => Some(vec![PathWrite { path: Vec::new(), value: Some(value.clone()) }]),
+        _ => None,
+    }
+}
+
+/// True if a merge patch has a value that is neither an object nor `null`.
+fn has_leaf(patch: &Json) -> bool {
+    patch.as_object().map_or(!patch.is_null(), |members| members.values().any(has_leaf))
 }
 
 fn kind_at(field: &Field, key: Option<&str>) -> Kind {

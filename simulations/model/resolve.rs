@@ -12,6 +12,9 @@ use crate::schema::{Kind, ORDER, Resolver, VALID_MAX};
 
 type Ids = BTreeSet<usize>;
 
+/// A side drops the base after more writers than this.
+const WRITERS_MAX: usize = 4;
+
 impl<'a> Reader<'a> {
     /// `siblings` has the latest value first.
     pub fn resolve(self, resolver: Resolver, siblings: &[&'a Fact]) -> Vec<Outcome<'a>> {
@@ -58,8 +61,13 @@ impl<'a> Reader<'a> {
         let has_unrecorded_start = is_unrecorded(&common) || lines.iter().any(follows_map);
         let mut may_be_unknown = merges > 1 || sides.iter().any(is_unrecorded) || (merges > 0 && has_unrecorded_start);
         let base = if let [base] = last[..] {
-            let wrote_again = |side: &Ids| side.iter().any(|id| fact(id).origin.node == base.origin.node);
-            may_be_unknown |= sides.iter().all(wrote_again);
+            // "A restarted node counts as a new writer."
+            let writer = |it: &Fact| (it.origin.node, it.origin.run);
+            let has_dropped = |side: &Ids| {
+                let writers = distinct(side.iter().map(|id| writer(fact(id))));
+                writers.contains(&writer(base)) || writers.len() > WRITERS_MAX
+            };
+            may_be_unknown |= sides.iter().all(has_dropped);
             base.value()
         } else {
             let firsts = |side: &Ids| Vec::from_iter(versions(side).iter().filter_map(|it| it.first_base.as_ref()));

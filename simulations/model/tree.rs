@@ -116,7 +116,7 @@ impl<'a> Reader<'a> {
         // The exception for a node without the schema that changes the older value during the first edits.
         let sources = edits.iter().flat_map(|it| roots(*it)).filter_map(|it| edit_of(it)?.converts.as_ref());
         let sources = BTreeSet::from_iter(sources.map(|(_, facts)| facts));
-        let is_only_touched = !older.is_empty() && older.iter().all(|it| matches!(it.what, What::Touch(_)));
+        let is_only_touched = !older.is_empty() && older.iter().all(|it| it.is_touch());
         if doubtful.len() > DOUBTFUL_MAX || sources.len() > 1 || !sources.is_empty() && is_only_touched {
             return vec![unspecified];
         }
@@ -130,7 +130,7 @@ impl<'a> Reader<'a> {
             }
             let edits = ids.iter().filter_map(|id| edit_of(fact(*id))).collect();
             let tree = Tree::of(self.field.kind == Kind::Text, ids.into_iter().collect(), edits);
-            let is_news = older.iter().any(|it| !tree.has_converted(it) && !matches!(it.what, What::Touch(_)));
+            let is_news = older.iter().any(|it| !tree.has_converted(it) && !it.is_touch());
             let siblings = if is_news { certain_values(&self.undeclared(&older, false)) } else { Vec::new() };
             let siblings = if older.is_empty() { tree.conflict() } else { Siblings::AtLeast(siblings) };
             outcomes.push(match tree.is_ambiguous() {

@@ -12,6 +12,8 @@ pub enum Write {
     /// A put with an `If-Match` that holds if the document exists.
     ConditionalPut(Fields),
     Import(Fields),
+    /// The document after the function of an `update`. A client sends its [differences](crate::client::update_steps).
+    Update(Fields),
     MergePatch(Fields),
     JsonPatch(Vec<PatchStep>),
     /// Creates the document if it is missing.
@@ -112,6 +114,7 @@ impl fmt::Display for Write {
             Self::Put(fields) => write!(f, "put {}", json!(fields)),
             Self::ConditionalPut(fields) => write!(f, "put --if-match {}", json!(fields)),
             Self::Import(fields) => write!(f, "import {}", json!(fields)),
+            Self::Update(fields) => write!(f, "update to {}", json!(fields)),
             Self::MergePatch(patch) => write!(f, "patch {}", json!(patch)),
             Self::JsonPatch(steps) => write!(f, "patch {}", Json::from_iter(steps.iter().map(PatchStep::to_json))),
             Self::Operations(all) => f.write_str(&Vec::from_iter(all.iter().map(Operation::to_string)).join(", ")),

@@ -127,15 +127,13 @@ fn generate_start(driver: &mut Driver, start: u32, hosts: usize, is_replaced: bo
 
 pub(super) fn begin_restart(driver: &mut Driver, host: usize) {
     let world = &mut driver.world;
-    let now = world.now(host);
-    let is_up = world.hosts[host].is_up();
-    let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+    if !world.hosts[host].is_up() {
+        return;
+    }
     if world.rng.happens(CRASH_P) {
         driver.stop(host, true);
         return driver.start(host);
     }
-    process.replica.close_counters(now);
-    driver.flush(host);
     driver.world.due_at(host, driver.world.now_us + STOP_US, Due::Stopped);
 }
 

@@ -23,7 +23,7 @@ use super::repeats::Repeats;
 use super::rng::Rng;
 use super::scenario::Workload;
 use super::trace::What;
-use super::workload::{COUNTER, Durability, Kind, Transaction, WorkloadGenerator};
+use super::workload::{Durability, Kind, Transaction, WorkloadGenerator};
 use super::world::{Next, World};
 
 /// The clients of the workload. They call the nodes, but no event of a node reaches them.
@@ -168,8 +168,8 @@ impl Sessions {
         let mut verdict = session.check(&process.replica, &process.shadow, &world.ledger);
         for document in documents {
             verdict = verdict.and_then(|()| session.read(document, &process.replica, &process.shadow, &world.ledger));
-            let increments = &self.increments;
-            verdict = verdict.and_then(|()| increments.check(document, COUNTER, &process.replica, &process.shadow));
+            let late = &world.late_increments;
+            verdict = verdict.and_then(|()| self.increments.check(document, late, &process.replica, &process.shadow));
             let view = process.replica.view(document);
             world.probes.reached_if(Probe::Siblings, view.is_some_and(|view| !view.siblings.is_empty()));
         }
@@ -277,7 +277,9 @@ impl Driver {
             Durability::Replicas(_) => AwaitedDurability::Members,
         };
         if let Some(process) = &self.world.hosts[home].process {
-            self.programs.retention.tallies.before_writes(&transaction.writes, &process.replica, &process.shadow);
+            let first = (self.world.ledger.number(&process.replica.id()), process.replica.own_seq() + 1);
+            let tallies = &mut self.programs.retention.tallies;
+            tallies.before_writes(&transaction.writes, first, &process.replica, &process.shadow);
         }
         let mut written = None;
         self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, awaited, now)));
@@ -292,7 +294,10 @@ impl Driver {
             // be written only once.
             _ => None,
         };
-        let Some(seq) = seq else { return false };
+        let Some(seq) = seq else {
+            self.programs.retention.tallies.on_refused();
+            return false;
+        };
         world.statistics.writes += 1;
         world.probes.reached(Probe::Written);
         for (address, write) in &transaction.writes {

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Write};
-use folkmoot_core::engine::Input;
 use folkmoot_core::engine::members::eviction::NotLost;
+use folkmoot_core::engine::{Input, Limits};
 use folkmoot_fleet::members::{EvictError, evict};
 use folkmoot_fleet::tasks::Task;
 use folkmoot_fleet::{Host, workers};
 
 use super::driver::Driver;
-use super::oracle::{Verdict, leftovers, views};
+use super::oracle::{Verdict, counter, leftovers, views};
 use super::probe::Probe;
 use super::retention::SESSIONS;
 use super::simulation::Simulation;
@@ -20,6 +20,8 @@ use super::world::World;
 
 /// The answers of the nodes must be equal within this time. It allows for a lease, and for the voters' turns.
 const VIEWS_US: u64 = 15_000_000;
+/// The shares of ended starts must be folded within this time. It allows for several waits for all members.
+const FOLDS_US: u64 = 60_000_000;
 /// Half a year, in µs. Two such steps pass, because the first one ends presences, whose silences then get old.
 const HALF_YEAR_US: u64 = 183 * 86_400_000_000;
 /// The time that the nodes get between the steps of the third act.
@@ -86,6 +88,16 @@ impl Simulation {
                 let all = Vec::from_iter(hosts.into_iter().filter_map(answers));
                 (0, views::check_alike(&all))
             });
+            self.driver.world.record_verdict(host, verdict);
+        }
+    }
+
+    /// Only a scenario that shortens `ended_ms` lasts long enough for the folds of ended starts.
+    pub(super) fn check_shares(&mut self) {
+        let world = &self.driver.world;
+        if world.limits.ended_ms < Limits::default().ended_ms && world.has_quorum() {
+            let check = |driver: &mut Driver| (0, driver.world.staying_replicas().try_for_each(counter::check_shares));
+            let (host, verdict) = self.until_passed(FOLDS_US, 500_000, check);
             self.driver.world.record_verdict(host, verdict);
         }
     }
@@ -185,7 +197,7 @@ fn delete_data(driver: &mut Driver, home: usize) {
 
 /// An operator does what two alerts advise. A round takes as many hours as a member's clock is behind, and a
 /// node whose writes were discarded cannot write until it is restarted. The operator also finishes an upgrade,
-/// because no counter is folded while a member has version 0.3.
+/// because some upkeep waits until the gate is open.
 fn follow_alerts(driver: &mut Driver) {
     for host in driver.world.stayers() {
         driver.world.hosts[host].clock.offset_ms = 0;

@@ -9,6 +9,7 @@ use folkmoot_core::document::plan::{Edit, Write};
 use serde_json::Value as Json;
 
 use super::laws;
+use super::oracle::counter::is_tally;
 use super::oracle::wrong;
 use super::probe::Probe;
 use super::workload::ConflictAction;
@@ -41,8 +42,8 @@ impl ConflictActions {
             ConflictAction::Reopen => self.resolved.pop()?,
             ConflictAction::Settle => {
                 let replica = world.hosts[home].replica()?;
-                let is_free =
-                    |it: &&Conflict| !it.siblings.is_empty() && !LEFT_ALONE.contains(&collection_of(&it.document));
+                let is_left_alone = |name: &str| LEFT_ALONE.contains(&collection_of(name)) || is_tally(name);
+                let is_free = |it: &&Conflict| !it.siblings.is_empty() && !is_left_alone(&it.document);
                 let open: Vec<Conflict> = replica.conflicts().in_single_documents().filter(is_free).cloned().collect();
                 world.rng.pick(&open)?.clone()
             }

@@ -222,6 +222,7 @@ impl Driver {
         written.filter(|_| undisturbed).for_each(|op| world.spread.delivered(world.now_us - op.at_us));
         world.record_verdict(host, verdict);
         check_timers(world, host);
+        self.programs.retention.check_tallies(world, host);
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) fn describe(write: &Write) -> String {
     match write {
         Write::Put(fields) => format!("put {}", json!(fields)),
         Write::Edits(edits) | Write::Upsert(edits) => edits.iter().map(edit).collect::<Vec<_>>().join(", "),
-        Write::Diff(write) => describe(write),
+        Write::Diff(write) | Write::Indivisible(_, write) => describe(write),
         Write::Revision(revision) => format!("patch {}", json!(revision.clone().into_values())),
         Write::Delete => "delete".to_owned(),
     }

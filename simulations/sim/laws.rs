@@ -1,6 +1,7 @@
 //! Clients that make the random writes of the reference model. The oracle [`laws`](super::oracle::laws) judges them.
 
-use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::document::{Address, Edit, Patch, Revision, Write};
+use folkmoot_core::engine::Replica;
 use folkmoot_model::client::{Action, Client, OTHER, Route, Usage};
 use folkmoot_model::{self as model, Field, Kind, Operation, Rejection, Schema, Verb};
 use serde_json::json;
@@ -48,7 +49,7 @@ impl Laws {
         let index = (document + self.rng.index(3)) % fields.len();
         let usage = fields[index].1;
         let mut actions = usage.actions();
-        actions.retain(|action| matches!(action.route, Route::Put | Route::Operations));
+        actions.retain(|action| matches!(action.route, Route::Put | Route::Operations | Route::MergePatch));
         (index, usage, usage.draw(&actions, &mut |n| self.rng.index(n)))
     }
 
@@ -90,7 +91,9 @@ impl Laws {
         let first = (world.ledger.number(&process.replica.id()), process.replica.own_seq() + 1);
         let must_store = history.must_store(schema, &before, write);
         let is_missing = *write == model::Write::Delete && before.shown.is_none();
-        let (Ok(address), Some(translated)) = (Address::parse(&name), translate(write)) else { return Ok(false) };
+        let (Ok(address), Some(translated)) = (Address::parse(&name), translate(write, &name, &process.replica)) else {
+            return Ok(false);
+        };
         if must_store == Err(Rejection::Unspecified) || is_missing {
             return Ok(false);
         }
@@ -121,7 +124,7 @@ impl Laws {
     }
 }
 
-fn fields() -> [(Field, Usage); 8] {
+fn fields() -> [(Field, Usage); 9] {
     let declared = |name, kind, inner| (Field::new(name, kind, inner), Usage { kind, inner });
     let plain = |name, kind| declared(name, kind, Kind::Undeclared);
     let undeclared = |name, kind| (plain(name, Kind::Undeclared).0, Usage { kind, inner: Kind::Lww });
@@ -135,6 +138,7 @@ fn fields() -> [(Field, Usage); 8] {
         plain("notes", Kind::Text),
         plain("phase", Kind::Lww),
         declared("usage", Kind::Map, Kind::Pncounter),
+        (plain("config", Kind::Undeclared).0, Usage::NESTED),
     ]
 }
 
@@ -143,10 +147,15 @@ pub fn schema() -> Schema {
     Schema(fields().into_iter().map(|(field, _)| field).chain([other]).collect())
 }
 
-fn translate(write: &model::Write) -> Option<Write> {
+fn translate(write: &model::Write, name: &str, replica: &Replica) -> Option<Write> {
     match write {
         model::Write::Put(fields) => Some(Write::Put(fields.clone())),
         model::Write::Operations(all) => Some(Write::Upsert(all.iter().map(edit).collect())),
+        model::Write::MergePatch(patch) => {
+            let schema = replica.schemas().of(COLLECTION).0;
+            let revision = Revision::new(Patch::Merge(patch.clone().into()), Some(replica.view(name)?), schema, false);
+            revision.ok().map(Write::Revision)
+        }
         model::Write::Delete => Some(Write::Delete),
         _ => None,
     }

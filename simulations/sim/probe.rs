@@ -157,7 +157,7 @@ probes! {
     EvictionRefused, "an eviction is refused because there is no quorum";
     MemberForgotten, "a voter forgets an ephemeral member";
     ForgottenReturned, "a forgotten node is refused, and begins again as a new member";
-    SharesFolded, "the counter shares of forgotten members are folded";
+    SharesFolded, "the counter shares of forgotten members or ended starts are folded";
     MemberExpired, "a voter lets an absent member expire";
     CameBack, "an evicted member returns and announces itself";
     ServiceShown, "a node shows the result of the owner's check of a service in time";

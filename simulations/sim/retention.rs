@@ -28,7 +28,7 @@ use super::fault::FaultKind;
 use super::flows::SimHost;
 use super::host::Process;
 use super::names::node_name;
-use super::oracle::counter::Tallies;
+use super::oracle::counter::{Tallies, TallyChange, is_tally};
 use super::oracle::ledger::{Copies, GlobalDot};
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
@@ -54,6 +54,8 @@ pub struct Retention {
     /// The documents from which a clean-up has rightly taken writes that the reference model still counts.
     with_lost_writes: BTreeSet<String>,
     pub tallies: Tallies,
+    /// The tallies that have changed at each host since its last check.
+    changed_tallies: BTreeMap<usize, BTreeSet<Arc<str>>>,
     /// The renewals of each session, the oldest first.
     renewals: BTreeMap<String, Vec<Renewal>>,
     /// The stamps of the creations that a client has replaced, because its node showed the session as expired.
@@ -122,7 +124,7 @@ impl Retention {
 
     /// A client has made these writes. `dot` is their last op.
     pub(super) fn on_written(&mut self, host: usize, writes: &[(Address, Write)], dot: GlobalDot, replica: &Replica) {
-        self.tallies.on_written(writes, dot);
+        self.tallies.on_written(replica);
         for (address, _) in writes.iter().filter(|(address, _)| address.collection() == SESSIONS) {
             let renewed = replica.state().document(address.as_str()).into_iter().flat_map(creations);
             let renewals = renewed.map(|creation| Renewal { host, dot, creation });
@@ -170,9 +172,8 @@ impl Retention {
 
     /// Checks what a task of the upkeep has removed. `before` has the documents as they were.
     pub(super) fn on_removed(&mut self, world: &mut World, host: usize, task: &str, before: &Copies) {
-        // A fold may change no value, so it gets no allowance from any oracle.
         if task == "folding" {
-            return world.probes.reached(Probe::SharesFolded);
+            return self.on_folded(world, host, before);
         }
         let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
         let mut probes = Vec::new();
@@ -183,8 +184,12 @@ impl Retention {
             let has_records = document.live_cells().any(|cell| is_removed_shares(cell.key));
             let has_leftovers = |document: &Document| leftovers::of(document).next().is_some();
             let lost_edits = has_leftovers(document) && !replica.state().document(name).is_some_and(has_leftovers);
-            if lost_edits {
-                self.tallies.on_reset(name, shadow);
+            if is_tally(name) {
+                let unawaited = unawaited(world, replica);
+                self.tallies.on_upkeep(name, TallyChange::Compaction { unawaited }, replica, shadow);
+                if lost_edits {
+                    self.tallies.on_upkeep(name, TallyChange::Removal, replica, shadow);
+                }
             }
             if lost_edits || !passed_over.is_empty() {
                 self.with_lost_writes.insert(name.clone());
@@ -226,6 +231,20 @@ impl Retention {
         world.record_verdict(host, verdict);
     }
 
+    /// A fold may change no value. The oracles allow only for the writes of nodes and disks that it does not wait for.
+    fn on_folded(&mut self, world: &mut World, host: usize, before: &Copies) {
+        let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
+        let mut unawaited = unawaited(world, replica);
+        unawaited.retain(|node| !replica.members().is_forgotten(node));
+        let unheard = Vec::from_iter(world.hosts.iter().map(|it| it.node).filter(|node| has_other_disk(world, node)));
+        // The same task also writes the marks.
+        for name in before.keys().filter(|name| !name.starts_with("members/")) {
+            world.probes.reached(Probe::SharesFolded);
+            world.late_increments.on_folded(name, &unheard, replica, shadow);
+            self.tallies.on_upkeep(name, TallyChange::Compaction { unawaited: unawaited.clone() }, replica, shadow);
+        }
+    }
+
     pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
         for name in names {
             let verdict = match name.split_once('/') {
@@ -233,13 +252,24 @@ impl Retention {
                 Some((workers::COLLECTION, id)) if id == world.hosts[host].name => {
                     self.check_own_worker(world, host, name)
                 }
-                _ => match &world.hosts[host].process {
-                    Some(process) => self.tallies.check(name, &process.replica, &process.shadow),
-                    None => continue,
-                },
+                _ => {
+                    if is_tally(name) {
+                        self.changed_tallies.entry(host).or_default().insert(name.clone());
+                    }
+                    continue;
+                }
             };
             world.record_verdict(host, verdict);
         }
+    }
+
+    /// Checks the tallies that have changed at a host. Call this once its shadow knows which ops the host has now.
+    pub(super) fn check_tallies(&mut self, world: &mut World, host: usize) {
+        let Some(names) = self.changed_tallies.remove(&host) else { return };
+        let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
+        let check = |name: &Arc<str>| self.tallies.check(name, replica, shadow, |node| has_other_disk(world, node));
+        let verdict = names.iter().try_for_each(check);
+        world.record_verdict(host, verdict);
     }
 
     fn was_passed_over(&self, document: &str, node: &NodeId) -> bool {
@@ -337,6 +367,18 @@ fn passed_over(world: &World, replica: &Replica, is_time_to_live: bool) -> Vec<N
     let is_awaited = |node: &NodeId| members.has_expired(node) && !(members.is_ephemeral(node) && is_time_to_live);
     let may_write = world.hosts.iter().filter(|host| !host.has_vanished).map(|host| host.node);
     may_write.filter(|node| !members.is_present(node) && !is_awaited(node)).collect()
+}
+
+/// The nodes that have written, and are neither members nor expired ones that may return.
+fn unawaited(world: &World, replica: &Replica) -> BTreeSet<NodeId> {
+    let members = replica.members();
+    let nodes = world.ledger.all().map(|(id, _)| id.node);
+    nodes.filter(|node| !members.is_present(node) && !members.has_expired(node)).collect()
+}
+
+/// True if the node's disk was copied or set back. Its reports then say nothing about the writes on the other disk.
+fn has_other_disk(world: &World, node: &NodeId) -> bool {
+    world.hosts.iter().any(|host| host.node == *node && (host.copy_of.is_some() || host.disk.epoch > 0))
 }
 
 /// After a restart, a node relies on the wall clocks for the age of a key.

@@ -26,7 +26,6 @@ use super::scenario::Scenario;
 use super::simulation::Simulation;
 use super::story::Story;
 use super::trace::{Entry, Trace};
-use super::workload::COUNTER;
 use super::world::{HookChoice, Statistics, World};
 
 /// After the nodes agree, they must know the state of all members within this time.
@@ -185,6 +184,7 @@ impl Simulation {
         self.check_members();
         nat::check_voters(self);
         self.check_views();
+        self.check_shares();
         retention::undrain_all(&mut self.driver);
         super::locks::decide_at_end(self);
         decisions::read_at_end(self);
@@ -270,7 +270,7 @@ impl Simulation {
         shadow.check_entries(replica, &world.ledger)?;
         check_first_day(world, replica)?;
         conflicts::check_list(replica)?;
-        self.driver.sessions.increments.check_all(COUNTER, replica, shadow)?;
+        self.driver.sessions.increments.check_all(&world.late_increments, replica, shadow)?;
         if shadow.is_blind() { Ok(()) } else { world.promises.check(in_use, shadow, &world.ledger) }
     }
 

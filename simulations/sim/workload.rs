@@ -237,8 +237,8 @@ impl WorkloadGenerator {
         let durability = self.rng.weighted(&self.durability).unwrap_or_default();
         let mut transaction = Transaction { durability, ..Transaction::default() };
         if kind == Kind::Batch {
-            let inner: Vec<_> =
-                self.mix.iter().copied().filter(|(kind, _)| !matches!(kind, Kind::Batch | Kind::Merge)).collect();
+            let stands_alone = |kind: Kind| matches!(kind, Kind::Batch | Kind::Merge | Kind::Tally);
+            let inner: Vec<_> = self.mix.iter().copied().filter(|(kind, _)| !stands_alone(*kind)).collect();
             for _ in 0..self.rng.between(2, 5) {
                 let kind = self.rng.weighted(&inner).unwrap_or(Kind::Set);
                 self.add(kind, client, &mut transaction);

@@ -44,7 +44,7 @@ Start here:
   folkmoot demo  # start three nodes and split their network, in 10 s
   folkmoot run   # run a node on this host
   folkmoot put vms/vm-1 '{\"power_state\":\"running\"}'
-  folkmoot incr workers/w1 restarts
+  folkmoot incr vms/vm-1 restarts
   folkmoot watch";
 
 /// A replicated state store for fleets.

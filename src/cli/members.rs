@@ -67,8 +67,8 @@ pub enum MembersCommand {
     /// Use the features of this version now, although some members run an older one
     ///
     /// The cluster does this by itself when every member is upgraded, or has been away for an hour. The older members
-    /// cannot become voters afterwards, and may misread what the others write, so upgrade them soon. This
-    /// cannot be undone, and no upgraded host can go back.
+    /// are cut off afterwards until you upgrade them, so upgrade most voters first. This cannot be undone, and no
+    /// upgraded host can go back.
     OpenGate {
         /// Really open the gate. Without this option, the command only shows what would happen
         #[arg(long)]
@@ -128,7 +128,7 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             let gate = match client.cluster_view().await?.gate {
                 Some(gate) if gate.open => gate,
                 Some(gate) if !yes => {
-                    let risk = "Older members may then misread what the others write, and the gate never closes again";
+                    let risk = "Older members are then cut off until you upgrade them, and the gate never closes again";
                     return Err(Error::Usage(format!("{}. To open it now, add --yes. {risk}", closed_gate(&gate))));
                 }
                 None => {

@@ -41,7 +41,7 @@ pub struct WriteArgs {
 Examples:
   folkmoot put vms/vm-1 '{\"power_state\":\"running\",\"labels\":[\"gpu\",\"eu\"]}'
   folkmoot put vms/vm-1 - < vm.json
-  folkmoot put vms/vm-1 '{}' --durability replicas:2")]
+  folkmoot put notes/today '{}' --durability replicas:2")]
 pub struct PutArgs {
     #[command(flatten)]
     write: WriteArgs,
@@ -86,8 +86,8 @@ pub struct PatchArgs {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot incr workers/w1 restarts
-  folkmoot incr workers/w1 slots_free -4
+  folkmoot incr vms/vm-1 restarts
+  folkmoot incr pools/eu slots_free -4
   folkmoot incr stats/today orders --idempotency-key order-1041  # a repeat does not count
 
 A counter inside an object:
@@ -192,8 +192,8 @@ impl WriteArgs {
 }
 
 /// Formats the receipt as text. The text omits the write id, which only --json shows.
-fn describe(Receipt { dot, durability, version, replayed, .. }: &Receipt) -> String {
-    let outcome = match (version, dot) {
+fn describe(Receipt { dot, durability, version, put_as_edit, replayed, .. }: &Receipt) -> String {
+    let mut outcome = match (version, dot) {
         (Some(version), _) => format!("decided by a quorum, version {version}"),
         (None, None) => String::from("nothing to write: the document already has these values"),
         (None, Some(_)) => match durability {
@@ -202,6 +202,9 @@ fn describe(Receipt { dot, durability, version, replayed, .. }: &Receipt) -> Str
             Durability::Local | Durability::Quorum => String::from("saved on this node"),
         },
     };
+    if *put_as_edit {
+        outcome += "; this put counts as an edit, so a concurrent deletion wins over it";
+    }
     if *replayed {
         format!("{outcome} (by an earlier command with this key; nothing was written again)")
     } else {
@@ -226,12 +229,14 @@ mod tests {
             clock: Default::default(),
             durability: Durability::Local,
             version: None,
+            put_as_edit: false,
             replayed: false,
         };
         assert!(describe(&receipt).starts_with("nothing to write"));
         let dot = "12D3KooWCkZ6LM3TmmLHEvaY1uADyUGMJ1HKwYdNHuuab6a2shEY/ad3de6d238301ccb5ba35cbef9818ad0:1";
         let written = Receipt { dot: Some(dot.to_owned()), ..receipt.clone() };
         assert_eq!(describe(&written), "saved on this node");
+        assert!(describe(&Receipt { put_as_edit: true, ..written.clone() }).contains("counts as an edit"));
         assert_eq!(describe(&Receipt { durability: Durability::Replicas(3), ..written }), "saved on 3 nodes");
         assert_eq!(describe(&Receipt { version: Some(4), ..receipt }), "decided by a quorum, version 4");
     }

@@ -32,6 +32,10 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
+    pub(super) fn with_upsert(&self, upsert: bool) -> Self {
+        Self { upsert, ..self.clone() }
+    }
+
     /// The path and the query of a write.
     pub(super) fn path(&self, address: &Address) -> String {
         if self.durability.is_none() && self.token.is_none() && !self.upsert && !self.diff {
@@ -77,6 +81,33 @@ impl DocumentClient<'_> {
     /// creates a missing document only with [`WriteOptions::upsert`].
     pub async fn edit(self, address: &Address, edits: Vec<Edit>, options: &WriteOptions) -> Result<Receipt, Error> {
         self.patch(address, Body::edits(edits), options).await
+    }
+
+    /// Adds `by` to a counter. The increments of all nodes add up. Creates the document if it is missing.
+    pub async fn incr(self, address: &Address, field: &str, by: i64, options: &WriteOptions) -> Result<Receipt, Error> {
+        self.edit(address, vec![Edit::incr(field, by)], &options.with_upsert(true)).await
+    }
+
+    /// Adds an element to a set, which keeps the elements of all nodes. Creates the document if it is missing.
+    pub async fn add(
+        self,
+        address: &Address,
+        field: &str,
+        element: impl Into<Value>,
+        options: &WriteOptions,
+    ) -> Result<Receipt, Error> {
+        self.edit(address, vec![Edit::add(field, element)], &options.with_upsert(true)).await
+    }
+
+    /// Removes an element from a set, unless another node adds it concurrently. A missing document is `not-found`.
+    pub async fn remove(
+        self,
+        address: &Address,
+        field: &str,
+        element: impl Into<Value>,
+        options: &WriteOptions,
+    ) -> Result<Receipt, Error> {
+        self.edit(address, vec![Edit::remove(field, element)], &options.with_upsert(false)).await
     }
 
     /// Applies a merge patch, a JSON Patch or a list of operations to a document.

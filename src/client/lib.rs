@@ -68,6 +68,7 @@ mod socket;
 mod subscription;
 mod target;
 mod trust;
+mod updates;
 #[doc(hidden)]
 pub mod view;
 mod waits;

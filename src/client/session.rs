@@ -17,13 +17,11 @@ use super::address::{Address, encode, path, query, segment};
 use super::nodes::{Nodes, Request};
 use super::results::Results;
 use super::subscription::{changes, events};
+use super::updates;
 use super::writes::Writes;
 use super::{
     Answer, Backoff, Body, Change, Client, Pending, Priority, RequestOptions, SessionError, Subscription, WriteOptions,
 };
-
-/// An update fails if other writers get in its way this many times.
-const UPDATE_ATTEMPTS: u32 = 100;
 
 /// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
@@ -132,30 +130,26 @@ impl Session {
         self.put(address, fields, &WriteOptions { request, ..options.clone() })
     }
 
-    /// Reads a document, lets `change` edit its fields, and writes only the differences. If the document has changed at
-    /// that node meanwhile, `change` runs again. Returns the new fields.
-    pub async fn update(
+    /// Reads a document, lets `change` edit its fields, and writes only the leaves that differ, if there are any. If
+    /// the document has changed at that node meanwhile, `change` runs again. Returns the new fields.
+    ///
+    /// Only that node checks for such a change, so updates at two nodes can both succeed. That is why a change of a
+    /// counter is refused with `does-not-fit`: use [`Session::incr`].
+    ///
+    /// The update takes its place among the writes at this call, so it sees the earlier ones. But it runs only while
+    /// you poll it. **Await, spawn or drop it before you wait for a later write of the document or for
+    /// [`Session::flush`],** because they wait for the update. If you drop it, a write that it has queued stays queued.
+    pub fn update<F: FnMut(&mut Map<String, Value>)>(
         &self,
         address: &Address,
-        mut change: impl FnMut(&mut Map<String, Value>),
+        change: F,
         options: &WriteOptions,
-    ) -> Result<Map<String, Value>, SessionError> {
-        self.flush().await;
-        let mut options = WriteOptions { diff: true, ..options.clone() };
-        let mut attempt = 1;
-        loop {
-            let answer = self.nodes.ask(&Request::get(path(address))).await?;
-            let mut fields = parse::<Document>(&answer)?.fields;
-            change(&mut fields);
-            options.request.if_match = answer.etag;
-            match self.put(address, fields.clone(), &options)?.await {
-                Err(error) if error.kind() == Some(ProblemKind::PreconditionFailed) && attempt < UPDATE_ATTEMPTS => {}
-                written => return written.map(|_| fields),
-            }
-            let pause_ms = rand::random_range(0..=1_u64 << attempt.min(8));
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            attempt += 1;
-        }
+    ) -> impl Future<Output = Result<Map<String, Value>, SessionError>> + use<F> {
+        let place = self.writes.begin_update(path(address), self.priority);
+        let nodes = self.nodes.clone();
+        let address = address.clone();
+        let options = WriteOptions { upsert: false, diff: false, ..options.clone() };
+        async move { updates::run(&nodes, place?, &address, change, options).await }
     }
 
     /// Writes every field of a document, and removes the others. To change some fields, use [`Session::update`].
@@ -176,6 +170,39 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
         self.patch(address, Body::edits(edits), options)
+    }
+
+    /// Adds `by` to a counter. The increments of all nodes add up. Creates the document if it is missing.
+    pub fn incr(
+        &self,
+        address: &Address,
+        field: &str,
+        by: i64,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.edit(address, vec![Edit::incr(field, by)], &options.with_upsert(true))
+    }
+
+    /// Adds an element to a set, which keeps the elements of all nodes. Creates the document if it is missing.
+    pub fn add(
+        &self,
+        address: &Address,
+        field: &str,
+        element: impl Into<Value>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.edit(address, vec![Edit::add(field, element)], &options.with_upsert(true))
+    }
+
+    /// Removes an element from a set, unless another node adds it concurrently. A missing document is `not-found`.
+    pub fn remove(
+        &self,
+        address: &Address,
+        field: &str,
+        element: impl Into<Value>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.edit(address, vec![Edit::remove(field, element)], &options.with_upsert(false))
     }
 
     /// Applies a merge patch, a JSON Patch or a list of operations to a document.
@@ -245,19 +272,20 @@ impl Session {
             .add(Request { method, path: path.to_owned(), body, options: RequestOptions::default() }, self.priority)
     }
 
-    /// The number of writes that have no result yet.
+    /// The number of writes and updates that have no result yet.
     pub fn queued(&self) -> usize {
         self.writes.queued()
     }
 
-    /// Waits until each queued write has its result.
+    /// Waits until each queued write and each update has its result.
     pub async fn flush(&self) {
         self.writes.flush().await;
     }
 
-    /// Closes the session now. Queued writes fail, and subscriptions end.
+    /// Closes the session now. Queued writes and updates fail, and subscriptions end.
     pub async fn close(&self) {
         self.nodes.is_closed.send_replace(true);
+        self.writes.close();
         self.flush().await;
     }
 

@@ -91,8 +91,8 @@ pub(super) fn lines_of(Request { method, path, body, options }: &Request) -> Str
 /// The outcomes of the first writes. The node has not tried the others.
 pub(super) fn results_of(client: &Client, answer: &Answer) -> Result<Vec<Outcome>, Error> {
     let SharedResults { results, clock, durability } = client.parse(answer)?;
-    let result_of = |SharedResult { dot, problem }: SharedResult| match problem {
-        None => Ok(Receipt { dot, clock: clock.clone(), durability, version: None, replayed: false }),
+    let result_of = |SharedResult { dot, put_as_edit, problem }: SharedResult| match problem {
+        None => Ok(Receipt { dot, clock: clock.clone(), durability, version: None, put_as_edit, replayed: false }),
         Some(problem) => {
             Err(serde_json::from_value(problem).map_or_else(|error| client.malformed(error), Error::Refused))
         }

@@ -5,7 +5,7 @@
 
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::address::query;
-use super::backlog::{Backlog, WriteResult};
+use super::backlog::{Backlog, UpdateId, WriteResult};
 use super::nodes::{Nodes, Request, SILENCE_MAX};
 use super::retry::locked;
 use super::{Answer, Error, Priority, SessionError, shared};
@@ -61,12 +61,21 @@ impl Writes {
     }
 
     pub(super) fn add<T>(&self, request: Request, priority: Priority) -> Result<Pending<T>, SessionError> {
-        let mut pending = Err(SessionError::Unavailable("the runtime of the session has stopped".to_owned()));
-        if !self.wake.is_closed() {
-            self.backlog.send_modify(|backlog| pending = backlog.add(request, priority, self.queue_max));
-            let _ = self.wake.try_send(());
-        }
-        Ok(Pending(pending?, PhantomData))
+        let result = self.modify(|backlog| backlog.add(request, priority, None, self.queue_max))?;
+        Ok(Pending(result, PhantomData))
+    }
+
+    /// Takes a place for an update of the document at `path`.
+    pub(super) fn begin_update(&self, path: String, priority: Priority) -> Result<UpdatePlace, SessionError> {
+        let (id, earlier) =
+            self.modify(|backlog| backlog.begin_update(Request::get(path), priority, self.queue_max))?;
+        Ok(UpdatePlace { writes: self.clone(), id, priority, earlier })
+    }
+
+    /// Frees the places of all updates, so that the writes behind them get their results.
+    pub(super) fn close(&self) {
+        self.backlog.send_modify(Backlog::close);
+        let _ = self.wake.try_send(());
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -76,7 +85,50 @@ impl Writes {
     /// Does not wait for writes that are queued later.
     pub(super) async fn flush(&self) {
         let queued = self.backlog.borrow().requests();
-        let _ = self.backlog.subscribe().wait_for(|_| queued.iter().rev().all(|it| it.strong_count() == 0)).await;
+        self.until_ended(&queued).await;
+    }
+
+    async fn until_ended(&self, requests: &[Weak<Request>]) {
+        let _ = self.backlog.subscribe().wait_for(|_| requests.iter().rev().all(|it| it.strong_count() == 0)).await;
+    }
+
+    /// Changes the backlog, and wakes the sender.
+    fn modify<T>(&self, change: impl FnOnce(&mut Backlog) -> Result<T, SessionError>) -> Result<T, SessionError> {
+        let mut outcome = Err(SessionError::Unavailable("the runtime of the session has stopped".to_owned()));
+        if !self.wake.is_closed() {
+            self.backlog.send_modify(|backlog| outcome = change(backlog));
+            let _ = self.wake.try_send(());
+        }
+        outcome
+    }
+}
+
+/// The place of an update among the writes of its document. The later ones wait until it is dropped.
+pub(super) struct UpdatePlace {
+    writes: Writes,
+    id: UpdateId,
+    priority: Priority,
+    earlier: Vec<Weak<Request>>,
+}
+
+impl UpdatePlace {
+    /// Waits for the writes and updates whose results this update must see.
+    pub(super) async fn wait_for_earlier(&self) {
+        self.writes.until_ended(&self.earlier).await;
+    }
+
+    /// Sends a write ahead of those that wait for this update.
+    pub(super) async fn write(&self, request: Request) -> Result<Receipt, SessionError> {
+        let queue_max = self.writes.queue_max;
+        let result = self.writes.modify(|backlog| backlog.add(request, self.priority, Some(self.id), queue_max))?;
+        Pending::<Receipt>(result, PhantomData).await
+    }
+}
+
+impl Drop for UpdatePlace {
+    fn drop(&mut self) {
+        self.writes.backlog.send_modify(|backlog| backlog.end_update(self.id));
+        let _ = self.writes.wake.try_send(());
     }
 }
 
@@ -112,7 +164,7 @@ impl Sharing {
 impl Sender {
     async fn run(mut self, mut woken: mpsc::Receiver<()>) {
         while woken.recv().await.is_some() {
-            while self.backlog.borrow().len() > 0 {
+            while self.backlog.borrow().has_ready() {
                 let outcome = self.deliver_unless_closed().await;
                 let results = self.results_of(outcome);
                 let is_unknown = results.iter().any(|it| matches!(it, Some(Err(SessionError::OutcomeUnknown(_)))));
@@ -195,7 +247,7 @@ impl Sender {
         let mut next = None;
         let may_share = self.sharing.is_offered && self.sharing.alone == 0;
         self.backlog.send_modify(|backlog| next = backlog.send_next(may_share));
-        let request = next.expect("only this task can empty the backlog");
+        let request = next.expect("only this task can take the last write that is ready");
         if request.is_decision() {
             return self.nodes.ask(&request).await;
         }

@@ -22,6 +22,10 @@ pub struct Receipt {
     /// The number of quorum decisions about the document so far. Present only if a quorum decided this write.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
+    /// Present, and true, if a plain put counted as an edit, usually because it was too large to write all its values
+    /// again. It has then written only the differences, and loses against a concurrent deletion.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub put_as_edit: bool,
     /// True if an earlier request with the same idempotency key made the write. It is not a part of the body: the
     /// client's methods for single documents take it from the header `Idempotent-Replayed`.
     #[serde(skip)]

@@ -54,6 +54,9 @@ pub struct SharedResults {
 pub struct SharedResult {
     /// The write's last op, `<replica>:<seq>`. Null if nothing had to change, or if there is a problem.
     pub dot: Option<String>,
+    /// Present, and true, if a plain put counted as an edit, as in the receipt of a single write.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub put_as_edit: bool,
     /// The problem (RFC 9457) with which a request of its own would have been answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<Value>,

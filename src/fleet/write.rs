@@ -127,6 +127,29 @@ pub enum WriteError {
         /// The name of the field.
         field: &'static str,
     },
+    /// A plain write gives a task a clock that this node cannot confirm. A worker would wait for it in vain.
+    #[error("`pushed_clock` of {address} names writes that this node lacks: leave the field out; nothing was written")]
+    UnknownClock {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+    },
+    /// A plain write would create a document in a reserved collection, without any field of that collection.
+    #[error(
+        "Folkmoot itself uses the collection `{}`, and {address} would have none of its fields: keep your own data \
+         in another collection, such as `my-{}`, or use {owner}; nothing was written",
+        .address.collection(),
+        .address.collection()
+    )]
+    Unrelated {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// What creates the documents of the collection.
+        owner: &'static str,
+    },
     /// An edit does not fit its field.
     #[error("{error}; nothing was written")]
     Plan {
@@ -219,8 +242,9 @@ impl WriteError {
                 WriteError::Plan { index, error: cause }
             }
             engine::WriteError::MemoryFull => WriteError::MemoryFull,
-            engine::WriteError::Stopping => WriteError::ShuttingDown,
-            error @ engine::WriteError::Fenced { .. } => WriteError::Fenced(error.to_string()),
+            error @ (engine::WriteError::Fenced { .. } | engine::WriteError::ReplicaEnded) => {
+                WriteError::Fenced(error.to_string())
+            }
             error @ (engine::WriteError::TooLarge { .. } | engine::WriteError::Address(_)) => {
                 WriteError::TooLarge { detail: error.to_string() }
             }

@@ -19,6 +19,7 @@ use serde_json::{Map, Value as Json};
 use crate::data::DataNode;
 use crate::data::idempotency::{IdempotentRequest, write_once};
 use crate::data::import::import_document;
+use crate::data::requester::Requester;
 use crate::monitoring::Monitor;
 use crate::runtime::stop::{RuntimeOwner, STEP_WAIT};
 use crate::{
@@ -42,7 +43,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Node {
     parts: Arc<NodeInner>,
-    /// Set in the handle of one request that has an idempotency key or a session. See [`with_idempotency_key`].
+    /// Set in the handle of one request to the API. See [`with_requester`] and [`with_idempotency_key`].
     request_handle: Option<DataNode>,
 }
 
@@ -447,6 +448,11 @@ pub fn with_sequence_number(
 /// for the writes of `session`, instead of all writes that the node has.
 pub fn with_session(node: &Node, session: SessionToken) -> Node {
     Node { parts: node.parts.clone(), request_handle: Some(node.data().with_session(session)) }
+}
+
+/// Returns a handle that reads and writes on behalf of `requester`.
+pub fn with_requester(node: &Node, requester: Requester) -> Node {
+    Node { parts: node.parts.clone(), request_handle: Some(node.data().with_requester(requester)) }
 }
 
 fn with_request(node: &Node, request: IdempotentRequest) -> Node {

@@ -48,7 +48,7 @@ pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
 pub use cluster::quorum::Quorum;
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
-pub use data::collection::{Collection, CollectionError, TypedEvents};
+pub use data::collection::{Collection, CollectionError, TypedEvents, TypedItems};
 pub use data::conflicts::{
     ConflictFilter, Conflicts, DataSources, PartitionError, Partitions, Resolution, ResolveError, Resolved,
 };

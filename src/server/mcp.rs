@@ -20,7 +20,9 @@ use serde_json::json;
 
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
-use crate::http::operation::{ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, clock_of, with_clock};
+use crate::http::operation::{
+    ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, STRICT, clock_of, with_clock,
+};
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Parameter;
@@ -79,7 +81,7 @@ impl InProcess {
     async fn respond(&self, Request { method, path, body, mut clock }: Request) -> Result<Response, Problem> {
         clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
-        request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+        request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON)).header(STRICT, "1");
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
         }

@@ -107,7 +107,7 @@ impl Free {
 
 fn put_worker(worker: &Worker) -> (Address, Write) {
     let Worker { id, cpu_milli, memory_mib, gpus, gpu_model } = worker;
-    let mut fields = json!({ "cpu_milli": cpu_milli, "memory_mib": memory_mib, "gpus": gpus });
+    let mut fields = json!({ "hostname": id, "cpu_milli": cpu_milli, "memory_mib": memory_mib, "gpus": gpus });
     if let Some(model) = gpu_model {
         fields["gpu_model"] = json!(model);
     }

@@ -264,8 +264,13 @@ fn nodes_show_what_the_reference_model_allows() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
-fn the_reference_model_finds_three_wrong_merges() {
-    for mutant in [Mutant::PutLeavesHalf, Mutant::ShownValueDropped, Mutant::CounterSetByDifference] {
+fn the_reference_model_finds_four_wrong_merges() {
+    for mutant in [
+        Mutant::PutLeavesHalf,
+        Mutant::ShownValueDropped,
+        Mutant::CounterSetByDifference,
+        Mutant::NestedObjectRewritten,
+    ] {
         check_found("merge-laws", mutant, "laws");
     }
 }
@@ -555,5 +560,7 @@ fn planted_bugs_of_an_old_cluster_are_found() {
     for mutant in [Mutant::BaseUnchecked, Mutant::DifferenceOnlyRaises, Mutant::DifferenceFromPresent] {
         check_found("cluster-grows-old", mutant, "state");
     }
-    check_found("shares-are-inherited", Mutant::CrashedShareInherited, "counter");
+    for mutant in [Mutant::EndedStartsKept, Mutant::LateShareFolded] {
+        check_found("ended-starts-are-folded", mutant, "counter");
+    }
 }

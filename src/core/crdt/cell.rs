@@ -157,6 +157,9 @@ impl<'a> Iterator for CellEntries<'a> {
 pub trait CellLookup: std::fmt::Debug {
     /// Finds a cell by its encoded key.
     fn cell(&self, key: &[u8]) -> Option<CellRef<'_>>;
+
+    /// The cells that have a value, and whose encoded keys begin with `prefix`, in the order of their keys.
+    fn live_cells_with_prefix(&self, prefix: &[u8]) -> Vec<CellRef<'_>>;
 }
 
 /// A change of one cell that a local write has planned but not yet applied. It gets its dot (the id of the op) and its

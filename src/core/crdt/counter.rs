@@ -28,10 +28,12 @@
 //! After a removal, a replica's next share starts at 0. An assignment that saw the removed share may arrive at any
 //! time, and must not subtract it from the new one. So each share says where it began: see [`ShareOrigin`].
 //!
-//! **Restarts.** Each incarnation of a node is a new replica, so each restart would add a share that stays forever.
-//! Therefore a replica can take over the shares of its node's earlier incarnations: see [`merge_inherited_shares`].
-//! `engine/write/inheritance.rs` decides whose shares are safe to take. The shares of members that the cluster has
-//! forgotten become one entry: see [`fold`].
+//! **Restarts.** Each incarnation of a node is a new replica, so each restart adds a share. The shares of starts that
+//! ended long ago, and those of members that the cluster has forgotten, become one entry: see [`fold`].
+//!
+//! Up to version 0.4, a replica instead *inherited* the shares of its node's earlier starts, by adding them to its own.
+//! No replica does that any more, because the copies of a concurrent removal did not match the heir's share. But stored
+//! assignments may still have copies of inherited shares, and readers allow for that.
 //!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
@@ -49,7 +51,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use self::fold::Fold;
+use self::fold::{Fold, FoldMarks};
 use super::cell::{CellKey, CellLookup, CellRef, PlannedOp, REMOVED_SHARES};
 use super::field::{TypedCell, continues_from, is_missing, live_kinds, live_state_of, state_of};
 use super::kind::FieldKind;
@@ -285,6 +287,12 @@ pub(crate) fn is_fold(key: &[u8], value: &[u8]) -> bool {
     removal_key_for_shares(key).is_some() && Fold::decode(value).is_some()
 }
 
+/// True if this entry of the cell `key` comes from an increment: a share, or the default from which it has started.
+pub(crate) fn is_increment(key: &[u8], value: &[u8]) -> bool {
+    Value::is_count(value)
+        && kind_of_cell(key).is_some_and(|(kind, _)| kind.is_counter() || kind == FieldKind::Contested)
+}
+
 /// The shares of both kinds. A fold is among them as a share that counts nothing.
 fn shares<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = (FieldKind, &'s LiveEntry<'a>)> {
     seen.iter().filter(|cell| is_counter(cell)).flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)))
@@ -344,38 +352,6 @@ fn push_share(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], kind: FieldKin
     plan.push(kind, Some(change));
 }
 
-/// Adds the shares for which `is_inherited` is true to the share that `op` writes, which then replaces them. `replaced`
-/// has the inherited shares that the write replaces already. Returns the number of shares that it took.
-pub(crate) fn merge_inherited_shares(
-    op: &mut PlannedOp,
-    (document, replica_table, me): (&dyn CellLookup, &ReplicaTable, ReplicaId),
-    is_inherited: impl Fn(&Dot) -> bool,
-    replaced: &mut BTreeSet<Dot>,
-) -> u64 {
-    let (Some(share), Some(cell)) = (op.value.as_mut(), document.cell(&op.key)) else { return 0 };
-    let inherited =
-        || cell.live_entries().filter(|entry| is_inherited(&entry.dot) && entry.value.is_some_and(Value::is_count));
-    // The copies of removed shares name their replicas. They would not count against the heir's share.
-    let has_copies = || removal_key_for_shares(cell.key).is_some_and(|(_, key)| cell_at(document, &key).has_value());
-    if inherited().next().is_none() || has_copies() {
-        return 0;
-    }
-    let mut taken = 0;
-    for entry in inherited().filter(|entry| replaced.insert(entry.dot)) {
-        let (value, Some(origin)) = (entry.value.unwrap_or_default(), ShareOrigin::of(me, share)) else { break };
-        let may_have_fallen =
-            ShareOrigin::of(*replica_table.id(entry.dot.slot()), value).is_none_or(|it| it.has_fallen);
-        let origin = ShareOrigin { has_inherited: true, has_fallen: origin.has_fallen || may_have_fallen, ..origin };
-        let sum = net(share) + net(value);
-        if sum.abs() < NET_MAX {
-            *share = origin.share(sum).encode();
-            op.supersedes.push(entry.dot);
-            taken += 1;
-        }
-    }
-    taken
-}
-
 /// For the planted bug `CounterSetByDifference`: the increment that gives the same count as the assignment `op`.
 pub(crate) fn assignment_as_increment(
     op: &PlannedOp,
@@ -407,7 +383,7 @@ pub(super) struct ShareOrigin {
     replica: ReplicaId,
     /// The replica's earlier shares in this cell have lower seqs.
     seq: u64,
-    /// True if the share has [taken over](merge_inherited_shares) other shares.
+    /// True if version 0.4 has added the shares of earlier starts to this one.
     has_inherited: bool,
     /// False if the count of this share, and the counts of the shares that it took over, have only grown.
     has_fallen: bool,
@@ -499,7 +475,7 @@ impl CounterAssignment {
         self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
     }
 
-    /// The sum of the seen shares that are now a part of another share of their node: see [`merge_inherited_shares`].
+    /// The sum of the seen shares that a version up to 0.4 has since added to another share of their node.
     fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
         let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
         let nodes: BTreeSet<u64> = live.iter().map(|share| share.node).collect();
@@ -525,18 +501,37 @@ pub(crate) fn copies_of_removed<'c>(
     store_copies(document, copy_shares(document, writer, removed)).collect()
 }
 
+/// Like [`copies_of_removed`], for a clean-up that frees the shares that a deleted document has left behind.
+pub(crate) fn copies_of_freed<'c>(
+    document: &dyn CellLookup,
+    replica_table: &ReplicaTable,
+    freed: impl Iterator<Item = &'c [u8]>,
+) -> Vec<PlannedOp> {
+    store_copies(document, copy_shares_with(document, replica_table, freed, Share::of)).collect()
+}
+
 fn copy_shares<'c>(
     document: &dyn CellLookup,
     writer: &WriteAuthor<'_>,
     removed: impl Iterator<Item = &'c [u8]>,
 ) -> ShareCopies {
+    let removed = removed.filter(|_| !writer.is_size_limited);
+    copy_shares_with(document, writer.replica_table, removed, |kind, share| Share::copy(kind, share, writer))
+}
+
+fn copy_shares_with<'c>(
+    document: &dyn CellLookup,
+    replica_table: &ReplicaTable,
+    removed: impl Iterator<Item = &'c [u8]>,
+    copy: impl Fn(FieldKind, &LiveEntry<'_>) -> Share,
+) -> ShareCopies {
     let mut copies = ShareCopies::new();
-    for key in removed.filter(|_| !writer.is_size_limited) {
+    for key in removed {
         let Some((kind, beside)) = removal_key_for_shares(key) else { continue };
-        let live = CellState::at(document, key, writer.replica_table).live;
+        let live = CellState::at(document, key, replica_table).live;
         let mut shares = Vec::from_iter(live.iter().map(|entry| (kind, entry)));
         split_off_oldest(&mut shares);
-        copies.entry(beside).or_default().extend(shares.iter().map(|(_, share)| Share::copy(kind, share, writer)));
+        copies.entry(beside).or_default().extend(shares.iter().map(|(_, share)| copy(kind, share)));
     }
     copies
 }
@@ -612,10 +607,9 @@ pub fn copies_await_absent_member(
     !absent.0.is_empty() && read_copies(cell.packed).iter().any(|copy| absent.0.contains(&copy.node) || is_live(copy))
 }
 
-/// True if this cell with copies may have to cancel a [`fold`] that an absent voter has not sent yet. `marks` has the
-/// [keys](NodeId::key) of the forgotten nodes.
-pub fn may_cancel_fold(cell: CellRef<'_>, marks: &BTreeMap<u64, u64>) -> bool {
-    read_copies(cell.packed).iter().any(|copy| copy.node == fold::NO_NODE || marks.contains_key(&copy.node))
+/// True if this cell with copies may have to cancel a [`fold`] that an absent voter has not sent yet.
+pub fn may_cancel_fold(cell: CellRef<'_>, marks: &FoldMarks) -> bool {
+    read_copies(cell.packed).iter().any(|copy| copy.node == fold::NO_NODE || marks.of_share(copy).is_some())
 }
 
 /// The shares and the assignments of the counter to which this cell with copies belongs.
@@ -653,14 +647,17 @@ pub(super) fn removal_key(field: &str, key: Option<&str>) -> Vec<u8> {
 
 /// If `key` names a cell with shares, returns their type and the key of the cell for their copies.
 fn removal_key_for_shares(key: &[u8]) -> Option<(FieldKind, Vec<u8>)> {
-    let (kind, of_map) = match *key.get(1 + usize::from(*key.first()?)..)? {
-        [tag, ref sub @ ..] if tag == FieldKind::Map.tag() => {
-            map::decode_key(sub).map(|(kind, key)| (kind, Some(key)))?
-        }
-        [tag] => (FieldKind::from_tag(tag)?, None),
-        _ => return None,
-    };
-    kind.is_counter().then(|| Some((kind, removal_key(CellKey::decode(key)?.field, of_map))))?
+    let (kind, of_map) = kind_of_cell(key).filter(|(kind, _)| kind.is_counter())?;
+    Some((kind, removal_key(CellKey::decode(key)?.field, of_map)))
+}
+
+/// If `key` names the cell of a whole field or of one key of a map, returns its type and that key of the map.
+fn kind_of_cell(key: &[u8]) -> Option<(FieldKind, Option<&str>)> {
+    match *key.get(1 + usize::from(*key.first()?)..)? {
+        [tag, ref sub @ ..] if tag == FieldKind::Map.tag() => map::decode_key(sub).map(|(kind, key)| (kind, Some(key))),
+        [tag] => Some((FieldKind::from_tag(tag)?, None)),
+        _ => None,
+    }
 }
 
 /// A missing cell has no entries.
@@ -697,7 +694,7 @@ fn split_off_oldest<'s, 'a>(shares: &mut Vec<(FieldKind, &'s LiveEntry<'a>)>) ->
 /// a removal stores to remember how much of it was already counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Share {
-    /// A hash of the node. A later incarnation of the node can take the share over.
+    /// A hash of the node.
     node: u64,
     /// A hash of the replica and of the counter's type.
     writer: u64,
@@ -710,8 +707,7 @@ struct Share {
 
 impl Share {
     fn new(kind: FieldKind, replica: ReplicaId, version: u64, net: i128) -> Self {
-        let writer = xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into());
-        Self { node: replica.node.key(), writer, version, net, origin: None }
+        Self { node: replica.node.key(), writer: writer_key(kind, &replica), version, net, origin: None }
     }
 
     fn of(kind: FieldKind, entry: &LiveEntry<'_>) -> Self {
@@ -748,6 +744,11 @@ impl Share {
             share
         }
     }
+}
+
+/// See [`Share::writer`].
+fn writer_key(kind: FieldKind, replica: &ReplicaId) -> u64 {
+    xxh3_64_with_seed(&replica.to_bytes(), kind.tag().into())
 }
 
 /// The newest copy for each writer. Among equals, the last one wins.

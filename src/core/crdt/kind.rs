@@ -43,6 +43,8 @@ named! {
         Contested = 15 => "contested",
         /// A majority of the voters decides each write, see [`quorum`](super::quorum).
         Quorum = 16 => "quorum",
+        /// The edits inside a nested object, see [`object`](super::object). No schema can declare this kind.
+        Object = 18 => "object",
     }
 }
 
@@ -60,7 +62,11 @@ impl FieldKind {
 
     /// `None` for a number that this version does not know. Such cells are replicated, but not read.
     pub fn from_tag(tag: u8) -> Option<Self> {
-        Self::ALL.get(usize::from(tag).checked_sub(1)?).copied()
+        match tag {
+            // The number before it belongs to the removed shares of counters, which are no kind.
+            _ if tag == Object.tag() => Some(Object),
+            _ => Self::ALL.get(usize::from(tag).checked_sub(1)?).copied().filter(|kind| kind.tag() == tag),
+        }
     }
 
     /// True for `gcounter` and `pncounter`.
@@ -91,7 +97,7 @@ impl FieldKind {
     /// Returns true if `json` suits this kind. An object does not suit `contested`, because it is inferred as a map.
     pub fn fits(self, json: &serde_json::Value) -> bool {
         match self {
-            Existence => false,
+            Existence | Object => false,
             PnCounter => json.is_i64(),
             GCounter => json.is_u64(),
             GSet | OrSet => json.is_array(),
@@ -112,7 +118,7 @@ impl FieldKind {
             GSet | OrSet => "an array",
             Flag => "true or false",
             Max | Min => "a number, a string or a boolean",
-            Map => "an object",
+            Map | Object => "an object",
             Text => "a string",
             Existence | Lww | Fww | Mv | Json | Contested | Quorum => "any JSON",
         }
@@ -138,7 +144,8 @@ mod tests {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
         assert_eq!(FieldKind::from_tag(1), Some(Existence));
-        assert_eq!([0, 17, 255].map(FieldKind::from_tag), [None; 3]);
+        assert_eq!(FieldKind::from_tag(18), Some(Object));
+        assert_eq!([0, 17, 19, 255].map(FieldKind::from_tag), [None; 4]);
     }
 
     #[test]

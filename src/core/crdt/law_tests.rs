@@ -412,7 +412,7 @@ fn kind_under_test(name: FieldKind) -> Kind {
         },
         Lww => Kind { plan: plan_register, read: |node| read_register(node, Resolver::LastWriter) },
         Mv => Kind { plan: plan_register, read: |node| read_register(node, Resolver::KeepAll) },
-        Contested | Existence => Kind {
+        Contested | Existence | Object => Kind {
             plan: plan_register,
             read: |node| Resolver::ALL.map(|resolver| read_register(node, resolver)).to_vec().into(),
         },

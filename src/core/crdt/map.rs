@@ -13,7 +13,7 @@ use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
 use super::live::CellState;
 use super::plan::{CrdtRefusal, OpCollector, check_len};
-use super::{counter, set};
+use super::{counter, object, set};
 use crate::clock::ReplicaTable;
 
 /// The object with all keys for which `read_key` finds a value.
@@ -61,9 +61,12 @@ pub(crate) fn keys<'a>(seen: &[TypedCell<'a>]) -> BTreeMap<&'a str, Vec<TypedCel
     let mut keys = BTreeMap::<_, Vec<_>>::new();
     for cell in seen.iter().filter(|cell| cell.kind == FieldKind::Map) {
         if let Some((kind, key)) = decode_key(cell.sub) {
-            keys.entry(key).or_default().push(TypedCell { kind, sub: &[], ..cell.clone() });
+            let path = cell.sub.get(key.len() + 2..).unwrap_or_default();
+            keys.entry(key).or_default().push(TypedCell { kind, sub: path, ..cell.clone() });
         }
     }
+    let has_parts = |cells: &&mut Vec<TypedCell<'a>>| cells.last().is_some_and(|cell| cell.kind == FieldKind::Object);
+    keys.values_mut().filter(has_parts).for_each(|cells| object::hide_idle_removals(cells));
     keys
 }
 
@@ -82,7 +85,14 @@ pub(crate) fn cells_of_key<'a>(
         copies.into_iter().for_each(|copies| counter::attach_copies_to_cell(&mut cell, kind, copies));
         Some(cell)
     });
-    found.collect()
+    let mut seen = Vec::from_iter(found);
+    let prefix = CellKey { field, tag: FieldKind::Map.tag(), sub: &encode_key_of_parts(key) }.encode();
+    let part = |cell: CellRef<'a>| {
+        TypedCell::new(FieldKind::Object, &cell.key[prefix.len()..], cell.key, CellState::of(cell, table))
+    };
+    seen.extend(document.live_cells_with_prefix(&prefix).into_iter().map(part));
+    object::hide_idle_removals(&mut seen);
+    seen
 }
 
 /// Returns the cell key under which a map stores `key`.
@@ -106,11 +116,19 @@ pub fn encode_key(kind: FieldKind, key: &str) -> Vec<u8> {
     bytes
 }
 
+/// The bytes that come before the path of each [part](object) of the object in this key.
+pub(crate) fn encode_key_of_parts(key: &str) -> Vec<u8> {
+    let mut bytes = encode_key(FieldKind::Object, key);
+    bytes.push(object::NAME_END);
+    bytes
+}
+
 /// `None` if the bytes are not a key, or if this version does not know the key's kind.
 pub fn decode_key(bytes: &[u8]) -> Option<(FieldKind, &str)> {
     let (tag, key) = bytes.split_first()?;
     let kind = FieldKind::from_tag(*tag).filter(|kind| kind.fits_map())?;
-    Some((kind, std::str::from_utf8(key).ok()?))
+    let len = if kind == FieldKind::Object { key.iter().position(|it| *it == object::NAME_END)? } else { key.len() };
+    Some((kind, std::str::from_utf8(&key[..len]).ok()?))
 }
 
 #[cfg(test)]

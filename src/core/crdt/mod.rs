@@ -14,7 +14,7 @@
 //! | `flag`; `max`, `min` | [`flag`]; [`extreme`] |
 //! | `gcounter`, `pncounter` | [`counter`] |
 //! | `gset`, `orset` | [`set`] |
-//! | `map` | [`map`] |
+//! | `map`; the objects inside it | [`map`]; [`object`] |
 //! | `text`; `json` | [`text`]; [`json`]. Both are stored by [`collaborative`] |
 //! | `quorum` | [`quorum`] |
 //!
@@ -38,6 +38,7 @@ pub(crate) mod kind;
 mod law_tests;
 pub(crate) mod live;
 pub mod map;
+pub(crate) mod object;
 pub(crate) mod plan;
 pub(crate) mod quorum;
 pub(crate) mod register;

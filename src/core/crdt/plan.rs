@@ -8,7 +8,7 @@ use super::cell::{CellKey, CellLookup, PlannedOp};
 use super::counter::{self, CountError};
 use super::field::{TypedCell, can_continue_from_entry, continues_from, live_state_of};
 use super::kind::FieldKind;
-use super::live::{CellOp, CellState};
+use super::live::{CellOp, CellState, LiveEntry};
 use super::map;
 use super::value::{VALUE_BYTES_MAX, within_depth};
 use crate::clock::{ReplicaId, ReplicaTable, Slot};
@@ -30,6 +30,11 @@ pub struct WriteAuthor<'a> {
 impl WriteAuthor<'_> {
     pub fn id(&self) -> ReplicaId {
         *self.replica_table.id(self.me)
+    }
+
+    /// True if the current transaction has written this entry, whose dot is therefore not final.
+    pub(super) fn is_provisional(&self, entry: &LiveEntry<'_>) -> bool {
+        entry.dot.slot() == self.me && entry.dot.seq() >= self.versioning.next_seq
     }
 }
 

@@ -58,6 +58,11 @@ pub fn write(
     replace(plan, seen, kind, Value::encode_json(value))
 }
 
+/// Replaces all values of the field by an object that is [indivisible](super::object).
+pub fn write_indivisible(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], object: &Json) -> Result<(), CrdtRefusal> {
+    replace(plan, seen, FieldKind::Contested, Value::encode_indivisible(object))
+}
+
 fn replace(
     plan: &mut OpCollector<'_>,
     seen: &[TypedCell<'_>],

@@ -185,7 +185,7 @@ fn older_lists(plan: &OpCollector<'_>, register: Option<&CellState<'_>>) -> Vec<
     let default = plan.default.map(|list| (Value::encode_json(list), encoded(list)));
     let mut lists = Vec::new();
     for (entry, items) in register.map(self::lists).unwrap_or_default() {
-        let is_provisional = entry.dot.slot() == plan.writer.me && entry.dot.seq() >= plan.writer.versioning.next_seq;
+        let is_provisional = plan.writer.is_provisional(&entry);
         let id = if is_provisional { ListId::of_value(entry.value) } else { ListId::of_entry(&entry) };
         if default.as_ref().is_none_or(|(default, _)| default != entry.value) {
             lists.push((id, items.iter().map(Value::encode_json).collect()));

@@ -26,6 +26,13 @@ const STR: u8 = 4;
 const BYTES: u8 = 5;
 const JSON: u8 = 6;
 const COUNT: u8 = 7;
+/// An object that takes no concurrent edits inside it. It reads like any other, see [`object`](super::object).
+const INDIVISIBLE: u8 = 9;
+/// An edit inside an [`object`](super::object). It is no value on its own.
+pub(super) const PART: u8 = 10;
+
+/// The encoded value `{}`.
+pub(super) const EMPTY_OBJECT: &[u8] = &[JSON, b'{', b'}'];
 
 /// The decoded value of an entry in a cell: a JSON scalar, bytes, a whole array or object, or one replica's share of a
 /// counter.
@@ -92,6 +99,23 @@ impl Value {
         ancestry::strip_ancestry(bytes).starts_with(&[JSON, b'['])
     }
 
+    /// True if these bytes encode an object.
+    pub(crate) fn is_object(bytes: &[u8]) -> bool {
+        matches!(ancestry::strip_ancestry(bytes), [JSON | INDIVISIBLE, b'{', ..])
+    }
+
+    /// True if these bytes are a result of [`Self::encode_indivisible`].
+    pub(crate) fn is_indivisible(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&INDIVISIBLE)
+    }
+
+    /// Encodes an object that must not merge with concurrent edits inside it.
+    pub(crate) fn encode_indivisible(object: &Json) -> Vec<u8> {
+        let mut text = String::from(char::from(INDIVISIBLE));
+        push_canonical(object, &mut text);
+        text.into_bytes()
+    }
+
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
@@ -132,7 +156,8 @@ impl Value {
         bytes
     }
 
-    /// The inverse of [`Self::encode`]. Accepts only the canonical form, and skips the ids of an edit.
+    /// The inverse of [`Self::encode`]. Accepts only the canonical form. It skips the ids of an edit, and does not tell
+    /// whether an object is indivisible.
     pub fn decode(bytes: &[u8]) -> Result<Value, ValueError> {
         let bytes = strip_creation_ids(bytes);
         if bytes.len() > VALUE_BYTES_MAX {
@@ -151,7 +176,7 @@ impl Value {
             FLOAT => read_float(payload),
             STR => text().map(Value::Str),
             BYTES => Some(Value::Bytes(payload.to_vec())),
-            JSON => text().map(Value::Json),
+            JSON | INDIVISIBLE => text().map(Value::Json),
             COUNT => read_count(payload),
             ancestry::BASED if ancestry::has_ancestry(bytes) => return Value::decode(ancestry::strip_ancestry(bytes)),
             ancestry::BASED => {

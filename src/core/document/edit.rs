@@ -16,6 +16,11 @@ use crate::crdt::plan::{CrdtRefusal, DEPTH_MAX};
 use crate::crdt::text::TextEdit;
 
 pub use crate::crdt::cell::PlannedOp;
+pub use crate::crdt::object::PathSet;
+
+/// The objects that a write stores as one value, because their members make sense only together. Each path begins with
+/// the name of a field. A type that the schema declares takes precedence.
+pub type Indivisible = PathSet;
 
 /// A request to change one document: to replace it, to edit some of its fields, or to delete it. The planner turns it
 /// into ops.
@@ -31,6 +36,8 @@ pub enum Write {
     /// Like the inner write, but skips each value that a field already has, unless the field has siblings or a time to
     /// live. If another node deletes the document at the same time, the document stays deleted.
     Diff(Box<Write>),
+    /// Like the inner write, but stores each of these objects as one value.
+    Indivisible(Indivisible, Box<Write>),
     /// Writes the result of a patch.
     Revision(Revision),
     /// Removes the document.
@@ -41,6 +48,11 @@ impl Write {
     /// Returns this write as a [`Write::Diff`].
     pub fn diff(self) -> Self {
         Self::Diff(Box::new(self))
+    }
+
+    /// Returns this write as a [`Write::Indivisible`], unless there are no such objects.
+    pub fn with_indivisible(self, objects: Indivisible) -> Self {
+        if objects.is_empty() { self } else { Self::Indivisible(objects, Box::new(self)) }
     }
 
     /// Makes edits write only differences. Workflows repeat their edits, and must stay silent if nothing has changed.
@@ -105,6 +117,15 @@ pub enum PlanError {
         field: String,
         /// What is wrong.
         cause: CountError,
+    },
+    /// An `update` has changed a counter. The two values cannot tell whether it meant to add or to assign.
+    #[error(
+        "field `{field}` is a counter, which `update` does not change, because concurrent changes would be lost: add \
+         to it with `incr`, or assign it with `patch`"
+    )]
+    CounterInUpdate {
+        /// The name of the field.
+        field: String,
     },
     /// The stored value does not fit the type of the field.
     #[error(
@@ -209,8 +230,22 @@ pub(super) fn is_partial(edit: &Edit) -> bool {
     !matches!(edit, Edit::Set { .. } | Edit::Unset { .. } | Edit::Siblings { key: None, .. })
 }
 
+/// True if the edit works only on a key that has a cell of its own.
+pub(super) fn needs_map(edit: &Edit) -> bool {
+    matches!(edit, Edit::IncrKey { .. } | Edit::Siblings { key: Some(_), .. })
+}
+
 pub(super) fn is_set(edit: &Edit) -> bool {
     matches!(edit, Edit::Set { .. })
+}
+
+/// The key that the edit sets or removes, and its new value.
+pub(super) fn as_member_edit(edit: &Edit) -> Option<(&str, Option<&Json>)> {
+    match edit {
+        Edit::SetKey { key, value, .. } => Some((key, Some(value))),
+        Edit::UnsetKey { key, .. } => Some((key, None)),
+        _ => None,
+    }
 }
 
 /// Converts the edit to a [`TextEdit`], if possible.

@@ -1,7 +1,7 @@
 //! Plans a write of one field, or of one key of a map: chooses the kind, checks that the write suits it, and calls the
 //! type in [`crdt`](crate::crdt).
 
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json};
 
 use super::draft::{EditDrafts, EditRequest};
 use super::infer::{infer, infer_key};
@@ -9,16 +9,19 @@ use super::kinds::{contested_cell, kinds_of};
 use super::packed::Document;
 use super::plan::PlanError;
 use super::reading::{self, effective_field};
-use super::revision::RevisedField;
+use super::revision::{RevisedField, RevisionSource};
 use super::schema::{Field, Schema};
 use crate::crdt::cell::{PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::CollaborativeWrite;
 use crate::crdt::counter::{self, Counter};
+use crate::crdt::field::{FieldKinds, is_missing, live_kinds};
 use crate::crdt::field::{TypedCell, can_continue_from_entry, continues_from, continuing_kind, live_state_of};
+use crate::crdt::object::PathSet;
+use crate::crdt::object::edit::{self as object_edit, ObjectEdit};
 use crate::crdt::plan::{CrdtRefusal, OpCollector, WriteAuthor, check_depth};
 use crate::crdt::set::{self, SetEditor};
 use crate::crdt::text::TextEdit;
-use crate::crdt::{CellState, FieldKind, extreme, map, quorum, register};
+use crate::crdt::{CellState, FieldKind, Resolver, extreme, map, quorum, register};
 
 /// Says how much of a field's new value a write stores: all parts, or only those that have changed. This matters in a
 /// merge, because only a part that was written survives a concurrent removal. `docs/data/merges.md` has the rules.
@@ -41,7 +44,7 @@ impl WriteMode<'_> {
 }
 
 /// The context that all fields of one write share while it is planned: the schema, the precomputed edits of texts, the
-/// writer, and whether the write creates or restores the document.
+/// writer, and what sort of write it is.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlanContext<'a> {
     pub schema: &'a Schema,
@@ -49,9 +52,15 @@ pub(super) struct PlanContext<'a> {
     pub writer: WriteAuthor<'a>,
     /// The write creates the document. So no reader has seen its defaults.
     pub creates: bool,
-    /// A value that does not fit its declared type is written as if no type were declared.
-    pub is_restore: bool,
+    /// `None` for a plain put, and for operations.
+    pub source: Option<RevisionSource>,
+    /// False if a nested object is always one ordinary value, as in version 0.4 and in the built-in collections.
+    pub writes_parts: bool,
+    pub indivisible: &'a PathSet,
 }
+
+/// For a write that names no paths, or has no indivisible objects.
+pub(super) const NO_PATHS: &PathSet = &PathSet::new();
 
 /// Turns the write of one field, or of one key of a map, into ops. It chooses the field's type from the schema or from
 /// the values, checks that the write suits that type, and calls the type's own code.
@@ -146,10 +155,18 @@ impl<'p> FieldPlan<'p> {
         if intent == WriteMode::Update && used.is_none() && self.plan.default == Some(value) && !has_ttl {
             return Ok(());
         }
+        let is_update = self.context.source == Some(RevisionSource::Update);
+        if is_update && self.declared.or(used).is_some_and(|used| used.kind.is_counter()) {
+            return Err(PlanError::CounterInUpdate { field: self.path() });
+        }
+        if value.is_object() && self.write_object(seen, used, value, intent).map_err(|why| self.refused(why))? {
+            return Ok(());
+        }
+        let is_restore = self.context.source == Some(RevisionSource::Restore);
         let field = match (self.declared, used) {
             (Some(declared), _) if declared.kind.fits(value) || declared.kind == FieldKind::Contested => declared,
             // A document that was read can be written back, also with a value from before the schema.
-            (Some(_), _) if self.context.is_restore || is_shown() => self.inferred(None, value),
+            (Some(_), _) if is_restore || is_shown() => self.inferred(None, value),
             (Some(declared), _) => declared,
             (None, Some(used)) if used.kind.is_set() && intent == WriteMode::Put && is_shown() => used,
             (None, _) => self.inferred(used, value),
@@ -175,6 +192,10 @@ impl<'p> FieldPlan<'p> {
             FieldKind::Contested if field.keeps_base => {
                 register::write_with_base(plan, seen, shown, value, self.context.creates)
             }
+            // The stored keys are not those that the patch was applied to, so each key must be compared again.
+            FieldKind::Map if matches!(intent, WriteMode::Revise(_)) && used.is_some_and(|used| used.kind != kind) => {
+                return self.set_keys(seen, &field, value, WriteMode::Update);
+            }
             FieldKind::Map => return self.set_keys(seen, &field, value, intent),
             FieldKind::Text => {
                 let steps = [TextEdit::Set(value.as_str().unwrap_or_default())];
@@ -194,6 +215,102 @@ impl<'p> FieldPlan<'p> {
             _ => register::write(plan, seen, kind, value),
         };
         planned.map_err(|why| self.refused(why))
+    }
+
+    /// Writes an object as an indivisible value, or as edits inside a [nested object](crate::crdt::object). Returns
+    /// false, and plans nothing, if it must become a map or an ordinary value.
+    fn write_object(
+        &mut self,
+        seen: &[TypedCell<'_>],
+        used: Option<Field>,
+        new: &Json,
+        intent: WriteMode<'_>,
+    ) -> Result<bool, CrdtRefusal> {
+        let PlanContext { writes_parts, indivisible, source, writer, .. } = *self.context;
+        let has_resolver = self.map.is_some_and(|map| map.resolver != Resolver::default() || map.keeps_base);
+        if !writes_parts || self.declared.is_some() || has_resolver {
+            return Ok(false);
+        }
+        check_depth(new)?;
+        let key = self.plan.key;
+        let visible;
+        let (old, named) = match intent {
+            WriteMode::Revise(revised) => (revised.old_value(key), &revised.mentioned.paths),
+            WriteMode::Update => {
+                let used = used.filter(|used| used.kind != FieldKind::Map && has_no_conflict(seen, used));
+                visible = used.and_then(|used| reading::read(seen, &used));
+                (visible.as_ref(), NO_PATHS)
+            }
+            WriteMode::Put | WriteMode::Set => (None, NO_PATHS),
+        };
+        let old = old.filter(|old| old.is_object());
+        let is_by_leaves = match key {
+            // A field gets a map, unless it has been written as one value.
+            None => old.is_some() && used.is_some_and(|used| used.kind != FieldKind::Map),
+            Some(_) => old.is_some() || matches!(source, Some(RevisionSource::Patch | RevisionSource::Update)),
+        };
+        let edit = ObjectEdit { old, new, named, indivisible };
+        if is_by_leaves && !writer.is_size_limited && object_edit::write(&mut self.plan, seen, edit)? {
+            return Ok(true);
+        }
+        if !self.is_indivisible(seen) {
+            return Ok(false);
+        }
+        register::write_indivisible(&mut self.plan, seen, new).map(|()| true)
+    }
+
+    /// True if the writer wants the object in this field or key as one value.
+    fn is_indivisible(&self, seen: &[TypedCell<'_>]) -> bool {
+        let paths = self.context.indivisible;
+        if paths.is_empty() {
+            return false;
+        }
+        let place = Vec::from_iter([self.plan.name].into_iter().chain(self.plan.key).map(str::to_owned));
+        let is_counter = |cell: &TypedCell<'_>| {
+            cell.kind == FieldKind::Map && map::decode_key(cell.sub).is_some_and(|(kind, _)| kind.is_counter())
+        };
+        match self.plan.key {
+            // A map in which somebody counts must stay one, or concurrent increments would be overruled.
+            None => paths.covers(&place) && !seen.iter().any(is_counter),
+            Some(_) => paths.covers(&place) || paths.reaches_into(&place),
+        }
+    }
+
+    /// The object that readers see in this field, if it is stored as one value rather than as a map.
+    pub fn whole_object(&self) -> Option<Map<String, Json>> {
+        let is_whole = |kind: &FieldKind| matches!(kind, FieldKind::Contested | FieldKind::Object);
+        let may_be_map = self.declared.is_none_or(|declared| declared.kind == FieldKind::Map);
+        if !may_be_map || !kinds_of(self.document, self.plan.name).iter().any(is_whole) {
+            return None;
+        }
+        let seen = self.cells();
+        let used = effective_field(&seen, self.declared.as_ref()).filter(|used| is_whole(&used.kind))?;
+        if let Json::Object(members) = reading::read(&seen, &used)? { Some(members) } else { None }
+    }
+
+    /// Sets one key of the object in this field, or removes it.
+    pub fn write_key(&mut self, key: &str, value: Option<&Json>, intent: WriteMode<'_>) -> Result<(), PlanError> {
+        match value {
+            _ if self.write_members([(key, value)].into_iter(), intent)? => Ok(()),
+            Some(value) => self.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
+            None => self.unset_key(key),
+        }
+    }
+
+    /// Sets or removes members of the object in this field. Returns false, and plans nothing, unless that is a
+    /// [whole object](Self::whole_object).
+    pub fn write_members<'m>(
+        &mut self,
+        members: impl Iterator<Item = (&'m str, Option<&'m Json>)>,
+        intent: WriteMode<'_>,
+    ) -> Result<bool, PlanError> {
+        let Some(old) = self.whole_object() else { return Ok(false) };
+        let revised = RevisedField::of_members(self.plan.name, old, members, intent != WriteMode::Update);
+        let has_changes = revised.old != revised.new || !revised.mentioned.paths.is_empty();
+        if let Some(new) = revised.new.as_ref().filter(|_| has_changes) {
+            self.set(&self.cells(), new, WriteMode::Revise(&revised))?;
+        }
+        Ok(true)
     }
 
     pub fn unset(&mut self, seen: &[TypedCell<'_>]) -> Result<(), PlanError> {
@@ -245,7 +362,7 @@ impl<'p> FieldPlan<'p> {
 
     /// Prepares an edit of one element. Such an edit turns an undeclared list or gset into an orset.
     fn open_set(&mut self, edit: &'static str) -> Result<SetEditor<'p>, PlanError> {
-        let live = kinds_of(self.document, self.plan.name);
+        let live = self.live_kinds();
         let mut kind = self.kind_for(&live, FieldKind::OrSet);
         // A search for a missing cell reads a whole page.
         let register = live.contains(&FieldKind::Contested).then(|| self.register()).flatten();
@@ -267,11 +384,11 @@ impl<'p> FieldPlan<'p> {
         intent: WriteMode<'_>,
     ) -> Result<(), PlanError> {
         let Self { document, context, declared, .. } = *self;
-        let is_shown = || kind_to_edit(seen, declared) == Some(FieldKind::Map);
+        let is_shown = || matches!(kind_to_edit(seen, declared), Some(FieldKind::Map | FieldKind::Object));
         map::write(&mut self.plan, seen, value, intent.writes_all_parts(), is_shown, |plan, key, seen, value| {
             let intent = match intent {
-                WriteMode::Revise(revised) if !seen.is_empty() && !revised.writes_key(key, value) => return Ok(()),
-                WriteMode::Revise(_) => WriteMode::Set,
+                WriteMode::Revise(_) if is_missing(seen) => WriteMode::Set,
+                WriteMode::Revise(revised) if !revised.writes_key(key, value) => return Ok(()),
                 intent => intent,
             };
             FieldPlan::of_key(document, context, plan, map, key)?.set(seen, value, intent)
@@ -285,7 +402,7 @@ impl<'p> FieldPlan<'p> {
         edit: &'static str,
         plan: impl FnOnce(&mut FieldPlan<'_>, &[TypedCell<'_>]) -> Result<(), PlanError>,
     ) -> Result<(), PlanError> {
-        let live = kinds_of(self.document, self.plan.name);
+        let live = self.live_kinds();
         let kind = self.kind_for(&live, FieldKind::Map);
         if kind != FieldKind::Map {
             return Err(self.wrong_edit(kind, edit, "a map"));
@@ -298,14 +415,14 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// The removal of a missing key writes nothing. A marker would keep the map beside a concurrent removal.
-    pub fn unset_key(&mut self, key: &str) -> Result<(), PlanError> {
+    fn unset_key(&mut self, key: &str) -> Result<(), PlanError> {
         if kinds_of(self.document, self.plan.name).is_empty() {
             return Ok(());
         }
         let before = self.plan.out.len();
         let mut is_there = false;
         self.edit_key(key, "unset key", |key, seen| {
-            is_there = !seen.is_empty();
+            is_there = !is_missing(seen);
             key.unset(seen)
         })?;
         if !is_there {
@@ -342,6 +459,12 @@ impl<'p> FieldPlan<'p> {
 
     pub fn cells(&self) -> Vec<TypedCell<'p>> {
         reading::cells(self.document, self.plan.name, self.plan.writer.replica_table)
+    }
+
+    /// The kinds that readers count. It reads all cells only if there are edits inside an object, which may be hidden.
+    fn live_kinds(&self) -> FieldKinds {
+        let stored = kinds_of(self.document, self.plan.name);
+        if stored.contains(&FieldKind::Object) { live_kinds(&self.cells()) } else { stored }
     }
 
     fn register(&self) -> Option<CellState<'p>> {

@@ -1,7 +1,7 @@
 //! Plans the compaction of all counters in a document. In each counter, the shares (the counts of single replicas) of
-//! members that the cluster has forgotten for good are [folded](fold) into one entry.
+//! forgotten members and of starts that have ended are [folded](fold) into one entry.
 
-use super::view::{exists, for_each_field};
+use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use super::{Document, PlannedOp, Schema};
 use crate::clock::ReplicaTable;
 use crate::crdt::counter::fold::{self, FinalShares};
@@ -34,5 +34,11 @@ pub fn plan_folds(
         }
     });
     plans.retain(|ops| !ops.is_empty());
+    // No node may apply a fold before the creation of its document (rule R1). An upsert would take the fold for one
+    // that a deletion has cancelled, and remove it.
+    let creations = || document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.live_entries());
+    for op in plans.iter_mut().filter_map(|ops| ops.first_mut()) {
+        op.supersedes.extend(creations().map(|entry| entry.dot));
+    }
     plans
 }

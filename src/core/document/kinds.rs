@@ -12,8 +12,8 @@ use super::reading;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::CellKey;
 use crate::crdt::field::{FieldKinds, TypedCell, continuing_kind};
-use crate::crdt::map::{map_cell_key, register_cell_key};
-use crate::crdt::{CellState, FieldKind};
+use crate::crdt::map::{self, map_cell_key, register_cell_key};
+use crate::crdt::{CellState, FieldKind, object};
 
 /// Returns the types of a field. The search jumps from type to type, so the cost does not depend on the size of a set.
 pub fn kinds_of(document: &Document, field: &str) -> FieldKinds {
@@ -59,8 +59,26 @@ fn is_older_value(cell: &TypedCell<'_>) -> bool {
     !cell.hidden.is_empty() && !cell.kind.is_collaborative()
 }
 
-/// Finds the registers that may have siblings of different types, in one pass over the document. Returns their cell
-/// keys. Check each register with [`kind_relation`].
+/// True if the register has edits inside a nested object. [`kind_relation`] does not apply to it then.
+pub fn has_parts(document: &Document, field: &str, key: Option<&str>) -> bool {
+    let prefix = match key {
+        None => CellKey { field, tag: FieldKind::Object.tag(), sub: b"" }.encode(),
+        Some(key) => CellKey { field, tag: FieldKind::Map.tag(), sub: &map::encode_key_of_parts(key) }.encode(),
+    };
+    document.live_cells_from(&prefix).next().is_some_and(|cell| cell.key.starts_with(&prefix))
+}
+
+/// False if a register with edits inside a nested object certainly has no siblings. It visits each of these edits.
+pub fn may_have_edited_siblings(document: &Document, field: &str, key: Option<&str>, table: &ReplicaTable) -> bool {
+    let seen = match key {
+        None => reading::cells(document, field, table),
+        Some(key) => map::cells_of_key(document, field, key, table),
+    };
+    !object::is_undisputed(&seen)
+}
+
+/// Finds the registers that may have siblings of different types, or among the edits inside an object, in one pass over
+/// the document. Returns their cell keys. Check each register with [`kind_relation`].
 pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the
@@ -77,7 +95,7 @@ pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
         let first = if first == 0 || last_tag != *tag { inner } else { first };
         // The keys of a map are sorted by type. So any key that is not of the first type may have appeared before, with
         // another type.
-        if last_tag != *tag || inner != first {
+        if last_tag != *tag || inner != first || [*tag, inner].contains(&FieldKind::Object.tag()) {
             found.push(cell.key.to_vec());
         }
         last = Some((field, *tag, first));

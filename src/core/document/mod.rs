@@ -58,6 +58,7 @@ pub mod view;
 pub use crate::crdt::cell::{CellKey, CellRef, EntryRef};
 pub use address::{Address, AddressError};
 pub use builtin::builtin;
+pub use edit::{Indivisible, PathSet};
 pub use folkmoot_base::address;
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};

@@ -82,6 +82,14 @@ impl Schema {
             Write::Edits(edits) => Write::Edits(edits.iter().map(of_edit).collect()),
             Write::Upsert(edits) => Write::Upsert(edits.iter().map(of_edit).collect()),
             Write::Diff(write) => self.with_stored_names(write)?.diff(),
+            Write::Indivisible(paths, write) => {
+                let of_path = |path: &Vec<String>| {
+                    let mut path = path.clone();
+                    path.iter_mut().take(1).for_each(|field| *field = self.stored_name(field).to_owned());
+                    path
+                };
+                self.with_stored_names(write)?.with_indivisible(paths.iter().map(of_path).collect())
+            }
             Write::Revision(revision) => Write::Revision(revision.renamed(|name| self.stored_name(name).to_owned())),
             Write::Delete => Write::Delete,
         })

@@ -203,6 +203,10 @@ impl CellLookup for Document {
     fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
         Document::cell(self, key)
     }
+
+    fn live_cells_with_prefix(&self, prefix: &[u8]) -> Vec<CellRef<'_>> {
+        self.live_cells_from(prefix).take_while(|cell| cell.key.starts_with(prefix)).collect()
+    }
 }
 
 /// Iterates over the cells of a stored document (its registers, counters, set elements and so on) in the order of their

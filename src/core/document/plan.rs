@@ -14,19 +14,20 @@ use super::address::collection_of;
 use super::collections::{self, CollectionProperty};
 use super::decided::decided_cells;
 use super::draft::EditDrafts;
-use super::edit::{as_text_edit, is_partial, is_set};
+use super::edit::{as_member_edit, as_text_edit, is_partial, is_set, needs_map};
 use super::expiry::MARK_KEY;
-use super::field::{FieldPlan, PlanContext, WriteMode};
+use super::field::{FieldPlan, NO_PATHS, PlanContext, WriteMode};
 use super::kinds::{contested_cell, kinds_of};
 use super::leftovers;
 use super::packed::Document;
-use super::revision::Revision;
+use super::revision::{Revision, RevisionSource};
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaTable, Slot};
 use crate::crdt::ancestry::Versioning;
-use crate::crdt::cell::{CellKey, CellRef, is_removed_shares};
+use crate::crdt::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
 use crate::crdt::field::continues_from;
+use crate::crdt::object::PathSet;
 use crate::crdt::plan::WriteAuthor;
 use crate::crdt::text::TextEdit;
 use crate::crdt::{CellState, FieldKind, Value, counter, creation};
@@ -44,9 +45,12 @@ pub struct Planner<'a> {
     pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
     pub drafts: &'a EditDrafts,
-    /// If true, a put writes only what differs, and the removal of a counter stores no copies of its shares. This is
-    /// for writes that are too large otherwise.
+    /// If true, a put writes only what differs, a nested object is written whole, and the removal of a counter stores no
+    /// copies of its shares. This is for writes that are too large otherwise.
     pub is_size_limited: bool,
+    /// False while a member may run version 0.4, which cannot read the edits inside a nested object or an indivisible
+    /// value, and does not write its decisions back after a put.
+    pub is_gate_open: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
 }
@@ -72,6 +76,19 @@ pub fn plan(
     planned
 }
 
+/// Removes what a deleted document has left behind, except for the increments that the deletion had not seen. They
+/// would count in the new document if they arrived after its creation, so they must also count if they came before.
+/// A fold goes, because a deletion that did not know it had seen all its shares.
+fn clear_all_but_increments(document: &Document, out: &mut Vec<PlannedOp>) {
+    for cell in document.live_cells().filter(|cell| !is_removed_shares(cell.key)) {
+        let goes = |entry: &EntryRef<'_>| !entry.value.is_some_and(|value| counter::is_increment(cell.key, value));
+        if cell.live_entries().any(|entry| goes(&entry)) {
+            let supersedes = cell.entries().filter(goes).map(|entry| entry.dot).collect();
+            out.push(PlannedOp { key: cell.key.to_vec(), value: None, supersedes });
+        }
+    }
+}
+
 /// The planner reads only cells with values. An op that brings a removed cell back must still follow the removal.
 fn replace_tombstones(document: &Document, op: &mut PlannedOp) {
     if op.supersedes.is_empty()
@@ -95,24 +112,27 @@ impl<'a> Planner<'a> {
 
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let mut write = write;
-        let mut is_diff = false;
-        while let Write::Diff(inner) = write {
+        let mut options = WriteModifiers { is_diff: false, indivisible: NO_PATHS };
+        while let Write::Diff(inner) | Write::Indivisible(_, inner) = write {
+            match write {
+                Write::Indivisible(paths, _) => options.indivisible = paths,
+                _ => options.is_diff = true,
+            }
             write = inner;
-            is_diff = true;
         }
         if !exists(document) {
-            return self.create(document, write, out);
+            return self.create(document, write, options, out);
         }
         let start = out.len();
         if self.may_have_leftovers {
             self.clear_lost_edits(document, write, out);
         }
         if out.len() == start {
-            return self.change(document, write, is_diff, out);
+            return self.change(document, write, options, out);
         }
         let mut draft = ScratchDocument::new(self.me, document);
         draft.apply(&out[start..]);
-        self.change(&draft.document, write, is_diff, out)?;
+        self.change(&draft.document, write, options, out)?;
         draft.coalesce_ops(start, out);
         Ok(())
     }
@@ -126,7 +146,7 @@ impl<'a> Planner<'a> {
             }
             Write::Revision(revision) => Some(revision.fields.iter().map(|field| field.name.as_str()).collect()),
             Write::Put(_) => None,
-            Write::Diff(_) | Write::Delete => return,
+            Write::Diff(_) | Write::Indivisible(..) | Write::Delete => return,
         };
         let is_written = |key: CellKey<'_>| fields.as_ref().is_none_or(|fields| fields.contains(key.field));
         let mut lost = Document::default();
@@ -141,10 +161,11 @@ impl<'a> Planner<'a> {
         self,
         document: &Document,
         write: &Write,
-        is_diff: bool,
+        options: WriteModifiers<'_>,
         out: &mut Vec<PlannedOp>,
     ) -> Result<(), PlanError> {
-        let mut plan = DocumentPlan { context: self.plan_context(false), mode: WriteMode::Set, out };
+        let WriteModifiers { is_diff, indivisible } = options;
+        let mut plan = DocumentPlan { context: self.plan_context(false, indivisible), mode: WriteMode::Set, out };
         if is_diff {
             plan.mode = WriteMode::Update;
         }
@@ -158,7 +179,7 @@ impl<'a> Planner<'a> {
             }
             Write::Edits(edits) | Write::Upsert(edits) => plan.edit_all(document, edits),
             Write::Revision(revision) => plan.revise(document, revision),
-            Write::Diff(_) => Ok(()),
+            Write::Diff(_) | Write::Indivisible(..) => Ok(()),
             Write::Delete => {
                 // Keep an old expiry mark. The history treats the removal of a mark as a cleanup, and hides it.
                 self.clear(document, |cell| cell.key != MARK_KEY, out);
@@ -168,9 +189,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Removes the values that a deleted document left behind, then writes the new ones.
-    fn create(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
+    fn create(
+        self,
+        document: &Document,
+        write: &Write,
+        options: WriteModifiers<'_>,
+        out: &mut Vec<PlannedOp>,
+    ) -> Result<(), PlanError> {
         let start = out.len();
-        if !document.is_empty() {
+        if matches!(write, Write::Upsert(_)) && leftovers::is_deleted(document) {
+            clear_all_but_increments(document, out);
+        } else if !document.is_empty() {
             self.clear(document, |_| true, out);
         }
         let cleared = out.len() > start;
@@ -183,7 +212,8 @@ impl<'a> Planner<'a> {
         if cleared {
             draft.apply(&out[start..]);
         }
-        let mut plan = DocumentPlan { context: self.plan_context(true), mode: WriteMode::Put, out };
+        let mut plan =
+            DocumentPlan { context: self.plan_context(true, options.indivisible), mode: WriteMode::Put, out };
         match write {
             Write::Put(fields) => plan.replace_fields(&draft.document, fields)?,
             Write::Revision(revision) if revision.creates => plan.revise(&draft.document, revision)?,
@@ -191,7 +221,9 @@ impl<'a> Planner<'a> {
                 DocumentPlan { mode: WriteMode::Set, ..plan }.edit_sequentially(&mut draft, edits)?
             }
             Write::Upsert(edits) => return DocumentPlan { mode: WriteMode::Set, ..plan }.edit_all(document, edits),
-            Write::Edits(_) | Write::Revision(_) | Write::Diff(_) | Write::Delete => return Err(PlanError::Missing),
+            Write::Edits(_) | Write::Revision(_) | Write::Diff(_) | Write::Indivisible(..) | Write::Delete => {
+                return Err(PlanError::Missing);
+            }
         }
         if cleared {
             draft.coalesce_ops(start, out);
@@ -203,10 +235,7 @@ impl<'a> Planner<'a> {
     fn clear(self, document: &Document, goes: impl Fn(&CellRef<'_>) -> bool, out: &mut Vec<PlannedOp>) {
         let cells = || document.live_cells().filter(|cell| goes(cell) && !is_removed_shares(cell.key));
         out.extend(cells().map(PlannedOp::removal_of));
-        // The nodes delete many such documents themselves, and nobody counts in them afterwards.
-        if collections::find(self.collection()).is_none() {
-            out.extend(counter::copies_of_removed(document, &self.writer(), cells().map(|cell| cell.key)));
-        }
+        out.extend(counter::copies_of_removed(document, &self.writer(), cells().map(|cell| cell.key)));
     }
 
     fn write_existence(self, document: &Document, value: Vec<u8>, out: &mut Vec<PlannedOp>) {
@@ -220,29 +249,42 @@ impl<'a> Planner<'a> {
     ///
     /// - Not in built-in collections: a stale copy of a VM would name a stopped host as running again. Internal
     ///   documents have no such parts, and the record of a repeated write must survive its expiry.
-    /// - Not with decided fields. The voters forget the decisions about a deleted document. So a late put would bring
-    ///   it back with old decisions.
+    /// - Not in a built-in document with decided fields, which would return without them: a finished task as pending.
+    /// - Not in any document with decided fields while a voter may run version 0.4, which would not write its decisions
+    ///   into the document again.
     fn is_put_an_edit(self, document: &Document, fields: &Map<String, Json>) -> bool {
+        let is_builtin = collections::find(self.collection()).is_some();
+        let has_decided_fields = || {
+            self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum)
+                || decided_cells(document).next().is_some()
+        };
         self.is_size_limited
             || fields.len() > FIELDS_MAX
-            || collections::find(self.collection()).is_some()
-                && !CollectionProperty::Internal.holds_for(self.collection())
-            || self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum)
-            || decided_cells(document).next().is_some()
+            || is_builtin && !CollectionProperty::Internal.holds_for(self.collection())
+            || (is_builtin || !self.is_gate_open) && has_decided_fields()
     }
 
     fn collection(self) -> &'a str {
         collection_of(self.versioning.document)
     }
 
-    fn plan_context(self, creates: bool) -> PlanContext<'a> {
-        PlanContext { schema: self.schema, drafts: self.drafts, writer: self.writer(), creates, is_restore: false }
+    fn plan_context(self, creates: bool, indivisible: &'a PathSet) -> PlanContext<'a> {
+        let Self { schema, drafts, .. } = self;
+        let writes_parts = self.is_gate_open && collections::find(self.collection()).is_none();
+        PlanContext { schema, drafts, writer: self.writer(), creates, source: None, writes_parts, indivisible }
     }
 
     fn writer(self) -> WriteAuthor<'a> {
         let Self { replica_table, me, versioning, is_size_limited, .. } = self;
         WriteAuthor { replica_table, me, versioning, is_size_limited }
     }
+}
+
+/// What the wrappers [`Write::Diff`] and [`Write::Indivisible`] say about the write inside them.
+#[derive(Clone, Copy)]
+struct WriteModifiers<'w> {
+    is_diff: bool,
+    indivisible: &'w PathSet,
 }
 
 /// Turns one write of a document into ops, field by field, and appends the ops to `out`.
@@ -265,11 +307,9 @@ impl DocumentPlan<'_> {
             let seen = present.remove(name.as_str()).unwrap_or_default();
             let before = self.out.len();
             let mut field = self.field(document, name);
-            // A client may send back the decided value that it read, or leave it out.
-            if intent != WriteMode::Update
-                || !field.is_decided(&seen)
-                || field.visible_value(&seen).as_ref() != Some(value)
-            {
+            // A client may send back the decided value that it read, or leave it out. That value may be old, so it is
+            // never written again.
+            if !field.is_decided(&seen) || field.visible_value(&seen).as_ref() != Some(value) {
                 field.write(&seen, |field| field.set(&seen, value, intent))?;
             }
             written += usize::from(self.out.len() > before);
@@ -284,9 +324,9 @@ impl DocumentPlan<'_> {
     }
 
     fn revise(&mut self, document: &Document, revision: &Revision) -> Result<(), PlanError> {
-        self.context.is_restore = revision.is_restore;
+        self.context.source = Some(revision.source);
         let written = revision.fields.iter().filter(|field| field.new.is_some() && field.new != field.old).count();
-        if written > FIELDS_MAX && !revision.is_restore {
+        if written > FIELDS_MAX && revision.source != RevisionSource::Restore {
             return Err(PlanError::TooManyFields(written));
         }
         for revised in &revision.fields {
@@ -321,9 +361,11 @@ impl DocumentPlan<'_> {
     }
 
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
-    /// needs that value in the declared type. So this function first adds a `set` that converts the value.
+    /// needs that value in the declared type. So this function first adds a `set` that converts the value. Likewise,
+    /// an object that is stored as one value becomes a map before one of its keys can be a counter.
     fn with_conversions<'e>(&mut self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
-        if !edits.iter().any(|edit| is_partial(edit) && self.context.schema.field(edit.field()).is_some()) {
+        let is_declared = |edit: &Edit| self.context.schema.field(edit.field()).is_some();
+        if !edits.iter().any(|edit| needs_map(edit) || is_partial(edit) && is_declared(edit)) {
             return Ok(Cow::Borrowed(edits));
         }
         let mut names = BTreeSet::new();
@@ -331,6 +373,15 @@ impl DocumentPlan<'_> {
         for edit in edits.iter().filter(|edit| names.insert(edit.field())) {
             if let Some(value) = self.converted(document, edit)? {
                 converted.push(Edit::Set { field: edit.field().to_owned(), value });
+            }
+        }
+        let mut names = BTreeSet::new();
+        for field in edits.iter().filter(|edit| needs_map(edit)).map(Edit::field).filter(|name| names.insert(*name)) {
+            if let Some(object) = self.field(document, field).whole_object() {
+                // Without the removal, a write of only the differences would skip the `set`. A map must keep its counts.
+                let has_map = kinds_of(document, field).contains(&FieldKind::Map);
+                converted.extend((!has_map).then(|| Edit::unset(field)));
+                converted.push(Edit::set(field, object));
             }
         }
         if converted.is_empty() {
@@ -388,12 +439,18 @@ impl DocumentPlan<'_> {
         Ok(())
     }
 
-    /// If `edits` starts with several edits of a text or JSON field, combines them into one change. The combined change
-    /// costs no more than a single edit. Returns how many edits the caller can skip.
+    /// If `edits` starts with several edits of a text, a JSON field or an object that is stored as one value, combines
+    /// them into one change, which costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
         let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
         let steps = is_run(|edit| as_text_edit(edit).is_some());
         let sets = is_run(is_set);
+        let intent = self.mode;
+        if is_run(|edit| as_member_edit(edit).is_some()) {
+            let members = edits.iter().map_while(|edit| as_member_edit(edit));
+            let is_written = self.field(document, name).write_members(members.clone(), intent)?;
+            return Ok(if is_written { members.count() } else { 0 });
+        }
         if !steps && !sets {
             return Ok(0);
         }
@@ -441,8 +498,8 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: WriteMode<'_>) -> 
         Edit::Siblings { key: Some(key), values, .. } => {
             field.edit_key(key, "reopen key", |key, seen| key.restore_siblings(seen, values))
         }
-        Edit::SetKey { key, value, .. } => field.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
-        Edit::UnsetKey { key, .. } => field.unset_key(key),
+        Edit::SetKey { key, value, .. } => field.write_key(key, Some(value), intent),
+        Edit::UnsetKey { key, .. } => field.write_key(key, None, intent),
         Edit::IncrKey { key, by, .. } => field.edit_key(key, "incr key", |key, seen| key.increment(seen, *by)),
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! A field can have cells of several kinds. Readers see the declared kind if it has a live entry. If it has none, they
 //! see the kind that was written last. The values of the other kinds are [`siblings`], unless a counter or a set
-//! [continues from](crate::crdt::field) them.
+//! [continues from](crate::crdt::field) them. The edits inside a nested [`object`] apply over the values of all other
+//! kinds.
 
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json};
 
 use super::packed::Document;
 use super::schema::Field;
@@ -17,6 +18,7 @@ use crate::crdt::field::{
     FieldKinds, TypedCell, can_continue_from_entry, continues_from, continuing_kind, last_written, live_kinds,
     live_state_of,
 };
+use crate::crdt::object::{self, WholeValue};
 use crate::crdt::{CellState, FieldKind, LiveEntry, Value, flag, json, map, quorum, register, set, text};
 
 /// Returns the cells of one field that have a value, whatever their kind.
@@ -50,6 +52,9 @@ pub fn unpack_cells<'a>(
         counter::attach_copies(seen, &removed);
     }
     tied.into_iter().for_each(|kind| generations::hide_overruled(seen, kind));
+    if seen.last().is_some_and(|cell| cell.kind == FieldKind::Object) {
+        object::hide_idle_removals(seen);
+    }
 }
 
 /// Returns `None` for a kind that this version does not know.
@@ -70,6 +75,7 @@ pub fn effective_field(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Opti
         ([], _) => return None,
         ([only], None) => return Some(Field::of(*only)),
         ([only], Some(declared)) if *only == declared.kind => return Some(*declared),
+        ([.., FieldKind::Object], _) => return effective_field_of_edited(seen, declared),
         _ => {}
     }
     let register = live_state_of(seen, FieldKind::Contested);
@@ -85,11 +91,55 @@ pub fn effective_field(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Opti
         kind => kinds.iter().all(|other| continues_from(kind, *other, register)),
     };
     let newest = || {
+        if overruling_whole(seen).is_some() {
+            return Some(FieldKind::Contested);
+        }
         let (_, newest) = seen.iter().flat_map(|cell| cell.state.live.iter().map(|it| (it.rank(), cell.kind))).max()?;
         let heir = |kind: &FieldKind| newest == FieldKind::Contested && continues_from(*kind, newest, register);
         kinds.iter().copied().find(heir).or(Some(newest))
     };
     declared.filter(applies).copied().or_else(|| continuing_kind(&kinds, register).or_else(newest).map(Field::of))
+}
+
+/// Like [`effective_field`], for a field that has edits inside an object.
+fn effective_field_of_edited(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field> {
+    let object = Some(Field::of(FieldKind::Object));
+    if object::is_undisputed(seen) {
+        return object;
+    }
+    let unedited = effective_field(&without_parts(seen), declared);
+    let takes_edits = |kind: FieldKind| kind.fits(&Json::Object(Map::new())) && kind != FieldKind::Json;
+    let refuses_edits =
+        |used: Field| Some(&used) == declared && used.kind != FieldKind::Contested && !takes_edits(used.kind);
+    let shows_object = || object_versions(seen).first().is_some_and(|(_, value)| value.is_object());
+    if !unedited.is_some_and(refuses_edits) && shows_object() { object } else { unedited }
+}
+
+fn without_parts<'a>(seen: &[TypedCell<'a>]) -> Vec<TypedCell<'a>> {
+    seen.iter().filter(|cell| cell.kind != FieldKind::Object).cloned().collect()
+}
+
+/// The values of a field that has edits inside an object, with these edits applied. Readers see the first.
+fn object_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
+    let others = without_parts(seen);
+    let values = effective_field(&others, None).map(|used| match siblings(&others, &used) {
+        none if none.is_empty() => values_of(&others, used.kind, &used),
+        several => several,
+    });
+    let register = live_state_of(&others, FieldKind::Contested);
+    let whole = |(entry, value): (LiveEntry<'a>, Json)| {
+        let is_indivisible = Value::is_indivisible(entry.value) && register.is_some_and(|it| it.live.contains(&entry));
+        WholeValue { entry, value, is_indivisible }
+    };
+    object::versions(seen, values.into_iter().flatten().map(whole).collect())
+}
+
+/// The indivisible object that shows in place of a map, because it has replaced that map. Only the keys that others
+/// have edited concurrently are left of the map, so it is incomplete however late these edits are.
+fn overruling_whole<'a>(seen: &[TypedCell<'a>]) -> Option<LiveEntry<'a>> {
+    let latest = last_written(live_state_of(seen, FieldKind::Contested)?)?;
+    let has_only_edits = || live_kinds(seen)[0] == FieldKind::Map && live_state_of(seen, FieldKind::Map).is_none();
+    (Value::is_indivisible(latest.value) && has_only_edits()).then_some(*latest)
 }
 
 /// The value of a field. `None` if it has no readable live entry.
@@ -113,14 +163,20 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
         FieldKind::Text => text::read(&AutomergeCells::of(seen, kind)),
         FieldKind::Json => json::read(&AutomergeCells::of(seen, kind)),
         FieldKind::Quorum => quorum::read(seen),
+        FieldKind::Object => object_versions(seen).into_iter().next().map(|(_, value)| value),
     }
 }
 
-/// Returns the concurrent values of a field, each with its newest entry. The newest value is first. These are the
-/// values of several types, of a contested register, the assignments of a counter, or the versions of a JSON value
-/// whose merge has lost a change. They may all be equal.
+/// Returns the concurrent values of a field, each with its newest entry. The newest value is first, unless it is only
+/// an edit inside an indivisible object. These are the values of several types, of a contested register, the
+/// assignments of a counter, or the versions of an object or a JSON value whose merge has lost a change. They may all
+/// be equal.
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     let kinds = live_kinds(seen);
+    if kinds.last() == Some(&FieldKind::Object) {
+        let versions = (!object::is_undisputed(seen)).then(|| object_versions(seen));
+        return versions.filter(|versions| versions.len() > 1).unwrap_or_default();
+    }
     let register = live_state_of(seen, FieldKind::Contested);
     let has_set = kinds.iter().any(|kind| kind.is_set());
     let has_sibling =
@@ -153,9 +209,10 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>,
         Vec::new()
     };
     if siblings.len() < 2 {
-        siblings.clear();
+        return Vec::new();
     }
-    siblings.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.rank()));
+    let overruling = overruling_whole(seen);
+    siblings.sort_by_key(|(entry, _)| std::cmp::Reverse((Some(*entry) == overruling, entry.rank())));
     siblings
 }
 

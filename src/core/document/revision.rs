@@ -16,6 +16,7 @@ use super::schema::Schema;
 use super::view::DocumentView;
 use crate::crdt::FieldKind;
 use crate::crdt::json::JsonEdit;
+use crate::crdt::object::PathSet;
 
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
@@ -34,8 +35,8 @@ pub enum Patch {
     /// The whole document, from a put that writes only differences. It renews the fields with a time to live, and may
     /// leave out the fields that a quorum decides.
     Put(JsonFields),
-    /// The whole document, after a program has changed it.
-    Update(JsonFields),
+    /// The differences that the function of an `update` has made. Only what then differs is written, and no counter.
+    Update(json_patch::Patch),
     /// The whole document, from a backup. A value that does not fit its declared type is written as if no type were
     /// declared.
     Restore(JsonFields),
@@ -47,7 +48,20 @@ pub enum Patch {
 pub struct Revision {
     pub(super) fields: Vec<RevisedField>,
     pub(super) creates: bool,
-    pub(super) is_restore: bool,
+    pub(super) source: RevisionSource,
+}
+
+/// The sort of request that a [`Revision`] comes from, as far as the planner treats them differently.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RevisionSource {
+    /// A whole document. Its new objects are stored whole.
+    Put,
+    /// Like `Put`, but a value that does not fit its declared type is written as if no type were declared.
+    Restore,
+    /// A patch. Its new objects are stored leaf by leaf, so that they merge with one that is created concurrently.
+    Patch,
+    /// Like `Patch`, but it must not set a counter.
+    Update,
 }
 
 /// One field of a [`Revision`], with its value before and after the patch. The field is listed because the patch
@@ -69,6 +83,8 @@ pub(super) struct MentionedParts {
     pub is_whole: bool,
     /// The first name of each path into the field.
     pub parts: BTreeSet<String>,
+    /// The whole paths into the field at which the patch puts a value.
+    pub paths: PathSet,
     /// The values in a merge patch of a `json` field that the field has already.
     pub unchanged: Vec<JsonEdit>,
 }
@@ -89,10 +105,15 @@ impl Revision {
     /// a named value is written only if it differs, has siblings, or has a time to live.
     pub fn new(patch: Patch, shown: Option<DocumentView>, schema: &Schema, is_diff: bool) -> Result<Self, PatchError> {
         let creates = shown.is_none();
-        let is_restore = matches!(patch, Patch::Restore(_));
+        let source = match patch {
+            Patch::Merge(_) | Patch::Json(_) => RevisionSource::Patch,
+            Patch::Put(_) => RevisionSource::Put,
+            Patch::Update(_) => RevisionSource::Update,
+            Patch::Restore(_) => RevisionSource::Restore,
+        };
         let mut shown = shown.unwrap_or_default();
         let mut old = std::mem::take(&mut shown.fields);
-        if creates && matches!(patch, Patch::Merge(_) | Patch::Json(_)) {
+        if creates && matches!(source, RevisionSource::Patch | RevisionSource::Update) {
             old.extend(schema.defaults.clone());
         }
         let mut fields = match patch {
@@ -104,7 +125,11 @@ impl Revision {
                 old.retain(|name, _| new.contains_key(name) || !shown.decided.contains(name));
                 compared(old, new, |name| shown.ttl_ms.contains_key(name))
             }
-            Patch::Update(new) | Patch::Restore(new) => compared(old, schema.with_current_names(new)?, |_| false),
+            Patch::Update(patch) => {
+                let (new, _) = applied(&old, &with_current_names(patch, schema))?;
+                compared(old, new, |_| false)
+            }
+            Patch::Restore(new) => compared(old, schema.with_current_names(new)?, |_| false),
         };
         // A client may send back the decided value that it read. A missing field can have overruled edits to remove.
         let is_named = |field: &RevisedField| field.new.is_some() || field.mentioned.is_whole;
@@ -112,7 +137,7 @@ impl Revision {
         if is_diff && !creates {
             fields.retain_mut(|field| field.keep_differences(&shown));
         }
-        Ok(Self { fields, creates, is_restore })
+        Ok(Self { fields, creates, source })
     }
 
     /// The new value of each field that it writes, and `null` for each field that it removes.
@@ -127,21 +152,50 @@ impl Revision {
 }
 
 impl RevisedField {
+    /// Sets or removes members of the object `old`. With `is_named`, an unchanged value is written too.
+    pub fn of_members<'m>(
+        name: &str,
+        old: JsonFields,
+        members: impl Iterator<Item = (&'m str, Option<&'m Json>)>,
+        is_named: bool,
+    ) -> Self {
+        let mut new = old.clone();
+        let mut mentioned = MentionedParts::default();
+        for (key, value) in members {
+            match value {
+                Some(value) => new.insert(key.to_owned(), value.clone()),
+                None => new.remove(key),
+            };
+            if is_named && value.is_some() {
+                mentioned.paths.insert(vec![key.to_owned()]);
+            }
+        }
+        Self { name: name.to_owned(), old: Some(old.into()), new: Some(new.into()), mentioned, steps: Vec::new() }
+    }
+
     /// Returns false if nothing is left to write.
     fn keep_differences(&mut self, shown: &DocumentView) -> bool {
         let is_contested = shown.has_siblings(&self.name, None);
         if self.mentioned.is_whole && !is_contested {
             let keys = self.new.iter().filter_map(Json::as_object).flat_map(|new| new.keys().cloned());
-            self.mentioned = MentionedParts { parts: keys.collect(), ..MentionedParts::default() };
+            let paths = keys.clone().map(|key| vec![key]).collect();
+            self.mentioned = MentionedParts { parts: keys.collect(), paths, ..MentionedParts::default() };
         }
         self.mentioned.unchanged.clear();
         self.mentioned.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
+        let MentionedParts { parts, paths, .. } = &mut self.mentioned;
+        paths.retain(|path| path.first().is_some_and(|key| parts.contains(key)));
         self.old != self.new || self.mentioned != MentionedParts::default() || shown.ttl_ms.contains_key(&self.name)
+    }
+
+    /// The old value of the field, or of one of its keys.
+    pub fn old_value(&self, key: Option<&str>) -> Option<&Json> {
+        self.old.as_ref().and_then(|old| key.map_or(Some(old), |key| old.get(key)))
     }
 
     /// True if this key of a map must be written.
     pub fn writes_key(&self, key: &str, new: &Json) -> bool {
-        self.mentioned.parts.contains(key) || self.old.as_ref().and_then(|old| old.get(key)) != Some(new)
+        self.mentioned.parts.contains(key) || self.old_value(Some(key)) != Some(new)
     }
 
     /// The elements of a set that the patch names.
@@ -156,8 +210,11 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
         let old = old.remove(&name);
         let is_whole = !(patch.is_object() && old.as_ref().is_some_and(Json::is_object));
         let members = patch.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-        let mut mentioned =
-            MentionedParts { is_whole, parts: members.map(|(key, _)| key.clone()).collect(), unchanged: Vec::new() };
+        let parts = members.map(|(key, _)| key.clone()).collect();
+        let mut mentioned = MentionedParts { is_whole, parts, ..MentionedParts::default() };
+        if !is_whole {
+            find_leaves(&patch, &mut Vec::new(), &mut mentioned.paths);
+        }
         if let Some(old) = old.as_ref().filter(|_| schema.field(&name).is_some_and(|it| it.kind == FieldKind::Json)) {
             find_unchanged(old, &patch, &mut Vec::new(), &mut mentioned.unchanged);
         }
@@ -181,6 +238,19 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
     patch.into_iter().filter_map(revise).collect()
 }
 
+/// Adds the paths at which a merge patch puts a value other than an object.
+fn find_leaves(patch: &Json, path: &mut Vec<String>, found: &mut PathSet) {
+    for (key, new) in patch.as_object().into_iter().flatten().filter(|(_, new)| !new.is_null()) {
+        path.push(key.clone());
+        if new.is_object() {
+            find_leaves(new, path, found);
+        } else {
+            found.insert(path.clone());
+        }
+        path.pop();
+    }
+}
+
 fn find_unchanged(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut Vec<JsonEdit>) {
     for (key, new) in patch.as_object().into_iter().flatten().filter(|(_, new)| !new.is_null() && !new.is_array()) {
         path.push(key.clone());
@@ -193,10 +263,16 @@ fn find_unchanged(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut 
     }
 }
 
-fn patched(old: JsonFields, patch: json_patch::Patch) -> Result<Vec<RevisedField>, PatchError> {
+/// The fields after a JSON Patch, and the changes that it made.
+fn applied(old: &JsonFields, patch: &json_patch::Patch) -> Result<(JsonFields, Vec<JsonEdit>), PatchError> {
     let mut document = Json::Object(old.clone());
-    let steps = apply_patch(&mut document, &patch, PATCHED_BYTES_MAX).map_err(PatchError::Conflict)?;
+    let steps = apply_patch(&mut document, patch, PATCHED_BYTES_MAX).map_err(PatchError::Conflict)?;
     let Json::Object(new) = document else { return Err(not_an_object()) };
+    Ok((new, steps))
+}
+
+fn patched(old: JsonFields, patch: json_patch::Patch) -> Result<Vec<RevisedField>, PatchError> {
+    let (new, steps) = applied(&old, &patch)?;
     let names_all = steps.iter().any(|step| step.path.is_empty());
     let mut touched: BTreeMap<String, (MentionedParts, Vec<JsonEdit>)> = BTreeMap::new();
     for mut step in steps.into_iter().filter(|_| !names_all) {
@@ -204,6 +280,9 @@ fn patched(old: JsonFields, patch: json_patch::Patch) -> Result<Vec<RevisedField
         named.is_whole |= step.path.is_empty();
         // To remove an element or a key names nothing.
         named.parts.extend(step.path.first().filter(|_| step.value.is_some() || step.path.len() > 1).cloned());
+        if step.value.is_some() && !step.path.is_empty() {
+            named.paths.insert(step.path.clone());
+        }
         steps.push(step);
     }
     let mut fields = compared(old, new, |name| names_all || touched.contains_key(name));

@@ -18,6 +18,7 @@ use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{FieldKind, Value};
 
 mod folds;
+mod objects;
 mod replicated_document;
 mod types;
 
@@ -35,7 +36,7 @@ fn every_type_round_trips_and_a_repeated_diff_writes_nothing() {
     world.put(0, expected.clone()).unwrap();
     assert_eq!(world.fields(0), expected);
     assert_eq!(world.put_diff(0, expected.clone()), Ok(0));
-    assert_eq!(world.patch(0, Patch::Update(object(expected.clone()))), Ok(0));
+    assert_eq!(world.patch(0, Patch::Put(object(expected.clone()))), Ok(0));
     world.sync();
     assert_eq!(world.put_diff(1, expected.clone()), Ok(0));
     // A plain put writes all values again, so they all survive a deletion.
@@ -129,7 +130,7 @@ fn concurrent_values_of_a_contested_field_stay_until_a_write_settles_them() {
     assert_eq!(sibling.dot, format!("{}:1", replica_id(1)));
     assert_eq!(sibling.replica, replica_id(1).to_string());
     // A patch that does not change the field keeps the conflict. A `set` resolves it, even if it sets the shown value.
-    assert_eq!(world.patch(0, Patch::Update(object(json!({"power": "migrating"})))), Ok(0));
+    assert_eq!(world.patch(0, Patch::Put(object(json!({"power": "migrating"})))), Ok(0));
     assert_eq!(world.edit(0, set("power", json!("migrating"))), Ok(1));
     world.sync();
     assert!(world.siblings(1, "power").is_empty());
@@ -491,6 +492,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         versioning: Versioning { tips: &ChainTips::default(), next_seq: 1, document: "a/1" },
         drafts: &EditDrafts::inline(),
         is_size_limited: false,
+        is_gate_open: true,
         may_have_leftovers: true,
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();

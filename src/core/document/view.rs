@@ -18,7 +18,7 @@ use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use crate::crdt::collaborative::AutomergeCells;
-use crate::crdt::field::{TypedCell, live_kinds};
+use crate::crdt::field::{TypedCell, live_kinds, live_state_of};
 use crate::crdt::value::integer_to_json;
 use crate::crdt::{FieldKind, LiveEntry, NoBase, Value, ancestry, counter, json, map};
 
@@ -165,6 +165,15 @@ impl DocumentView {
                 }
             }
         }
+        // Each assignment of a counter shows its count. So whoever chooses one keeps the increments since then.
+        if values.len() > 1 && (used.kind.is_counter() || live_kinds(seen).iter().any(|kind| kind.is_counter())) {
+            let register = live_state_of(seen, FieldKind::Contested);
+            for (entry, value) in
+                values.iter_mut().filter(|(entry, _)| register.is_some_and(|it| it.live.contains(entry)))
+            {
+                *value = counter::count_if_won(seen, entry).map_or(value.take(), integer_to_json);
+            }
+        }
         let Some((_, newest)) = values.first() else { return };
         let entries: Vec<LiveEntry<'_>> = values.iter().map(|(entry, _)| *entry).collect();
         let is_register = seen.iter().all(|cell| cell.kind.is_register());
@@ -179,10 +188,6 @@ impl DocumentView {
         }
         if counter::is_assigned(seen, used.kind) {
             self.assigned.push(name.to_owned());
-            // Each sibling shows its count. So whoever chooses one keeps the increments since then.
-            for (entry, value) in &mut values {
-                *value = counter::count_if_won(seen, entry).map_or(value.take(), integer_to_json);
-            }
         }
         if live_kinds(seen)[..] == [FieldKind::Json] {
             let lost = json::siblings(&AutomergeCells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {

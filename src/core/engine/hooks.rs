@@ -180,6 +180,7 @@ mutants! {
     PutLeavesHalf, "put-leaves-half", "a put beside a deletion brings back only the fields that it changed";
     ShownValueDropped, "shown-value-dropped", "a write of the value that the node shows stores nothing";
     CounterSetByDifference, "counter-set-by-difference", "to set a counter adds the difference from the shown count";
+    NestedObjectRewritten, "nested-object-rewritten", "an edit inside a nested object writes the whole object again";
     TokenGoesBack, "token-goes-back", "after the voters free the register of a lock, its tokens start at 1 again";
     ReplacedAlone, "replaced-alone", "a node replaces an unreachable voter alone, without a majority";
     SetBackUnheeded, "set-back-unheeded", "a voter continues although its disk lacks ops that it reported as durable";
@@ -203,8 +204,8 @@ mutants! {
     MetricsShareAge, "metrics-share-age", "each metric of a worker counts as fresh if any of its metrics is";
     EndedReplicaForgotten, "ended-replica-forgotten", "the row of a replica without entries is dropped from the clock";
     EndedReplicaSealed, "ended-replica-sealed", "late writes of a replica without entries count as seen";
-    SharesUnclaimed, "shares-unclaimed", "a start takes over the counter shares on its disk without asking a quorum";
-    CrashedShareInherited, "crashed-share-inherited", "a start takes over the counter share of a replica that crashed";
+    EndedStartsKept, "ended-starts-kept", "the counter shares of starts that ended long ago are never folded";
+    LateShareFolded, "late-share-folded", "a share that returns on an old disk after its fold is folded a second time";
     BaseUnchecked, "base-unchecked", "a new link compares only the newest rows, and takes the older ones as equal";
     DifferenceOnlyRaises, "difference-only-raises", "the clock of a catch-up cannot be lower than that of its request";
     DifferenceFromPresent, "difference-from-present", "the clock of a catch-up is read against the present clock";

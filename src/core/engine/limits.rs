@@ -103,6 +103,9 @@ pub struct Limits {
     /// The time for which the document of a departed member stays whole, a silent automatic worker stays drained, and a
     /// partition report is kept, in ms. The default is 30 days, which outlasts a long repair.
     pub departed_ms: u64,
+    /// The time for which the counter shares of a start that has ended stay apart, in ms. After that they are folded,
+    /// and later increments of that start on a copied disk no longer count. The default is a day.
+    pub ended_ms: u64,
     /// A new link sends a clock with up to this many rows in full, at about 50 bytes for each row. For a larger clock,
     /// it first spends one and a half round trips to find the rows that the peer knows.
     pub whole_clock_rows: usize,
@@ -184,6 +187,7 @@ impl Default for Limits {
             away_ms: HOUR_MS,
             leftovers_ms: 7 * 24 * HOUR_MS,
             departed_ms: 30 * 24 * HOUR_MS,
+            ended_ms: 24 * HOUR_MS,
             whole_clock_rows: 16,
             peers: 4096,
             token_replicas: TOKEN_REPLICAS_MAX,

@@ -31,7 +31,7 @@ pub use self::presence::{
 };
 pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMode};
 
-/// The newest version of the protocol. It has the messages of version 3, but its nodes need no
+/// The newest version of the protocol. It adds [`Message::RequiredLevel`] to version 3, and its nodes need no
 /// [inquiry](super::members::inquiry).
 pub const PROTOCOL: u16 = 4;
 /// The newest version that Folkmoot 0.4 speaks.
@@ -107,6 +107,9 @@ pub enum Message<'a> {
     Base(BaseRound),
     /// The next bytes of a large [`Message::SyncStart`].
     Part { last: bool, body: &'a [u8] },
+    /// The feature level that a program needs to read the sender's data. This message precedes all data that needs the
+    /// level, see [`gate`](super::members::gate).
+    RequiredLevel(u64),
     /// New ops. `prompt`: a client waits until this batch is durable.
     Batch { batch: Batch<'a>, prompt: bool },
     /// The ops that became durable at the sender since its last report on this link.
@@ -205,6 +208,7 @@ const COPIES: u8 = 23;
 const FREED: u8 = 24;
 const BASE: u8 = 25;
 const PART: u8 = 26;
+const REQUIRED_LEVEL: u8 = 27;
 const SYNC_CANCEL: u8 = 40;
 const SYNC_PIECE: u8 = 41;
 const SYNC_SKIP: u8 = 42;
@@ -251,6 +255,7 @@ impl Message<'_> {
             Some(&COPIES) => "copies",
             Some(&BASE) => "base",
             Some(&PART) => "part",
+            Some(&REQUIRED_LEVEL) => "required level",
             Some(&FREED) => "freed",
             _ => "noise",
         }
@@ -287,6 +292,10 @@ impl Message<'_> {
             Message::Part { last, body } => {
                 w.raw(&[PART, u8::from(*last)]);
                 w.raw(body);
+            }
+            Message::RequiredLevel(level) => {
+                w.u8(REQUIRED_LEVEL);
+                w.varint(*level);
             }
             Message::Batch { batch, prompt } => {
                 w.u8(if *prompt { BATCH_PROMPT } else { BATCH });
@@ -454,6 +463,7 @@ impl Message<'_> {
             REFUSE => return Ok(Message::Refuse(decode_serde(r.rest())?)),
             BASE => Message::Base(BaseRound::read(&mut r)?),
             PART => return Ok(Message::Part { last: r.u8()? != 0, body: r.rest() }),
+            REQUIRED_LEVEL => Message::RequiredLevel(r.varint()?),
             ANNOUNCE => {
                 let mut ids = Vec::with_capacity(r.rest().len() / ReplicaId::LEN);
                 while !r.is_empty() {

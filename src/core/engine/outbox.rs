@@ -44,8 +44,6 @@ pub struct ReplicaStatistics {
     pub floors_raised: u64,
     /// The number of times that the collection floor rose early because there were too many tombstones.
     pub floors_forced: u64,
-    /// Counter shares of earlier starts that this replica has taken over.
-    pub shares_inherited: u64,
     pub commits: u64,
     pub flushes: u64,
     pub conflicts_detected: u64,

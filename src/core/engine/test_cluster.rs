@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 
 use super::hooks::Hooks;
 use super::keys::{Ed25519, NodeKeys};
-use super::members::gate::FEATURE_LEVEL;
+use super::members::gate::{FEATURE_LEVEL, OUTDATED};
 use super::members::inquiry;
 use super::members::probes::SILENT;
 use super::message::{PROTOCOL, PROTOCOL_OF_0_4};
@@ -76,7 +76,7 @@ impl TestCluster {
     }
 
     /// Like [`TestCluster::with_limits`], but all nodes have the previous feature level until their
-    /// [upgrade](TestCluster::upgrade).
+    /// [upgrade](TestCluster::upgrade). They speak the present protocol, so an open gate does not cut them off.
     pub fn of_previous_level(n: usize, limits: Limits) -> Self {
         Self { limits, old_nodes: (0..n).collect(), ..Self::empty() }.create(n)
     }
@@ -226,7 +226,10 @@ impl TestCluster {
             if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { self.old_protocol } else { PROTOCOL };
         for (from, to) in [(a, b), (b, a)] {
             let peer = self.id(to);
-            self.input(from, Input::LinkUp { peer, link, protocol });
+            // The first end may have refused the link.
+            if self.links.get(&pair) == Some(&link) {
+                self.input(from, Input::LinkUp { peer, link, protocol });
+            }
         }
     }
 
@@ -312,7 +315,9 @@ impl TestCluster {
                     self.unlink(node, other);
                     self.link(node, other);
                 }
-                Output::Disconnect { peer, .. } if !self.replica(node).membership().wants_link(&peer) => {
+                Output::Disconnect { peer, reason, .. }
+                    if reason == OUTDATED || !self.replica(node).membership().wants_link(&peer) =>
+                {
                     self.unlink(node, (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap());
                 }
                 // A test may hold messages back for as long as it likes.

@@ -2,17 +2,16 @@
 //! Then it gives the ops a timestamp, applies them, and adds them to the batch that it sends to its peers next.
 
 mod growth;
-pub(crate) mod inheritance;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-use self::inheritance::ShareInheritance;
 use super::context::DataContext;
 use super::members::Membership;
 use super::members::fence::{Fence, FenceState, Fences};
+use super::members::gate::LEVEL_OF_0_5;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Incident, Mutant};
@@ -21,6 +20,7 @@ use crate::crdt::ancestry::{self, ChainTips, Versioning};
 use crate::crdt::cell::CellKey;
 use crate::crdt::{counter, register};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
+use crate::document::collections;
 use crate::document::draft::EditDrafts;
 use crate::document::plan::plan;
 use crate::document::view::EXISTENCE_KEY;
@@ -53,9 +53,12 @@ pub enum WriteError {
     /// See [`Replica::limit_growth`](super::Replica::limit_growth).
     #[error("this node has reached its memory budget, and the write would add data")]
     MemoryFull,
-    /// See [`Replica::close_counters`](super::Replica::close_counters).
-    #[error("this node is stopping: send the write to another node")]
-    Stopping,
+    /// The cluster has marked this replica as [ended](super::members::ended), so its counter shares must not change.
+    #[error(
+        "another process has run with this node's identity, and the cluster no longer counts the increments of this \
+         one: stop one of the two, and restart the other"
+    )]
+    ReplicaEnded,
     /// The transaction exceeds the limits of a batch.
     #[error(
         "the write sets {values} values ({bytes} bytes in total), but a transaction can set at most {OPS_MAX} \
@@ -91,6 +94,25 @@ fn fenced_until(state: FenceState) -> &'static str {
 pub struct Written {
     /// The seq of the last op of the write. `None` if nothing had to change.
     pub seq: Option<u64>,
+    /// True if a plain put of a user's document was planned as an edit, usually because it is too large.
+    pub put_as_edit: bool,
+}
+
+/// True if the ops of a plain put do not name its document, so that it loses against a concurrent deletion. Built-in
+/// collections do not count, because that is their rule.
+pub(super) fn has_put_as_edit(writes: &[(Address, Write)], planned: &[(usize, PlannedOp)]) -> bool {
+    let is_put_of_user =
+        |(address, write): &(Address, Write)| is_plain_put(write) && collections::find(address.collection()).is_none();
+    let naming = planned.iter().filter(|(_, op)| op.key == EXISTENCE_KEY && op.value.is_some());
+    let whole_puts = naming.filter(|(n, _)| is_put_of_user(&writes[*n])).count();
+    whole_puts < writes.iter().filter(|write| is_put_of_user(write)).count()
+}
+
+fn is_plain_put(write: &Write) -> bool {
+    match write {
+        Write::Indivisible(_, inner) => is_plain_put(inner),
+        write => matches!(write, Write::Put(_)),
+    }
 }
 
 /// Copies of the documents that a write changes. They are used to plan a large write without the replica's lock.
@@ -104,6 +126,7 @@ pub struct WriteSnapshot {
     tips: Arc<ChainTips>,
     next_seq: u64,
     awaits_creation: bool,
+    is_gate_open: bool,
     may_have_leftovers: bool,
     /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
@@ -121,7 +144,7 @@ pub struct PlannedWrite {
 
 impl WriteSnapshot {
     /// Plans all writes. They must have the addresses of the snapshot, in the same order. Pass the result to
-    /// [`Replica::write_planned`](super::Replica::write_planned).
+    /// [`Replica::rebased_ops`](super::Replica::rebased_ops).
     pub fn plan(self, writes: &[(Address, Write)]) -> Result<PlannedWrite, WriteError> {
         let addresses = self.targets.iter().map(|(address, ..)| address);
         assert!(addresses.eq(writes.iter().map(|(address, _)| address)), "the snapshot is for other writes");
@@ -134,6 +157,7 @@ impl WriteSnapshot {
             tips: &self.tips,
             next_seq: self.next_seq,
             awaits_creation: self.awaits_creation,
+            is_gate_open: self.is_gate_open,
             may_have_leftovers: self.may_have_leftovers,
         };
         let ops = basis.plan_all(writes, &drafts)?;
@@ -182,6 +206,7 @@ struct PlanningInputs<'a> {
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
+    is_gate_open: bool,
     may_have_leftovers: bool,
 }
 
@@ -194,8 +219,10 @@ impl PlanningInputs<'_> {
         drafts: &EditDrafts,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let ops = self.plan_each(writes, drafts, false)?;
+        // A patch can write its new objects whole, rather than leaf by leaf.
+        let can_shrink = |n: usize| (self.target)(n).0.is_some() || matches!(writes[n].1, Write::Revision(_));
         match check_size(ops.iter().map(|(n, op)| (&writes[*n].0, op))) {
-            Err(_) if (0..writes.len()).any(|n| (self.target)(n).0.is_some()) => self.plan_each(writes, drafts, true),
+            Err(_) if (0..writes.len()).any(can_shrink) => self.plan_each(writes, drafts, true),
             _ => Ok(ops),
         }
     }
@@ -206,7 +233,7 @@ impl PlanningInputs<'_> {
         drafts: &EditDrafts,
         is_size_limited: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let Self { replica_table, me, may_have_leftovers, .. } = *self;
+        let Self { replica_table, me, is_gate_open, may_have_leftovers, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -216,8 +243,16 @@ impl PlanningInputs<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner =
-                Planner { schema, replica_table, me, versioning, drafts, is_size_limited, may_have_leftovers };
+            let planner = Planner {
+                schema,
+                replica_table,
+                me,
+                versioning,
+                drafts,
+                is_size_limited,
+                is_gate_open,
+                may_have_leftovers,
+            };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -302,6 +337,7 @@ impl LocalWrites {
             tips: self.tips.clone(),
             next_seq: state.clock().get(me) + 1,
             awaits_creation: !config.planted(Mutant::CreationNotAwaited),
+            is_gate_open: membership.members().is_gate_open(LEVEL_OF_0_5),
             rule_changes: schemas.rule_changes(),
         }
     }
@@ -321,6 +357,8 @@ impl LocalWrites {
             tips: &self.tips,
             next_seq: cx.state.clock().get(cx.own.slot) + 1,
             awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
+            is_gate_open: cx.membership.members().is_gate_open(LEVEL_OF_0_5)
+                && !cx.config.planted(Mutant::NestedObjectRewritten),
             may_have_leftovers: writes.iter().any(|(address, _)| cx.state.leftovers().may_be_in(address.as_str())),
         };
         let planted = |mutant| cx.config.planted(mutant);
@@ -353,7 +391,6 @@ impl LocalWrites {
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
-        inheritance: &mut ShareInheritance,
         awaited: AwaitedDurability,
         cx: &mut DataContext<'_>,
     ) -> Result<u64, WriteError> {
@@ -363,7 +400,11 @@ impl LocalWrites {
                 op.value = with_stable_base(address, op, cx).or(op.value.take());
             }
         }
-        inheritance.take_over_shares(&mut planned, cx)?;
+        let is_increment = |op: &PlannedOp| op.value.as_deref().is_some_and(|it| counter::is_increment(&op.key, it));
+        let marks = cx.membership.members().forgotten().fold_marks();
+        if planned.iter().any(|(_, op)| is_increment(op)) && marks.has_ended(&cx.own.id) {
+            return Err(WriteError::ReplicaEnded);
+        }
         growth::check(&planned, cx.state, self.room_bytes(cx.state))?;
         self.commit(&planned, awaited, cx)
     }

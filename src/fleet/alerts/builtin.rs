@@ -57,7 +57,7 @@ pub static BUILT_INS: [BuiltInAlert; 42] = [
         .after(10)
         .advise("Set another name on one of these hosts, and restart its node"),
     // A member that was upgraded while it was off needs a moment to announce its version.
-    state("outdated_member", Warning, Members, "A member runs an older version, and may misread what the others write")
+    state("outdated_member", Warning, Members, "A member has an older version, which the cluster refuses")
         .after(10)
         .advise("Upgrade Folkmoot on that host"),
     state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address")

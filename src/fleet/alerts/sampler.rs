@@ -226,16 +226,15 @@ fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Con
     )
 }
 
-/// One condition for each member that runs an outdated version. A member that is down is left out, because it shows no
-/// values to anybody, and the alert `partition` names it.
+/// One condition for each member with an outdated version. A member that seems to be down counts too, because a refused
+/// one looks the same.
 fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
     let is_open = replica.members().is_gate_open(FEATURE_LEVEL);
-    let runs = move |node: &NodeId| is_open && replica.membership().liveness(node) != Liveness::Down;
-    replica.members().outdated().filter(runs).map(|node| {
+    replica.members().outdated().filter(move |_| is_open).map(|node| {
         let host = name_of(replica, &node);
         let text = format!(
-            "{host} runs an older version, but the gate is open for a newer one. It cannot become a voter, and may \
-             misread what the others write. Upgrade Folkmoot on {host}"
+            "{host} has an older version, which the cluster refuses because the gate is open for a newer one. Upgrade \
+             Folkmoot on {host}, and it returns with its writes"
         );
         let details = json!({ "host": host });
         Condition { subject: host, ..with(Condition::new("outdated_member", text), details) }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::Millis;
+use folkmoot_core::engine::Now;
 use folkmoot_core::engine::members::gate;
 use folkmoot_core::engine::test_cluster::TestCluster;
-use folkmoot_core::engine::{Limits, Now};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -198,22 +198,20 @@ fn a_finding_fires_only_after_a_second_inspection_and_holds_until_the_next() {
 }
 
 #[test]
-fn a_running_older_member_is_named_once_the_gate_is_open() {
+fn an_older_member_is_named_once_the_gate_is_open() {
     let named = |world: &TestCluster| {
         let conditions = Sampler::default().sample(world.replica(0), &HostFacts::default(), world.now).conditions;
         Vec::from_iter(conditions.into_iter().filter(|it| it.kind == "outdated_member").map(|it| it.subject))
     };
-    let mut world = TestCluster::of_previous_level(4, Limits::default());
+    let mut world = TestCluster::of_version_0_4(4, gate::ASSUMED_LEVEL);
     world.upgrade(0);
     world.upgrade(1);
     world.settle();
     assert_eq!(named(&world), [""; 0]);
     world.edit(0, &format!("members/{}", world.id(0)), gate::opening_edit(gate::FEATURE_LEVEL));
-    assert_eq!(BTreeSet::from_iter(named(&world)), ["n2", "n3"].map(String::from).into());
-    world.partition(&[3], &[0, 1, 2]);
     world.settle();
-    assert_eq!(named(&world), ["n2"]);
+    assert_eq!(BTreeSet::from_iter(named(&world)), ["n2", "n3"].map(String::from).into());
     world.upgrade(2);
     world.settle();
-    assert_eq!(named(&world), [""; 0]);
+    assert_eq!(named(&world), ["n3"]);
 }

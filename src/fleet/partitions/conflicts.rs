@@ -98,9 +98,18 @@ impl<'a> WriteConflictFinder<'a> {
         schema: &Schema,
         earlier: impl FnOnce(HybridTime) -> Result<Document, E>,
     ) -> Result<Vec<WriteConflict>, E> {
-        let Some((deletion, mut writes)) = self.deletion(document) else { return Ok(self.registers(document, schema)) };
+        let Some((deletion, mut writes)) = self.deletion(document) else {
+            let objects = self.edited_objects(document, schema);
+            let mut conflicts = self.registers(document, schema);
+            if !objects.is_empty() {
+                conflicts.retain(|it| it.register.as_ref().is_none_or(|register| !objects.contains_key(register)));
+                conflicts.extend(self.object_conflicts(objects, &earlier(self.from)?, document, schema));
+            }
+            return Ok(conflicts);
+        };
         let before = earlier(HybridTime(deletion.at.0.saturating_sub(1)))?;
-        let edited = DocumentView::of(&self.undeleted(before, document, deletion.side), schema, self.replica_table);
+        let undeleted = self.with_writes(before, document, |side| side != Some(deletion.side));
+        let edited = DocumentView::of(&undeleted, schema, self.replica_table);
         let fields = edited.map(|view| Json::Object(view.fields));
         writes.iter_mut().for_each(|write| write.value.clone_from(&fields));
         writes.push(deletion);
@@ -118,11 +127,16 @@ impl<'a> WriteConflictFinder<'a> {
         (!edits.is_empty()).then_some((deletion, edits))
     }
 
-    /// Applies the writes of the other sides to the document from before the deletion.
-    fn undeleted(&self, mut before: Document, deleted: &Document, deleter: usize) -> Document {
-        for cell in deleted.cells() {
-            let is_other = |entry: &EntryRef<'_>| self.sides.get(&entry.dot.slot()) != Some(&deleter);
-            let edits: Vec<_> = cell.entries().filter(is_other).collect();
+    /// Applies to an earlier version of the document only the writes of those sides that `is_chosen` accepts.
+    fn with_writes(
+        &self,
+        mut before: Document,
+        later: &Document,
+        is_chosen: impl Fn(Option<usize>) -> bool,
+    ) -> Document {
+        for cell in later.cells() {
+            let is_applied = |entry: &EntryRef<'_>| is_chosen(self.sides.get(&entry.dot.slot()).copied());
+            let edits: Vec<_> = cell.entries().filter(is_applied).collect();
             let Some((_, kind)) = ConflictSite::of(&cell).filter(|_| !edits.is_empty()) else { continue };
             // An edit of a text or a counter adds to the old entries. Any other edit replaces them.
             let stays = |old: &EntryRef<'_>| match kind {
@@ -164,6 +178,59 @@ impl<'a> WriteConflictFinder<'a> {
         registers.into_iter().filter_map(|(register, writes)| self.conflict(Some(register), writes)).collect()
     }
 
+    /// The registers with edits inside a nested object that several sides have written, each with the last write of
+    /// each side. These writes have no value yet.
+    fn edited_objects(&self, document: &Document, schema: &Schema) -> BTreeMap<ConflictSite, Vec<SideWrite>> {
+        let sites = || document.cells().filter_map(|cell| Some((ConflictSite::of(&cell)?, cell)));
+        let mut objects = BTreeMap::<ConflictSite, Vec<SideWrite>>::new();
+        for ((register, _), _) in sites().filter(|((_, kind), _)| *kind == FieldKind::Object) {
+            objects.entry(register.with_current_name(schema)).or_default();
+        }
+        if objects.is_empty() {
+            return objects;
+        }
+        for ((register, _), cell) in sites() {
+            if let Some(writes) = objects.get_mut(&register.with_current_name(schema)) {
+                writes.extend(cell.entries().filter(|it| it.at >= self.from).filter_map(|it| self.write(&it, None)));
+            }
+        }
+        for writes in objects.values_mut() {
+            writes.sort_unstable_by_key(|write| (write.side, std::cmp::Reverse((write.at, write.dot.seq()))));
+            writes.dedup_by_key(|write| write.side);
+        }
+        objects.retain(|_, writes| writes.len() > 1);
+        objects
+    }
+
+    /// The edits inside an object are in different cells, and a removal is no sibling. So this compares what each side
+    /// has made of the object. A side's value is the merged object, in which that side wins wherever the sides clash.
+    fn object_conflicts(
+        &self,
+        objects: BTreeMap<ConflictSite, Vec<SideWrite>>,
+        before: &Document,
+        document: &Document,
+        schema: &Schema,
+    ) -> Vec<WriteConflict> {
+        let fields =
+            |document: &Document| DocumentView::of(document, schema, self.replica_table).unwrap_or_default().fields;
+        let base = fields(before);
+        let merged = fields(document);
+        let mut by_side = BTreeMap::new();
+        for SideWrite { side, .. } in objects.values().flatten() {
+            let alone = || fields(&self.with_writes(before.clone(), document, |of| of == Some(*side)));
+            by_side.entry(*side).or_insert_with(alone);
+        }
+        let conflict = |(register, mut writes): (ConflictSite, Vec<SideWrite>)| {
+            let name = register.name();
+            let versions = Vec::from_iter(writes.iter().map(|write| path::get(&by_side[&write.side], &name)));
+            for (write, own) in writes.iter_mut().zip(&versions) {
+                write.value = in_favour_of(*own, &versions, path::get(&base, &name), path::get(&merged, &name));
+            }
+            self.conflict(Some(register), writes)
+        };
+        objects.into_iter().filter_map(conflict).collect()
+    }
+
     fn conflict(&self, register: Option<ConflictSite>, mut writes: Vec<SideWrite>) -> Option<WriteConflict> {
         // A change of type leaves a tombstone beside the new value.
         let valued: Vec<usize> = writes.iter().filter(|write| write.value.is_some()).map(|write| write.side).collect();
@@ -179,4 +246,27 @@ impl<'a> WriteConflictFinder<'a> {
     fn write(&self, entry: &EntryRef<'_>, value: Option<Json>) -> Option<SideWrite> {
         Some(SideWrite { side: *self.sides.get(&entry.dot.slot())?, dot: entry.dot, at: entry.at, value })
     }
+}
+
+/// The `merged` value with all changes that one side has made from `base` to `own`. `sides` has the values of all sides.
+fn in_favour_of(
+    own: Option<&Json>,
+    sides: &[Option<&Json>],
+    base: Option<&Json>,
+    merged: Option<&Json>,
+) -> Option<Json> {
+    if own == base {
+        return merged.cloned();
+    }
+    let is_only_edited = sides.iter().all(|value| *value == base || value.is_some_and(Json::is_object));
+    let (Some(Json::Object(own)), Some(Json::Object(merged)), true) = (own, merged, is_only_edited) else {
+        return own.cloned();
+    };
+    let member = |name: &String| {
+        let sides = Vec::from_iter(sides.iter().map(|value| value.and_then(|value| value.get(name))));
+        let value = in_favour_of(own.get(name), &sides, base.and_then(|base| base.get(name)), merged.get(name))?;
+        Some((name.clone(), value))
+    };
+    let names = merged.keys().chain(own.keys().filter(|name| !merged.contains_key(*name)));
+    Some(Json::Object(names.filter_map(member).collect()))
 }

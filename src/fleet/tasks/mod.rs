@@ -24,8 +24,8 @@ use std::collections::BTreeSet;
 
 pub use folkmoot_base::task_state::TaskState;
 pub use folkmoot_base::tasks::{
-    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, QUEUE_DEFAULT,
-    TaskSpec,
+    AFTER, ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, Blocker, DUE_MS, EARLIER_RESULTS, FROM_MS, PUSHED_CLOCK,
+    QUEUE_DEFAULT, TaskSpec,
 };
 use folkmoot_core::document::AddressError;
 pub use prerequisites::PREREQUISITES_MAX;

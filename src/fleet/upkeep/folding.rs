@@ -1,16 +1,17 @@
-//! Keeps counters small in a cluster whose hosts come and go. A counter has one *share* for each writer. This task
-//! *folds* the shares of forgotten members, which can never return, into one entry. It may do so only once these shares
-//! are final.
+//! Keeps counters small in a cluster whose hosts restart, come and go. A counter has one *share* for each start that
+//! has incremented it. This task *folds* the shares of forgotten members, and of starts that have [ended], into one
+//! entry. It may do so only once these shares are final.
 //!
-//! The *mark* that names a member as forgotten does not make its share final. A member that was cut off together with
-//! the forgotten node may hold a later share, or may have reset the counter without knowing the last one. So the first
-//! voter waits until each member has reported that it has the voter's clock, and until the voter has all that the
-//! member had by then. If that has brought no further op of a forgotten node, everybody has seen the same shares, and
-//! nobody can get another one.
+//! The *mark* that names such a writer does not make its share final. A member that was cut off together with the
+//! writer may hold a later share, or may have reset the counter without knowing the last one. So the first voter waits
+//! until each member has reported that it has the voter's clock, and until the voter has all that the member had by
+//! then. If that has brought no further op of a marked writer, everybody has seen the same shares, and nobody can get
+//! another one.
 //!
 //! An expired member is awaited too, until it returns or is forgotten. In a fleet whose hosts come and go, that takes a
 //! day, so the wait continues after a restart.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -18,11 +19,12 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{Clock, NodeId};
 use folkmoot_core::document::Address;
-use folkmoot_core::engine::{Mutant, Replica};
+use folkmoot_core::engine::members::ended::{self, EndedStartSearch};
+use folkmoot_core::engine::{AwaitedDurability, Mutant, Replica};
 use serde::{Deserialize, Serialize};
 
 use super::sweep::{STEP_EVERY, SweepStep, is_first_voter};
-use super::waiting::until_members;
+use super::waiting::{until_members, wait_at_most};
 use super::{StateFile, UpkeepHost};
 
 /// The feature level from which members know folds.
@@ -31,22 +33,24 @@ const FOLD_LEVEL: u64 = 2;
 const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60)];
 /// One look at the replica finds the documents of this many ops.
 const OPS_AT_ONCE: u64 = 16_384;
+/// The number of searches for ended starts in each `Limits::ended_ms`. By default, there is one every six hours.
+const SEARCHES: u64 = 4;
 
-/// The wait before counters are compacted by merging (*folding*) the entries of nodes that have left for good. It says
-/// which nodes are covered, and which members must still confirm that they have the same ops of these nodes. It is
-/// saved, because the wait can outlast a restart.
+/// The wait before counters are compacted by merging (*folding*) the entries of writers that have ended for good. It
+/// says which writers are covered, and which members must still confirm that they have the same ops of these writers.
+/// It is saved, because the wait can outlast a restart.
 #[derive(Debug, Serialize, Deserialize)]
 struct FoldBarrier {
-    /// The number of the last mark of forgotten nodes when the wait began.
+    /// The number of the last mark when the wait began.
     last: u64,
-    /// The number of ops of the nodes up to that mark.
+    /// The number of ops of the writers up to that mark.
     ops: u64,
     awaited: BTreeSet<NodeId>,
 }
 
-/// How far this process has compacted the CRDT counters, by merging (*folding*) the entries of nodes that have left for
-/// good into one. It has the vector clock of the nodes that are done and the total number of their ops, so that the
-/// next pass can skip them.
+/// How far this process has compacted the CRDT counters, by merging (*folding*) the entries of writers that have ended
+/// for good into one. It has the vector clock of the writers that are done and the total number of their ops, so that
+/// the next pass can skip them.
 #[derive(Debug, Default)]
 struct FoldProgress {
     clock: Clock,
@@ -54,13 +58,13 @@ struct FoldProgress {
 }
 
 impl FoldProgress {
-    /// Adds the rows of the nodes up to the mark `last`. Visits only the rows that are not folded yet.
+    /// Adds the rows of the writers up to the mark `last`. Visits only the rows that are not folded yet.
     fn until(&self, replica: &Replica, last: u64) -> Self {
         let state = replica.state();
-        let marks = replica.members().forgotten();
+        let marks = replica.members().forgotten().fold_marks();
         let mut next = Self { clock: self.clock.clone(), ops: self.ops };
         for (slot, seq) in state.clock().above(&self.clock) {
-            if marks.mark_of(&state.replica_table().id(slot).node).is_some_and(|mark| mark <= last) {
+            if marks.of_replica(state.replica_table().id(slot)).is_some_and(|mark| mark <= last) {
                 next.ops += seq - self.clock.get(slot);
                 next.clock.set(slot, seq);
             }
@@ -70,13 +74,21 @@ impl FoldProgress {
 }
 
 pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
+    let search_every = Duration::from_millis(host.read_replica(|replica| replica.config().limits.ended_ms) / SEARCHES);
+    let mut search_at = host.monotonic_now();
     let mut folded = FoldProgress::default();
     loop {
         until_members(&host, may_fold).await;
         let changes = host.member_change_count();
-        let last = host.read_replica(|replica| replica.members().forgotten().last_mark());
-        if host.read_replica(|replica| folded.until(replica, last).ops == folded.ops) {
-            host.wait_for_member_change(changes).await;
+        if host.monotonic_now() >= search_at && host.read_replica(|it| ended::may_mark(it.membership(), host.now())) {
+            mark_ended_starts(&host).await;
+            search_at = host.monotonic_now() + search_every;
+        }
+        let last = host.read_replica(|replica| replica.members().forgotten().last_fold_mark());
+        if last == 0 || host.read_replica(|replica| folded.until(replica, last).ops == folded.ops) {
+            let now = host.monotonic_now();
+            let pause = if now < search_at { search_at - now } else { search_every.min(PAUSE[1]) };
+            wait_at_most(&host, pause, host.wait_for_member_change(changes)).await;
         } else if let Some(next) = fold_next(&host, &folded).await {
             folded = next;
         }
@@ -86,8 +98,44 @@ pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
 
 /// A member of version 0.3 does not refuse the forgotten nodes, and can pass their writes on through one of 0.4.
 fn may_fold(replica: &Replica) -> bool {
-    let members = replica.members();
-    members.forgotten().last_mark() > 0 && members.below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
+    replica.members().below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
+}
+
+/// Reads all documents, and marks the starts that have counter shares and ended long ago.
+async fn mark_ended_starts<H: UpkeepHost>(host: &H) {
+    // A start has ended only if its node has had two later ones.
+    if host.read_replica(|replica| replica.state().replica_table().len() < replica.members().present_len() + 2) {
+        return;
+    }
+    let mut search = EndedStartSearch::default();
+    let mut after = None::<String>;
+    loop {
+        after = host.read_replica(|replica| {
+            let search = RefCell::new(&mut search);
+            let rest = replica.state().documents_from(after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
+            let step = SweepStep::scan(rest, |_, document| {
+                search.borrow_mut().add(replica.membership(), document);
+                false
+            });
+            step.next
+        });
+        if after.is_none() {
+            break;
+        }
+        host.sleep(STEP_EVERY).await;
+    }
+    let plan = |replica: &Replica, now| Vec::from_iter(search.plan_mark(replica.membership(), now));
+    if !host.can_write() || host.read_replica(|replica| plan(replica, host.now()).is_empty()) {
+        return;
+    }
+    let select = |replica: &mut Replica, now| Vec::from_iter(plan(replica, now).into_iter().map(|(name, _)| name));
+    let write = |replica: &mut Replica, _: &[Address], now| {
+        let mark = plan(replica, now);
+        replica.write(&mark, AwaitedDurability::Here, now).map(drop)
+    };
+    if let Err(error) = host.remove_with(select, write) {
+        tracing::debug!(%error, "the counter shares of ended starts stay for now");
+    }
 }
 
 /// Returns `None` if the wait must begin again.
@@ -95,7 +143,7 @@ async fn fold_next<H: UpkeepHost>(host: &H, folded: &FoldProgress) -> Option<Fol
     let saved = host.load(StateFile::Folding).and_then(|bytes| serde_json::from_slice::<FoldBarrier>(&bytes).ok());
     let mut wait = host.read_replica(|replica| {
         let members = replica.members();
-        let last = replica.members().forgotten().last_mark();
+        let last = members.forgotten().last_fold_mark();
         let is_open =
             |it: &FoldBarrier| it.last <= last && it.ops > folded.ops && it.ops == folded.until(replica, it.last).ops;
         let awaited = members.present().chain(members.expired().copied()).collect();

@@ -128,7 +128,7 @@ impl LeftoverRules<'_> {
         let records = records.filter(|cell| {
             copies_are_unused(document, *cell, table) && !copies_await_absent_member(document, *cell, table, absent)
         });
-        let marks = replica.members().forgotten().by_node();
+        let marks = replica.members().forgotten().fold_marks();
         // Like any edit, a fold loses against the deletion of its document.
         let may_lack_fold = self.rounds.may_lack_fold && !leftovers::is_deleted(document);
         let records = records.filter(|cell| !(may_lack_fold && may_cancel_fold(*cell, marks)));

@@ -11,7 +11,7 @@
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
 //! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
 //! | `departed` | removes what former members have left behind |
-//! | `folding` | folds the counter shares of forgotten members into one |
+//! | `folding` | folds the counter shares of forgotten members and of ended starts into one |
 //! | `disputes` | removes the conflicts, replacements and vectors that knowledge no longer needs |
 //! | `namesakes`, `announcing` | evict a lost member with this node's name; keep this node's own document right |
 //! | `ages`, `sweep`, `waiting` | what the tasks share: the ages of writes, small steps, and ways to sleep |

@@ -1,11 +1,21 @@
 //! A typed view of one collection, for programs that embed a node. Documents are Rust values.
 //!
-//! A write sends only differences: a field that did not change is not written, and a counter is incremented by the
-//! difference. So concurrent writes to other fields survive. A `Vec` is one value. If concurrent writers add elements
-//! to a `Vec`, declare the field as an `orset` in the collection's schema.
+//! A mix of two enum variants is a value that no variant has, and a mix of two structs can break their rules. So each
+//! nested struct or enum is written as one value, and only the fields of the document and the keys of maps merge.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `shape` | tells maps from structs and enums |
+//! | `flatten` | looks behind `#[serde(flatten)]` |
+//! | `difference` | turns the change of a value into the patch of an `update` |
+
+mod difference;
+mod flatten;
+mod shape;
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::OnceLock;
 
 use folkmoot_contract::Group;
 use folkmoot_core::document::address::check_collection;
@@ -17,6 +27,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
+use self::difference::TypedUpdate;
+use self::flatten::{has_flattened_enum, serialized_fields};
+use self::shape::{SerdeKind, SerdeShape};
 use super::filtered::FilterEvent;
 use super::find::{FindError, Paging, Query};
 use super::idempotency::{IdempotencyError, IdempotencyKey, write_once};
@@ -30,16 +43,26 @@ use crate::data::past::Moment;
 
 /// Reads, writes, finds and watches the documents of one collection as Rust values of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
+///
+/// `T` is a struct or a map. Concurrent writes merge field by field, and in a map key by key. A nested struct or enum
+/// is one value, unless the schema declares it as a `map` or as `json`: readers see the version of one writer, and the
+/// others are siblings. A list or a set is one value too, until you use [`Collection::add`] or [`Collection::remove`].
 pub struct Collection<T> {
     node: DataNode,
     name: String,
     durability: Durability,
+    /// The search for a flattened enum reads a document many times, so its result is kept.
+    has_flattened_enum: OnceLock<bool>,
     of: PhantomData<fn() -> T>,
 }
 
 /// The stream of [`Collection::watch_where`], which reports the documents that begin to match a filter, change, or stop
 /// matching. A matching document that cannot be read as a `T` is still reported, with an error in place of its value.
 pub type TypedEvents<T> = BoxStream<'static, Result<FilterEvent<Result<T, CollectionError>>, WatchError>>;
+
+/// Documents with their ids. A document that cannot be read as a `T` has an error in place of its value, so that it
+/// hides no others.
+pub type TypedItems<T> = Vec<(String, Result<T, CollectionError>)>;
 
 /// The reason why a call on a typed [`Collection`] failed. Nothing was written, unless the [`WriteError`] says that the
 /// write was applied.
@@ -60,6 +83,12 @@ pub enum CollectionError {
     /// The value does not serialize to a JSON object.
     #[error("a document is an object of fields, and this value is not one: derive Serialize on a struct")]
     NotAnObject,
+    /// The type of the document is an enum, or has an enum with `#[serde(flatten)]`.
+    #[error(
+        "a document cannot be an enum or flatten one, because concurrent writes would mix the fields of two variants: \
+         put the enum into a field of a struct, without `flatten`"
+    )]
+    Enum,
     /// A number is infinite or NaN.
     #[error("{id}: `{field}` is infinite or NaN, and JSON has no such value: leave it out, or store it as text")]
     NotFinite {
@@ -99,7 +128,13 @@ impl<T> fmt::Debug for Collection<T> {
 impl<T: Serialize + DeserializeOwned> Collection<T> {
     pub(super) fn new(node: &DataNode, name: &str) -> Result<Self, AddressError> {
         check_collection(name)?;
-        Ok(Self { node: node.clone(), name: name.to_owned(), durability: Durability::Local, of: PhantomData })
+        Ok(Self {
+            node: node.clone(),
+            name: name.to_owned(),
+            durability: Durability::Local,
+            has_flattened_enum: OnceLock::new(),
+            of: PhantomData,
+        })
     }
 
     /// Sets the durability of writes. By default, a write waits until it is on the local disk.
@@ -122,34 +157,59 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     /// Creates the document. Fails if this node has it already.
     pub async fn create(&self, id: &str, value: &T) -> Result<Receipt, CollectionError> {
-        let write = DocumentWrite {
-            create_only: true,
-            ..DocumentWrite::new(self.address(id)?, WriteBody::Put(encode(id, value)?))
-        };
+        let write = DocumentWrite { create_only: true, ..self.put_of(id, value)? };
         Ok(self.node.write(vec![write], self.durability).await?)
     }
 
     /// Writes every field of the document, and removes the others. To change some fields, use [`Collection::update`].
     pub async fn put(&self, id: &str, value: &T) -> Result<Receipt, CollectionError> {
-        self.write(id, WriteBody::Put(encode(id, value)?)).await
+        let write = DocumentWrite { missing: Missing::Create, ..self.put_of(id, value)? };
+        Ok(self.node.write(vec![write], self.durability).await?)
     }
 
-    /// Reads the document, passes it to the function `change`, and writes the result. If another writer on this node
-    /// changes the document first, the function runs again.
+    /// Reads the document, lets the function `change` edit it, and writes only what the function has changed. The
+    /// fields that `T` does not have stay, also inside a changed struct.
+    ///
+    /// Updates of one document wait for each other, and if another write on this node comes in between, the function
+    /// runs again. **This holds only at one node:** if two nodes both read 10 and write 11, the result is 11. So count
+    /// with [`Collection::incr`]. An update that changes a counter is refused.
     pub async fn update(&self, id: &str, mut change: impl FnMut(&mut T)) -> Result<Receipt, CollectionError> {
         let change = |resolved: Option<ResolvedDocument>| {
             let resolved = resolved.ok_or_else(|| CollectionError::NotFound { id: id.to_owned() })?;
-            let mut fields = resolved.view.fields.clone();
-            let mut value = decode(id, resolved)?;
-            // Keep only the fields that `T` does not have. So `change` can also remove a field.
-            let known = encode(id, &value)?;
-            let schema = self.node.schema_of(&self.name);
-            fields.retain(|field, _| schema.names(field).all(|name| !known.contains_key(name)));
+            let stored = resolved.view.fields.clone();
+            let mut value: T = decode(id, resolved)?;
+            let misfit = |cause| CollectionError::Shape { id: id.to_owned(), cause };
+            let before = serde_json::to_value(&value).map_err(misfit)?;
             change(&mut value);
-            fields.extend(encode(id, &value)?);
-            Ok(WriteBody::Replace(fields))
+            let (after, shape) = self.encode(id, &value)?;
+            let update = TypedUpdate {
+                stored: &stored,
+                before: before.as_object().ok_or(CollectionError::NotAnObject)?,
+                after: &after,
+                shape: &shape,
+                schema: &self.node.schema_of(&self.name),
+                reencode: reencode::<T>,
+            };
+            let (patch, indivisible) = update.patch().map_err(misfit)?;
+            Ok::<_, CollectionError>((WriteBody::Update(patch), indivisible))
         };
         self.node.read_modify_write(&self.address(id)?, Missing::Refuse, self.durability, change).await
+    }
+
+    /// Adds `by` to a counter. The increments of all nodes add up. Creates the document if it does not exist.
+    pub async fn incr(&self, id: &str, field: &str, by: i64) -> Result<Receipt, CollectionError> {
+        self.edit(id, vec![Edit::incr(field, by)]).await
+    }
+
+    /// Adds an element to a set, which keeps the elements of all nodes. Creates the document if it does not exist.
+    pub async fn add(&self, id: &str, field: &str, element: impl Into<Json>) -> Result<Receipt, CollectionError> {
+        self.edit(id, vec![Edit::add(field, element)]).await
+    }
+
+    /// Removes an element from a set, unless another node adds it concurrently. Fails if the document does not exist.
+    pub async fn remove(&self, id: &str, field: &str, element: impl Into<Json>) -> Result<Receipt, CollectionError> {
+        let write = DocumentWrite::edit(self.address(id)?, vec![Edit::remove(field, element)]);
+        Ok(self.node.write(vec![write], self.durability).await?)
     }
 
     /// Edits single fields: increments, elements of sets, keys of maps. Creates the document if it does not exist.
@@ -174,15 +234,13 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// All documents with their ids, in order of ids.
-    pub fn list(&self) -> Result<Vec<(String, T)>, CollectionError> {
-        self.node.if_intact(|| {
-            let documents = self.node.documents(&self.name, None);
-            documents.map(|(id, resolved)| decode(&id, resolved).map(|value| (id, value))).collect()
-        })?
+    pub fn list(&self) -> Result<TypedItems<T>, CollectionError> {
+        let read = || self.node.documents(&self.name, None).map(decode_item::<T>).collect::<Vec<_>>();
+        Ok(self.node.if_intact(read)?)
     }
 
     /// Finds documents by their values, and returns them with their ids. Without a limit, it returns all that match.
-    pub async fn find(&self, query: impl Into<Query>) -> Result<Vec<(String, T)>, CollectionError> {
+    pub async fn find(&self, query: impl Into<Query>) -> Result<TypedItems<T>, CollectionError> {
         let mut query = query.into();
         let mut found = Vec::new();
         let mut after = None;
@@ -193,9 +251,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         while found.len() < limit {
             query.limit = Some(limit - found.len());
             let page = self.node.find(&self.name, &query, Paging { after, ..Paging::default() }).await?;
-            for (id, resolved) in page.items {
-                found.push(decode(&id, resolved).map(|value| (id, value))?);
-            }
+            found.extend(page.items.into_iter().map(decode_item::<T>));
             // An age such as `-2h` names a later moment on each page.
             if let (Some(at), Some(coverage)) = (query.at.as_mut().filter(|at| **at != Moment::Now), page.coverage) {
                 *at = Moment::At(coverage.at.0);
@@ -242,6 +298,33 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         Address::new(&self.name, id)
     }
 
+    fn put_of(&self, id: &str, value: &T) -> Result<DocumentWrite, CollectionError> {
+        let address = self.address(id)?;
+        let (fields, shape) = self.encode(id, value)?;
+        let indivisible = shape.indivisible(&fields);
+        Ok(DocumentWrite { indivisible, ..DocumentWrite::new(address, WriteBody::Put(fields)) })
+    }
+
+    /// The fields of a document and their shape. Refuses a value that cannot be written safely.
+    fn encode(&self, id: &str, value: &T) -> Result<(Map<String, Json>, SerdeShape), CollectionError> {
+        let json = to_json(id, value)?;
+        let mut shape = SerdeShape::of::<T>(&json);
+        if shape.kind == SerdeKind::Enum {
+            return Err(CollectionError::Enum);
+        }
+        let Json::Object(document) = json else { return Err(CollectionError::NotAnObject) };
+        if shape.kind == SerdeKind::Flattening {
+            let fields = serialized_fields(value);
+            if *self.has_flattened_enum.get_or_init(|| has_flattened_enum::<T>(&document, &fields)) {
+                return Err(CollectionError::Enum);
+            }
+            for field in &fields {
+                shape.reveal_buffered(&field.name, SerdeKind::of_type(field.value_type));
+            }
+        }
+        Ok((document, shape))
+    }
+
     async fn write(&self, id: &str, body: WriteBody) -> Result<Receipt, CollectionError> {
         let missing = if matches!(body, WriteBody::Delete) { Missing::Refuse } else { Missing::Create };
         let write = DocumentWrite { missing, ..DocumentWrite::new(self.address(id)?, body) };
@@ -254,7 +337,17 @@ fn decode<T: DeserializeOwned>(id: &str, resolved: ResolvedDocument) -> Result<T
         .map_err(|cause| CollectionError::Shape { id: id.to_owned(), cause })
 }
 
-fn encode<T: Serialize>(id: &str, value: &T) -> Result<Map<String, Json>, CollectionError> {
+fn decode_item<T: DeserializeOwned>(item: (String, ResolvedDocument)) -> (String, Result<T, CollectionError>) {
+    let (id, resolved) = item;
+    let value = decode(&id, resolved);
+    (id, value)
+}
+
+fn reencode<T: Serialize + DeserializeOwned>(document: &Json) -> Result<Json, serde_json::Error> {
+    serde_json::to_value(T::deserialize(document)?)
+}
+
+fn to_json<T: Serialize>(id: &str, value: &T) -> Result<Json, CollectionError> {
     let json = serde_json::to_value(value);
     // serde_json silently writes an infinite number or NaN as null, but CEL keeps such numbers. So convert the value to
     // CEL to find them.
@@ -263,11 +356,7 @@ fn encode<T: Serialize>(id: &str, value: &T) -> Result<Map<String, Json>, Collec
     {
         return Err(CollectionError::NotFinite { id: id.to_owned(), field });
     }
-    match json {
-        Ok(Json::Object(fields)) => Ok(fields),
-        Ok(_) => Err(CollectionError::NotAnObject),
-        Err(cause) => Err(CollectionError::Shape { id: id.to_owned(), cause }),
-    }
+    json.map_err(|cause| CollectionError::Shape { id: id.to_owned(), cause })
 }
 
 fn has_null(value: &Json) -> bool {
@@ -291,6 +380,9 @@ fn not_finite(value: &cel::Value) -> Option<String> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod write_tests;
 
 #[cfg(test)]
 mod tests {

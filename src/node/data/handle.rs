@@ -29,8 +29,9 @@ use super::find::SharedSearchState;
 use super::idempotency::{IdempotentRequest, KeyBudget, KeyRetention};
 use super::past::History;
 use super::plan_queues::PlanQueues;
+use super::requester::Requester;
 use super::schemas::Schemas;
-use super::write::{DocumentWrite, OpenCommitGroup};
+use super::write::{DocumentWrite, OpenCommitGroup, UpdateLocks};
 #[cfg(doc)]
 use crate::Node;
 use crate::runtime::driver::ConflictListener;
@@ -49,6 +50,8 @@ pub struct DataNode {
     /// Set in the handle of one request that has a session token. The next holder of the request's lock or task waits
     /// for the writes of this session.
     pub(super) session: Option<Arc<SessionToken>>,
+    /// Who has sent the request, in the handle of one request.
+    pub(super) requester: Requester,
 }
 
 /// What the data layer keeps in memory outside the replica, such as the queues of writes, the filtered watches and the
@@ -64,6 +67,7 @@ pub(crate) struct DataState {
     pub filtered: WatchSessions,
     pub tables: UpkeepState,
     pub(super) open_group: OpenCommitGroup,
+    pub(super) update_locks: UpdateLocks,
     pub(super) training: TrainingLock,
     pub(super) idempotency: KeyBudget,
     pub(super) searches: SharedSearchState,
@@ -95,6 +99,7 @@ impl DataState {
             saving: Arc::default(),
             filtered: WatchSessions::default(),
             open_group: OpenCommitGroup::default(),
+            update_locks: UpdateLocks::default(),
             training: TrainingLock::default(),
             idempotency,
             searches: SharedSearchState::default(),
@@ -111,7 +116,7 @@ impl DataState {
 
 impl DataNode {
     pub(crate) fn new(inner: Arc<Runtime>, state: Arc<DataState>) -> Self {
-        Self { inner, state, keyed: None, session: None }
+        Self { inner, state, keyed: None, session: None, requester: Requester::default() }
     }
 
     /// The same node, for the writes of another request or of none.
@@ -121,6 +126,7 @@ impl DataNode {
             state: self.state.clone(),
             keyed: keyed.map(Arc::new),
             session: self.session.clone(),
+            requester: self.requester.clone(),
         }
     }
 
@@ -132,6 +138,10 @@ impl DataNode {
 
     pub(crate) fn with_session(&self, session: SessionToken) -> Self {
         Self { session: Some(Arc::new(session)), ..self.clone() }
+    }
+
+    pub(crate) fn with_requester(&self, requester: Requester) -> Self {
+        Self { requester, ..self.clone() }
     }
 
     /// Starts tasks and threads that belong to this node.

@@ -158,12 +158,11 @@ pub(crate) async fn restore_fields(
         let kept = here.iter().filter(|(field, _)| stay(field));
         let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
         let write = DocumentWrite {
-            address: address.clone(),
-            body: WriteBody::Restore(fields),
             create_only: etag.is_none(),
             if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
             missing: Missing::Create,
             diff: true,
+            ..DocumentWrite::new(address.clone(), WriteBody::Restore(fields))
         };
         match node.write_as(WriteOrigin::Owner, vec![write], Durability::Memory).await {
             Ok(_) => return Ok(()),

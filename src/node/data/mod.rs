@@ -20,6 +20,7 @@ pub mod past;
 pub(crate) mod plan;
 pub(crate) mod plan_queues;
 pub mod read;
+pub mod requester;
 pub(crate) mod reserved;
 pub mod schemas;
 

@@ -4,7 +4,7 @@
 use std::cell::{LazyCell, OnceCell};
 
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
-use folkmoot_core::document::{Address, DocumentView, Edit, Patch, PatchError, Revision, Schema, Write, path};
+use folkmoot_core::document::{Address, DocumentView, Patch, PatchError, Revision, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::{tasks, vms};
 use json_patch::PatchOperation;
@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
 
-use super::read::{DetachedDocument, ResolvedDocument, resolve_document};
+use super::read::{DetachedDocument, ResolvedDocument};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
@@ -33,13 +33,13 @@ pub(crate) fn refuse_frozen(
         let touches = match &write.body {
             WriteBody::Edits(edits) => edits.iter().any(|edit| names(edit.field())),
             WriteBody::MergePatch(Json::Object(patch)) => patch.keys().any(|field| names(field)),
-            WriteBody::JsonPatch(patch) => patch.0.iter().any(|step| {
+            WriteBody::JsonPatch(patch) | WriteBody::Update(patch) => patch.0.iter().any(|step| {
                 let moved = if let PatchOperation::Move(step) = step { Some(&*step.from) } else { None };
                 let mut places = moved.into_iter().chain([step.path()]);
                 // An empty path stands for the whole document.
                 places.any(|place| place.tokens().next().is_none_or(|field| names(&field.decoded())))
             }),
-            WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
+            WriteBody::Put(fields) | WriteBody::Restore(fields) => {
                 let given = |field: &str| schema.names(field).find_map(|name| fields.get(name));
                 shown.iter().any(|(field, value)| names(field) && given(field) != Some(value))
             }
@@ -55,79 +55,10 @@ pub(crate) fn refuse_frozen(
     Ok(())
 }
 
-/// Refuses to list a VM as stopped while a worker holds it, because the write would not stop it. A missing or unknown
-/// power state reads as stopped too.
-pub(crate) fn refuse_stop_of_held_vm(replica: &Replica, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
-    const FIELD: &str = "power_state";
-    if !replica.vms().may_run(write.address.as_str()) {
-        return Ok(());
-    }
-    let is_off = |value: &Json| value != vms::Power::Running.name() && value != vms::Power::Paused.name();
-    let stops = match &write.body {
-        // A put keeps the state if it does not name it.
-        WriteBody::Put(fields) => fields.get(FIELD).is_some_and(is_off),
-        WriteBody::Replace(fields) | WriteBody::Restore(fields) => fields.get(FIELD).is_none_or(is_off),
-        WriteBody::MergePatch(patch) => patch.get(FIELD).is_some_and(is_off),
-        WriteBody::Edits(edits) => edits.iter().rfind(|edit| edit.field() == FIELD).is_some_and(|edit| match edit {
-            Edit::Set { value, .. } => is_off(value),
-            _ => true,
-        }),
-        WriteBody::JsonPatch(patch) => {
-            let mut fields = Json::Object(replica.view(write.address.as_str()).map(|it| it.fields).unwrap_or_default());
-            // A copy can double the document, so it is not tried here. The list of VMs ignores such a false stop.
-            let has_copy = patch.0.iter().any(|step| matches!(step, PatchOperation::Copy(_)));
-            !has_copy && json_patch::patch(&mut fields, &patch.0).is_ok() && is_off(&fields[FIELD])
-        }
-        WriteBody::Delete => false,
-    };
-    let view = stops.then(|| replica.view(write.address.as_str())).flatten();
-    let vm = view.map(|view| vms::Vm::of(write.address.id(), &view.fields, Vec::new()));
-    match vm.and_then(|vm| vm.host.filter(|host| vm.running_on.contains(host))) {
-        Some(host) => Err(WriteError::Runs { index, address: write.address.clone(), host }),
-        None => Ok(()),
-    }
-}
-
-/// Refuses to change what a task waits for. Only the creation of a task checks its prerequisites.
-pub(crate) fn refuse_new_prerequisites(
-    replica: &Replica,
-    index: usize,
-    write: &DocumentWrite,
-) -> Result<(), WriteError> {
-    let current = replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default();
-    let changes = |field: &&str| match &write.body {
-        // This undoes a deletion.
-        WriteBody::Restore(_) if current.is_empty() => false,
-        WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
-            fields.get(*field) != current.get(*field)
-        }
-        WriteBody::MergePatch(patch) => {
-            patch.get(*field).is_some_and(|value| value != current.get(*field).unwrap_or(&Json::Null))
-        }
-        WriteBody::Edits(edits) => edits.iter().any(|edit| edit.field() == *field),
-        WriteBody::JsonPatch(patch) => {
-            let reaches = |path: &str| path.split('/').nth(1).map_or(current.contains_key(*field), |it| it == *field);
-            patch.0.iter().any(|step| match step {
-                PatchOperation::Test(_) => false,
-                PatchOperation::Move(step) => reaches(step.from.as_str()) || reaches(step.path.as_str()),
-                step => reaches(step.path().as_str()),
-            })
-        }
-        WriteBody::Delete => false,
-    };
-    let fixed: &[&'static str] = match current.contains_key(tasks::AFTER) {
-        true => &tasks::OF_PREREQUISITES,
-        false => &[tasks::AFTER],
-    };
-    match fixed.iter().copied().find(changes) {
-        Some(field) => Err(WriteError::Prerequisites { index, address: write.address.clone(), field }),
-        None => Ok(()),
-    }
-}
-
 /// Gives access to a document as it was before a write, for checking preconditions and applying patches. It reads
 /// either the locked replica or a copy.
 pub(crate) struct DocumentBeforeWrite<'a> {
+    node: &'a DataNode,
     exists: bool,
     schema: &'a Schema,
     source: PriorSource<'a>,
@@ -135,14 +66,14 @@ pub(crate) struct DocumentBeforeWrite<'a> {
 
 enum PriorSource<'a> {
     Here(&'a Replica, &'a str, Now),
-    Copied(&'a DataNode, Option<&'a DetachedDocument>),
+    Copied(Option<&'a DetachedDocument>),
 }
 
 impl<'a> DocumentBeforeWrite<'a> {
-    pub fn from_replica(replica: &'a Replica, address: &'a Address, now: Now) -> Self {
+    pub fn from_replica(node: &'a DataNode, replica: &'a Replica, address: &'a Address, now: Now) -> Self {
         let name = address.as_str();
         let schema = replica.schemas().of(address.collection()).0;
-        Self { exists: replica.state().is_visible(name), schema, source: PriorSource::Here(replica, name, now) }
+        Self { node, exists: replica.state().is_visible(name), schema, source: PriorSource::Here(replica, name, now) }
     }
 
     /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
@@ -152,26 +83,28 @@ impl<'a> DocumentBeforeWrite<'a> {
         schema: &'a Schema,
         copied: Option<&'a DetachedDocument>,
     ) -> Self {
-        Self { exists, schema, source: PriorSource::Copied(node, copied) }
+        Self { node, exists, schema, source: PriorSource::Copied(copied) }
     }
 
     /// The document as readers see it.
     fn resolved(&self) -> Option<ResolvedDocument> {
         match self.source {
             PriorSource::Here(replica, name, now) => {
-                resolve_document(replica, name, replica.state().document(name)?, now)
+                self.node.resolve_locked(replica, name, replica.state().document(name)?, now)
             }
-            PriorSource::Copied(node, copied) => node.resolve_detached(copied?, node.now()),
+            PriorSource::Copied(copied) => self.node.resolve_detached(copied?, self.node.now()),
         }
     }
 
     /// The fields that a merge patch names, as readers see them. `None` if the caller must read the whole document: a
-    /// resolver may look at any field, and the fields of a knowledge conflict depend on each other.
+    /// resolver may look at any field, and the fields of a knowledge conflict depend on each other. Only a read of the
+    /// whole document leaves out what the requester must not see.
     fn named_by(&self, patch: &Patch) -> Option<DocumentView> {
         let (PriorSource::Here(replica, name, _), Patch::Merge(Json::Object(patch))) = (&self.source, patch) else {
             return None;
         };
-        let document = replica.state().document(name).filter(|_| !is_knowledge_conflict(name))?;
+        let needs_all = is_knowledge_conflict(name) || self.node.requester.hides_copied_results(name);
+        let document = replica.state().document(name).filter(|_| !needs_all)?;
         let is_named = |field: &str| self.schema.names(field).any(|name| patch.contains_key(name));
         let view = DocumentView::of_fields(document, self.schema, replica.state().replica_table(), &is_named)?;
         view.siblings.is_empty().then_some(view)
@@ -190,6 +123,15 @@ pub(crate) enum EarlierInTransaction {
 
 /// Checks the preconditions of a write, and applies its patch.
 pub(crate) fn to_engine_write(
+    before: &DocumentBeforeWrite<'_>,
+    index: usize,
+    write: &DocumentWrite,
+    earlier: EarlierInTransaction,
+) -> Result<Write, WriteError> {
+    Ok(to_plain_write(before, index, write, earlier)?.with_indivisible(write.indivisible.clone()))
+}
+
+fn to_plain_write(
     before: &DocumentBeforeWrite<'_>,
     index: usize,
     write: &DocumentWrite,
@@ -214,31 +156,42 @@ pub(crate) fn to_engine_write(
         return Err(WriteError::NotFound { index, address: address.clone() });
     }
     let refused = |reason: String| WriteError::Patch { index, reason: format!("{address}: {reason}") };
+    let hides_copies = before.node.requester.hides_copied_results(address.as_str());
     let body = match write.body.clone() {
+        // An edit that finds its value in place makes no op, and its success would reveal the hidden value.
+        WriteBody::Edits(edits) if hides_copies && edits.iter().any(|edit| edit.field() == tasks::EARLIER_RESULTS) => {
+            return Err(WriteError::Prerequisites { index, address: address.clone(), field: tasks::EARLIER_RESULTS });
+        }
+        WriteBody::Put(mut fields) if hides_copies => {
+            fields.remove(tasks::EARLIER_RESULTS);
+            WriteBody::Put(fields)
+        }
         WriteBody::Put(fields) if exists && address.collection() == vms::COLLECTION => {
             WriteBody::Put(vms::keep_host_fields(fields, shown().map_or(&Map::new(), |resolved| &resolved.view.fields)))
         }
         body => body,
     };
     let with_flag = |plain: Write| if write.diff { plain.diff() } else { plain };
+    // A put must leave alone what its writer cannot see.
+    let is_diffed_put = write.writes_only_differences() || hides_copies;
     let patch = match body {
         WriteBody::Edits(edits) if create => return Ok(with_flag(Write::Upsert(edits))),
         WriteBody::Edits(edits) => return Ok(with_flag(Write::Edits(edits))),
         WriteBody::Delete => return Ok(Write::Delete),
-        WriteBody::Put(fields) if !write.writes_only_differences() || !exists => return Ok(Write::Put(fields)),
+        WriteBody::Put(fields) if !is_diffed_put || !exists => return Ok(Write::Put(fields)),
         // The resolved document lacks the earlier writes. Only the planner knows them.
-        WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields)
-            if earlier != EarlierInTransaction::Nothing =>
-        {
+        WriteBody::Put(fields) | WriteBody::Restore(fields) if earlier != EarlierInTransaction::Nothing => {
             return Ok(Write::Put(fields).diff());
         }
-        WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) if earlier == EarlierInTransaction::Written => {
+        WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) | WriteBody::Update(_)
+            if earlier == EarlierInTransaction::Written =>
+        {
             let reason =
                 "a patch in a batch cannot build on an earlier write of the same batch: combine the two writes";
             return Err(refused(reason.to_owned()));
         }
         WriteBody::Put(fields) => Patch::Put(fields),
-        WriteBody::Replace(fields) => Patch::Update(fields),
+        WriteBody::Update(patch) => Patch::Update(patch),
         WriteBody::Restore(fields) => Patch::Restore(fields),
         WriteBody::JsonPatch(patch) => Patch::Json(patch),
         WriteBody::MergePatch(patch) => Patch::Merge(patch),

@@ -142,7 +142,19 @@ impl DataNode {
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = block_in_place(read)?;
         let held = entries.wrapping_add(*schema_hash);
-        Some(resolve_merged(&self.inner.replica.read(), name, document, merged, held, now))
+        let resolved = resolve_merged(&self.inner.replica.read(), name, document, merged, held, now);
+        Some(self.requester.redact(name, resolved))
+    }
+
+    /// A document as the sender of this handle's request sees it. `None` if it is hidden.
+    pub(crate) fn resolve_locked(
+        &self,
+        replica: &Replica,
+        name: &str,
+        document: &Document,
+        now: Now,
+    ) -> Option<ResolvedDocument> {
+        Some(self.requester.redact(name, resolve_document(replica, name, document, now)?))
     }
 }
 
@@ -221,7 +233,7 @@ impl DataNode {
             if let Some(copied) = copy_if_large(&replica, name, document) {
                 return ListStopReason::Large(copied);
             }
-            let resolved = resolve_document(&replica, name, document, now);
+            let resolved = self.resolve_locked(&replica, name, document, now);
             let is_late = resolved.as_ref().is_some_and(|it| !it.view.siblings.is_empty())
                 && self.now().mono_us > now.mono_us + RESOLVING_US_MAX;
             page.push(name, document, resolved);
@@ -290,7 +302,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
         });
     }
     let token = replica.sessions().token_of(stored, &node.inner.stable.read());
-    let document = stored.and_then(|document| resolve_document(&replica, name, document, now));
+    let document = stored.and_then(|document| node.resolve_locked(&replica, name, document, now));
     drop(replica);
     Ok(then(Read { document, token }))
 }
@@ -337,7 +349,7 @@ pub(crate) fn paginate<T>(
     (page, next)
 }
 
-/// A document as readers see it. `None` if it is hidden.
+/// A document as the node itself sees it. `None` if it is hidden. For a client, use `DataNode::resolve_locked`.
 pub(crate) fn resolve_document(
     replica: &Replica,
     name: &str,

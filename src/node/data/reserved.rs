@@ -34,8 +34,10 @@ pub(crate) enum WriteExtent<'a> {
 impl<'a> From<&'a WriteBody> for WriteExtent<'a> {
     fn from(body: &'a WriteBody) -> Self {
         match body {
-            WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => Self::Whole(fields),
-            WriteBody::Edits(_) | WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) => Self::Part,
+            WriteBody::Put(fields) | WriteBody::Restore(fields) => Self::Whole(fields),
+            WriteBody::Edits(_) | WriteBody::JsonPatch(_) | WriteBody::MergePatch(_) | WriteBody::Update(_) => {
+                Self::Part
+            }
             WriteBody::Delete => Self::Deletion,
         }
     }
@@ -212,7 +214,7 @@ mod tests {
             let address: Address = name.parse().unwrap();
             for body in [
                 WriteBody::Put(fields(1)),
-                WriteBody::Replace(fields(1)),
+                WriteBody::Update(json_patch::Patch::default()),
                 WriteBody::Restore(fields(1)),
                 WriteBody::MergePatch(fields(1).into()),
                 WriteBody::JsonPatch(json_patch::Patch::default()),

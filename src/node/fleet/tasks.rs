@@ -82,11 +82,8 @@ impl Queue {
     pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TaskError> {
         check_queue(&self.0.name)?;
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
-        Ok(self
-            .0
-            .host
-            .write_differences(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local)
-            .await?)
+        let write = DocumentWrite { missing: Missing::Create, ..edit };
+        Ok(self.0.host.write_as_owner(vec![write], Durability::Local).await?)
     }
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is

@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// Lets the cluster use the features of this version, although some members run an older one. These members
-    /// may then misread what the others write. **This cannot be undone.**
+    /// are then refused until they are upgraded. **This cannot be undone.**
     pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
         self.members.open_gate().await
     }

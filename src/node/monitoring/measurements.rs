@@ -169,11 +169,6 @@ fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
     let statistics = replica.statistics();
     vec![
         counter("folkmoot_ops_written", "Ops that this node wrote", statistics.ops_written),
-        counter(
-            "folkmoot_shares_inherited",
-            "Counter shares of earlier starts that were merged",
-            statistics.shares_inherited,
-        ),
         counter("folkmoot_ops_applied", "Ops of other nodes that were applied as they arrived", statistics.ops_applied),
         counter("folkmoot_batches_sent", "Batches that this node signed and sent", statistics.batches_sent),
         counter(

@@ -159,6 +159,11 @@ impl TransportHandle {
         self.shared.wake.notify_one();
     }
 
+    /// From now on, a new connection needs at least this version of the protocol.
+    pub fn set_oldest_protocol(&self, oldest: u16) {
+        self.shared.oldest_protocol.store(oldest, Relaxed);
+    }
+
     /// Drops the addresses and the counters of nodes that can never be members again.
     pub fn forget_nodes(&self, is_forgotten: &dyn Fn(&NodeId) -> bool) {
         self.shared.planner.lock().forget_nodes(is_forgotten);

@@ -312,7 +312,7 @@ impl Pairing {
 
     fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
         let Some(node) = key::node_id(peer) else { return Err(ConnectionDenied::new("its key is not ed25519")) };
-        let greet = GreetingUpgrade { protocols: self.context.shared.config.protocols, nonce: 0, current: 0 };
+        let greet = GreetingUpgrade { protocols: self.context.shared.protocols(), nonce: 0, current: 0 };
         match self.refusal_reason(id, &node) {
             None => Ok(Handler::new(SubstreamProtocol::new(greet, ()), OneShotHandlerConfig::default())),
             Some(reason) => Err(ConnectionDenied::new(format!("peer {peer} {reason}"))),
@@ -411,7 +411,7 @@ impl Pairing {
         // A direct link replaces a relayed one.
         let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
-        let event = GreetingUpgrade { protocols: self.context.shared.config.protocols, nonce, current };
+        let event = GreetingUpgrade { protocols: self.context.shared.protocols(), nonce, current };
         let peer_id = connection.peer_id;
         let handler = NotifyHandler::One(*id);
         self.pending_commands.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
@@ -25,6 +25,7 @@ use super::nat::reachability::ReachabilityTracker;
 use super::nat::routes::RelayRank;
 use super::network_keys::SharedKeys;
 use super::own_addresses::OwnAddresses;
+use super::protocol::ProtocolRange;
 use super::statistics::Counters;
 
 /// A peer can report any text as its version. Real versions are much shorter.
@@ -62,6 +63,8 @@ pub(super) struct TransportState {
     /// An upper bound on the bytes in all send queues. Each queued message raises it, and it falls only when the queues
     /// are counted again.
     pub queued_bytes_bound: Mutex<usize>,
+    /// This node no longer offers older versions of the protocol.
+    pub oldest_protocol: AtomicU16,
     pub counters: Counters,
     pub faults: FaultInjector,
     pub latest_claim: watch::Sender<LatestClaim>,
@@ -113,6 +116,7 @@ impl TransportState {
             strangers: AtomicUsize::new(0),
             handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
             queued_bytes_bound: Mutex::new(0),
+            oldest_protocol: AtomicU16::new(0),
             counters: Counters::default(),
             latest_claim: watch::Sender::default(),
             wake: Notify::new(),
@@ -127,6 +131,12 @@ impl TransportState {
     /// The milliseconds since the transport first started. The planner uses them as its clock.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
+    }
+
+    /// The versions that this node offers now.
+    pub fn protocols(&self) -> ProtocolRange {
+        let ProtocolRange { oldest, newest } = self.config.protocols;
+        ProtocolRange { oldest: oldest.max(self.oldest_protocol.load(Relaxed)).min(newest), newest }
     }
 
     pub fn new_link_id(&self) -> LinkId {

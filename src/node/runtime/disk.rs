@@ -2,6 +2,7 @@
 //! commits do not wait for them. Between two flushes, it compacts the store.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -20,7 +21,9 @@ use super::supervisor::TaskLifetime;
 use super::watchdog::{self, DiskOperation};
 use crate::runtime::archive::{HistoryThread, HistoryThreadRequest};
 use crate::runtime::handle::Runtime;
-use crate::store::{DataDir, FlushStep, LogDir, LogWriter, STEP_BYTES, Store, StoreError};
+use crate::store::{
+    DataDir, FlushStep, LogDir, LogWriter, STEP_BYTES, Store, StoreError, upgrade_format_for_open_gate,
+};
 
 /// After a flush, a compaction may read this many times the size of that flush, even if the next one waits. So it ends
 /// before the store has grown by a quarter, however fast the clients write.
@@ -37,17 +40,21 @@ const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
 struct DiskJob<T> {
     ticket: DiskWriteId,
     write: Arc<T>,
+    /// True if the write may have entries that version 0.4 would misread.
+    is_gate_open: bool,
     /// The runtime of the [`front_thread`] that started the write.
     front: Option<Handle>,
 }
 
 impl<T> DiskJob<T> {
-    fn new(ticket: DiskWriteId, write: Arc<T>) -> Self {
-        Self { ticket, write, front: front_thread::runtime() }
+    fn new(ticket: DiskWriteId, write: Arc<T>, is_gate_open: bool) -> Self {
+        Self { ticket, write, is_gate_open, front: front_thread::runtime() }
     }
 
     fn run(self, node: &Arc<Runtime>, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
-        let done = WriteCompletionGuard { node: node.clone(), ticket: self.ticket, result: write(&self.write) };
+        let upgraded = if self.is_gate_open { node.io.disk.upgrade_format_once() } else { Ok(()) };
+        let result = upgraded.and_then(|()| write(&self.write));
+        let done = WriteCompletionGuard { node: node.clone(), ticket: self.ticket, result };
         match self.front {
             Some(front) => _ = front.spawn(async { drop(done) }),
             None => drop(done),
@@ -75,6 +82,8 @@ pub(crate) struct DiskHandle {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
     uncompacted_bytes: AtomicU64,
+    /// The data directory, as long as its store may still have the format of version 0.4.
+    dir_to_upgrade: Mutex<Option<PathBuf>>,
 }
 
 struct Queues {
@@ -96,17 +105,29 @@ impl DiskHandle {
         let flushes = mpsc::channel();
         let closed = watch::channel(false);
         let queues = Mutex::new(Some(Queues { appends: appends.0, flushes: flushes.0 }));
-        let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0) };
+        let dir_to_upgrade = Mutex::default();
+        let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0), dir_to_upgrade };
         (disk, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
     }
 
-    /// Starts a write. Does nothing after [`DiskHandle::close`].
-    pub fn write(&self, ticket: DiskWriteId, write: DiskWrite) {
+    /// Starts a write. Does nothing after [`DiskHandle::close`]. If `is_gate_open` is true, the store first gets a
+    /// format that version 0.4 refuses.
+    pub fn write(&self, ticket: DiskWriteId, write: DiskWrite, is_gate_open: bool) {
         let Some(queues) = &*self.queues.lock() else { return };
         match write {
-            DiskWrite::Append(append) => drop(queues.appends.send(DiskJob::new(ticket, append))),
-            DiskWrite::Flush(flush) => drop(queues.flushes.send(DiskJob::new(ticket, flush))),
+            DiskWrite::Append(append) => drop(queues.appends.send(DiskJob::new(ticket, append, is_gate_open))),
+            DiskWrite::Flush(flush) => drop(queues.flushes.send(DiskJob::new(ticket, flush, is_gate_open))),
         }
+    }
+
+    /// The lock makes the other disk thread wait until the new format is durable.
+    fn upgrade_format_once(&self) -> Result<(), StoreError> {
+        let mut dir = self.dir_to_upgrade.lock();
+        if let Some(path) = dir.as_deref() {
+            upgrade_format_for_open_gate(path)?;
+        }
+        *dir = None;
+        Ok(())
     }
 
     /// Lets the threads finish their writes and close the store.
@@ -136,6 +157,8 @@ impl DiskThreads {
         history: HistoryThread,
     ) -> io::Result<()> {
         let supervisor = &inner.supervisor;
+        let store_dir = dir.as_ref().filter(|_| files.is_some());
+        *inner.io.disk.dir_to_upgrade.lock() = store_dir.map(|dir| dir.path().to_owned());
         if let Some(path) = dir.as_ref().map(|dir| dir.path().to_owned()) {
             let node = inner.clone();
             supervisor

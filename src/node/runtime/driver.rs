@@ -13,6 +13,7 @@ use folkmoot_core::conflict::detect::CrossDocumentCheck;
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::UnverifiedSignature;
 use folkmoot_core::engine::keys::NodeKeys;
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::members::{forgetting, inquiry};
 use folkmoot_core::engine::message::{LinkRefusal, Message};
 use folkmoot_core::engine::{Event, Input, Output, Replica};
@@ -218,10 +219,14 @@ impl Runtime {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
                 if let Some(net) = &self.io.net {
+                    // If the peer is too old for the data, its next attempt tells it so.
+                    net.set_oldest_protocol(replica.members().oldest_protocol());
                     net.close(peer, link, &reason);
                 }
             }
-            Output::Persist { ticket, write } => self.io.disk.write(ticket, write),
+            Output::Persist { ticket, write } => {
+                self.io.disk.write(ticket, write, replica.members().required_level() >= LEVEL_OF_0_5);
+            }
             // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it
             // would.
             Output::Schedule { at_us } => {
@@ -247,6 +252,9 @@ impl Runtime {
         if concerns_members {
             let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
             self.misses_members.store(misses_members, Ordering::Relaxed);
+            if let Some(net) = &self.io.net {
+                net.set_oldest_protocol(replica.members().oldest_protocol());
+            }
             self.on_members_changed();
         }
         match event {

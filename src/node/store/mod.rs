@@ -60,8 +60,8 @@ pub use encryption::{CheckpointKeys, Cipher, DataKeyError, Decryptor, Encryptor,
 pub use history::HistoryDir;
 pub(crate) use history::HistoryLimiter;
 pub use log::{LogDir, LogWriter};
-pub(crate) use open::upgrade_format;
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
+pub(crate) use open::{upgrade_format, upgrade_format_for_open_gate};
 pub use quarantine::{
     SalvageCounts, open_copy, quarantine, quarantined_stores, salvage, set_history_aside, write_marker,
 };

@@ -28,7 +28,9 @@ use super::sled::{self, Sled};
 use super::watermark::{self, Watermark};
 
 /// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
+/// The format of version 0.4. A store keeps it until the gate opens, so that its host can go back.
+const VERSION_BEFORE_GATE: u32 = 8;
 /// The first format whose stores may have runs.
 const VERSION_WITH_RUNS: u32 = 8;
 /// The format of version 0.2. It has the same layout, but fewer kinds of entries.
@@ -56,7 +58,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
         LogDir::of(&dir, cipher).create().map_err(io)?;
-        write_format(&dir, VERSION, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
+        write_format(&dir, VERSION_BEFORE_GATE, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
     }
     super::redo::remove_unfinished(&dir);
     let mut store = open_files(&dir, kind, cipher)?;
@@ -70,11 +72,24 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     Ok(store)
 }
 
-/// Gives the store the format of this version, so that programs which would misread its new entries refuse it. Call
+/// Gives an older store the format of version 0.4, so that programs which would misread its new entries refuse it. Call
 /// this before the first write. The caller holds the directory's lock.
 pub(crate) fn upgrade_format(data_dir: &Path) -> Result<(), OpenError> {
-    let Some(found) = format_of(data_dir)?.filter(|found| found.version < VERSION) else { return Ok(()) };
-    write_format(&store_dir(data_dir), VERSION, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
+    raise_format(data_dir, VERSION_BEFORE_GATE)
+}
+
+/// Gives the store the format of this version, which version 0.4 refuses. Call this before the first write after the
+/// gate has opened. The caller holds the directory's lock.
+pub(crate) fn upgrade_format_for_open_gate(data_dir: &Path) -> Result<(), StoreError> {
+    raise_format(data_dir, VERSION).map_err(|error| match error {
+        OpenError::Io { cause } => StoreError::from_io(cause, super::WriteEffect::Nothing),
+        error => StoreError::Damaged { what: error.to_string() },
+    })
+}
+
+fn raise_format(data_dir: &Path, version: u32) -> Result<(), OpenError> {
+    let Some(found) = format_of(data_dir)?.filter(|found| found.version < version) else { return Ok(()) };
+    write_format(&store_dir(data_dir), version, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
 }
 
 /// True if older programs refuse the store in `dir`, even after a power cut. They would not find the rows in its runs.

@@ -167,7 +167,8 @@ impl ConflictReport<'_> {
             Some((item.trim().strip_prefix("item.").filter(is_name)?, wanted))
         });
         notes.extend(join.is_none().then(|| format!("  The rule counts only the items where {}", over.condition)));
-        let mut items = self.node.collection::<Value>(&over.collection).ok()?.list().ok()?;
+        let listed = self.node.collection::<Value>(&over.collection).ok()?.list().ok()?;
+        let mut items = Vec::from_iter(listed.into_iter().filter_map(|(id, item)| Some((id, item.ok()?))));
         items.retain(|(_, item)| join.as_ref().is_none_or(|(field, wanted)| item.get(*field) == Some(wanted)));
         Some(items.into_iter().map(|(id, _)| format!("{}/{id}", over.collection)).collect())
     }

@@ -448,9 +448,10 @@ mod tests {
     async fn a_task_is_given_back_if_its_worker_disconnects_during_the_claim() {
         let server = Server::start().await;
         let leave = async |id: &str, path: &str| {
-            // This claim takes seconds, because it waits for writes that never come.
-            let task = json!({ "queue": id, "pushed_clock": FOREIGN_CLOCK });
-            assert_eq!(server.json("PUT", &format!("/v1/docs/tasks/{id}"), task).await.status, 200);
+            // This claim takes seconds, because it waits for writes that never come. No client can store such a clock.
+            let fields = serde_json::from_value(json!({ "queue": id, "pushed_clock": FOREIGN_CLOCK })).unwrap();
+            let put = (format!("tasks/{id}").parse().unwrap(), folkmoot_core::document::Write::Put(fields));
+            folkmoot_fleet::Host::write_with(server.node.data(), |_| vec![put]).unwrap();
             let task = async || server.get(&format!("/v1/tasks/{id}")).await.value();
             let body = json!({ "worker": "bob", "lease_ms": 60_000 }).to_string();
             let head = format!("POST {path} HTTP/1.1\r\nhost: HOST\r\ncontent-length: {}\r\n\r\n", body.len());

@@ -14,7 +14,8 @@ use axum::response::Response;
 use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
-use folkmoot_node::handle::with_session;
+use folkmoot_node::data::requester::Requester;
+use folkmoot_node::handle::{with_requester, with_session};
 use folkmoot_node::runtime::deadline::lazy_timeout;
 use folkmoot_node::{Node, Receipt, SessionToken};
 use futures::future::BoxFuture;
@@ -38,6 +39,8 @@ use crate::resources::health;
 
 /// The header with the clock of a session, in requests and answers.
 pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
+/// Our commands and libraries send this header, and so opt into the checks that `/v1` cannot add for everybody.
+pub(crate) const STRICT: HeaderName = HeaderName::from_static("folkmoot-strict");
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
@@ -537,7 +540,9 @@ impl Operation {
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
-        let node = if self.hands_over && has_clock { with_session(&api.node, clock.clone()) } else { api.node.clone() };
+        let requester = Requester { is_raw: !parts.headers.contains_key(STRICT), ..caller.requester() };
+        let node = with_requester(&api.node, requester);
+        let node = if self.hands_over && has_clock { with_session(&node, clock.clone()) } else { node };
         let headers = parts.headers;
         let upgrade = parts.extensions.get().cloned();
         let mut seen = clock.clone();

@@ -5,10 +5,12 @@
 use folkmoot_contract::{Role, Scope};
 use folkmoot_core::document::Address;
 use folkmoot_core::history::archive::Selection;
-use folkmoot_fleet::cache;
 use folkmoot_fleet::runs::document_of_lock;
-use folkmoot_node::DataSources;
+use folkmoot_fleet::{cache, tasks};
+use folkmoot_node::data::requester::Requester;
+use folkmoot_node::handle::with_requester;
 use folkmoot_node::runtime::names::is_system;
+use folkmoot_node::{DataSources, Node};
 
 use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};
@@ -97,6 +99,18 @@ impl Caller {
     /// Hiding only the cause is not enough. A writer could find a hidden sum by testing which limits break the rule.
     pub fn may_see(&self, sources: &DataSources) -> bool {
         sources.collections().all(|collection| self.has_collection(collection))
+    }
+
+    /// What the node must know of this caller, in order to hide the results of the tasks that it may not read.
+    pub fn requester(&self) -> Requester {
+        let scopes = self.token().and_then(|token| token.collections.as_deref());
+        let task_scopes = scopes.filter(|_| !self.has_collection(tasks::COLLECTION)).map(Into::into);
+        Requester { task_scopes, is_raw: false }
+    }
+
+    /// The handle through which a subscription of this caller reads documents.
+    pub fn reader(&self, node: &Node) -> Node {
+        with_requester(node, self.requester())
     }
 
     pub fn has_collection(&self, collection: &str) -> bool {

@@ -254,7 +254,10 @@ impl From<WriteError> for Problem {
                 true => advised(Kind::StorageFull, &format!("free some space. {REPEAT}")),
                 false => advised(Kind::Storage, &format!("see this node's log. {REPEAT}")),
             },
-            WriteError::Reserved { .. } | WriteError::Prerequisites { .. } => Self::new(Kind::DoesNotFit, said),
+            WriteError::Reserved { .. }
+            | WriteError::Prerequisites { .. }
+            | WriteError::UnknownClock { .. }
+            | WriteError::Unrelated { .. } => Self::new(Kind::DoesNotFit, said),
             WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),
             WriteError::Broken(broken) => broken.into(),
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),
@@ -322,6 +325,7 @@ fn field_of(error: &PlanError) -> Option<&str> {
         PlanError::Type { field, .. }
         | PlanError::Edit { field, .. }
         | PlanError::Count { field, .. }
+        | PlanError::CounterInUpdate { field }
         | PlanError::AlreadyWritten { field }
         | PlanError::GrowOnly { field }
         | PlanError::TwoNames { field }

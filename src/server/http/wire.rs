@@ -5,6 +5,7 @@ use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Spli
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
 use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, ResolvedDocument, WriteBody};
+use json_patch::PatchOperation;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -31,12 +32,13 @@ pub(crate) fn document(id: &str, resolved: ResolvedDocument) -> Document {
 }
 
 pub(crate) fn receipt(receipt: Receipt, clock: &str) -> folkmoot_contract::Receipt {
-    let Receipt { dot, durability, version, replayed, .. } = receipt;
+    let Receipt { dot, durability, version, replayed, put_as_edit, .. } = receipt;
     folkmoot_contract::Receipt {
         dot: dot.map(|dot| dot.to_string()),
         clock: clock.to_owned(),
         durability,
         version,
+        put_as_edit,
         replayed,
     }
 }
@@ -81,6 +83,26 @@ pub(crate) fn edits<const MAX: usize>(ops: Indexed<Op, MAX>) -> Vec<Edit> {
     ops.0.into_iter().map(|Op(edit)| edit).collect()
 }
 
+/// A validated step of an update: it adds or removes a value below the root of the document.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "PatchOperation")]
+pub(crate) struct UpdateStep(PatchOperation);
+
+impl TryFrom<PatchOperation> for UpdateStep {
+    type Error = &'static str;
+
+    fn try_from(step: PatchOperation) -> Result<Self, Self::Error> {
+        if matches!(step, PatchOperation::Add(_) | PatchOperation::Remove(_)) && !step.path().is_root() {
+            return Ok(Self(step));
+        }
+        Err("an update can only `add` and `remove` fields and their members: send other steps as a JSON Patch")
+    }
+}
+
+pub(crate) fn update(steps: Vec<UpdateStep>) -> json_patch::Patch {
+    json_patch::Patch(steps.into_iter().map(|UpdateStep(step)| step).collect())
+}
+
 pub(crate) type Batch = folkmoot_contract::Batch<BatchWrite>;
 
 /// A validated write of a batch. If `upsert` or `diff` is `None`, the request's parameter applies.
@@ -98,7 +120,7 @@ impl BatchWrite {
     pub fn write(self, upsert: bool, diff: bool) -> DocumentWrite {
         let missing = if self.upsert.unwrap_or(upsert) { Missing::Create } else { Missing::Refuse };
         let Self { address, body, if_match, .. } = self;
-        DocumentWrite { address, body, if_match, create_only: false, missing, diff: self.diff.unwrap_or(diff) }
+        DocumentWrite { if_match, missing, diff: self.diff.unwrap_or(diff), ..DocumentWrite::new(address, body) }
     }
 }
 

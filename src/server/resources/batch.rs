@@ -68,6 +68,8 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::Frozen { index, .. }
         | WriteError::Reserved { index, .. }
         | WriteError::Prerequisites { index, .. }
+        | WriteError::UnknownClock { index, .. }
+        | WriteError::Unrelated { index, .. }
         | WriteError::Definition { index, .. }
         | WriteError::Runs { index, .. }
         | WriteError::Plan { index, .. }

@@ -36,7 +36,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .description(
             "Lets the cluster use the features of this version, although some members run an older one. These members \
-             may then misread what the others write. This cannot be undone.",
+             are then refused until they are upgraded. This cannot be undone.",
         )
         .problems(&[Kind::WrongState, Kind::Storage, Kind::Fenced, Kind::ShuttingDown]);
     api.on("GET /v1/lag", "readLag", lag)

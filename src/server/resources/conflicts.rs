@@ -191,6 +191,8 @@ async fn ledger(req: ApiRequest) -> HandlerResult {
     let mut items = list_ledger_where(req.node.data(), wanted, req.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
+    let requester = req.caller.requester();
+    items.retain(|item| !requester.hides(&item.document, &item.field));
     Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next, behind }))
 }
 

@@ -17,7 +17,7 @@ pub(crate) static FORCE: Parameter =
 pub(crate) async fn define(req: &ApiRequest, address: Address, definition: Value) -> HandlerResult<Receipt> {
     let (if_match, create_only) = condition::of_write(&req.headers)?;
     let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
-    let write = DocumentWrite { address, body, if_match, create_only, missing: Missing::Create, diff: false };
+    let write = DocumentWrite { if_match, create_only, missing: Missing::Create, ..DocumentWrite::new(address, body) };
     Ok(match req.params.flag(&FORCE) {
         true => req.node.write_forced(vec![write], req.durability()).await?,
         false => req.node.write(vec![write], req.durability()).await?,

@@ -66,7 +66,8 @@ const ITEMS_START: &str = "{\"items\":[";
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const OPS: &str = "application/vnd.folkmoot.ops+json";
-pub(super) const PATCH_MEDIA: [&str; 4] = [OPS, MERGE_PATCH, JSON_PATCH, JSON];
+const UPDATE: &str = "application/vnd.folkmoot.update+json";
+pub(super) const PATCH_MEDIA: [&str; 5] = [OPS, MERGE_PATCH, JSON_PATCH, UPDATE, JSON];
 
 const IF_MATCH: (&str, &str) = (
     "If-Match",
@@ -103,13 +104,19 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
         .needs(Role::Write, Subject::Document)
         .honours_key()
-        .description("Changes fields of a document. A body of the type `application/json` is a merge patch.")
+        .description(
+            "Changes fields of a document. A body of the type `application/json` is a merge patch. The `update` of \
+             the clients sends the type `application/vnd.folkmoot.update+json` with If-Match: a JSON Patch whose \
+             steps `add` and `remove` members of objects. It writes only the values that then differ, and is \
+             refused if it would change a counter.",
+        )
         .takes(&[&DURABILITY, &UPSERT, &DIFF, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .accepts(&[
             (OPS, openapi::of::<Indexed<Op, PATCH_OPS_MAX>>()),
             (MERGE_PATCH, openapi::of::<Map<String, Value>>()),
             (JSON_PATCH, openapi::of::<Indexed<Map<String, Value>, PATCH_OPS_MAX>>()),
+            (UPDATE, openapi::of::<Vec<Map<String, Value>>>()),
             (JSON, openapi::of::<Map<String, Value>>()),
         ])
         .problems_of(&[OF_QUORUMS])
@@ -213,6 +220,7 @@ pub(super) fn patch_of(received: &Received) -> HandlerResult<WriteBody> {
         JSON_PATCH => {
             WriteBody::JsonPatch(json_patch::Patch(received.json::<Indexed<PatchOperation, PATCH_OPS_MAX>>()?.0))
         }
+        UPDATE => WriteBody::Update(wire::update(received.json()?)),
         // A merge patch that is not an object would replace the whole document, so it is refused.
         _ => WriteBody::MergePatch(Value::Object(received.json()?)),
     })
@@ -242,7 +250,7 @@ pub(super) fn write_of(
 ) -> HandlerResult<DocumentWrite> {
     let (if_match, create_only) = condition::of_write(headers)?;
     let missing = if params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
-    Ok(DocumentWrite { address, body, if_match, create_only, missing, diff: params.flag(&DIFF) })
+    Ok(DocumentWrite { if_match, create_only, missing, diff: params.flag(&DIFF), ..DocumentWrite::new(address, body) })
 }
 
 async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {

@@ -187,7 +187,17 @@ async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Task> {
-    Ok(req.node.tasks().get_with_writes(req.name()).await?)
+    Ok(shown(&req, req.node.tasks().get_with_writes(req.name()).await?))
+}
+
+/// Leaves out the states of the prerequisites that the caller may not read.
+fn shown(req: &ApiRequest, mut task: Task) -> Task {
+    task.blocked_by.retain(|blocker| check_readable(req, [&blocker.id]).is_ok());
+    task
+}
+
+fn check_readable<'a>(req: &ApiRequest, ids: impl IntoIterator<Item = &'a String>) -> HandlerResult<()> {
+    ids.into_iter().try_for_each(|id| req.caller.check_document(&format!("{}/{id}", tasks::COLLECTION)))
 }
 
 async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) -> HandlerResult {
@@ -240,7 +250,7 @@ async fn create(req: ApiRequest, spec: TaskSpec) -> HandlerResult<Receipt> {
 /// A task passes on the results of its prerequisites, so the token must cover them. The request may also have to wait
 /// for them.
 async fn admit_prerequisites(req: &ApiRequest, after: &[String]) -> HandlerResult<()> {
-    after.iter().try_for_each(|id| req.caller.check_document(&format!("{}/{id}", tasks::COLLECTION)))?;
+    check_readable(req, after)?;
     if after.is_empty() { Ok(()) } else { req.wait_for_others().await }
 }
 
@@ -251,7 +261,17 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
     // The claim owns the request, whose permit limits how many run at once.
     let host = req.node.data().clone();
     host.run_to_completion(async move {
-        let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
+        let outcome = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await;
+        // The task may have got other prerequisites since the check above, so check those that the answer shows.
+        if let Err(TaskError::Blocked(blockers)) = &outcome {
+            check_readable(&req, blockers.iter().map(|blocker| &blocker.id))?;
+        }
+        let claim = outcome?;
+        let readable = check_readable(&req, &claim.task.after);
+        if let Err(problem) = readable {
+            _ = req.node.tasks().end(req.name(), claim.grant.token, &Ended::GivenBack).await;
+            return Err(problem);
+        }
         undo_if_left(&req, &claim).await?;
         note_contact(&req, &worker, None);
         Ok(claimed(claim))
@@ -320,12 +340,12 @@ async fn fail(req: ApiRequest, TaskFailure { token, error, retry }: TaskFailure)
 
 async fn end(req: ApiRequest, token: u64, ended: Ended) -> HandlerResult<Task> {
     wait_for_task(&req).await?;
-    Ok(req.node.tasks().end(req.name(), token, &ended).await?)
+    Ok(shown(&req, req.node.tasks().end(req.name(), token, &ended).await?))
 }
 
 async fn start(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<Task> {
     req.wait_for_others().await?;
-    Ok(req.node.tasks().start(req.name(), token).await?)
+    Ok(shown(&req, req.node.tasks().start(req.name(), token).await?))
 }
 
 async fn progress(req: ApiRequest, TaskProgress { token, progress }: TaskProgress) -> HandlerResult<Receipt> {
@@ -337,12 +357,12 @@ async fn progress(req: ApiRequest, TaskProgress { token, progress }: TaskProgres
 
 async fn cancel(req: ApiRequest) -> HandlerResult<Task> {
     req.wait_for_others().await?;
-    Ok(req.node.tasks().cancel(req.name()).await?)
+    Ok(shown(&req, req.node.tasks().cancel(req.name()).await?))
 }
 
 async fn retry(req: ApiRequest) -> HandlerResult<Task> {
     req.wait_for_others().await?;
-    Ok(req.node.tasks().retry(req.name()).await?)
+    Ok(shown(&req, req.node.tasks().retry(req.name()).await?))
 }
 
 fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<Queue> {

@@ -10,8 +10,8 @@ use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Role, SHARED_BYTES_MAX, SHARED_WRITES_MAX, SharedHead, SharedResult, SharedResults};
 use folkmoot_core::document::Address;
 use folkmoot_node::data::idempotency::ReplayedAnswer;
-use folkmoot_node::data::write::{MultiWriteOutcomes, WriteOutcome, replayed_ids, write_each};
-use folkmoot_node::{DocumentWrite, SessionToken, WriteBody, WriteError, WriteId};
+use folkmoot_node::data::write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
+use folkmoot_node::{DocumentWrite, SessionToken, WriteBody, WriteError};
 
 use super::batch;
 use super::docs::{self, DIFF, DURABILITY, UPSERT};
@@ -124,7 +124,7 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteO
     let result_of = |(outcome, part): (WriteOutcome, &Option<Part<'_>>)| {
         let part = part.as_ref()?;
         let result = match (outcome, &token) {
-            (WriteOutcome::Applied(id), Ok(_)) => Ok(id),
+            (WriteOutcome::Applied(write), Ok(_)) => Ok(write),
             (WriteOutcome::Applied(_), Err(error)) => Err(part.problem(error.clone()).with(APPLIED, true)),
             (WriteOutcome::Refused(error), _) => match part.problem(error) {
                 problem if problem.status().is_client_error() => Err(problem),
@@ -136,11 +136,11 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteO
         let status = result.as_ref().map_or_else(|problem| problem.status().as_u16(), |_| 200);
         req.api.metrics.on_request(part.route(), part.method, status, took);
         Some(match result {
-            Ok(id) => applied(id),
+            Ok(write) => applied(write),
             Err(problem) => {
                 shows_state |= problem.shows_unseen_state();
                 let problem = serde_json::from_str(&problem.body(part.path)).unwrap_or_default();
-                SharedResult { dot: None, problem: Some(problem) }
+                SharedResult { dot: None, put_as_edit: false, problem: Some(problem) }
             }
         })
     };
@@ -154,16 +154,16 @@ fn answer(req: &ParsedRequest, parts: &[Option<Part<'_>>], outcomes: MultiWriteO
 
 /// The record lists only the applied writes. To the client, the others look as if the node had not tried them.
 fn replay(req: &ParsedRequest, first: &ReplayedAnswer) -> HandlerResult {
-    let Some(ids) = replayed_ids(first) else {
+    let Some(writes) = replayed_writes(first) else {
         let detail = "this node has stopped during the first attempt of this request, and may have applied some of its \
                       writes. Read the documents before you repeat a write";
         return Err(Problem::new(Kind::StaleTicket, detail).with(APPLIED, true));
     };
-    Ok(respond(req, ids.into_iter().map(|id| Some(applied(id))).collect(), &first.receipt.token))
+    Ok(respond(req, writes.into_iter().map(|write| Some(applied(write))).collect(), &first.receipt.token))
 }
 
-fn applied(id: Option<WriteId>) -> SharedResult {
-    SharedResult { dot: id.map(|id| id.to_string()), problem: None }
+fn applied(AppliedWrite { id, put_as_edit }: AppliedWrite) -> SharedResult {
+    SharedResult { dot: id.map(|id| id.to_string()), put_as_edit, problem: None }
 }
 
 fn respond(req: &ParsedRequest, results: Vec<Option<SharedResult>>, seen: &SessionToken) -> Raw {

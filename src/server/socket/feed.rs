@@ -121,7 +121,7 @@ impl Feed {
     /// Returns the position before the first event, and the events. Without `since`, they begin with the state.
     pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
         match self {
-            Self::Docs(interest) => docs(&api.node, interest, since),
+            Self::Docs(interest) => docs(&caller.reader(&api.node), interest, since),
             Self::Watch(watch) => watch.follow(api, caller, since),
             Self::Changes { prefix } => changes(&api.node, caller.clone(), prefix, since),
             Self::Conflicts { prefix } => conflicts(api.node.clone(), caller.clone(), prefix.clone(), since),

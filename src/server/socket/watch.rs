@@ -41,11 +41,11 @@ impl Watch {
             (None, Some(from)) => ReplayPosition { live: newest, sent: None, time: from.clone() },
             _ => {
                 let start = since.map_or(Ok(newest), str::parse).map_err(bad_position)?;
-                return Ok((start.to_string(), self.live(api.node.clone(), caller.clone(), start)?));
+                return Ok((start.to_string(), self.live(caller.reader(&api.node), caller.clone(), start)?));
             }
         };
         // The live watch begins first, so no change falls between the two.
-        let live = self.live(api.node.clone(), caller.clone(), past.live)?;
+        let live = self.live(caller.reader(&api.node), caller.clone(), past.live)?;
         Ok((past.to_string(), self.replay(api.clone(), caller.clone(), past)?.chain(live).boxed()))
     }
 
@@ -80,8 +80,9 @@ impl Watch {
         let events = async_stream::try_stream! {
             // A replay reads the disk, so it has the lower limit of `/v1/watch`.
             let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
+            let node = caller.reader(&api.node);
             let (changes, coverage) =
-                replay_where(api.node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
+                replay_where(node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
             let first = coverage.at;
             let skipped = start.sent.unwrap_or(0);
             let position = |time: Time, sent| {

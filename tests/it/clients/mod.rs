@@ -7,4 +7,5 @@ pub mod repeats;
 pub mod shared;
 pub mod timed;
 pub mod two_agents;
+pub mod updates;
 pub mod waits;

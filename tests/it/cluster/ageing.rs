@@ -119,26 +119,6 @@ async fn a_restart_does_not_send_the_earlier_starts_again() {
 }
 
 #[tokio::test]
-async fn a_node_takes_over_the_counter_shares_of_its_earlier_starts() {
-    let mut cluster = Cluster::start(1).await;
-    for _ in 0..3 {
-        cluster[0].http.incr("hits/all", "n", 1).await.ok();
-        cluster.nodes[0].stop().await;
-        cluster.restart(0).await;
-    }
-    let http = &cluster[0].http;
-    let member = format!("members/{}", cluster[0].id());
-    until("the node has claimed the shares", PATIENCE, async || {
-        let fields = http.fields(&member).await;
-        if fields["heir"].is_string() { Ok(()) } else { Err(fields.to_string()) }
-    })
-    .await;
-    let shares = async || http.metric("folkmoot_shares_inherited_total").await;
-    http.incr("hits/all", "n", 1).await.ok();
-    assert_eq!((http.fields("hits/all").await, shares().await), (json!({ "n": 4 }), 3.0));
-}
-
-#[tokio::test]
 #[ignore = "measures for three minutes"]
 async fn the_costs_of_a_new_and_an_old_cluster() {
     let starts = std::env::var("FOLKMOOT_STARTS").map_or(100_000, |starts| starts.parse().unwrap());

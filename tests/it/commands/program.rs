@@ -41,7 +41,7 @@ async fn a_document_is_written_changed_read_and_deleted() {
     at(&cluster, &["get", "vms/vm-1"]).await.failed(4);
     at(&cluster, &["rm", "vms/vm-1"]).await.failed(4);
     at(&cluster, &["patch", "vms/vm-1", "{}"]).await.failed(4);
-    at(&cluster, &["patch", "vms/vm-1", r#"{"n":1}"#, "--upsert"]).await.ok();
+    at(&cluster, &["patch", "vms/vm-1", r#"{"restarts":1}"#, "--upsert"]).await.ok();
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
 #[tokio::test]
 async fn each_failure_has_its_exit_code_and_leaves_stdout_empty() {
     let cluster = Cluster::start(1).await;
-    at(&cluster, &["put", "vms/vm-1", "{}"]).await.ok();
+    at(&cluster, &["put", "vms/vm-1", r#"{"power_state":"stopped"}"#]).await.ok();
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let cases: [(i32, Ended); 9] = [
         (2, at(&cluster, &["get", "Vms/x"]).await),
@@ -117,12 +117,12 @@ async fn a_command_warns_of_a_misspelled_variable() {
 async fn the_api_flag_overrides_the_api_variable() {
     let cluster = Cluster::start(1).await;
     let api = [("FOLKMOOT_API", cluster[0].ready.api.as_str())];
-    run_with_input(&["put", "vms/vm-1", "-"], &api, r#"{"n":1}"#, LIMIT).await.ok();
-    let got = run_with_input(&["get", "vms/vm-1"], &api, "", LIMIT).await;
+    run_with_input(&["put", "apps/vm-1", "-"], &api, r#"{"n":1}"#, LIMIT).await.ok();
+    let got = run_with_input(&["get", "apps/vm-1"], &api, "", LIMIT).await;
     assert_eq!(got.json(), json!({ "n": 1 }));
     let wrong = [("FOLKMOOT_API", "http://127.0.0.1:1")];
-    run_with_input(&["get", "vms/vm-1"], &wrong, "", LIMIT).await.failed(3);
-    run_with_input(&["get", "vms/vm-1", "--api", &cluster[0].ready.api], &wrong, "", LIMIT).await.ok();
+    run_with_input(&["get", "apps/vm-1"], &wrong, "", LIMIT).await.failed(3);
+    run_with_input(&["get", "apps/vm-1", "--api", &cluster[0].ready.api], &wrong, "", LIMIT).await.ok();
 }
 
 #[tokio::test]
@@ -132,18 +132,17 @@ async fn lists_and_watches_print_one_document_a_line() {
     let since = String::from_utf8(since.to_vec()).unwrap();
     let since = since.lines().find_map(|line| line.strip_prefix("id: ")).unwrap().to_owned();
     for n in 0..5 {
-        at(&cluster, &["put", &format!("vms/{}-{n}", if n < 3 { "eu" } else { "us" }), &json!({ "n": n }).to_string()])
-            .await
-            .ok();
+        let name = format!("apps/{}-{n}", if n < 3 { "eu" } else { "us" });
+        at(&cluster, &["put", &name, &json!({ "n": n }).to_string()]).await.ok();
     }
-    let listed = at(&cluster, &["ls", "vms", "--prefix", "eu-"]).await;
+    let listed = at(&cluster, &["ls", "apps", "--prefix", "eu-"]).await;
     assert_eq!(listed.ok(), "eu-0\t{\"n\":0}\neu-1\t{\"n\":1}\neu-2\t{\"n\":2}\n");
-    let after = at(&cluster, &["ls", "vms", "--after", "eu-1", "--limit", "2", "--json"]).await;
+    let after = at(&cluster, &["ls", "apps", "--after", "eu-1", "--limit", "2", "--json"]).await;
     let ids: Vec<Value> =
         after.ok().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["id"].take()).collect();
     assert_eq!(ids, ["eu-2", "us-3"]);
-    let watched = at(&cluster, &["watch", "vms/us-", "--since", &since, "--limit", "2"]).await;
-    assert_eq!(watched.ok(), "vms/us-3\t{\"n\":3}\nvms/us-4\t{\"n\":4}\n");
+    let watched = at(&cluster, &["watch", "apps/us-", "--since", &since, "--limit", "2"]).await;
+    assert_eq!(watched.ok(), "apps/us-3\t{\"n\":3}\napps/us-4\t{\"n\":4}\n");
 }
 
 #[tokio::test]

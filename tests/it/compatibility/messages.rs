@@ -197,7 +197,9 @@ fn samples() -> Vec<Message<'static>> {
     let survey =
         ConsensusMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
     let of_protocol_3 = [Message::Ballot(survey), Message::Refuse(LinkRefusal::Forgotten)];
-    ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).chain(of_protocol_3).collect()
+    let of_protocol_4 = [Message::RequiredLevel(3)];
+    let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
+    of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).collect()
 }
 
 fn ballots(replica: &ReplicaId) -> Vec<ConsensusMessage> {

@@ -9,6 +9,9 @@ use crate::harness::{Cluster, eventually};
 const FUTURE: ProtocolRange = ProtocolRange { oldest: 90, newest: 91 };
 const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 3 to 4: upgrade \
                        Folkmoot on this host";
+/// The same at a member of a new cluster, whose gate is open.
+const TOO_NEW_FOR_MEMBER: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol version 4: \
+                                  upgrade Folkmoot on this host";
 
 async fn transport(
     key: [u8; 32],
@@ -58,16 +61,16 @@ async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
     }
 }
 
-/// Version 0.3 has the same code for offers, so the transport says what such a node would say.
+/// Version 0.4 has the same code for offers, so the transport says what such a node would say.
 #[tokio::test]
-async fn version_0_3_is_refused_and_both_ends_say_which_host_to_upgrade() {
+async fn an_open_gate_refuses_version_0_4_and_both_ends_say_which_host_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let seeds = vec![cluster[0].address().to_owned()];
-    let (old, _events) = transport([1; 32], ProtocolRange { oldest: 1, newest: 2 }, seeds).await;
+    let (old, _events) = transport([1; 32], ProtocolRange { oldest: 2, newest: 3 }, seeds).await;
     eventually("the refusal", async || old.incompatible_peers(), |peers| !peers.is_empty()).await;
     let told = old.incompatible_peers();
     assert!(told[0].1.to_string().ends_with("upgrade Folkmoot on this host"), "{told:?}");
-    let reason = "it speaks protocol versions 1 to 2, but this node speaks protocol versions 3 to 4: upgrade \
+    let reason = "it speaks protocol versions 2 to 3, but this node speaks protocol version 4: upgrade \
                   Folkmoot on that host";
     cluster[0].http.shows("/v1/cluster", |view| view["incompatible"][0]["reason"] == reason).await;
     eventually("the log", async || cluster[0].stderr().matches(reason).count(), |lines| *lines == 1).await;
@@ -91,13 +94,13 @@ async fn a_member_with_an_unknown_version_is_reported_until_it_returns_with_a_kn
     let key = hex::decode(key.split(' ').nth(2).unwrap()).unwrap().try_into().unwrap();
     let future = transport(key, FUTURE, vec![cluster[1].address().to_owned()]).await;
 
-    let refused = json!([{ "node": cluster[0].id(), "name": "node-0", "reason": TOO_NEW }]);
+    let refused = json!([{ "node": cluster[0].id(), "name": "node-0", "reason": TOO_NEW_FOR_MEMBER }]);
     cluster[1].http.shows("/v1/cluster", |view| view["incompatible"] == refused).await;
     for command in ["status", "doctor"] {
         let words = cluster[1].cli(&[command]).await.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(words.contains(&format!("refused node-0: {TOO_NEW}")), "{words}");
+        assert!(words.contains(&format!("refused node-0: {TOO_NEW_FOR_MEMBER}")), "{words}");
     }
-    assert_eq!(cluster[1].stderr().matches(&format!("refused a peer: {TOO_NEW}")).count(), 1);
+    assert_eq!(cluster[1].stderr().matches(&format!("refused a peer: {TOO_NEW_FOR_MEMBER}")).count(), 1);
     cluster[1].http.put("notes/a", json!({ "n": 1 })).await.ok();
 
     future.0.shutdown().await;

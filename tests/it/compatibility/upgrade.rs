@@ -149,6 +149,24 @@ async fn joining(member: &Node, dir: &Path, name: &str) -> Launch {
     Launch::new(dir, name, "sled").joining(member.cli(&["invite"]).await.ok().trim())
 }
 
+/// Two hosts that began with the previous version. The first is upgraded, and is the only voter.
+async fn upgraded_beside_previous() -> Cluster {
+    let mut cluster = Cluster::empty().await;
+    for _ in 0..2 {
+        cluster.launch(previous(cluster.next("sled"))).await;
+    }
+    cluster.agree().await;
+    restart_with(&mut cluster, 0, program_path()).await;
+    cluster.agree().await;
+    cluster
+}
+
+/// `host` is `this` or `that`.
+async fn is_told_to_upgrade(node: &Node, host: &str) {
+    let advice = format!("upgrade Folkmoot on {host} host");
+    node.http.shows("/v1/cluster", |view| view["incompatible"].to_string().contains(&advice)).await;
+}
+
 /// Waits until each node has a write of the other.
 async fn exchange_writes(one: &Node, other: &Node) {
     for (from, to) in [(one, other), (other, one)] {
@@ -178,21 +196,42 @@ async fn the_previous_version_is_refused_until_its_gate_is_open() {
 
 #[tokio::test]
 #[ignore = "needs the previous version: run `just deep compatibility`"]
-async fn the_previous_version_joins_a_new_cluster_and_one_that_has_skipped_it() {
-    let mut cluster = Cluster::start(1).await;
-    cluster.launch(previous(cluster.next("sled"))).await;
+async fn the_previous_version_joins_only_while_the_gate_is_closed() {
+    let cluster = Cluster::start(1).await;
+    let refused = previous(cluster.next("sled")).refused().await;
+    assert!(refused.failed(6).contains("upgrade Folkmoot on this host"));
+    is_told_to_upgrade(&cluster[0], "that").await;
+
     let skipped = files::of_version("0.3", cluster.dir()).start().await;
     let joined = previous(joining(&skipped, cluster.dir(), "oak").await).start().await;
-    for (new, old) in [(&cluster[0], &cluster[1]), (&skipped, &joined)] {
-        old.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
-        exchange_writes(old, new).await;
-    }
+    joined.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
+    exchange_writes(&joined, &skipped).await;
 }
 
 #[tokio::test]
 #[ignore = "needs the previous version: run `just deep compatibility`"]
-async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
-    let mut cluster = Cluster::start(1).await;
+async fn an_open_gate_cuts_the_previous_version_off_until_it_is_upgraded() {
+    let mut cluster = upgraded_beside_previous().await;
+    cluster[0].cli(&["members", "open-gate", "--yes"]).await.ok();
+    cluster[0].http.put("notes/new", json!({ "n": 1 })).await.ok();
+    is_told_to_upgrade(&cluster[0], "that").await;
+    is_told_to_upgrade(&cluster[1], "this").await;
+    assert_eq!(cluster[1].http.get("/v1/docs/notes/new").await.status, 404);
+    cluster[1].http.put("notes/old", json!({ "n": 2 })).await.ok();
+
+    restart_with(&mut cluster, 1, program_path()).await;
+    cluster.agree().await;
+    assert_eq!(cluster[0].http.fields("notes/old").await, json!({ "n": 2 }));
+    assert_eq!(cluster[1].http.fields("notes/new").await, json!({ "n": 1 }));
+    cluster[1].stop().await;
+    let refused = previous(cluster[1].launch.clone()).refused().await;
+    assert!(refused.failed(6).contains("has the format 9"));
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
+async fn the_previous_version_reads_all_edits_while_the_gate_is_closed() {
+    let mut cluster = upgraded_beside_previous().await;
     let new = cluster[0].http.clone();
     let types = [("body", "text"), ("spec", "json"), ("top", "max"), ("host", "quorum")];
     let schema = json!({ "fields": Value::from_iter(types.map(|(name, kind)| (name, json!({ "type": kind })))) });
@@ -205,6 +244,8 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     };
     merge(&new, "notes/1", json!({ "body": "one two", "spec": { "b": 2 }, "top": 5, "labels": { "k": "v" } })).await;
     merge(&new, "notes/1", json!({ "large": large })).await;
+    merge(&new, "notes/1", json!({ "env": { "db": { "host": "a", "port": 1 } } })).await;
+    merge(&new, "notes/1", json!({ "env": { "db": { "port": 2 } } })).await;
     merge(&new, "notes/1?durability=quorum", json!({ "host": "ash" })).await;
     let edits = json!([
         { "field": "tags", "remove": "x" }, { "field": "tags", "add": "z" },
@@ -213,12 +254,11 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     new.ops("notes/1", edits).await.ok();
     let mut expected = json!({
         "body": "one two", "spec": { "a": 1, "b": 2 }, "top": 5, "tags": ["y", "z"], "n": 12, "labels": { "k": "v" },
-        "large": large, "host": "ash",
+        "large": large, "host": "ash", "env": { "db": { "host": "a", "port": 2 } },
     });
     let lock = async |node: &Node| node.cli(&["lock", "run", "job", "--", "true"]).await;
     lock(&cluster[0]).await.ok();
 
-    cluster.launch(previous(cluster.next("sled"))).await;
     cluster.agree().await;
     let old = cluster[1].http.clone();
     let mut read = old.get("/v1/docs/notes/1?consistency=quorum").await.ok()["fields"].take();
@@ -229,23 +269,19 @@ async fn the_previous_version_reads_all_edits_of_an_upgraded_cluster() {
     old.put("notes/1", read).await.ok();
     cluster.agree().await;
     assert!(new.fields("notes/1").await == expected);
-    restart_with(&mut cluster, 1, program_path()).await;
-    cluster.agree().await;
-    assert!(cluster[1].http.fields("notes/1").await == expected);
 
-    // The formats are the same, so a host can go back.
-    let older = previous(cluster[1].launch.clone()).program;
-    restart_with(&mut cluster, 1, older).await;
-    assert!(cluster[1].http.fields("notes/1").await == expected);
+    // The gate is closed, so the upgraded host can go back.
+    let older = cluster[1].launch.program.clone();
+    restart_with(&mut cluster, 0, older).await;
+    assert!(cluster[0].http.fields("notes/1").await == expected);
 }
 
 #[tokio::test]
 #[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_never_hands_out_a_blocked_task() {
-    let mut cluster = Cluster::voting(1).await;
+    let cluster = upgraded_beside_previous().await;
     cluster[0].http.post("/v1/tasks/a", json!({ "queue": "other" })).await.ok();
     cluster[0].http.post("/v1/tasks/b", json!({ "queue": "q", "after": ["a"] })).await.ok();
-    cluster.launch(previous(cluster.next("sled"))).await;
     cluster.agree().await;
     let old = &cluster[1].http;
     let claim = json!({ "worker": "w", "lease_ms": 60_000 });
@@ -261,8 +297,7 @@ async fn an_outdated_version_cannot_join_and_is_told_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let refused = outdated(cluster.next("sled")).refused().await;
     assert!(refused.failed(6).contains("upgrade Folkmoot on this host"));
-    let has_advice = |view: &Value| view["incompatible"].to_string().contains("upgrade Folkmoot on that host");
-    cluster[0].http.shows("/v1/cluster", has_advice).await;
+    is_told_to_upgrade(&cluster[0], "that").await;
 }
 
 #[tokio::test]
@@ -280,8 +315,7 @@ async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
         cluster[host].launch.program = program_path();
         cluster.restart(host).await;
         if host == 0 {
-            let has_advice = |view: &Value| view["incompatible"].to_string().contains("upgrade Folkmoot on this host");
-            cluster[1].http.shows("/v1/cluster", has_advice).await;
+            is_told_to_upgrade(&cluster[1], "this").await;
             cluster[1].http.put("notes/meanwhile", json!({ "n": 2 })).await.ok();
         }
     }
@@ -292,7 +326,7 @@ async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
 
     cluster[0].stop().await;
     let refused = outdated(cluster[0].launch.clone()).refused().await;
-    assert!(refused.failed(6).contains("has the format 8"));
+    assert!(refused.failed(6).contains("has the format 9"));
 }
 
 #[tokio::test]
@@ -344,9 +378,10 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
             restart_with(&mut cluster, host, program_path()).await;
             work_goes_on(&cluster).await;
         }
-        // Both versions have the same feature level, so the gate does not wait for the host that is off.
-        let open = json!({ "open": true, "waits_for": [] });
-        cluster[0].http.shows("/v1/cluster", |view| view["gate"] == open).await;
+        // The gate would wait an hour for the host that is off.
+        let closed = json!({ "open": false, "waits_for": [cluster[OFF].launch.name] });
+        cluster[0].http.shows("/v1/cluster", |view| view["gate"] == closed).await;
+        cluster[0].cli(&["members", "open-gate", "--yes"]).await.ok();
         cluster[0].http.delete("notes/deleted").await.ok();
         work_goes_on(&cluster).await;
         is_done.set(true);
@@ -361,12 +396,11 @@ async fn a_working_cluster_is_upgraded_host_by_host() {
     promised.tasks.extend(offline.tasks);
     promised.increments += offline.increments;
     cluster.restart(OFF).await;
+    is_told_to_upgrade(&cluster[OFF], "this").await;
+    restart_with(&mut cluster, OFF, program_path()).await;
     for task in &promised.tasks {
         hosts[0].shows(&format!("/v1/tasks/{task}"), |task| task["state"] == "done").await;
     }
-    cluster.agree().await;
-    promised.check(&cluster[OFF]).await;
-    restart_with(&mut cluster, OFF, program_path()).await;
     cluster.agree().await;
     for node in &cluster.nodes {
         promised.check(node).await;

@@ -185,3 +185,42 @@ async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() 
     assert!(node.http.list("notes").await.iter().all(|(id, _)| id != "replaced"));
     assert_eq!(node.http.fields("notes/unset").await, json!({ "count": 5 }));
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_kept_side_wins_wherever_it_clashes_inside_a_nested_object() {
+    let cluster = Cluster::voting(3).await;
+    let patch = async |node: usize, id: &str, env: Value| {
+        cluster[node].http.ask("PATCH", &format!("/v1/docs/apps/{id}"), &[], json!({ "env": env })).await.ok();
+    };
+    for id in ["apart", "leaf", "key", "mixed"] {
+        cluster[0].http.put(&format!("apps/{id}"), json!({ "env": { "db": { "x": 0, "y": 0 } } })).await.ok();
+    }
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    }
+    patch(0, "apart", json!({ "db": { "y": "major" } })).await;
+    patch(0, "leaf", json!({ "db": { "x": null } })).await;
+    patch(0, "key", json!({ "db": null })).await;
+    for id in ["apart", "leaf", "key"] {
+        patch(2, id, json!({ "db": { "x": "minor" } })).await;
+    }
+    // The majority has the later `y`, and the minority the later `x`.
+    patch(0, "mixed", json!({ "db": { "x": "major" } })).await;
+    patch(2, "mixed", json!({ "db": { "x": "minor", "y": "minor", "z": "minor" } })).await;
+    patch(0, "mixed", json!({ "db": { "y": "major" } })).await;
+    cluster.heal().await;
+    all_told(&cluster).await;
+
+    let id = cluster[0].http.get("/v1/partitions").await.ok()["items"][0]["id"].as_str().unwrap().to_owned();
+    cluster[0].cli(&["partition", "resolve", &id, "--keep", "majority"]).await.ok();
+    let expected = json!({
+        "apart": { "env": { "db": { "x": "minor", "y": "major" } } },
+        "leaf": { "env": { "db": { "y": 0 } } },
+        "key": { "env": {} },
+        "mixed": { "env": { "db": { "x": "major", "y": "major", "z": "minor" } } },
+    });
+    assert_eq!(Value::from_iter(cluster[0].http.list("apps").await), expected);
+}

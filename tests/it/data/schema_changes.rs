@@ -366,17 +366,22 @@ async fn a_typed_collection_keeps_working_after_a_rename() {
     struct Old {
         #[serde(alias = "attempts")]
         tries: i64,
+        #[serde(alias = "title")]
+        name: String,
     }
     let node = folkmoot::Node::builder().start().await.unwrap();
     let set = async |text: &str| node.schemas().set("c", &folkmoot::schemas::Schema::parse(text).unwrap()).await;
     let old = node.collection::<Old>("c").unwrap();
-    old.put("1", &Old { tries: 1 }).await.unwrap();
-    set("[fields]\nattempts = { type = 'pncounter', renamed_from = ['tries'] }\nsize = { type = 'lww', default = 1 }")
-        .await
-        .unwrap();
-    old.update("1", |job| job.tries += 1).await.unwrap();
-    assert_eq!(old.get("1").unwrap(), Some(Old { tries: 2 }));
-    assert_eq!(node.collection::<Value>("c").unwrap().get("1").unwrap(), Some(json!({ "attempts": 2, "size": 1 })));
+    old.put("1", &Old { tries: 1, name: "scan".into() }).await.unwrap();
+    let renames = "[fields]\nattempts = { type = 'pncounter', renamed_from = ['tries'] }\n\
+                   title = { type = 'lww', renamed_from = ['name'] }\nsize = { type = 'lww', default = 1 }";
+    set(renames).await.unwrap();
+    old.incr("1", "tries", 1).await.unwrap();
+    old.update("1", |job| job.name.push('s')).await.unwrap();
+    assert!(old.update("1", |job| job.tries += 1).await.unwrap_err().to_string().contains("is a counter"));
+    assert_eq!(old.get("1").unwrap(), Some(Old { tries: 2, name: "scans".into() }));
+    let shown = node.collection::<Value>("c").unwrap().get("1").unwrap();
+    assert_eq!(shown, Some(json!({ "attempts": 2, "title": "scans", "size": 1 })));
     assert!(set("").await.unwrap_err().to_string().contains("must keep its former names"));
     node.shutdown().await;
 }

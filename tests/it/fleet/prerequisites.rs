@@ -69,6 +69,94 @@ async fn unknown_circular_and_changed_prerequisites_are_refused() {
     http.put("tasks/new", json!({ "after": ["b"] })).await.refused(422, "does-not-fit");
 }
 
+/// The header of a token that may write the tasks `a-*`.
+async fn limited_bearer(http: &Http) -> String {
+    let issued = http.post("/v1/tokens", json!({ "name": "a", "role": "write", "collections": ["tasks/a-*"] })).await;
+    format!("Bearer {}", issued.ok()["secret"].as_str().unwrap())
+}
+
+fn backup(id: &str, fields: Value) -> Value {
+    json!({ "documents": [{ "collection": "tasks", "id": id, "fields": fields }] })
+}
+
+#[tokio::test]
+async fn no_form_of_write_gives_a_task_a_foreign_prerequisite_or_an_invented_clock() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    let bearer = limited_bearer(http).await;
+    let limited = [("authorization", &*bearer)];
+    for id in ["a-1", "a-2", "b-1"] {
+        create(http, "q", id).await;
+    }
+    // The clock names a write of an unknown replica.
+    for fields in [json!({ "after": ["b-1"] }), json!({ "pushed_clock": "AQkJCQkJBw" })] {
+        let root = json!([{ "op": "replace", "path": "", "value": fields }]);
+        let headers = [limited[0], ("content-type", "application/json-patch+json")];
+        http.ask("PATCH", "/v1/docs/tasks/a-1", &headers, root).await.refused(422, "does-not-fit");
+        http.ask("PUT", "/v1/docs/tasks/a-new", &limited, fields.clone()).await.refused(422, "does-not-fit");
+        let batch = json!({ "writes": [{ "op": "patch", "collection": "tasks", "id": "a-1", "fields": fields }] });
+        http.ask("POST", "/v1/batch", &limited, batch).await.refused(422, "does-not-fit");
+    }
+    for id in ["a-1", "a-new"] {
+        let imported = http.ask("POST", "/v1/import", &limited, backup(id, json!({ "after": ["b-1"] }))).await.ok();
+        assert_eq!(imported["documents"], 0, "{imported}");
+    }
+    assert_eq!(http.fields("tasks/a-1").await["after"], Value::Null);
+
+    // An import may name the prerequisites that its token covers.
+    http.ask("POST", "/v1/import", &limited, backup("a-3", json!({ "after": ["a-2"] }))).await.ok();
+    http.post("/v1/import", backup("a-4", json!({ "after": ["b-1"] }))).await.ok();
+    assert_eq!(http.fields("tasks/a-3").await["after"], json!(["a-2"]));
+    assert_eq!(http.fields("tasks/a-4").await["after"], json!(["b-1"]));
+}
+
+#[tokio::test]
+async fn a_limited_token_sees_neither_the_state_nor_the_result_of_a_foreign_prerequisite() {
+    let cluster = Cluster::voting(1).await;
+    let http = &cluster[0].http;
+    let bearer = limited_bearer(http).await;
+    let limited = [("authorization", &*bearer)];
+    let get = async |path: &str| http.ask("GET", path, &limited, Value::Null).await.ok();
+    create(http, "q", "b-done").await;
+    create(http, "q", "b-open").await;
+    let token = claim(http, "b-done").await.ok()["token"].clone();
+    http.post("/v1/tasks/b-done/complete", json!({ "token": token, "result": "PRIVATE" })).await.ok();
+    create_after(http, "a-1", &["b-done", "b-open"]).await.ok();
+
+    assert_eq!(get("/v1/tasks/a-1").await["blocked_by"], Value::Null);
+    let worker = json!({ "worker": "w", "lease_ms": 60_000 });
+    http.ask("POST", "/v1/tasks/a-1/claim", &limited, worker).await.refused(403, "forbidden");
+    for path in ["/v1/docs/tasks/a-1", "/v1/docs/tasks?prefix=a-", "/v1/history/tasks/a-1"] {
+        assert!(http.get(path).await.ok().to_string().contains("PRIVATE"), "{path}");
+        assert!(!get(path).await.to_string().contains("PRIVATE"), "{path}");
+    }
+    let search = "/v1/docs/tasks?prefix=a-&where=earlier_results%20!%3D%20null";
+    assert_eq!(http.get(search).await.ok()["items"][0]["id"], "a-1");
+    assert_eq!(get(search).await["items"], json!([]));
+    let copy = json!([{ "op": "copy", "from": "/earlier_results", "path": "/payload" }]);
+    let headers = [limited[0], ("content-type", "application/json-patch+json")];
+    http.ask("PATCH", "/v1/docs/tasks/a-1", &headers, copy).await.refused(409, "patch-conflict");
+    let guess = json!({ "earlier_results": { "b-done": "PRIVATE" } });
+    http.ask("PATCH", "/v1/docs/tasks/a-1?diff=true", &limited, guess).await.refused(422, "does-not-fit");
+
+    // The token can write back what it has read, and the copy stays.
+    let mut fields = get("/v1/docs/tasks/a-1").await["fields"].clone();
+    fields["priority"] = json!(3);
+    http.ask("PUT", "/v1/docs/tasks/a-1", &limited, fields).await.ok();
+    assert_eq!(http.fields("tasks/a-1").await["earlier_results"], json!({ "b-done": "PRIVATE" }));
+}
+
+#[tokio::test]
+async fn a_command_refuses_a_task_without_the_fields_of_a_task_but_plain_http_does_not() {
+    let cluster = Cluster::voting(1).await;
+    let node = &cluster[0];
+    let refused = node.cli(&["put", "tasks/buy-milk", r#"{"title":"x"}"#]).await;
+    assert!(refused.stderr.contains("another collection"), "{refused:?}");
+    node.http.get("/v1/docs/tasks/buy-milk").await.refused(404, "not-found");
+    node.http.put("tasks/buy-milk", json!({ "title": "x" })).await.ok();
+    node.cli(&["put", "tasks/buy-milk", r#"{"title":"y"}"#]).await.ok();
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_retention_takes_no_result_from_a_task_that_needs_it() {

@@ -78,12 +78,12 @@ async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
     assert!(url.starts_with("https://") && !url.contains("0.0.0.0"), "{url}");
 
     let plain = Http::new(&url.replace("https:", "http:"));
-    assert!(plain.put("vms/a", json!({})).await.refused(403, "tls-required").contains("https://"));
-    assert_eq!(node.http.get("/v1/docs/vms/a").await.status, 404, "the refused write was not applied");
+    assert!(plain.put("apps/a", json!({})).await.refused(403, "tls-required").contains("https://"));
+    assert_eq!(node.http.get("/v1/docs/apps/a").await.status, 404, "the refused write was not applied");
     assert!(cli(&["status", "--api", &plain.base], &[]).await.failed(DENIED).contains("use https://"));
 
     let variables = [("FOLKMOOT_TOKEN", &*token), ("FOLKMOOT_CA_FILE", &ca)];
-    cli(&["put", "vms/a", "{}", "--api", url], &variables).await.ok();
+    cli(&["put", "apps/a", "{}", "--api", url], &variables).await.ok();
     assert!(cli(&["status", "--api", &plain.base], &variables).await.failed(USAGE).contains("not encrypted"));
     let curl =
         Command::new("curl").args(["-sS", "--noproxy", "*", "--cacert", &ca, &format!("{url}/healthz")]).output();
@@ -95,7 +95,7 @@ async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
 async fn a_printed_client_string_survives_the_loss_of_a_node_but_not_a_new_ca() {
     let mut cluster = keyed_pair().await;
     let old = printed_string(&cluster[0]).await;
-    cli(&["put", "vms/a", "{}"], &[("FOLKMOOT_CONNECT", &old)]).await.ok();
+    cli(&["put", "apps/a", "{}"], &[("FOLKMOOT_CONNECT", &old)]).await.ok();
     cluster[0].cli(&["keys", "rotate", "--ca"]).await.ok();
     assert!(cli(&["status"], &[("FOLKMOOT_CONNECT", &old)]).await.failed(DENIED).contains("keys rotate --ca"));
 
@@ -104,7 +104,7 @@ async fn a_printed_client_string_survives_the_loss_of_a_node_but_not_a_new_ca() 
     assert_eq!([addresses.first(), addresses.last()], [Some(&cluster[0].ready.api), Some(&cluster[1].ready.api)]);
     cluster.agree().await;
     cluster[0].kill();
-    cli(&["get", "vms/a"], &[("FOLKMOOT_CONNECT", &new)]).await.ok();
+    cli(&["get", "apps/a"], &[("FOLKMOOT_CONNECT", &new)]).await.ok();
 }
 
 #[tokio::test]
@@ -125,9 +125,9 @@ async fn without_a_cluster_key_a_client_string_names_only_its_own_node() {
 async fn an_insecure_node_accepts_plain_http_and_tls_from_other_hosts() {
     let cluster = Cluster::empty().await;
     let node = open_node(cluster.next("memory").with("--insecure")).await;
-    Http::new(&node.ready.api).put("vms/a", json!({})).await.ok();
+    Http::new(&node.ready.api).put("apps/a", json!({})).await.ok();
     let url = node.ready.api.replace("http:", "https:");
-    cli(&["get", "vms/a", "--api", &url, "--ca-file", &save_ca(&node).await], &[]).await.ok();
+    cli(&["get", "apps/a", "--api", &url, "--ca-file", &save_ca(&node).await], &[]).await.ok();
 }
 
 #[tokio::test]
@@ -139,14 +139,14 @@ async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
     let token = token(&ours[0]).await;
     let string = client_string(&["https://127.0.0.1:1", &foreign, &url], &token, &ca);
     let connect = [("FOLKMOOT_CONNECT", &*string)];
-    cli(&["put", "vms/a", "{}"], &connect).await.ok();
-    assert_eq!(theirs[0].http.get("/v1/docs/vms/a").await.status, 404);
+    cli(&["put", "apps/a", "{}"], &connect).await.ok();
+    assert_eq!(theirs[0].http.get("/v1/docs/apps/a").await.status, 404);
     let file = ours[0].launch.data_dir.with_extension("connect").display().to_string();
     fs::write(&file, format!("{string}\n")).unwrap();
     fs::set_permissions(&file, PermissionsExt::from_mode(0o644)).unwrap();
-    assert!(cli(&["get", "vms/a", "--connect-file", &file], &[]).await.failed(6).contains("chmod 600"));
+    assert!(cli(&["get", "apps/a", "--connect-file", &file], &[]).await.failed(6).contains("chmod 600"));
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600)).unwrap();
-    cli(&["get", "vms/a", "--connect-file", &file], &[("FOLKMOOT_CONNECT", "ignored")]).await.ok();
+    cli(&["get", "apps/a", "--connect-file", &file], &[("FOLKMOOT_CONNECT", "ignored")]).await.ok();
 
     assert!(cli(&["status", "--api", &foreign], &connect).await.failed(DENIED).contains("keys rotate --ca"));
     let unknown = cli(&["status", "--api", &foreign, "--ca-file", &ca], &[]).await;
@@ -209,19 +209,19 @@ async fn local_commands_use_the_socket_in_the_data_directory() {
     let config = dir.with_extension("toml");
     assert_eq!(socket.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let local = [("FOLKMOOT_DATA_DIR", dir.to_str().unwrap())];
-    cli(&["put", "vms/a", "{}"], &local).await.ok();
-    cli(&["get", "vms/a", "--api", &format!("unix:{}", socket.display())], &[]).await.ok();
+    cli(&["put", "apps/a", "{}"], &local).await.ok();
+    cli(&["get", "apps/a", "--api", &format!("unix:{}", socket.display())], &[]).await.ok();
     fs::write(&config, format!("data_dir = {dir:?}")).unwrap();
-    cli(&["get", "vms/a"], &[("FOLKMOOT_CONFIG", config.to_str().unwrap())]).await.ok();
-    cli(&["get", "vms/a"], &[local[0], ("FOLKMOOT_API", "127.0.0.1:1")]).await.failed(3);
+    cli(&["get", "apps/a"], &[("FOLKMOOT_CONFIG", config.to_str().unwrap())]).await.ok();
+    cli(&["get", "apps/a"], &[local[0], ("FOLKMOOT_API", "127.0.0.1:1")]).await.failed(3);
 
     // A second node on the same directory is refused, and leaves the socket alone.
     Launch { data_dir: dir.clone(), ..cluster.next("sled") }.refused().await.failed(DENIED);
-    cli(&["get", "vms/a"], &local).await.ok();
+    cli(&["get", "apps/a"], &local).await.ok();
     cluster[0].kill();
     assert!(socket.exists());
     cluster.restart(0).await;
-    cli(&["get", "vms/a"], &local).await.ok();
+    cli(&["get", "apps/a"], &local).await.ok();
     cluster[0].stop().await;
     assert!(!socket.exists());
 }

@@ -123,18 +123,17 @@ async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
     let created = run_with_input(&["token", "create", "ci", "--role", "write"], &socket, "", LIMIT).await;
     let connect = [("FOLKMOOT_CONNECT", created.ok().trim())];
     let client = async |line: &str| run_with_input(&line.split(' ').collect::<Vec<_>>(), &connect, "", LIMIT).await;
-    for line in ["put vms/a {}", "incr vms/a n", "get vms/a", "ls vms", "history vms/a", "export vms", "lock acquire l"]
-    {
+    for line in ["put c/a {}", "incr c/a n", "get c/a", "ls c", "history c/a", "export c", "lock acquire l"] {
         client(line).await.ok();
     }
     assert!(created.stderr.contains("works only on this host"), "{created:?}");
     // Another token with the same idempotency key makes its own write.
     let other = run_with_input(&["token", "create", "other", "--role", "write"], &socket, "", LIMIT).await;
-    let incr = ["incr", "vms/a", "m", "--idempotency-key", "k"];
+    let incr = ["incr", "c/a", "m", "--idempotency-key", "k"];
     for string in [created.ok(), created.ok(), other.ok()] {
         run_with_input(&incr, &[("FOLKMOOT_CONNECT", string.trim())], "", LIMIT).await.ok();
     }
-    assert_eq!(client("get vms/a --json").await.json()["fields"]["m"], 2);
+    assert_eq!(client("get c/a --json").await.json()["fields"]["m"], 2);
     for line in ["token ls", "token create more --role admin", "invite", "keys rotate", "checkpoint create"] {
         assert!(client(line).await.failed(6).contains("needs the role `admin`"), "{line}");
     }

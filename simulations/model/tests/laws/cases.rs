@@ -56,6 +56,10 @@ pub fn all() -> Vec<Case> {
     for usage in [Kind::Lww, Kind::Pncounter, Kind::Orset].map(field).into_iter().chain(inferred).chain([mixed]) {
         cases.extend(starts(Field::new("f", Kind::Undeclared, Kind::Undeclared), usage));
     }
+    cases.extend(starts(Field::new("f", Kind::Undeclared, Kind::Undeclared), Usage::NESTED));
+    // Neither the default of a map nor the age of its schema matters inside a key.
+    let nested = starts(Field::new("f", Kind::Map, Kind::Undeclared), Usage::NESTED);
+    cases.extend(nested.into_iter().filter(|case| !case.name.contains("default") && !case.name.contains("older")));
     let wanted = std::env::var("FOLKMOOT_CASE").unwrap_or_default();
     cases.retain(|case| case.name.contains(&wanted));
     assert!(!cases.is_empty(), "no case has `{wanted}` in its name");
@@ -67,8 +71,12 @@ fn starts(field: Field, usage: Usage) -> Vec<Case> {
     let empty = act(0, Change::Other, Route::Put);
     let written = act(0, Change::Set(0), Route::Operations);
     let actions = usage.actions();
-    let is_edit = |it: &&Action| matches!(it.change, Change::Incr(4) | Change::Add("z") | Change::Edit(0));
-    let edit = actions.iter().filter(is_edit).find(|it| it.first.is_none() && it.route == Route::Operations);
+    let is_edit = |it: &&Action| match (it.change, it.route) {
+        (Change::Edit(0), Route::MergePatch) => usage == Usage::NESTED,
+        (Change::Incr(4) | Change::Add("z") | Change::Edit(0), Route::Operations) => usage != Usage::NESTED,
+        _ => false,
+    };
+    let edit = actions.iter().filter(is_edit).find(|it| it.first.is_none());
     let edited = edit.map(|edit| [Step::Act(0, *edit), Step::Sync(0, 1), Step::Act(1, *edit), Step::Sync(1, 0)]);
     let mut cases = Vec::new();
     let mut add = |start: &str, old: &Field, new: &Field, steps: &[Step]| {
@@ -143,6 +151,7 @@ fn family(field: &Field, usage: Usage) -> String {
         Kind::Pncounter | Kind::Gcounter => "counter",
         Kind::Orset | Kind::Gset => "set",
         Kind::Max | Kind::Min | Kind::Fww => "max, min or fww",
+        Kind::Map => "nested object",
         Kind::Text => "text",
         Kind::Json => "json",
         _ => "register",

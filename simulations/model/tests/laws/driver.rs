@@ -10,10 +10,13 @@ use folkmoot_core::crdt::cell::apply_op;
 use folkmoot_core::document::draft::EditDrafts;
 use folkmoot_core::document::{self, Document, DocumentView, Edit, EntryRef, PlannedOp, Planner, Write, plan};
 use folkmoot_core::document::{Patch, Revision};
+use folkmoot_model::client::update_steps;
 use folkmoot_model::{self as model, Fields, Operation, PatchStep, Verb};
 use serde_json::Value as Json;
 
 const NAME: &str = "things/1";
+/// The number of times that one node can start.
+const STARTS_MAX: u8 = 4;
 
 pub struct Schema {
     schema: Arc<document::Schema>,
@@ -39,6 +42,8 @@ pub struct Ops {
 pub struct Replica {
     table: Arc<ReplicaTable>,
     me: Slot,
+    /// The slots of the node's later starts.
+    later: Vec<Slot>,
     document: Document,
     seq: u64,
     /// The last seq and the tips before the current transaction.
@@ -48,17 +53,33 @@ pub struct Replica {
 impl Replica {
     pub fn all(count: usize) -> Vec<Self> {
         let mut table = ReplicaTable::default();
-        let id = |n: usize| ReplicaId { node: NodeId([n as u8 + 1; 32]), incarnation: Incarnation([7; 16]) };
-        let slots = Vec::from_iter((0..count).map(|n| table.intern(id(n)).unwrap()));
+        let id = |n: usize, start: u8| ReplicaId {
+            node: NodeId([n as u8 + 1; 32]),
+            incarnation: Incarnation([7 + start; 16]),
+        };
+        let mut nodes = Vec::new();
+        for n in 0..count {
+            nodes.push(Vec::from_iter((0..STARTS_MAX).map(|start| table.intern(id(n, start)).unwrap())));
+        }
         let table = Arc::new(table);
-        let replica = |me| Self {
+        let replica = |slots: Vec<Slot>| Self {
             table: table.clone(),
-            me,
+            me: slots[0],
+            later: slots[1..].to_vec(),
             document: Document::default(),
             seq: 0,
             committed: Default::default(),
         };
-        slots.into_iter().map(replica).collect()
+        nodes.into_iter().map(replica).collect()
+    }
+
+    /// Continues as a new replica with the same document. Returns false if the node has no start left.
+    pub fn restart(&mut self) -> bool {
+        let Some(me) = self.later.pop() else { return false };
+        self.me = me;
+        self.seq = 0;
+        self.committed = Default::default();
+        true
     }
 
     /// Makes one write of a transaction.
@@ -79,6 +100,7 @@ impl Replica {
             versioning,
             drafts,
             is_size_limited: false,
+            is_gate_open: true,
             may_have_leftovers: true,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };
@@ -144,12 +166,17 @@ fn translate(
         model::Write::ConditionalPut(fields) => (Patch::Put(fields.clone()), Some(existing()?)),
         model::Write::Import(fields) => (Patch::Restore(fields.clone()), shown()),
         model::Write::MergePatch(patch) => (Patch::Merge(Json::Object(patch.clone())), Some(existing()?)),
-        model::Write::JsonPatch(steps) => {
-            let patch = serde_json::from_value(steps.iter().map(PatchStep::to_json).collect()).unwrap();
-            (Patch::Json(patch), Some(existing()?))
+        model::Write::JsonPatch(steps) => (Patch::Json(json_patch_of(steps)), Some(existing()?)),
+        model::Write::Update(fields) => {
+            let view = existing()?;
+            (Patch::Update(json_patch_of(&update_steps(&view.fields, fields))), Some(view))
         }
     };
     Revision::new(patch, shown, schema, false).map(Write::Revision).map_err(|error| error.to_string())
+}
+
+fn json_patch_of(steps: &[PatchStep]) -> json_patch::Patch {
+    serde_json::from_value(steps.iter().map(PatchStep::to_json).collect()).unwrap()
 }
 
 fn edit(operation: &Operation) -> Edit {

@@ -88,6 +88,20 @@ fn longer_programs_that_once_failed_merge_as_the_page_says() {
     }
 }
 
+/// Random programs seldom have this many steps on one counter.
+#[test]
+fn a_creation_by_incr_keeps_exactly_the_increments_that_outlived_the_deletion() {
+    use Step::{Restart, Sync};
+    let act = |at, change| Step::Act(at, Action::new(change, Route::Operations));
+    let add = |at| act(at, Change::Incr(4));
+    let counted = [add(0), Restart(0), add(0), Sync(0, 1), Restart(0)];
+    let reset = [act(1, Change::Delete), add(0), Sync(0, 1), add(1), Sync(1, 0)];
+    let mut cases = cases::all();
+    cases.retain(|case| ["Pncounter, written", "Pncounter, default, no document"].contains(&case.name.as_str()));
+    assert_eq!(cases.len(), 2);
+    check(&cases, |case, started, _, faults| faults.run(case, started, &[counted, reset].concat()));
+}
+
 /// Each action is tried as the earlier write and as the later one.
 #[test]
 #[ignore = "slow: millions of pairs"]
@@ -125,6 +139,7 @@ fn pair(earlier: Action, later: Action) -> [Step; 4] {
 fn check_programs(programs: usize) {
     // Most cases differ only in their resolver. So the types with rules of their own get more programs.
     let weight = |case: &Case| match (case.usage.kind, case.usage.inner) {
+        (Kind::Map, Kind::Map) => 40,
         (_, Kind::Contested(_)) => 1,
         (Kind::Contested(_), _) => 2,
         (Kind::Pncounter | Kind::Orset | Kind::Undeclared, _) | (_, Kind::Pncounter) => 12,
@@ -137,6 +152,9 @@ fn check_programs(programs: usize) {
             let mut steps = Vec::new();
             for _ in 0..3 + rng.below(7) {
                 steps.push(Step::Act(rng.below(REPLICAS), case.usage.draw(&case.actions, &mut |n| rng.below(n))));
+                if rng.below(6) == 0 {
+                    steps.push(Step::Restart(rng.below(REPLICAS)));
+                }
                 while rng.below(5) < 2 {
                     let from = rng.below(REPLICAS);
                     steps.push(Step::Sync(from, (from + 1 + rng.below(REPLICAS - 1)) % REPLICAS));

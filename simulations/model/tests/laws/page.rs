@@ -1,7 +1,7 @@
 //! Tests the model itself, without the product. It must allow the examples of the manual, and refuse wrong answers.
 
 use folkmoot_model::{Document, Field, History, Judged, Kind, Operation, Origin, PatchStep, Resolver, Schema};
-use folkmoot_model::{Verb, Write, Writes};
+use folkmoot_model::{Rejection, Verb, Write, Writes};
 use serde_json::{Value as Json, json};
 
 /// A field `f`, and the writes of two sides. `Null` stands for a missing field.
@@ -18,6 +18,11 @@ fn document(value: &Json) -> Document {
 
 fn op(verb: Verb) -> Write {
     Write::Operations(vec![Operation { field: "f", key: None, verb }])
+}
+
+/// A merge patch of the key `db`.
+fn patch(value: Json) -> Write {
+    Write::MergePatch(document(&json!({"db": value})).fields)
 }
 
 impl Story {
@@ -43,6 +48,24 @@ impl Story {
 
     fn set(self, node: usize, value: Json) -> Self {
         self.write(node, op(Verb::Set(value.clone())), value)
+    }
+
+    /// Both sides show a map with this value in its key `db`.
+    fn nested(before: Json) -> Self {
+        Self::of(Kind::Undeclared, json!({"db": before}))
+    }
+
+    /// The side patches the key `db`. What it shows afterwards does not matter, because it writes nothing more.
+    fn patch(self, node: usize, value: Json) -> Self {
+        self.write(node, patch(value), Json::Null)
+    }
+
+    /// The kind of fault, if readers see this value of the key `db` with these siblings.
+    fn fault_of_key(&self, value: Json, siblings: &[Json]) -> Option<&'static str> {
+        let mut shown = document(&json!({"db": value}));
+        shown.siblings.insert(("f".to_owned(), Some("db".to_owned())), siblings.to_vec());
+        let judged = self.history.judge(&self.schema, self.sides[0].0.union(self.sides[1].0), Some(&shown));
+        judged.err().map(|fault| fault.kind)
     }
 
     #[track_caller]
@@ -98,6 +121,75 @@ fn the_model_gives_the_results_in_the_table_of_counters() {
     hundred().set(0, json!(12)).set(1, json!(15)).gives(json!(15), &[json!(12), json!(15)], json!(-73));
     add(hundred(), 0).set(0, json!(50)).set(1, json!(0)).gives(json!(4), &[json!(50), json!(4)], json!(0));
     add(hundred(), 1).write(0, op(Verb::Unset), Json::Null).gives(json!(4), &[], json!(104));
+}
+
+#[test]
+fn the_model_gives_the_results_in_the_table_of_nested_objects() {
+    let ab = |a: i64, b: i64| json!({"a": a, "b": b});
+    let patched = || Story::nested(ab(1, 1)).patch(0, json!({"a": 2}));
+
+    let apart = patched().patch(1, json!({"b": 3}));
+    assert_eq!(apart.fault_of_key(ab(2, 3), &[]), None);
+    assert_eq!(apart.fault_of_key(ab(1, 3), &[]), Some("wrong value"));
+    assert_eq!(apart.fault_of_key(ab(2, 3), &[ab(2, 3), json!({"a": 2})]), Some("wrong siblings"));
+
+    let same_leaf = patched().patch(1, json!({"a": 3}));
+    assert_eq!(same_leaf.fault_of_key(ab(3, 1), &[ab(3, 1), ab(2, 1)]), None);
+    assert_eq!(same_leaf.fault_of_key(ab(3, 1), &[]), Some("wrong siblings"));
+    assert_eq!(same_leaf.fault_of_key(ab(3, 1), &[ab(3, 1), ab(2, 1), ab(1, 1)]), Some("wrong siblings"));
+
+    let replaced = Story::nested(ab(1, 1)).set(0, json!({"db": {"c": 2}})).patch(1, json!({"a": 3}));
+    assert_eq!(replaced.fault_of_key(json!({"a": 3, "c": 2}), &[]), None);
+
+    let removed = patched().patch(1, Json::Null);
+    assert_eq!(removed.fault_of_key(json!({"a": 2}), &[]), None);
+    assert_eq!(removed.fault_of_key(ab(2, 1), &[]), Some("wrong value"));
+
+    let scalar = patched().patch(1, json!(7));
+    assert_eq!(scalar.fault_of_key(json!(7), &[json!(7), json!({"a": 2})]), None);
+    assert_eq!(scalar.fault_of_key(json!(7), &[]), Some("wrong siblings"));
+
+    let created = Story::of(Kind::Undeclared, json!({})).patch(0, json!({"a": 2})).patch(1, json!({"b": 3}));
+    assert_eq!(created.fault_of_key(ab(2, 3), &[]), None);
+}
+
+#[test]
+fn an_emptied_nested_object_may_be_missing_only_beside_its_removal() {
+    let emptied = || Story::nested(json!({"x": {"p": 1}})).patch(0, json!({"x": {"p": null}}));
+    assert_eq!(emptied().fault_of_key(json!({"x": {}}), &[]), None);
+    assert_eq!(emptied().fault_of_key(json!({}), &[]), Some("wrong value"));
+    let removed = emptied().patch(1, json!({"x": null}));
+    assert_eq!(removed.fault_of_key(json!({"x": {}}), &[]), None);
+    assert_eq!(removed.fault_of_key(json!({}), &[]), None);
+}
+
+#[test]
+fn an_emptied_map_exists_only_while_a_write_names_it() {
+    let emptied = || Story::nested(json!(1)).patch(0, Json::Null);
+    emptied().gives(json!({}), &[], Json::Null);
+    emptied().write(1, op(Verb::Unset), Json::Null).gives(Json::Null, &[], json!({}));
+}
+
+#[test]
+fn an_update_may_remove_a_counter_but_not_set_it() {
+    let Story { schema, mut history, sides: [(seen, shown), _] } =
+        Story::of(Kind::Undeclared, json!(100)).write(0, op(Verb::Incr(4)), json!(104));
+    let origin = Origin { node: 0, run: 0, time: 2, seen };
+    let mut update = |to: Json| history.record(&schema, origin, shown.as_ref(), &Write::Update(document(&to).fields));
+    assert_eq!(update(json!(105)), Err(Rejection::Refused));
+    assert_eq!(update(Json::Null), Ok(2));
+}
+
+#[test]
+fn only_a_creation_by_operations_keeps_the_increments_that_it_has_seen() {
+    let healed = || {
+        let counted = Story::of(Kind::Pncounter, json!(100)).write(1, op(Verb::Incr(4)), json!(104));
+        let mut story = counted.write(0, Write::Delete, Json::Null);
+        story.sides[0].0 = story.sides[0].0.union(story.sides[1].0);
+        story
+    };
+    healed().write(0, op(Verb::Incr(1)), json!(5)).gives(json!(5), &[], json!(1));
+    healed().write(0, Write::Put(document(&Json::Null).fields), Json::Null).gives(Json::Null, &[], json!(4));
 }
 
 #[test]

@@ -18,11 +18,15 @@ pub enum Step {
     Sync(usize, usize),
     /// The node gets the new schema.
     Upgrade(usize),
+    /// The node keeps its data, and writes as a new replica.
+    Restart(usize),
 }
 
 #[derive(Clone)]
 struct Node {
     replica: Replica,
+    /// The number of its restarts.
+    run: u32,
     seen: Writes,
     /// The index of its schema.
     schema: usize,
@@ -46,7 +50,7 @@ pub struct World<'a> {
 
 impl<'a> World<'a> {
     pub fn new(case: &'a Case) -> Self {
-        let node = |replica| Node { replica, seen: Writes::default(), schema: 0, shown: None };
+        let node = |replica| Node { replica, run: 0, seen: Writes::default(), schema: 0, shown: None };
         let nodes = Replica::all(REPLICAS).into_iter().map(node).collect();
         Self {
             case,
@@ -113,6 +117,13 @@ impl<'a> World<'a> {
                 }
                 self.check(at)
             }
+            Step::Restart(at) => {
+                if self.nodes[at].replica.restart() {
+                    self.nodes[at].run += 1;
+                    self.tell(|| format!("{at} restarts"));
+                }
+                Ok(())
+            }
         }
     }
 
@@ -123,8 +134,8 @@ impl<'a> World<'a> {
         let (schema, parsed) = &self.case.schemas[before.schema];
         self.time += 1;
         for (n, write) in writes.iter().enumerate() {
-            let Node { seen, shown, .. } = self.nodes[at].clone();
-            let origin = Origin { node: at, run: 0, time: self.time, seen };
+            let Node { run, seen, shown, .. } = self.nodes[at].clone();
+            let origin = Origin { node: at, run, time: self.time, seen };
             let predicted = self.history.record(schema, origin, shown.as_deref(), write);
             let mut written = Err(String::new());
             if predicted != Err(Rejection::Unspecified) && !self.has_ended {

@@ -1,6 +1,7 @@
-//! Compacts a counter: replaces the shares (the counts of single replicas) of members that the cluster has
-//! [forgotten](crate::engine::members::forgetting) for good by one entry, the *fold*. Otherwise a counter would keep an
-//! entry for every host that has ever incremented it.
+//! Compacts a counter: replaces the shares (the counts of single replicas) that can no longer change by one entry, the
+//! *fold*. These are the shares of [forgotten](crate::engine::members::forgetting) members, and of starts that have
+//! [ended](crate::engine::members::ended). Otherwise a counter would keep an entry for every start of every host that
+//! has ever incremented it.
 //!
 //! A plain sum would be wrong, because assignments and removals have copies of the single shares, and subtract them.
 //! Rewriting these copies would be wrong too: the rewritten assignment would compete with a concurrent one. So a fold
@@ -10,9 +11,12 @@
 //! fold does not know has then seen all of them. So the fold adds nothing to such an assignment, and such a removal
 //! cancels it. A removal is recognized by its copy of one folded share, the *witness*, or by its copy of a fold.
 //!
-//! The cluster lists its forgotten members in numbered records, called *marks*, and a fold covers all marks up to some
-//! number. So if two voters fold at once, the fold with the higher mark contains the other one, and readers count only
-//! the higher fold.
+//! The cluster lists these members and starts in numbered records, called *marks*, and a fold covers all marks up to
+//! some number. So if two voters fold at once, the fold with the higher mark contains the other one, and readers count
+//! only the higher fold.
+//!
+//! A fold does not remember the single shares. If a later version of one arrives, from a disk that nobody waited for,
+//! nothing tells its new increments from the folded ones. The next plan drops it, so that nothing counts twice.
 //!
 //! ```text
 //! fold     the kind `bytes` u8 | first mark u64 | last mark u64 | witness: writer u64, version u64 | amount…
@@ -24,27 +28,91 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
-    COPIES_MAX, CounterAssignment, Share, cell_at, encode_shares, is_assigned, is_counter, newest, read_copies,
-    removal_key, shares,
+    COPIES_MAX, CounterAssignment, KINDS, Share, cell_at, encode_shares, is_assigned, is_counter, kind_of_cell, newest,
+    read_copies, removal_key, shares, writer_key,
 };
-use crate::clock::Clock;
-use crate::crdt::cell::{CellLookup, PlannedOp};
+use crate::clock::{Clock, HybridTime, ReplicaId, ReplicaTable};
+use crate::crdt::cell::{CellLookup, CellRef, PlannedOp};
 use crate::crdt::creation::mark_as_newer;
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::kind::FieldKind;
-use crate::crdt::live::LiveEntry;
+use crate::crdt::live::{CellState, LiveEntry};
 use crate::crdt::map;
 use crate::crdt::value::Value;
 
-/// Says which shares of counters can no longer change, and may therefore be folded into one entry: those of the nodes
-/// that the cluster has forgotten, up to a given *mark* (a numbered record of forgotten nodes). The caller guarantees
-/// that every member has these shares, and that this node has all that a member wrote before it had them.
+/// The writers whose counter shares can no longer change, each with the number of the *mark* (a replicated, numbered
+/// record) that says so.
+#[derive(Clone, Debug, Default)]
+pub struct FoldMarks {
+    /// The forgotten nodes, by their [keys](crate::clock::NodeId::key).
+    pub nodes: BTreeMap<u64, u64>,
+    /// The starts that have ended, by the [keys](ShareAuthor::key) of their shares.
+    pub starts: BTreeMap<u64, u64>,
+}
+
+impl FoldMarks {
+    /// The first mark that covers shares of this replica.
+    pub fn of_replica(&self, replica: &ReplicaId) -> Option<u64> {
+        self.of_start(replica).into_iter().chain(self.nodes.get(&replica.node.key()).copied()).min()
+    }
+
+    /// True if a mark says that this start has ended.
+    pub fn has_ended(&self, replica: &ReplicaId) -> bool {
+        self.of_start(replica).is_some()
+    }
+
+    fn of_start(&self, replica: &ReplicaId) -> Option<u64> {
+        if self.starts.is_empty() {
+            return None;
+        }
+        KINDS.iter().filter_map(|kind| self.starts.get(&writer_key(*kind, replica))).min().copied()
+    }
+
+    /// The node of an ended start can be forgotten later. The share then belongs to the folds of the first mark.
+    pub(super) fn of_share(&self, share: &Share) -> Option<u64> {
+        self.starts.get(&share.writer).into_iter().chain(self.nodes.get(&share.node)).min().copied()
+    }
+
+    /// For the planted bug `LateShareFolded`: makes all starts look as if they had only just been marked.
+    pub(crate) fn raised_to(&self, last: u64) -> Self {
+        let starts = self.starts.iter().map(|(key, mark)| (*key, last.max(*mark))).collect();
+        Self { nodes: self.nodes.clone(), starts }
+    }
+}
+
+/// Describes who wrote a share of a counter, and when. The voters decide from this which starts to mark as ended.
+#[derive(Clone, Copy, Debug)]
+pub struct ShareAuthor {
+    /// The start that wrote the share.
+    pub replica: ReplicaId,
+    /// A hash of the replica and of the counter's type. The copies of a share name their writer only in this way.
+    pub key: u64,
+    /// The stamp of the last increment.
+    pub at: HybridTime,
+    /// True if a version up to 0.4 may have added the shares of earlier starts to this one.
+    pub may_have_inherited: bool,
+}
+
+/// The authors of the shares in a cell. Empty unless the cell belongs to a counter.
+pub fn share_authors(cell: CellRef<'_>, replica_table: &ReplicaTable) -> Vec<ShareAuthor> {
+    let Some((kind, _)) = kind_of_cell(cell.key).filter(|(kind, _)| kind.is_counter()) else { return Vec::new() };
+    let author = |entry: &LiveEntry<'_>| {
+        let share = Share::of(kind, entry);
+        let may_have_inherited = share.origin.is_none_or(|origin| origin.has_inherited);
+        ShareAuthor { replica: entry.replica, key: share.writer, at: entry.at, may_have_inherited }
+    };
+    let state = CellState::of(cell, replica_table);
+    state.live.iter().filter(|entry| Value::is_count(entry.value)).map(author).collect()
+}
+
+/// Says which shares of counters can no longer change, and may therefore be folded into one entry: those that the marks
+/// up to a given number cover. The caller guarantees that every member has these shares, and that this node has all
+/// that a member wrote before it had them.
 #[derive(Clone, Copy, Debug)]
 pub struct FinalShares<'a> {
-    /// For each forgotten node, the number of the mark that lists it, by the [key](crate::clock::NodeId::key) of the
-    /// node.
-    pub marks: &'a BTreeMap<u64, u64>,
-    /// The shares are those of the nodes with marks up to this one.
+    /// All marks that this node knows.
+    pub marks: &'a FoldMarks,
+    /// The shares are those of the marks up to this one.
     pub last: u64,
     /// No fold that is concurrent with these ops can still arrive.
     pub settled: &'a Clock,
@@ -52,13 +120,12 @@ pub struct FinalShares<'a> {
 
 impl FinalShares<'_> {
     fn mark_of(&self, share: &Share) -> Option<u64> {
-        self.marks.get(&share.node).copied().filter(|mark| *mark <= self.last)
+        self.marks.of_share(share).filter(|mark| *mark <= self.last)
     }
 }
 
-/// One entry of a counter that replaces the shares of many forgotten nodes: those that are listed in the marks (the
-/// numbered records of forgotten nodes) from `first` to `last`. It stores what these shares add to the count under each
-/// assignment that it knows.
+/// One entry of a counter that replaces the shares of the forgotten nodes and ended starts that are listed in the marks
+/// from `first` to `last`. It stores what these shares add to the count under each assignment that it knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fold {
     first: u64,
@@ -193,7 +260,7 @@ impl FoldPlanner {
         let folded = earlier.as_ref().map_or(0, |fold| fold.last).max(last_removed(cell.kind, &self.removed));
         let parts = live.iter().map(|entry| (entry, Share::of(cell.kind, entry)));
         let parts = parts.filter_map(|(entry, share)| Some((share.writer, (until.mark_of(&share)?, entry, share))));
-        // An evicted member can return with a later version of a share that is folded. It would count twice.
+        // An evicted member or a copied disk can return with a later version of a folded share. It would count twice.
         let (new, late): (BTreeMap<_, _>, BTreeMap<_, _>) = parts.partition(|(_, (mark, ..))| *mark > folded);
         self.shares.retain(|share| !late.contains_key(&share.writer));
         let cancelled = cell.hidden.iter().filter(|entry| Fold::of(entry).is_some());

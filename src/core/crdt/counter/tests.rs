@@ -62,7 +62,7 @@ fn copy(start: u8, seq: u64, net: i128) -> Share {
 }
 
 #[test]
-fn a_share_that_a_later_start_takes_over_does_not_count_as_growth() {
+fn a_share_that_an_earlier_version_has_taken_over_does_not_count_as_growth() {
     let reset = CounterAssignment { value: 0, seen: vec![copy(1, 1, 100), copy(2, 1, 5)] };
     assert_eq!(reset.count(&[copy(1, 1, 100), copy(2, 2, 7)], &[]), 2);
     assert_eq!(reset.count(&[copy(2, 2, 107)], &[]), 2);

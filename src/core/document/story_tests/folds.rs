@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
-use crate::crdt::counter::fold::FinalShares;
+use crate::crdt::counter::fold::{FinalShares, FoldMarks};
 use crate::document::folding::plan_folds;
 
 /// The replicas from this number on are forgotten, one after the other.
@@ -11,7 +11,8 @@ const REPLICAS: usize = 9;
 
 /// Folds the shares of the first `last` forgotten replicas.
 fn fold(world: &mut ReplicatedDocument, at: usize, last: usize, settled: &Clock) -> usize {
-    let marks = (PERMANENT..REPLICAS).map(|n| replica_id(n).node.key()).zip(1..).collect();
+    let nodes = (PERMANENT..REPLICAS).map(|n| replica_id(n).node.key()).zip(1..).collect();
+    let marks = FoldMarks { nodes, ..FoldMarks::default() };
     let replica = &world.replicas[at];
     let until = FinalShares { marks: &marks, last: last as u64, settled };
     let ops = plan_folds(&replica.document, &world.schema, &replica.replica_table, until);
@@ -93,6 +94,38 @@ fn a_later_share_that_arrives_after_its_fold_is_dropped() {
     }
     assert_eq!(world.fields(1), json!({ "restarts": 60 }));
     assert_eq!(world.replicas[1].document.cells_of("restarts").flat_map(|cell| cell.live_entries()).count(), 1);
+}
+
+#[test]
+fn only_a_creation_by_edits_keeps_the_increments_that_a_deletion_had_not_seen() {
+    let creations = [
+        (Write::Upsert(vec![incr("restarts", 1)]), 51),
+        (Write::Upsert(vec![set_key("usage", "cpu", json!(1))]), 50),
+        (Write::Put(object(json!({ "restarts": 1 }))), 1),
+    ];
+    for (creation, expected) in creations {
+        let mut world = ReplicatedDocument::new(2).holding(json!({}));
+        world.edit(1, incr("restarts", 100)).unwrap();
+        world.sync();
+        world.write(0, Write::Delete).unwrap();
+        world.edit(1, incr("restarts", 50)).unwrap();
+        world.sync();
+        world.write(1, creation).unwrap();
+        world.sync();
+        assert_eq!(world.fields(0)["restarts"], expected);
+    }
+}
+
+#[test]
+fn a_creation_by_edits_keeps_no_fold_that_a_deletion_has_cancelled() {
+    let mut world = ReplicatedDocument::new(REPLICAS).holding(json!({}));
+    world.edit(PERMANENT, incr("restarts", 100)).unwrap();
+    world.sync();
+    assert!(fold(&mut world, 0, 1, &Clock::new()) > 0);
+    world.write(1, Write::Delete).unwrap();
+    world.sync();
+    world.write(2, Write::Upsert(vec![incr("restarts", 1)])).unwrap();
+    assert_eq!(world.fields(2), json!({ "restarts": 1 }));
 }
 
 #[test]

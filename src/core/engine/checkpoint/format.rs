@@ -17,7 +17,9 @@ use crate::document::codec::{ByteReader, ByteWriter, DecodeError, decode_serde, 
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
+/// The format of version 0.4, which can restore a checkpoint until the gate opens.
+const VERSION_BEFORE_GATE: u8 = 5;
 /// The format of version 0.2. It and that of 0.3 have the same layout, but fewer kinds of entries.
 const VERSION_MIN: u8 = 3;
 /// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
@@ -57,6 +59,9 @@ pub struct CheckpointHeader {
     pub missing: Vec<String>,
     /// When the node last reached the missing members, as far as it knows, in ms since 1970.
     pub last_seen_ms: BTreeMap<String, u64>,
+    /// True if the file may have entries that version 0.4 would misread. The version of the format stores this.
+    #[serde(skip)]
+    pub is_gate_open: bool,
 }
 
 impl CheckpointHeader {
@@ -187,7 +192,7 @@ impl FileWriter {
     pub(super) fn new(header: &CheckpointHeader) -> Self {
         let mut output = ByteWriter::new();
         output.raw(&MAGIC);
-        output.u8(VERSION);
+        output.u8(if header.is_gate_open { VERSION } else { VERSION_BEFORE_GATE });
         let checksum = write_checked(&mut output, &header.encode(), 0);
         Self { output, checksum }
     }
@@ -236,8 +241,9 @@ impl<R: BufRead> FileReader<R> {
     pub fn open(input: R) -> Result<(CheckpointHeader, Self), CheckpointError> {
         let mut file = Self { input, checksum: 0, block: Vec::new(), position: 0 };
         let header = match (file.array::<4>(), file.array::<1>()) {
-            (Ok(MAGIC), Ok([VERSION_MIN..=VERSION])) => {
-                file.checked().ok().and_then(|header| decode_serde(&header).ok())
+            (Ok(MAGIC), Ok([version @ VERSION_MIN..=VERSION])) => {
+                let header: Option<CheckpointHeader> = file.checked().ok().and_then(|bytes| decode_serde(&bytes).ok());
+                header.map(|header| CheckpointHeader { is_gate_open: version == VERSION, ..header })
             }
             (Ok(MAGIC), Ok([version @ 1..VERSION_MIN])) => return Err(CheckpointError::OlderFormat(version)),
             (Ok(MAGIC), Ok([version])) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),

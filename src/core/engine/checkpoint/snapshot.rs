@@ -14,6 +14,7 @@ use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
 use crate::engine::context::DataContext;
+use crate::engine::members::gate::LEVEL_OF_0_5;
 use crate::engine::paxos::Registers;
 use crate::engine::state::{NamedDocument, ReplicaMark};
 use crate::engine::{Deferred, LoadedStore, Mutant};
@@ -76,6 +77,7 @@ impl CheckpointSnapshot {
             token_max: consensus.token_max(),
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
+            is_gate_open: loaded.required_level >= LEVEL_OF_0_5,
         };
         Ok(CheckpointSnapshot {
             header,
@@ -120,6 +122,7 @@ impl CheckpointSnapshot {
             token_max,
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
+            is_gate_open: cx.membership.members().required_level() >= LEVEL_OF_0_5,
         };
         let parent = parent.cloned().unwrap_or_default();
         let replicas = cx.state.replica_mark();

@@ -18,6 +18,7 @@ use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
+use crate::document::kinds::has_parts;
 use crate::document::view::format_dot;
 use crate::document::{CellKey, Document, EntryRef, Sibling, leftovers, path, reading};
 use crate::engine::state::{NewSibling, State};
@@ -215,13 +216,16 @@ impl<'a> DocumentReader<'a> {
         let replica_table = self.state.replica_table();
         let key = CellKey::decode(&sibling.key)?;
         let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
-        let (kind, field) = match FieldKind::from_tag(key.tag)? {
-            FieldKind::Map => {
-                let (kind, sub) = map::decode_key(key.sub)?;
-                (kind, path::join(name, Some(sub)).into_owned())
-            }
-            kind => (kind, path::join(name, None).into_owned()),
+        let (kind, of_map) = match FieldKind::from_tag(key.tag)? {
+            FieldKind::Map => map::decode_key(key.sub).map(|(kind, key)| (kind, Some(key)))?,
+            kind => (kind, None),
         };
+        // `enter_mixed` records these values together with the edits inside them.
+        let is_edited = |document: &Document| has_parts(document, key.field, of_map) && sibling.competes_in(document);
+        if kind == FieldKind::Contested && self.state.document(&sibling.document).is_some_and(is_edited) {
+            return None;
+        }
+        let field = path::join(name, of_map).into_owned();
         let dot = format_dot(sibling.dot, replica_table);
         if self.is_recorded(&sibling.document, &dot, &field) {
             return None;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
-use crate::document::{Edit, Write};
+use crate::document::{Edit, Patch, Revision, Schema, Write};
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{AwaitedDurability, Input, Limits};
 use crate::history::ledger::LedgerOutcome;
@@ -270,7 +270,9 @@ fn a_document_that_is_too_large_for_one_write_can_be_put_back() {
         world.set(0, "files/1", &format!("f{n}"), fields[&format!("f{n}")].clone());
     }
     fields.insert("note".into(), "new".into());
-    world.write(0, "files/1", Write::Put(fields.clone()));
+    let put = [("files/1".parse().unwrap(), Write::Put(fields.clone()))];
+    let written = world.nodes[0].replica.write(&put, crate::engine::AwaitedDurability::Here, world.now).unwrap();
+    assert!(written.put_as_edit);
     assert!(world.get(0, "files/1") == Json::Object(fields));
 }
 
@@ -326,4 +328,56 @@ fn an_overdue_conflict_is_escalated_behind_thousands_that_still_wait() {
     world.run(20_000);
     let escalated = world.replica(0).conflicts().iter().filter(|conflict| conflict.escalated.is_some());
     assert_eq!(Vec::from_iter(escalated.map(|conflict| conflict.field.as_deref())), [Some("fast"); 20]);
+}
+
+fn patch_db(world: &mut TestCluster, node: usize, patch: Json) {
+    let patch = Patch::Merge(json!({ "env": { "db": patch } }));
+    let revision = Revision::new(patch, world.replica(node).view("apps/web"), &Schema::default(), false).unwrap();
+    world.write(node, "apps/web", Write::Revision(revision));
+}
+
+/// The two nodes have `env.db`, and patch it during a partition. Node 1 is the later one.
+fn patch_db_apart(world: &mut TestCluster, patches: [Json; 2]) {
+    world.put(0, "apps/web", json!({ "env": { "db": { "host": "old", "port": 1 } } }));
+    world.settle();
+    world.partition(&[0], &[1]);
+    for (node, patch) in patches.into_iter().enumerate() {
+        patch_db(world, node, patch);
+        world.advance_time(10);
+    }
+    world.heal();
+    world.settle();
+}
+
+#[test]
+fn a_conflict_inside_a_nested_object_is_listed_until_its_leaf_is_written() {
+    let mut world = TestCluster::new(2);
+    patch_db_apart(&mut world, [json!({ "host": "a", "port": 2 }), json!({ "host": "b" })]);
+    let expected =
+        [(r#"{"host":"a","port":2}"#, LedgerOutcome::Overruled), (r#"{"host":"b","port":2}"#, LedgerOutcome::Stood)];
+    assert_eq!(outcomes(&world, "apps/web"), expected);
+    world.restart(1, None);
+    world.settle();
+    assert_eq!(listed(&world, 0), listed(&world, 1));
+    assert_eq!(Vec::from_iter(listed(&world, 1).into_iter().map(|it| it.field.unwrap())), ["env.db"]);
+    patch_db(&mut world, 1, json!({ "host": "c" }));
+    world.settle();
+    assert!(listed(&world, 0).is_empty() && listed(&world, 1).is_empty());
+}
+
+#[test]
+fn a_policy_chooses_among_complete_objects() {
+    let mut world = TestCluster::new(2);
+    policy(&mut world, json!([{ "name": "r", "resolver": "first_writer" }]));
+    patch_db_apart(&mut world, [json!({ "host": "a" }), json!({ "host": "b", "port": 2 })]);
+    assert_eq!(world.get(1, "apps/web")["env"]["db"], json!({ "host": "a", "port": 2 }));
+}
+
+#[test]
+fn a_nested_object_is_one_value_while_the_gate_is_closed() {
+    let mut world = TestCluster::of_previous_level(2, Limits::default());
+    world.upgrade(0);
+    patch_db_apart(&mut world, [json!({ "host": "a" }), json!({ "port": 2 })]);
+    assert_eq!(world.get(0, "apps/web")["env"]["db"], json!({ "host": "old", "port": 2 }));
+    assert_eq!(listed(&world, 0).len(), 1);
 }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use super::owners;
 use super::publish::plan_unpublished;
 use super::state::Action;
 use super::sweep::RegisterSweep;
@@ -17,6 +18,7 @@ use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, VOTERS};
 use crate::engine::paxos::{
     Answer, ConsensusMessage, DeferredAnswer, DocumentRegister, FieldsChange, Question, QuorumRequest,
 };
+use crate::engine::state::State;
 
 /// The delay before the first voter checks that an accepted value was published, in µs. The second voter waits twice as
 /// long, and so on.
@@ -124,6 +126,15 @@ impl Consensus {
         let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return };
         if let Some(guard) = self.acceptor.document_register(name) {
             self.schedule_publish_check(name, &guard, now);
+        }
+    }
+
+    /// A put that wins over a concurrent deletion brings its document back without the decided fields. So check later
+    /// that the document still has them.
+    pub(in crate::engine) fn on_user_document_changed(&mut self, name: &str, state: &State, now: Now) {
+        let register = self.acceptor.document_register(name);
+        if let Some(register) = register.filter(|register| owners::include_document(name, &register.fields, state)) {
+            self.schedule_publish_check(name, &register, now);
         }
     }
 

@@ -49,11 +49,6 @@ pub(super) fn load_row(freed: &mut FreedClock, (since, entries): FreedClockPage,
 }
 
 impl Consensus {
-    /// See [`FreedClock::since`].
-    pub(in crate::engine) fn last_recovery(&self) -> u64 {
-        self.freed.since
-    }
-
     /// Covers the decided fields and the handovers of all freed registers.
     pub fn freed_clock(&self) -> &Clock {
         &self.freed.clock

@@ -10,6 +10,9 @@
 //! freed register gets them back from the document. They are written into the document together with each decision. If
 //! a concurrent deletion misses these entries, the owners show that they are [lost](decided::decisions_are_leftovers).
 //!
+//! A put that wins over a concurrent deletion keeps the creation, so the register's fields are still its own, and the
+//! voters write them into the document again. If they have freed the register, the document has no decided fields.
+//!
 //! Version 0.4 began the owners with `3f`. If a document has such owners, their fields are its own, whichever creations
 //! they name: version 0.3 has copied fields into successors and decided on them, and its entries look like lost ones.
 //!
@@ -38,6 +41,12 @@ pub fn are_of_predecessor(name: &str, fields: &DecidedFields, state: &State) -> 
     };
     let is_kept_from_0_4 = || !owners.starts_with(&[OWNERS_KIND]) && shown(document, state) == Some(owners);
     owners_are_foreign(owners, &leftovers::creations(document)) && are_seen(owners, state) && !is_kept_from_0_4()
+}
+
+/// True if this node shows the document, and the owners of these fields do not exclude it.
+pub(super) fn include_document(name: &str, fields: &DecidedFields, state: &State) -> bool {
+    let Some(document) = state.document(name).filter(|document| exists(document)) else { return false };
+    fields.get(OWNERS).is_none_or(|owners| !owners_are_foreign(owners, &leftovers::creations(document)))
 }
 
 /// True if this node has received all these creations.

@@ -36,9 +36,10 @@ use super::state::Action;
 use super::{Consensus, ConsensusContext};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::crdt::{Value, quorum};
-use crate::document::decided::{decided_cells, plan_decided};
+use crate::document::address::collection_of;
+use crate::document::decided::{decided_cells, latest_decision, plan_decided};
 use crate::document::view::{EXISTENCE_KEY, exists};
-use crate::document::{CellRef, Document};
+use crate::document::{CellRef, Document, collections};
 use crate::engine::hooks::Mutant;
 use crate::engine::paxos::fields::RegisterField;
 use crate::engine::paxos::lock::Holding;
@@ -301,6 +302,7 @@ impl Consensus {
         });
         match cx.state.document(name) {
             Some(document) if document.live_bytes() > CHECKED_BYTES => false,
+            Some(document) if could_revive_old_decision(name, document, guard, cx) => false,
             Some(document) if are_of_predecessor(name, &guard.fields, cx.state) => {
                 // Without the register, nothing would clear an old decision that reaches the document later.
                 has_ops_of_writer
@@ -429,6 +431,20 @@ impl Consensus {
     pub(super) fn has_many_registers(&self, cx: &ConsensusContext<'_>) -> bool {
         self.acceptor.len() > cx.config.limits.registers_max / 2
     }
+}
+
+/// True if a user's document has an older decision than its register. A deletion may have missed that entry, and a
+/// concurrent put would make it visible again, so the register must stay to correct it.
+fn could_revive_old_decision(
+    name: &str,
+    document: &Document,
+    register: &DocumentRegister,
+    cx: &ConsensusContext<'_>,
+) -> bool {
+    let is_older_in_document = |(field, decided): (&str, &RegisterField)| {
+        latest_decision(document, cx.state.replica_table(), field).is_some_and(|entry| entry.version < decided.version)
+    };
+    collections::find(collection_of(name)).is_none() && register.fields.iter().any(is_older_in_document)
 }
 
 /// True if the decided fields stay although their document is deleted.

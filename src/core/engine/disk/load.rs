@@ -15,11 +15,12 @@ use crate::engine::hooks::Hooks;
 use crate::engine::members::fence::{self, Fence, FenceState};
 use crate::engine::members::member::{self, Member};
 use crate::engine::rows::journal::PortableBatch;
-use crate::engine::rows::keys::{CLUSTER, HAS_DATA, POSITION, RESTORED, STOPPED, WROTE, read_batch_key};
+use crate::engine::rows::keys::{
+    CLUSTER, HAS_DATA, POSITION, REQUIRED_LEVEL, RESTORED, STOPPED, WROTE, read_batch_key,
+};
 use crate::engine::rows::log::LogFileHeader;
 use crate::engine::rows::persist::StoreTree;
 use crate::engine::state::State;
-use crate::engine::write::inheritance::StoppedReplicas;
 use crate::history::ledger::{self, Ledger};
 
 /// The reason why a store or its log cannot be loaded: it does not contain what this node wrote. Nothing was changed.
@@ -99,9 +100,10 @@ pub struct LoadedStore {
     pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) own_incarnations: BTreeSet<Incarnation>,
-    pub(in crate::engine) stopped: StoppedReplicas,
     /// See [`LoadedStore::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
+    /// The feature level that a program needs to read the data. 0 if version 0.4 can read it.
+    pub(in crate::engine) required_level: u64,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
     /// caught up.
     pub salvaged: Vec<(ReplicaId, Vec<u8>)>,
@@ -148,7 +150,10 @@ impl LoadedStore {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
             StoreTree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
-            StoreTree::Quarantine if key == STOPPED => self.stopped = decode_serde(&value).map_err(invalid)?,
+            StoreTree::Quarantine if key == REQUIRED_LEVEL => {
+                self.required_level = decode_serde(&value).map_err(invalid)?;
+            }
+            StoreTree::Quarantine if key == STOPPED => {}
             StoreTree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
             StoreTree::History if ledger::is_key(&key) => self.ledger.load_row(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.

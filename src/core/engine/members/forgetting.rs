@@ -8,10 +8,11 @@
 //!
 //! Marks are numbered, so that a [fold](crate::crdt::counter::fold), which merges the counter shares of forgotten
 //! nodes, can refer to all nodes up to a certain mark. Marks are elements of sets in the documents
-//! `members/forgotten-<n>`, so they are replicated and stored like any other data.
+//! `members/forgotten-<n>`, so they are replicated and stored like any other data. The marks of
+//! [ended](super::ended) starts share these numbers and documents, but have a field of their own, and refuse no link.
 //!
 //! ```text
-//! mark   the number, and the keys of the nodes: all in hex, with spaces between them
+//! mark   the number, and the keys of the nodes or starts: all in hex, with spaces between them
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,14 +22,20 @@ use super::expiry::{STAGGER_MS, WRITTEN_AT_ONCE, may_record_absences};
 use super::member::{self, GONE_MS, Member};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::crdt::Value;
-use crate::document::{Address, CellKey, Document, Edit, Write};
+use crate::crdt::counter::fold::FoldMarks;
+use crate::document::{Address, CellKey, Document, Edit, EntryRef, Write};
 use crate::engine::Now;
 
 /// The start of the ids of the documents with marks.
 pub const MARKS: &str = "forgotten-";
 /// A node reads a changed document whole, so each has only this many marks.
 const MARKS_PER_DOCUMENT: u64 = 64;
-const FIELD: &str = "marks";
+/// The field with the marks of forgotten nodes.
+const NODES: &str = "marks";
+/// The field with the marks of ended starts.
+pub(super) const STARTS: &str = "starts";
+/// An element of a set has at most 4 KiB, so a longer mark is split into several with the same number.
+const KEYS_PER_ELEMENT: usize = 128;
 /// A voter records its count at this interval, so a restart of all voters loses no more.
 const RECORD_MS: u64 = 6 * 3_600_000;
 /// A deadline is rounded up by at most `1 / BATCH_PART` of the wait, so that members with similar deadlines share one
@@ -36,25 +43,38 @@ const RECORD_MS: u64 = 6 * 3_600_000;
 const BATCH_PART: u64 = 12;
 
 /// The ephemeral members that the cluster has removed for good (*forgotten*), and whose links it refuses. Each is
-/// listed in a *mark*: a numbered, replicated tombstone for the nodes that were forgotten together.
+/// listed in a *mark*: a numbered, replicated tombstone for the nodes that were forgotten together. The marks
+/// of [ended](super::ended) starts are kept here too, because both kinds share their numbers.
 #[derive(Clone, Debug, Default)]
 pub struct ForgottenNodes {
-    by_node: BTreeMap<u64, u64>,
+    marks: FoldMarks,
+    /// Only the marks of nodes.
     writes: BTreeMap<u64, (HybridTime, Dot)>,
+    last_fold_mark: u64,
 }
 
 impl ForgottenNodes {
     /// The number of each node's mark, by the [key](NodeId::key) of the node.
     pub fn by_node(&self) -> &BTreeMap<u64, u64> {
-        &self.by_node
+        &self.marks.nodes
+    }
+
+    /// The marks of nodes and of starts.
+    pub fn fold_marks(&self) -> &FoldMarks {
+        &self.marks
+    }
+
+    /// The highest number of a mark of either kind, or 0.
+    pub fn last_fold_mark(&self) -> u64 {
+        self.last_fold_mark
     }
 
     /// The number of the node's mark. `None` unless it is forgotten.
     pub fn mark_of(&self, node: &NodeId) -> Option<u64> {
-        self.by_node.get(&node.key()).copied()
+        self.marks.nodes.get(&node.key()).copied()
     }
 
-    /// The highest number of a mark, or 0.
+    /// The highest number of a mark of nodes, or 0.
     pub fn last_mark(&self) -> u64 {
         self.writes.last_key_value().map_or(0, |(number, _)| *number)
     }
@@ -66,18 +86,44 @@ impl ForgottenNodes {
 
     /// Adds the marks of a document. A mark is never removed.
     pub(super) fn read(&mut self, document: &Document) {
-        for cell in document.cells_of(FIELD) {
-            let element = CellKey::decode(cell.key).and_then(|key| Value::decode(key.sub).ok());
-            let (Some(Value::Str(mark)), Some(entry)) = (element, cell.live_entries().next()) else { continue };
-            let mut words = mark.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok());
-            let Some(number) = words.next() else { continue };
+        for (number, keys, entry) in marks_in(document, NODES) {
+            self.last_fold_mark = self.last_fold_mark.max(number);
             self.writes.insert(number, (entry.at, entry.dot));
-            for node in words {
-                let known = self.by_node.entry(node).or_default();
+            for node in keys {
+                let known = self.marks.nodes.entry(node).or_default();
                 *known = number.max(*known);
             }
         }
+        for (number, keys, _) in marks_in(document, STARTS) {
+            self.last_fold_mark = self.last_fold_mark.max(number);
+            for start in keys {
+                let known = self.marks.starts.entry(start).or_insert(number);
+                *known = number.min(*known);
+            }
+        }
     }
+
+    /// The write that adds the next mark to this field. `None` if there are no keys.
+    pub(super) fn plan_mark(&self, field: &str, keys: &[u64]) -> Option<(Address, Write)> {
+        let number = self.last_fold_mark.saturating_add(1);
+        let add = |keys: &[u64]| {
+            let words = Vec::from_iter([number].iter().chain(keys).map(|word| format!("{word:x}")));
+            Edit::Add { field: field.into(), value: words.join(" ").into() }
+        };
+        let address = Address::new(member::COLLECTION, &format!("{MARKS}{}", number / MARKS_PER_DOCUMENT)).ok()?;
+        (!keys.is_empty()).then(|| (address, Write::Upsert(keys.chunks(KEYS_PER_ELEMENT).map(add).collect())))
+    }
+}
+
+/// The marks in one field of a document: the number, the keys and the entry of each.
+fn marks_in<'a>(document: &'a Document, field: &'a str) -> impl Iterator<Item = (u64, Vec<u64>, EntryRef<'a>)> {
+    document.cells_of(field).filter_map(|cell| {
+        let Ok(Value::Str(mark)) = Value::decode(CellKey::decode(cell.key)?.sub) else { return None };
+        let mut words = mark.split(' ').filter_map(|word| u64::from_str_radix(word, 16).ok());
+        let number = words.next()?;
+        let keys = Vec::from_iter(words);
+        Some((number, keys, cell.live_entries().next()?))
+    })
 }
 
 /// A timer for each ephemeral member that has left or expired. When it is due, a voter records for how long the member
@@ -149,11 +195,7 @@ pub(in crate::engine) fn plan(due: &[(NodeId, GoneUpdate)], marks: &ForgottenNod
         Some((member::address(*node).ok()?, write))
     };
     let new = due.iter().filter(|(node, gone)| *gone == GoneUpdate::ForGood && marks.mark_of(node).is_none());
-    let number = marks.last_mark().saturating_add(1);
-    let words = Vec::from_iter([number].into_iter().chain(new.map(|(node, _)| node.key())).map(|it| format!("{it:x}")));
-    let address = Address::new(member::COLLECTION, &format!("{MARKS}{}", number / MARKS_PER_DOCUMENT));
-    let add = Write::Upsert(vec![Edit::Add { field: FIELD.into(), value: words.join(" ").into() }]);
-    let mark = address.ok().filter(|_| words.len() > 1).map(|address| (address, add));
+    let mark = marks.plan_mark(NODES, &Vec::from_iter(new.map(|(node, _)| node.key())));
     mark.into_iter().chain(due.iter().filter_map(write)).collect()
 }
 

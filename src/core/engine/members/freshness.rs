@@ -29,9 +29,10 @@ use super::peer::Peer;
 use super::probes::CLOSE_MS;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
+use crate::document::codec::encode_serde;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::message::{HeartbeatKind, Timestamps};
-use crate::engine::rows::keys::HAS_DATA;
+use crate::engine::rows::keys::{HAS_DATA, REQUIRED_LEVEL};
 use crate::engine::rows::persist::{StoreTree, WriteBatch};
 use crate::engine::{Liveness, Mutant, Now};
 
@@ -173,10 +174,13 @@ impl Membership {
         self.data.is_set |= brings_data;
     }
 
-    /// Adds the row of the flag, if it has changed.
+    /// Adds the rows of the flag and of the required feature level, if they have changed.
     pub fn take_rows(&mut self, rows: &mut WriteBatch) {
         if self.data.stored.replace(self.has_data()) != Some(self.has_data()) {
             rows.put(StoreTree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
+        }
+        if let Some(level) = self.members.gate.take_unstored() {
+            rows.put(StoreTree::Quarantine, REQUIRED_LEVEL, encode_serde(&level));
         }
     }
 

@@ -1,14 +1,19 @@
 //! The feature gate for rolling upgrades. It keeps a cluster from writing what its older members cannot read. It
 //! governs writes, never reads.
 //!
-//! Each member announces its feature level in its member document: version 0.4 has level 2, version 0.3 has level 1,
-//! and version 0.2 announced none. The gate is open up to some level, and that level only rises. A voter with a quorum
+//! Each member announces its feature level in its member document: version 0.5 has level 3, 0.4 has level 2, 0.3 has
+//! level 1, and 0.2 announced none. The gate is open up to some level, and that level only rises. A voter with a quorum
 //! opens it for this version when every member has the level or is away. An admin can open it earlier, and a new
 //! cluster starts open.
 //!
 //! A node records the level in its own member document, and the highest record counts. Clients cannot write these
 //! documents, and exports leave them out. An older member reads a record above its own level as if it had its own
 //! level.
+//!
+//! Once the gate is open for [`LEVEL_OF_0_5`], the nodes refuse version 0.4, which would misread the new entries. These
+//! entries can reach a node before the record does, because another member wrote the record. So each node also tells
+//! its peers the [level that its data requires](Members::required_level), ahead of any data, and stores that level in
+//! the same commit as the data.
 //!
 //! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
 //! of a cluster that is not ready for them.
@@ -19,16 +24,21 @@ use super::MembershipView;
 use super::member::{Member, Members};
 use crate::clock::NodeId;
 use crate::document::Edit;
+use crate::engine::message::PROTOCOL_OF_0_4;
 use crate::engine::{Config, Now};
 
 /// The feature level of this version.
-pub const FEATURE_LEVEL: u64 = 2;
+pub const FEATURE_LEVEL: u64 = LEVEL_OF_0_5;
+/// The level of the entries that version 0.4 cannot read, such as the edits inside a nested object.
+pub const LEVEL_OF_0_5: u64 = 3;
 /// The level that this version always uses, because it cannot write in any older way.
 pub const ASSUMED_LEVEL: u64 = 2;
 /// The field of a member document with the member's feature level.
 pub const LEVEL: &str = "feature_level";
 /// The field of a member document with the level up to which the gate is open.
 pub const OPENED: &str = "gate";
+/// Why this node closes a link with version 0.4, and what helps.
+pub const OUTDATED: &str = "it runs version 0.4, but the gate is open for a newer one: upgrade Folkmoot on that host";
 
 /// This node's view of the feature gate: the feature level up to which the cluster may write, and the members that
 /// still run an older version.
@@ -36,6 +46,12 @@ pub const OPENED: &str = "gate";
 pub(in crate::engine) struct FeatureGate {
     /// The highest level for which this process knows that somebody has opened the gate, or 0.
     pub(super) opened: u64,
+    /// See [`Members::required_level`]. It is never below `opened`.
+    pub(super) required: u64,
+    /// The required level that this node has applied to its links.
+    enforced: u64,
+    /// The required level in the store.
+    pub(super) stored: u64,
     /// The levels that member documents record, also those of members that have left.
     records: BTreeSet<(u64, NodeId)>,
     /// The present members below the feature level, with their levels.
@@ -67,6 +83,17 @@ impl FeatureGate {
     pub(super) fn recorded(&self) -> u64 {
         self.records.last().map_or(0, |(level, _)| *level)
     }
+
+    /// True once after each rise of the required level.
+    pub(super) fn take_rise(&mut self) -> bool {
+        std::mem::replace(&mut self.enforced, self.required) < self.required
+    }
+
+    /// The required level, if the next commit must store it. Version 0.4 does not know that row.
+    pub(super) fn take_unstored(&mut self) -> Option<u64> {
+        let stored = std::mem::replace(&mut self.stored, self.required);
+        (self.required > stored.max(ASSUMED_LEVEL)).then_some(self.required)
+    }
 }
 
 impl Members {
@@ -76,6 +103,17 @@ impl Members {
     /// version would switch it off. Features up to [`ASSUMED_LEVEL`] do not ask.
     pub fn is_gate_open(&self, level: u64) -> bool {
         level <= self.gate.opened
+    }
+
+    /// The feature level that a program needs to read this node's data. It rises when the gate opens, or earlier if a
+    /// peer says that its own data requires more.
+    pub fn required_level(&self) -> u64 {
+        self.gate.required
+    }
+
+    /// The oldest version of the protocol whose nodes can read this node's data.
+    pub fn oldest_protocol(&self) -> u16 {
+        if self.required_level() < LEVEL_OF_0_5 { PROTOCOL_OF_0_4 } else { PROTOCOL_OF_0_4 + 1 }
     }
 
     /// The present members that run an older version, in the order of their ids.
@@ -122,6 +160,8 @@ impl<'a> MembershipView<'a> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::engine::Limits;
     use crate::engine::test_cluster::TestCluster;
@@ -142,6 +182,70 @@ mod tests {
 
     fn open_early(world: &mut TestCluster, node: usize) {
         world.edit(node, &format!("members/{}", world.id(node)), opening_edit(FEATURE_LEVEL));
+    }
+
+    fn are_linked(world: &TestCluster, a: usize, b: usize) -> bool {
+        world.replica(a).peers().established_ids().any(|id| id == world.id(b))
+    }
+
+    /// Three nodes of version 0.4, of which the first two are upgraded.
+    fn partly_upgraded() -> TestCluster {
+        let mut world = TestCluster::of_version_0_4(3, ASSUMED_LEVEL);
+        [0, 1].into_iter().for_each(|node| world.upgrade(node));
+        world.settle();
+        assert!(are_linked(&world, 0, 2) && are_linked(&world, 1, 2));
+        assert_eq!(open(&world), [false; 3]);
+        world
+    }
+
+    #[test]
+    fn an_open_gate_cuts_version_0_4_off_until_it_returns_upgraded_with_its_writes() {
+        let mut world = partly_upgraded();
+        open_early(&mut world, 0);
+        world.put(0, "notes/new", json!({ "n": 1 }));
+        world.settle();
+        world.put(2, "notes/old", json!({ "n": 2 }));
+        world.heal();
+        world.settle();
+        assert!(!are_linked(&world, 0, 2) && !are_linked(&world, 1, 2));
+        assert!(world.get(2, "notes/new").is_null() && world.get(0, "notes/old").is_null());
+        world.upgrade(2);
+        world.settle();
+        assert_eq!(open(&world), [true; 3]);
+        assert!(world.has_converged());
+        assert_eq!(world.get(0, "notes/old"), json!({ "n": 2 }));
+    }
+
+    #[test]
+    fn a_node_that_lacks_the_record_refuses_version_0_4_also_after_a_restart() {
+        let mut world = partly_upgraded();
+        open_early(&mut world, 0);
+        while are_linked(&world, 1, 2) {
+            assert!(world.deliver(0, 1));
+        }
+        world.partition(&[0], &[1, 2]);
+        world.put(1, "notes/a", json!({ "n": 1 }));
+        world.run(1_000);
+        world.restart(1, None);
+        world.settle();
+        assert_eq!(open(&world), [true, false, false]);
+        assert!(!are_linked(&world, 1, 2) && world.get(2, "notes/a").is_null());
+    }
+
+    #[test]
+    fn a_new_node_leaves_the_gate_of_version_0_4_closed_and_that_version_cannot_join_after_the_upgrade() {
+        let mut world = TestCluster::of_version_0_4(1, ASSUMED_LEVEL);
+        world.join_as("new");
+        world.run(20_000);
+        assert!(are_linked(&world, 1, 0));
+        assert_eq!(open(&world), [false; 2]);
+        world.upgrade(0);
+        world.settle();
+        assert_eq!(open(&world), [true; 2]);
+        world.old_nodes.insert(2);
+        let old = world.join_as("old");
+        world.settle();
+        assert_eq!(world.replica(old).cluster(), None);
     }
 
     #[test]

@@ -210,6 +210,23 @@ impl Membership {
     /// Opens the gate up to this level, for this process. The record follows once this node has a member document.
     pub fn open_gate(&mut self, level: u64, config: &Config) {
         self.members.gate.opened = self.members.gate.opened.max(level.min(gate::own_level(config)));
+        self.require_level(level, config);
+    }
+
+    /// Raises [`Members::required_level`] to this level.
+    pub fn require_level(&mut self, level: u64, config: &Config) {
+        self.members.gate.required = self.members.gate.required.max(level.min(gate::own_level(config)));
+    }
+
+    /// Starts with the required level that the store has.
+    pub fn load_required_level(&mut self, level: u64, config: &Config) {
+        self.require_level(level, config);
+        self.members.gate.stored = self.members.gate.required;
+    }
+
+    /// True if [`Members::required_level`] has risen since the last call.
+    pub fn take_required_level_rise(&mut self) -> bool {
+        self.members.gate.take_rise()
     }
 
     pub fn set_host_metrics(&mut self, values: &[u8], cx: &MembershipContext<'_>) {

@@ -19,12 +19,14 @@
 //! | [`expiry`] | removal of a member that has been absent for long |
 //! | [`departed`] | shrinks the document of a member that has left |
 //! | [`forgetting`] | permanent removal of an ephemeral member that is gone |
+//! | [`ended`] | the starts of members that ended long ago, whose counter shares can be folded |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
 mod copies;
 pub mod departed;
 pub mod detector;
 mod electorate;
+pub mod ended;
 pub mod eviction;
 pub mod expiry;
 pub mod fence;

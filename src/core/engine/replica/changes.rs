@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use super::lend;
 use crate::clock::NodeId;
-use crate::document::DocumentView;
 use crate::document::address::split_name;
+use crate::document::{DocumentView, collections};
 use crate::engine::conflicts::{self, Conflicts, DocumentReader};
 use crate::engine::indexes::SecondaryIndexes;
 use crate::engine::members::member::{self, Member};
@@ -134,6 +134,10 @@ impl Replica {
             Some((ADVISOR, ADVISOR_MODEL)) => {
                 self.schemas.set_advisor(self.view(name));
                 RecheckScope::Everything
+            }
+            Some((collection, _)) if collections::find(collection).is_none() => {
+                self.consensus.on_user_document_changed(name, &self.state, now);
+                RecheckScope::Nothing
             }
             _ => RecheckScope::Nothing,
         }

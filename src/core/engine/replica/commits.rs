@@ -63,7 +63,6 @@ impl Replica {
         self.audit.take_rows(&mut rows);
         self.fences.take_rows(&mut rows);
         self.membership.take_rows(&mut rows);
-        self.inheritance.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
         let cluster = self.membership.chosen_cluster().is_some();
         let votes = self.consensus.written_votes();

@@ -8,7 +8,7 @@ use crate::engine::conflicts::escalation;
 use crate::engine::conflicts::vote::nominee;
 use crate::engine::consensus::publish::plan_unpublished;
 use crate::engine::consensus::{self, Action, Consensus};
-use crate::engine::members::{fence, member};
+use crate::engine::members::fence;
 use crate::engine::message::Message;
 use crate::engine::paxos::lock::LockChange;
 use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
@@ -93,8 +93,7 @@ impl Replica {
                 {
                     self.publish_decided(name, &verdict.register.fields, now);
                 }
-                let recovery = self.consensus.last_recovery();
-                if !self.inheritance.on_answer(id, &outcome, recovery) && !self.votes.on_answer(id, &outcome) {
+                if !self.votes.on_answer(id, &outcome) {
                     self.out.emit(Event::Answered { id, outcome });
                 }
             }
@@ -123,10 +122,6 @@ impl Replica {
                 let nominate = ConsensusMessage::Nominate { conflict: conflict.clone() };
                 self.with_consensus(now, |consensus, cx| consensus.send(node, nominate, cx));
             }
-        }
-        if let Some(claim) = self.inheritance.claim_if_due(lend!(membership, self), now) {
-            let id = self.propose_fields_change(&member::name(self.own.id.node), claim, now);
-            self.inheritance.on_claim_proposed(id);
         }
     }
 

@@ -13,7 +13,7 @@ use crate::engine::gossip::live::ParkedBatches;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::members::{MembershipView, inquiry};
+use crate::engine::members::{MembershipView, gate, inquiry};
 use crate::engine::message::{BaseRound, HeartbeatKind, MemberAttributes, Message};
 use crate::engine::partition::PartitionTracker;
 use crate::engine::sync::Synchronizer;
@@ -137,6 +137,9 @@ impl Replica {
     }
 
     pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, protocol: u16, now: Now) {
+        if protocol < self.members().oldest_protocol() {
+            return self.out.push(Output::Disconnect { peer, link, reason: gate::OUTDATED.into() });
+        }
         let peers_max = self.config.limits.peers;
         if self.peers.iter().len() >= peers_max {
             self.forget_non_members(0, now);
@@ -154,6 +157,29 @@ impl Replica {
             self.sync.on_unlinked(peer, &mut lend!(links, self, now));
             self.update_liveness(now);
             self.with_consensus(now, Consensus::handle_peer_down);
+        }
+    }
+
+    /// Closes the links of the peers that cannot read this node's data any more, and tells the others the new level.
+    pub(super) fn enforce_required_level(&mut self, now: Now) {
+        let oldest = self.members().oldest_protocol();
+        for peer in self.peers.linked() {
+            match self.peers.link_mut(&peer).filter(|link| link.protocol < oldest).map(|link| link.id) {
+                Some(link) => {
+                    self.out.push(Output::Disconnect { peer, link, reason: gate::OUTDATED.into() });
+                    // The link would carry further batches until the transport reports its end.
+                    self.on_link_down(peer, link, now);
+                }
+                None => self.send_required_level(peer),
+            }
+        }
+    }
+
+    /// A level that version 0.4 has is not sent, because that version does not know the message.
+    fn send_required_level(&mut self, peer: NodeId) {
+        let level = self.members().required_level();
+        if level > gate::ASSUMED_LEVEL {
+            self.peers.send(peer, &Message::RequiredLevel(level), self.state.replica_table(), &mut self.out);
         }
     }
 
@@ -201,6 +227,7 @@ impl Replica {
                     self.conflicts.plant_detection_beyond_clock(&self.parked.documents(), &lend!(conflicts, self, now));
                 }
             }
+            Message::RequiredLevel(level) => self.membership.require_level(level, &self.config),
             Message::Report(report) => self.on_report(peer, &report, now),
             Message::Heartbeat { digests, report, voters, has_data, times, attributes, status } => {
                 let cx = &mut lend!(members, self, now);
@@ -307,9 +334,11 @@ impl Replica {
         }
         let Some(record) = self.peers.get_mut(&peer) else { return };
         record.establish(&base, now);
+        let replica = record.replica;
+        self.send_required_level(peer);
         if !base.is_empty() {
             // The base counts as a report. These rows also have other effects than the peer's durable clock.
-            let own = record.replica.and_then(|replica| self.state.replica_table().slot(&replica));
+            let own = replica.and_then(|replica| self.state.replica_table().slot(&replica));
             let rows = self.fences.slots().chain(own).map(|slot| (slot, base.get(slot)));
             self.on_report(peer, &Vec::from_iter(rows.filter(|(_, seq)| *seq > 0)), now);
         }

@@ -60,7 +60,6 @@ use crate::engine::conflicts::vote::ConflictVotes;
 use crate::engine::disk::salvage::StoreLoss;
 use crate::engine::keys::ReplicaIdentity;
 use crate::engine::outgoing::OpenBatch;
-use crate::engine::write::inheritance::ShareInheritance;
 
 pub(super) use lend::lend;
 
@@ -84,7 +83,6 @@ pub struct Replica {
     writes: LocalWrites,
     /// True during [`Replica::write_together`].
     is_writing_together: bool,
-    inheritance: ShareInheritance,
     group: OpenBatch,
     parked: ParkedBatches,
     salvaged: SalvagedBatches,
@@ -111,19 +109,10 @@ pub struct Replica {
 impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
     pub fn new(config: Config, keys: Arc<dyn NodeKeys>, loaded: LoadedStore, now: Now) -> Self {
-        let membership = Membership::load(loaded.cluster, loaded.data_flag, now);
+        let mut membership = Membership::load(loaded.cluster, loaded.data_flag, now);
+        membership.load_required_level(loaded.required_level, &config);
         let LoadedStore {
-            mut state,
-            log,
-            salvaged,
-            ledger,
-            audit,
-            ballots,
-            quarantine,
-            own_incarnations,
-            stopped,
-            loss,
-            ..
+            mut state, log, salvaged, ledger, audit, ballots, quarantine, own_incarnations, loss, ..
         } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let disk = Persistence::new(&mut state, log, id.node, &config.limits);
@@ -152,7 +141,6 @@ impl Replica {
             fences: Fences::load(quarantine, own_incarnations, &own),
             writes: LocalWrites::new(),
             is_writing_together: false,
-            inheritance: ShareInheritance::new(stopped),
             group: OpenBatch::new(slot),
             parked: ParkedBatches::default(),
             salvaged: SalvagedBatches::new(salvaged),
@@ -318,6 +306,10 @@ impl Replica {
         }
         // The next write needs the schemas and the conflicts that follow from this one.
         self.emit_changes(now);
+        // The next write may also make entries that an older peer must not get.
+        if self.membership.take_required_level_rise() {
+            self.enforce_required_level(now);
+        }
         if self.is_writing_together {
             return;
         }

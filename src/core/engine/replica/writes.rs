@@ -2,17 +2,20 @@
 //! [expired](crate::document::expiry) documents or free [leftovers](crate::document::leftovers) (edits that lost
 //! against a concurrent deletion). The caller decides when such a clean-up is due.
 
+use std::collections::BTreeSet;
+
 use super::lend;
-use crate::clock::{Clock, HybridTime};
+use crate::clock::{Clock, Dot, HybridTime};
 use crate::crdt::cell::is_removed_shares;
+use crate::crdt::counter;
 use crate::crdt::counter::fold::FinalShares;
 use crate::document::address::collection_of;
 use crate::document::draft::EditDrafts;
 use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::folding::plan_folds;
-use crate::document::{Address, CellRef, Document, PlannedOp, Write};
-use crate::engine::write::{PlannedWrite, WriteError, WriteSnapshot, Written, check_fences};
-use crate::engine::{AwaitedDurability, Now, Replica};
+use crate::document::{Address, CellRef, Document, DocumentView, PlannedOp, Write};
+use crate::engine::write::{PlannedWrite, WriteError, WriteSnapshot, Written, check_fences, has_put_as_edit};
+use crate::engine::{AwaitedDurability, Mutant, Now, Replica};
 
 impl Replica {
     /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
@@ -35,20 +38,35 @@ impl Replica {
         awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
-        let planned = self.writes.plan(writes, drafts, &lend!(data, self, now))?;
-        self.commit_all(writes, planned, awaited, now)
+        let planned = self.plan_ops(writes, drafts, now)?;
+        self.write_ops(writes, planned, awaited, now)
     }
 
-    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Replica::is_plan_current`] is true.
-    pub fn write_planned(
+    /// The first half of [`Replica::write_drafted`], for a caller that inspects the ops before it passes them to
+    /// [`Replica::write_ops`]. Each op comes with the index of its write.
+    pub fn plan_ops(
         &mut self,
         writes: &[(Address, Write)],
-        planned: PlannedWrite,
-        awaited: AwaitedDurability,
+        drafts: &EditDrafts,
         now: Now,
-    ) -> Result<Written, WriteError> {
-        let ops = planned.into_rebased_ops(self.own_seq() + 1);
-        self.commit_all(writes, ops, awaited, now)
+    ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
+        self.writes.plan(writes, drafts, &lend!(data, self, now))
+    }
+
+    /// Like [`Replica::plan_ops`], for writes that were planned on a [`WriteSnapshot`]. Call this only if
+    /// [`Replica::is_plan_current`] is true.
+    pub fn rebased_ops(&self, planned: PlannedWrite) -> Vec<(usize, PlannedOp)> {
+        planned.into_rebased_ops(self.own_seq() + 1)
+    }
+
+    /// A document as readers would see it after its planned ops, each of which comes with its position in the
+    /// transaction. `None` if the document would not exist.
+    pub fn view_after(&self, name: &str, ops: &[(usize, &PlannedOp)]) -> Option<DocumentView> {
+        let mut document = self.state.document(name).cloned().unwrap_or_default();
+        for (position, op) in ops {
+            op.apply_to_copy(&mut document, Dot::new(self.own.slot, self.own_seq() + 1 + *position as u64));
+        }
+        self.documents().view_uncached(name, &document)
     }
 
     /// Runs `write`, which makes several transactions. Each sees the earlier ones, and each can fail alone. No commit
@@ -61,20 +79,21 @@ impl Replica {
         result
     }
 
-    fn commit_all(
+    /// Applies the planned ops of `writes`. The replica must not have changed since [`Replica::plan_ops`].
+    pub fn write_ops(
         &mut self,
         writes: &[(Address, Write)],
         planned: Vec<(usize, PlannedOp)>,
         awaited: AwaitedDurability,
         now: Now,
     ) -> Result<Written, WriteError> {
+        let put_as_edit = has_put_as_edit(writes, &planned);
         if planned.is_empty() {
-            return Ok(Written { seq: None });
+            return Ok(Written { seq: None, put_as_edit });
         }
-        let seq =
-            self.writes.commit_all(writes, planned, &mut self.inheritance, awaited, &mut lend!(data, self, now))?;
+        let seq = self.writes.commit_all(writes, planned, awaited, &mut lend!(data, self, now))?;
         self.finish_step(now);
-        Ok(Written { seq: Some(seq) })
+        Ok(Written { seq: Some(seq), put_as_edit })
     }
 
     /// Fails if a quorum has fenced this node, so that it cannot write.
@@ -100,13 +119,6 @@ impl Replica {
     /// Refuses local writes that grow the state beyond this [size](crate::engine::state::State::bytes).
     pub fn limit_growth(&mut self, state_bytes_max: usize) {
         self.writes.limit_growth(state_bytes_max);
-    }
-
-    /// Call this at a clean stop, before the last commit. From now on, writes to counters fail.
-    pub fn close_counters(&mut self, now: Now) {
-        if self.inheritance.stop_counting(&mut lend!(data, self, now)) {
-            self.finish_step(now);
-        }
     }
 
     /// Deletes these documents, unless a concurrent write renews them.
@@ -144,16 +156,21 @@ impl Replica {
             if cells.iter().any(|cell| !is_removed_shares(cell.key)) {
                 planned.push((address, PlannedOp { key: MARK_KEY.to_vec(), value: None, supersedes: Vec::new() }));
             }
-            planned.extend(cells.into_iter().map(|cell| (address, PlannedOp::removal_of(cell))));
+            let keys = BTreeSet::from_iter(cells.iter().map(|cell| cell.key));
+            let copies = counter::copies_of_freed(document, self.state.replica_table(), keys.into_iter());
+            let freed = cells.into_iter().filter(|cell| copies.iter().all(|op| op.key != cell.key));
+            planned.extend(freed.map(|cell| (address, PlannedOp::removal_of(cell))));
+            planned.extend(copies.into_iter().map(|op| (address, op)));
         }
         self.commit_any(&planned, now)
     }
 
-    /// For each counter of a document, the ops that fold the shares of forgotten nodes. [`FinalShares`] explains the
-    /// arguments.
+    /// For each counter of a document, the ops that fold its final shares. [`FinalShares`] explains the arguments.
     pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
         let schema = self.schemas.of(collection_of(name)).0;
-        let marks = self.members().forgotten().by_node();
+        let marks = self.members().forgotten().fold_marks();
+        let renumbered = self.config.planted(Mutant::LateShareFolded).then(|| marks.raised_to(last));
+        let marks = renumbered.as_ref().unwrap_or(marks);
         let plan =
             |document| plan_folds(document, schema, self.state.replica_table(), FinalShares { marks, last, settled });
         self.state.document(name).map(plan).unwrap_or_default()

@@ -14,8 +14,9 @@
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
-//! | `aside` | `estate` | the replicas whose shares the next start may [inherit](crate::engine::write::inheritance) |
+//! | `aside` | `estate` | ignored. Versions up to 0.4 listed the replicas that had stopped cleanly |
 //! | `aside` | `has-data` | u8. 1 if the store has got the data of its cluster, otherwise 0 |
+//! | `aside` | `level` | the [feature level](crate::engine::members::gate) that the data requires, from 3 on |
 //!
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
 //! the loss at its next start.
@@ -32,9 +33,11 @@ pub(in crate::engine) const RESTORED: &[u8] = b"restored";
 /// The key of the row that tells whether the store has the data of its cluster. The row changes in the same commit that
 /// stores this data.
 pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
+/// The key of the row with the feature level that a program needs to read the data.
+pub(in crate::engine) const REQUIRED_LEVEL: &[u8] = b"level";
 /// The key prefix of the rows that store `Fences::wrote`.
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
-/// The key of the row with the replicas that stopped cleanly.
+/// The key of a row that only versions up to 0.4 use.
 pub(in crate::engine) const STOPPED: &[u8] = b"estate";
 
 pub(in crate::engine) fn page_key(name: &str, page: u32) -> Vec<u8> {

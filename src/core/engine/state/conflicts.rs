@@ -9,7 +9,7 @@ use super::State;
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, ancestry, creation, map};
-use crate::document::kinds::{KindRelation, kind_relation};
+use crate::document::kinds::{KindRelation, has_parts, kind_relation, may_have_edited_siblings};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
 
@@ -56,7 +56,7 @@ pub(super) struct ConflictState {
     flags: u8,
 }
 
-/// Some register has had values of several types. So each change may add or remove competing values.
+/// Some register has had values of several types, or edits inside an object. So each change may add or remove competing values.
 const MIXED: u8 = 1;
 /// The result of the document's last check is cached.
 const CHECKED: u8 = 2;
@@ -99,13 +99,19 @@ impl State {
             && let Some(cell) = CellKey::decode(key)
             && key != EXISTENCE_KEY
         {
+            let of_map = map::decode_key(cell.sub).filter(|_| cell.tag == FieldKind::Map.tag());
+            if of_map.map_or(cell.tag, |(kind, _)| kind.tag()) == FieldKind::Object.tag() {
+                self.stored[at as usize].conflict.flags |= MIXED;
+            }
             self.track_kind_relation(at, cell.field, None);
-            if cell.tag == FieldKind::Map.tag()
-                && let Some((_, key)) = map::decode_key(cell.sub)
-            {
+            if let Some((_, key)) = of_map {
                 self.track_kind_relation(at, cell.field, Some(key));
             }
         }
+        self.report_mixed_types(at);
+    }
+
+    fn report_mixed_types(&mut self, at: u32) {
         if self.mixed.contains_key(&self.stored[at as usize].name) {
             self.feed_entry(at).concurrent_values.get_or_insert_default().has_mixed_types = true;
         }
@@ -113,16 +119,39 @@ impl State {
 
     fn track_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
         let stored = &self.stored[at as usize];
-        let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
-        if !stored.conflict.is(MIXED) && kind_relation == KindRelation::None {
+        if stored.conflict.is(MIXED) && has_parts(&stored.document, field, key) {
+            self.edited_objects.insert((stored.name.clone(), path::join(field, key).into()));
             return;
         }
+        let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
+        if stored.conflict.is(MIXED) || kind_relation != KindRelation::None {
+            self.set_mixed(at, field, key, kind_relation == KindRelation::Conflict);
+        }
+    }
+
+    /// Finds out which of the changed objects may have siblings. That takes a visit to each edit inside an object, so it
+    /// is done once for all ops of a step.
+    pub(super) fn track_edited_objects(&mut self) {
+        while let Some((name, register)) = self.edited_objects.pop_first() {
+            let Some(at) = self.find(&name) else { continue };
+            let (field, key) = path::split(&register);
+            let document = &self.stored[at as usize].document;
+            if has_parts(document, &field, key) {
+                let has = may_have_edited_siblings(document, &field, key, &self.replica_table);
+                self.set_mixed(at, &field, key, has);
+                self.report_mixed_types(at);
+                self.queue_for_detection(at);
+            }
+        }
+    }
+
+    /// Notes whether a register has values in several cells that compete.
+    fn set_mixed(&mut self, at: u32, field: &str, key: Option<&str>, has: bool) {
         let stored = &mut self.stored[at as usize];
         stored.conflict.flags |= MIXED;
         let register = path::join(field, key).into_owned();
         let name = stored.name.clone();
         let had = self.mixed.get(&name).is_some_and(|registers| registers.contains(register.as_str()));
-        let has = kind_relation == KindRelation::Conflict;
         if has == had {
             return;
         }
@@ -191,6 +220,7 @@ impl State {
     /// Cleans the feed after the replay of the log. The replayed changes were reported before the restart, and the
     /// ledger has recorded the conflicts that ended. So only the values that still compete stay in the feed.
     pub(in crate::engine) fn finish_replay(&mut self) {
+        self.track_edited_objects();
         let mut feed = std::mem::take(&mut self.feed);
         for change in feed.read(&mut 0) {
             change.notifies_watchers = false;

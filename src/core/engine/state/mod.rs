@@ -125,8 +125,10 @@ pub struct State {
     added: Vec<(Dot, u32)>,
     /// Documents with a contested register that has siblings.
     contested: BTreeSet<Arc<str>>,
-    /// Registers that have values of several types, by document.
+    /// Registers that have values of several types, or edits inside an object that may compete, by document.
     mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
+    /// The documents and registers with edits inside an object that have changed since `mixed` was updated for them.
+    edited_objects: BTreeSet<(Arc<str>, Box<str>)>,
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.
     scratch: Vec<u8>,
     scratch_old: Vec<u8>,
@@ -234,6 +236,7 @@ impl State {
 
     /// Returns the changes after a reader's position, and moves the position to the end of the feed.
     pub(super) fn read_changes(&mut self, position: &mut u64) -> &mut [FeedEntry] {
+        self.track_edited_objects();
         self.feed.read(position)
     }
 

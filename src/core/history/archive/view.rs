@@ -360,7 +360,7 @@ pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
 fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)> {
     let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
     let is_cleanup = |ops: &[PastOp<'_>]| {
-        ops.iter().all(|op| op.entry.value.is_none())
+        ops.iter().all(|op| op.entry.value.is_none() || is_removed_shares(op.key))
             && (ops.iter().any(|op| op.key == MARK_KEY) || ops.iter().all(|op| is_removed_shares(op.key)))
     };
     ops.sort_unstable_by_key(write);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use folkmoot_contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
 use folkmoot_core::clock::{Dot, HybridTime};
+use folkmoot_core::conflict::Conflict;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::CollectionProperty;
@@ -238,7 +239,12 @@ impl Partitions {
             None => fields.map(Json::Object),
         };
         let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));
-        let action = (outcome == ClashOutcome::Resolved).then(|| match listed.zip(dot).filter(|_| after.is_some()) {
+        // A side's version of a nested object need not be among the siblings, which know nothing of removals.
+        let is_sibling = |(listed, dot): &(Arc<Conflict>, String)| match &after {
+            Some(object @ Json::Object(_)) => listed.siblings.iter().any(|it| it.dot == *dot && it.value == *object),
+            after => after.is_some(),
+        };
+        let action = (outcome == ClashOutcome::Resolved).then(|| match listed.zip(dot).filter(is_sibling) {
             Some((listed, dot)) => ResolveAction::Resolve(listed.id.clone(), Resolution::Choose(dot)),
             None => ResolveAction::Write(self.overrule(found, after.clone(), etag)),
         });
@@ -264,7 +270,7 @@ impl Partitions {
         let create_only = etag.is_none();
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));
         let missing = if found.conflict.register.is_none() { Missing::Create } else { Missing::Refuse };
-        DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing, diff: false }
+        DocumentWrite { if_match, create_only, missing, ..DocumentWrite::new(found.address.clone(), body) }
     }
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.

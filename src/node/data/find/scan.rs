@@ -126,7 +126,8 @@ impl<'a> SearchScan<'a> {
             let source = FieldReaderContext { schema: &schema, replica_table: &replica_table, resolve: &resolve };
             for copy in &slice {
                 self.permit.yield_point()?;
-                let reader = FieldReader::new(source, &copy.0, &copy.1);
+                let readable = self.node.requester.redact_stored(&copy.0, &copy.1);
+                let reader = FieldReader::new(source, &copy.0, &readable);
                 if visit(copy, &reader)?.is_break() {
                     return Ok(());
                 }

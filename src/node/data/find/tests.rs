@@ -320,7 +320,8 @@ async fn a_typed_search_reads_the_past_and_indexes_return_after_a_restart() {
     vms.put("b", &Vm { size: 0 }).await.unwrap();
     let query = Query::filter("size > 0").sort("-size");
     assert_eq!(ids(&node, &Query { at, ..query.clone().limit(1) }).await, ["b", "c", "a"]);
-    assert_eq!(vms.find(query.limit(1)).await.unwrap(), [("c".to_owned(), Vm { size: 2 })]);
+    let largest = vms.find(query.limit(1)).await.unwrap();
+    assert!(matches!(&largest[..], [(id, Ok(Vm { size: 2 }))] if id == "c"), "{largest:?}");
     assert_eq!(vms.count_by("size", "size < 2").await.unwrap().len(), 2);
     node.shutdown().await;
     drop((vms, node));

@@ -8,7 +8,9 @@ use crate::data::write::{DocumentWrite, IfMatch, Missing, WriteBody};
 
 /// Describes writes as text, for their fingerprint. Records outlive an upgrade, so do not change this format.
 pub(super) fn fingerprint_text(writes: &[DocumentWrite]) -> String {
-    let describe = |DocumentWrite { address, body, if_match, create_only, missing, diff }: &DocumentWrite| {
+    let describe = |write: &DocumentWrite| {
+        // A write with the same values is a repeat, however it stores its objects.
+        let DocumentWrite { address, body, if_match, create_only, missing, diff, indivisible: _ } = write;
         let if_match = if_match.as_ref().map(|condition| match condition {
             IfMatch::Any => json!("*"),
             IfMatch::Tags(tags) => json!(tags),
@@ -22,7 +24,7 @@ pub(super) fn fingerprint_text(writes: &[DocumentWrite]) -> String {
 fn describe_body(body: &WriteBody) -> Json {
     match body {
         WriteBody::Put(fields) => json!(["put", fields]),
-        WriteBody::Replace(fields) => json!(["replace", fields]),
+        WriteBody::Update(patch) => json!(["update", patch]),
         WriteBody::Restore(fields) => json!(["restore", fields]),
         WriteBody::Edits(edits) => json!(["edits", edits.iter().map(describe_edit).collect::<Json>()]),
         WriteBody::JsonPatch(patch) => json!(["json-patch", patch]),

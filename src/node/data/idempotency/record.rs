@@ -24,6 +24,8 @@ use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
 
 const ANSWER: &str = "answer";
+/// The answer of a request whose put counted as an edit. No id begins with a control character.
+const PUT_AS_EDIT: &str = "\tput as edit";
 
 /// A hash has 128 bits, so two keys never get the same record by chance.
 const HASH_DIGITS: usize = 32;
@@ -125,6 +127,14 @@ impl IdempotentRequest {
         self.is_applied.fetch_or(self.has_record(writes), Ordering::Relaxed);
     }
 
+    /// The record again, which now says that a put in `writes` counted as an edit. `None` if `writes` lacks the record.
+    pub fn record_put_as_edit(&self, writes: &[DocumentWrite], now_ms: u64) -> Option<DocumentWrite> {
+        self.has_record(writes).then(|| {
+            self.set_created_id(PUT_AS_EDIT);
+            self.record_write(now_ms)
+        })
+    }
+
     fn has_record(&self, writes: &[DocumentWrite]) -> bool {
         writes.last().is_some_and(|write| write.address == self.address)
     }
@@ -139,8 +149,9 @@ impl IdempotentRequest {
         let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
         let writer = replica.state().replica_table().id(dot.slot());
         let token = SessionToken::of_write(writer.key(), dot.seq());
-        let receipt =
-            Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
+        let id = WriteId::new(*writer, dot.seq());
+        let put_as_edit = created_id == PUT_AS_EDIT;
+        let receipt = Receipt { dot: Some(id), token, durability, version: None, replayed: true, put_as_edit };
         Ok(Some(EarlierAttempt { dot, replay: ReplayedAnswer { receipt, created_id } }))
     }
 

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
+use folkmoot_core::document::schema::FIELDS_MAX;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::Now;
 use futures::StreamExt;
@@ -36,6 +37,24 @@ fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> usize {
     let now = node.data().now();
     let now = Now { wall_ms: now.wall_ms + wall_later_ms, mono_us: now.mono_us + mono_later_ms * 1_000 };
     next_expired(&node.data().inner.replica.read(), None, DAY, now).selected.len()
+}
+
+#[tokio::test]
+async fn a_put_that_is_too_large_says_that_it_was_an_edit_also_to_a_repeat() {
+    let node = Node::builder().start().await.unwrap();
+    let put = async |key: &str, fields: usize| {
+        let fields = (0..fields).map(|n| (format!("f{n}"), json!(n))).collect();
+        let writes = vec![DocumentWrite::new(address(), WriteBody::Put(fields))];
+        node.write_once(&key.parse().unwrap(), writes, Durability::Local).await.unwrap()
+    };
+    for key in ["create", "replace", "replace"] {
+        assert!(!put(key, FIELDS_MAX).await.put_as_edit, "{key}");
+    }
+    let first = put("large", FIELDS_MAX + 1).await;
+    let repeat = put("large", FIELDS_MAX + 1).await;
+    assert!(first.put_as_edit && repeat.put_as_edit && repeat.replayed);
+    assert_eq!(repeat.dot, first.dot);
+    node.shutdown().await;
 }
 
 #[tokio::test]

@@ -258,13 +258,13 @@ impl RestoreRun<'_> {
 
 impl DocumentRestorePlan {
     fn write(&self) -> DocumentWrite {
+        let body = self.target.clone().map_or(WriteBody::Delete, WriteBody::Restore);
         DocumentWrite {
-            address: self.address.clone(),
-            body: self.target.clone().map_or(WriteBody::Delete, WriteBody::Restore),
             diff: true,
             if_match: self.etag.clone().map(|etag| IfMatch::Tags(vec![etag])),
             create_only: self.etag.is_none(),
             missing: Missing::Create,
+            ..DocumentWrite::new(self.address.clone(), body)
         }
     }
 

@@ -16,7 +16,7 @@ use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::Node;
 use crate::ResolvedDocument;
 use crate::data::DataNode;
-use crate::data::read::{copy_if_large, resolve_document};
+use crate::data::read::copy_if_large;
 use crate::runtime::names::is_system;
 use crate::runtime::replica_lock::block_in_place;
 
@@ -268,7 +268,7 @@ pub(crate) fn resolve_copy(node: &DataNode, name: &str, document: &Document) -> 
     let now = node.now();
     let replica = node.inner.replica.read();
     let Some(copied) = copy_if_large(&replica, name, document) else {
-        return resolve_document(&replica, name, document, now);
+        return node.resolve_locked(&replica, name, document, now);
     };
     drop(replica);
     node.resolve_detached(&copied, now)

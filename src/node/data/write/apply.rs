@@ -14,6 +14,7 @@ use tokio::sync::SemaphorePermit;
 use super::checks::{admit, check_disk_space, check_under_lock, check_vm_deletions};
 use super::durability::awaited;
 use super::group::{self, GroupCommitOutcome};
+use super::protection::check_ops;
 use super::{DocumentWrite, Durability, Missing, WriteBody, WriteError, WriteOrigin};
 use crate::SessionToken;
 use crate::data::DataNode;
@@ -72,6 +73,8 @@ pub(crate) struct AppliedTransaction {
     /// The ops that the writes rely on. They must become durable too.
     pub ops: Clock,
     pub token: SessionToken,
+    /// See [`Receipt::put_as_edit`](super::Receipt::put_as_edit).
+    pub put_as_edit: bool,
 }
 
 /// The outcome of trying to apply a transaction under the replica's lock, if no check has refused the transaction.
@@ -254,19 +257,30 @@ impl DataNode {
     ) -> Result<AppliedTransaction, WriteError> {
         check_under_lock(self, replica, transaction)?;
         let writes = &transaction.writes[..];
-        let awaited = awaited(transaction.durability);
-        let Written { seq } = match plan {
+        let resolved_here;
+        let (resolved, planned) = match plan {
             PlanSource::UnderLock(drafts) => {
-                let resolved =
-                    to_engine_writes(writes, |n| DocumentBeforeWrite::from_replica(replica, &writes[n].address, now))?;
-                replica.write_drafted(&resolved, drafts, awaited, now).map_err(|error| WriteError::of(&resolved, error))
+                let before = |n: usize| DocumentBeforeWrite::from_replica(self, replica, &writes[n].address, now);
+                resolved_here = to_engine_writes(writes, before)?;
+                (&resolved_here, replica.plan_ops(&resolved_here, drafts, now))
             }
-            PlanSource::Ready(resolved, planned) => {
-                replica.write_planned(resolved, *planned, awaited, now).map_err(|error| WriteError::of(resolved, error))
-            }
-        }?;
+            PlanSource::Ready(resolved, planned) => (resolved, Ok(replica.rebased_ops(*planned))),
+        };
+        let planned = planned.map_err(|error| WriteError::of(resolved, error))?;
+        check_ops(&self.requester, replica, transaction, &planned)?;
+        let written = replica.write_ops(resolved, planned, awaited(transaction.durability), now);
+        let Written { mut seq, put_as_edit } = written.map_err(|error| WriteError::of(resolved, error))?;
         if let Some(keyed) = &self.keyed {
             keyed.on_applied(writes);
+            // The record was planned together with the put, so only a second write can tell a repeat about the edit.
+            if put_as_edit && let Some(record) = keyed.record_put_as_edit(writes, now.wall_ms) {
+                let record = Transaction::new(WriteOrigin::Upkeep, vec![record], transaction.durability);
+                let drafts = EditDrafts::none();
+                let unkeyed = self.with_request(None);
+                let recorded = unkeyed.apply_to_replica(replica, &record, PlanSource::UnderLock(&drafts), now);
+                // The put is applied, so a failure here must not make it look refused.
+                seq = recorded.ok().and_then(|recorded| recorded.seq).or(seq);
+            }
         }
         let sessions = replica.sessions();
         let stable = self.inner.stable.read();
@@ -277,7 +291,7 @@ impl DataNode {
             Some(seq) => token.merge(&SessionToken::of_write(self.inner.id.key(), seq)),
             None => ops = replica.state().clock().clone(),
         }
-        Ok(AppliedTransaction { seq, ops, token })
+        Ok(AppliedTransaction { seq, ops, token, put_as_edit })
     }
 
     /// The size of the documents that the writes change. Also returns true if one of their schemas declares a field of

@@ -10,26 +10,28 @@
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
 //! | `check_vm_deletions` | it deletes a VM that runs | |
 //! | `check_under_lock` | the node has begun to stop, or a repeat of the request came first | |
-//! | | it lists a VM as stopped that a worker holds, or changes what a task waits for | all but `Client` |
 //! | | it changes a frozen field | `Upkeep` |
+//! | `to_engine_write` | a precondition fails | |
+//! | `check_ops` | it lists a VM as stopped that a worker holds | all but `Client` |
+//! | | it changes what a task waits for, or invents its clock | all but `Client` and `Forced` |
+//! | | it lets a task wait for one that the requester may not read | `Upkeep` |
+//! | | it creates a built-in document without a built-in field | raw HTTP, and all but `Client` and `Forced` |
 //!
-//! Then [`to_engine_write`](crate::data::plan::to_engine_write) checks the preconditions, and the engine checks its
-//! fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only removes, so it needs only the
-//! checks of the node itself.
+//! Then the engine checks its fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only
+//! removes, so it needs only the checks of the node itself.
 
 use std::sync::atomic::Ordering;
 
 use folkmoot_core::document::collections::{self, CollectionProperty};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
-use folkmoot_fleet::tasks;
-use folkmoot_fleet::vms::{self, Vms};
+use folkmoot_fleet::vms::Vms;
 
 use super::apply::Transaction;
 use super::{DocumentWrite, WriteBody, WriteError};
 use crate::data::DataNode;
 use crate::data::impact::check_effect;
-use crate::data::plan::{refuse_frozen, refuse_new_prerequisites, refuse_stop_of_held_vm};
+use crate::data::plan::refuse_frozen;
 use crate::data::reserved::{check_client_write, check_schema_change};
 
 /// The approximate size of a write in the log, without its values.
@@ -158,14 +160,7 @@ pub(super) fn check_under_lock(
     if *origin == WriteOrigin::Upkeep {
         return Ok(());
     }
-    writes.iter().enumerate().try_for_each(|(index, write)| {
-        match (origin, write.address.collection()) {
-            (WriteOrigin::Client, vms::COLLECTION) => refuse_stop_of_held_vm(replica, index, write)?,
-            (WriteOrigin::Client, tasks::COLLECTION) => refuse_new_prerequisites(replica, index, write)?,
-            _ => {}
-        }
-        refuse_frozen(replica, index, write, writes)
-    })
+    writes.iter().enumerate().try_for_each(|(index, write)| refuse_frozen(replica, index, write, writes))
 }
 
 /// True if the node needs this write even on a full disk. The others still count such a node as live, so they trust
@@ -267,7 +262,7 @@ mod tests {
         let add = |count: usize| {
             let edits = (0..count).map(|n| Edit::add("set", format!("{n:0100}"))).collect();
             let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address("locks/a"), edits) };
-            node.write(vec![write], Durability::Memory)
+            node.data().write_as_owner(vec![write], Durability::Memory)
         };
         assert_full(add(ESSENTIAL_BYTES_MAX / 100).await);
         add(1).await.unwrap();

@@ -46,6 +46,7 @@ fn decision_from_body(body: &WriteBody) -> Result<Decision, DecideError> {
             }
         }
         WriteBody::JsonPatch(patch) => patch.0.iter().try_for_each(|operation| step(&mut decision, operation))?,
+        WriteBody::Update(_) => return Err(unsupported("an `update`")),
         _ => return Err(unsupported("a write of the whole document")),
     }
     Ok(decision)

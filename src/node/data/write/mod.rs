@@ -5,9 +5,11 @@
 //! | `transaction` | [`Node::write`](crate::Node::write) and its receipt. Start reading here |
 //! | `request` | the write of one document, and its size |
 //! | `checks` | the list of all checks, and who is exempt from them |
+//! | `protection` | the checks on the planned ops, which protect built-in documents |
 //! | `apply` | plans the write with or without the lock, and applies it |
 //! | `group` | applies the small writes of many clients in one step |
 //! | `multi_write` | applies the writes of a shared request in one step |
+//! | `update_locks` | lets the updates of one document wait for each other |
 //! | `decision` | turns a write into a decision of the voters |
 //! | `durability` | waits for the disks |
 
@@ -17,17 +19,20 @@ pub(crate) mod decision;
 mod durability;
 mod group;
 mod multi_write;
+mod protection;
 mod request;
 mod transaction;
+mod update_locks;
 
 pub(crate) use checks::WriteOrigin;
 pub(crate) use durability::{wait_clock_durable, wait_seq_on_disk};
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
 pub(crate) use group::OpenCommitGroup;
-pub use multi_write::{MultiWriteOutcomes, WriteOutcome, replayed_ids, write_each};
+pub use multi_write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use transaction::TRIES_MAX;
 pub use transaction::{Receipt, decided_receipt};
+pub(crate) use update_locks::UpdateLocks;
 
 pub use crate::runtime::write_id::WriteId;

@@ -22,12 +22,21 @@ use crate::data::{DataNode, impact};
 /// The outcome of one of the independent writes that a client has sent together in one request.
 #[derive(Debug)]
 pub enum WriteOutcome {
-    /// The write is applied. It has no id if nothing had to change.
-    Applied(Option<WriteId>),
+    /// The write is applied.
+    Applied(AppliedWrite),
     /// Nothing was written.
     Refused(WriteError),
     /// Nothing was written. The client must send the write alone.
     Returned,
+}
+
+/// The parts of a [`Receipt`](super::Receipt) that differ between the writes of one request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppliedWrite {
+    /// `None` if nothing had to change.
+    pub id: Option<WriteId>,
+    /// See [`Receipt::put_as_edit`](super::Receipt::put_as_edit).
+    pub put_as_edit: bool,
 }
 
 /// The result of [`write_each`], which applies the independent writes of one request: the outcome of each write, and
@@ -65,27 +74,30 @@ pub async fn write_each(
     Ok(MultiWriteOutcomes { each, token })
 }
 
-/// The ids of the writes that the first attempt of a shared request has applied. Returns `None` if this node has lost
-/// the end of that attempt in a crash.
-pub fn replayed_ids(ReplayedAnswer { receipt, created_id }: &ReplayedAnswer) -> Option<Vec<Option<WriteId>>> {
+/// The writes that the first attempt of a shared request has applied. Returns `None` if this node has lost the end of
+/// that attempt in a crash.
+pub fn replayed_writes(ReplayedAnswer { receipt, created_id }: &ReplayedAnswer) -> Option<Vec<AppliedWrite>> {
     let record = receipt.dot.as_ref()?;
     let mut seq = 0_u64;
-    let id_of = |distance: u64| {
+    let write_of = |number: i64| {
+        let distance = number.max(!number).cast_unsigned();
         seq = seq.saturating_add(distance);
-        (distance > 0).then(|| record.with_seq(seq))
+        AppliedWrite { id: (distance > 0).then(|| record.with_seq(seq)), put_as_edit: number < 0 }
     };
-    Some(serde_json::from_str::<Vec<u64>>(created_id).ok()?.into_iter().map(id_of).collect())
+    Some(serde_json::from_str::<Vec<i64>>(created_id).ok()?.into_iter().map(write_of).collect())
 }
 
-/// The text that [`replayed_ids`] reads. It has the distance of each seq from the one before, or 0 for a write without
-/// an id. So a write takes about two bytes of the record.
+/// The text that [`replayed_writes`] reads. It has the distance of each seq from the one before, or 0 for a write
+/// without an id. So a write takes about two bytes of the record. For a put that counted as an edit, the bits of the
+/// number are inverted.
 fn ids_text(each: &[WriteOutcome]) -> String {
     let mut distances = Vec::with_capacity(each.len());
     let mut last = 0;
     for outcome in each {
-        let WriteOutcome::Applied(id) = outcome else { break };
+        let WriteOutcome::Applied(AppliedWrite { id, put_as_edit }) = outcome else { break };
         let seq = id.as_ref().map_or(last, WriteId::seq);
-        distances.push(seq - std::mem::replace(&mut last, seq));
+        let distance = (seq - std::mem::replace(&mut last, seq)).cast_signed();
+        distances.push(if *put_as_edit { !distance } else { distance });
     }
     serde_json::Value::from(distances).to_string()
 }
@@ -178,7 +190,8 @@ fn apply_each(
             room -= work;
             match node.apply_to_replica(replica, transaction, PlanSource::UnderLock(&drafts), now) {
                 Ok(applied) => {
-                    outcome = WriteOutcome::Applied(applied.seq.map(|seq| node.inner.first_write.with_seq(seq)));
+                    let id = applied.seq.map(|seq| node.inner.first_write.with_seq(seq));
+                    outcome = WriteOutcome::Applied(AppliedWrite { id, put_as_edit: applied.put_as_edit });
                     match &mut sum {
                         Some(sum) => add(sum, applied, replica),
                         None => sum = Some(applied),
@@ -238,7 +251,7 @@ mod tests {
             let MultiWriteOutcomes { each, token } = write(&node, writes).await;
             assert!(token.is_ok(), "{token:?}");
             for (index, outcome) in each.iter().enumerate() {
-                let WriteOutcome::Applied(id) = outcome else { panic!("{outcome:?}") };
+                let WriteOutcome::Applied(AppliedWrite { id, .. }) = outcome else { panic!("{outcome:?}") };
                 assert_eq!(id.is_none(), place == Some(index));
                 assert!(id.iter().all(|id| node.data().inner.is_durable(id.seq())), "{place:?}");
             }
@@ -256,7 +269,20 @@ mod tests {
         }
         let each = write(&node, names.iter().map(|name| put(name, json!({}))).collect()).await.each;
         assert!((2..=QUICK_BYTES_MAX / bytes).contains(&each.len()), "{each:?}");
-        assert!(each.iter().all(|outcome| matches!(outcome, WriteOutcome::Applied(Some(_)))), "{each:?}");
+        let has_id = |outcome: &WriteOutcome| matches!(outcome, WriteOutcome::Applied(write) if write.id.is_some());
+        assert!(each.iter().all(has_id), "{each:?}");
+        node.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_repeat_learns_which_puts_counted_as_edits() {
+        let node = Node::builder().start().await.unwrap();
+        let receipt = node.write(vec![put("docs/a", json!({}))], Durability::Memory).await.unwrap();
+        let id = |seq: Option<u64>| receipt.dot.as_ref().zip(seq).map(|(dot, seq)| dot.with_seq(seq));
+        let writes = [(Some(3), true), (None, true), (None, false), (Some(5), false)]
+            .map(|(seq, put_as_edit)| AppliedWrite { id: id(seq), put_as_edit });
+        let created_id = ids_text(&writes.clone().map(WriteOutcome::Applied));
+        assert_eq!(replayed_writes(&ReplayedAnswer { receipt, created_id }).unwrap(), writes);
         node.shutdown().await;
     }
 }

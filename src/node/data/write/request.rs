@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
-use folkmoot_core::document::{Address, Document, Edit, Schema, Write};
-use folkmoot_fleet::vms;
+use folkmoot_core::document::{Address, Document, Edit, Indivisible, Schema, Write};
+use folkmoot_fleet::{tasks, vms};
 use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
@@ -25,12 +25,16 @@ pub struct DocumentWrite {
     /// Write only the values that differ from those that this node shows. A put is then an edit: a concurrent deletion
     /// wins. So is a put with `if_match`.
     pub diff: bool,
+    /// The objects that the write stores as one value each, so that their members never merge with those of a
+    /// concurrent write. A typed [`Collection`](crate::Collection) lists its nested structs and enums here.
+    pub indivisible: Indivisible,
 }
 
 impl DocumentWrite {
     /// A write without preconditions. Only a `Put` creates a document that does not exist.
     pub fn new(address: Address, body: WriteBody) -> Self {
-        Self { address, body, if_match: None, create_only: false, missing: Missing::Refuse, diff: false }
+        let indivisible = Indivisible::default();
+        Self { address, body, if_match: None, create_only: false, missing: Missing::Refuse, diff: false, indivisible }
     }
 
     /// Edits a document that exists.
@@ -45,6 +49,7 @@ impl DocumentWrite {
             Write::Edits(edits) => Self::edit(address, edits),
             Write::Upsert(edits) => Self { missing: Missing::Create, ..Self::edit(address, edits) },
             Write::Diff(write) => Self { diff: true, ..Self::from_workflow((address, *write)) },
+            Write::Indivisible(indivisible, write) => Self { indivisible, ..Self::from_workflow((address, *write)) },
             Write::Delete => Self::new(address, WriteBody::Delete),
             Write::Revision(_) => unreachable!("only `resolve` turns a patch into a revision"),
         }
@@ -64,7 +69,10 @@ impl DocumentWrite {
     /// True if the write depends on the current content of the document.
     pub(super) fn reads_the_document(&self) -> bool {
         let reads = match &self.body {
-            WriteBody::Put(_) => self.writes_only_differences() || self.address.collection() == vms::COLLECTION,
+            WriteBody::Put(_) => {
+                self.writes_only_differences()
+                    || [tasks::COLLECTION, vms::COLLECTION].contains(&self.address.collection())
+            }
             WriteBody::Edits(_) | WriteBody::Delete => false,
             _ => true,
         };
@@ -100,8 +108,9 @@ pub enum WriteBody {
     /// Creates the document, or replaces all its fields. It writes unchanged values too, and wins over a concurrent
     /// deletion.
     Put(Map<String, Json>),
-    /// Replaces the fields. Only differences are written, and a concurrent deletion wins.
-    Replace(Map<String, Json>),
+    /// Applies the difference that an `update` has made, as a JSON Patch of `add` and `remove` steps. Only the values
+    /// that then differ are written, and a concurrent deletion wins. It is refused if it would change a counter.
+    Update(json_patch::Patch),
     /// Restores the document from a backup. See [`Patch::Restore`](folkmoot_core::document::Patch::Restore).
     Restore(Map<String, Json>),
     /// Changes single fields.
@@ -136,7 +145,7 @@ pub enum IfMatch {
 impl WriteBody {
     /// The factor by which this body can multiply the size of a document. Each `copy` of a JSON Patch can double it.
     pub(super) fn growth_max(&self) -> usize {
-        let Self::JsonPatch(patch) = self else { return 1 };
+        let (Self::JsonPatch(patch) | Self::Update(patch)) = self else { return 1 };
         let copies = patch.0.iter().filter(|step| matches!(step, PatchOperation::Copy(_)));
         copies.fold(1, |growth, _| growth.saturating_mul(2))
     }
@@ -144,12 +153,18 @@ impl WriteBody {
     /// The approximate length of the body as text.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Put(fields) | Self::Replace(fields) | Self::Restore(fields) => fields.values().map(text_bytes).sum(),
+            Self::Put(fields) | Self::Restore(fields) => fields.values().map(text_bytes).sum(),
             Self::MergePatch(patch) => text_bytes(patch),
             Self::Edits(edits) => edits.iter().map(edit_bytes).sum(),
-            Self::JsonPatch(patch) => patch.0.iter().map(step_bytes).sum(),
+            Self::JsonPatch(patch) | Self::Update(patch) => patch.0.iter().map(step_bytes).sum(),
             Self::Delete => 0,
         }
+    }
+}
+
+impl From<WriteBody> for (WriteBody, Indivisible) {
+    fn from(body: WriteBody) -> Self {
+        (body, Indivisible::default())
     }
 }
 

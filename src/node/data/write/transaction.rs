@@ -1,10 +1,11 @@
 //! The entry point of local writes. Implements [`Node::write`], which checks a transaction, applies it, and waits for
 //! its durability. Also has the receipt of a write, and helpers such as create-if-absent and read-modify-write.
 
-use folkmoot_core::document::Address;
+use folkmoot_core::document::{Address, Indivisible};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::{Host, deciding};
 use serde_json::{Map, Value as Json};
+use tokio::sync::OwnedMutexGuard;
 
 use super::apply::{AppliedTransaction, Transaction};
 use super::checks::{check_effects, check_request};
@@ -34,6 +35,9 @@ pub struct Receipt {
     pub version: Option<u64>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
+    /// True if a plain put counted as an edit, usually because it was too large to write all its values again. It has
+    /// then written only the differences, and loses against a concurrent deletion.
+    pub put_as_edit: bool,
 }
 
 impl DataNode {
@@ -56,8 +60,20 @@ impl DataNode {
     }
 
     /// Checks and applies the writes as one transaction, and waits for `durability`.
-    pub(in crate::data) async fn write_as(
+    pub(in crate::data) fn write_as(
         &self,
+        origin: WriteOrigin,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> impl Future<Output = Result<Receipt, WriteError>> {
+        self.write_and_unlock(None, origin, writes, durability)
+    }
+
+    /// Like `DataNode::write_as`. It releases `update_lock` as soon as readers see the writes, so that the next update
+    /// of the document waits neither for a disk nor for other nodes.
+    async fn write_and_unlock(
+        &self,
+        update_lock: Option<OwnedMutexGuard<()>>,
         origin: WriteOrigin,
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
@@ -78,6 +94,7 @@ impl DataNode {
         }
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
         let applied = self.apply(Transaction::new(origin, writes, durability)).await?;
+        drop(update_lock);
         self.finish_write(applied, durability).await
     }
 
@@ -129,7 +146,7 @@ impl DataNode {
         applied: AppliedTransaction,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
-        let AppliedTransaction { seq, mut ops, token } = applied;
+        let AppliedTransaction { seq, mut ops, token, put_as_edit } = applied;
         match seq {
             Some(seq) => {
                 let with_own = |replica: &Replica| {
@@ -146,6 +163,7 @@ impl DataNode {
             durability,
             version: None,
             replayed: false,
+            put_as_edit,
         })
     }
 
@@ -162,22 +180,25 @@ impl DataNode {
         }
     }
 
-    /// Reads a document, and writes the result of `change`. If another writer on this node changes the document first,
-    /// `change` runs again. It runs at most [`TRIES_MAX`] times.
-    pub(crate) async fn read_modify_write<E: From<WriteError>>(
+    /// Reads a document, and writes the result of `change`: a body, with its indivisible objects if it has any. Calls
+    /// for one document wait for each other. If another kind of write changes the document first, `change` runs again,
+    /// up to [`TRIES_MAX`] times.
+    pub(crate) async fn read_modify_write<B: Into<(WriteBody, Indivisible)>, E: From<WriteError>>(
         &self,
         address: &Address,
         missing: Missing,
         durability: Durability,
-        mut change: impl FnMut(Option<ResolvedDocument>) -> Result<WriteBody, E>,
+        mut change: impl FnMut(Option<ResolvedDocument>) -> Result<B, E>,
     ) -> Result<Receipt, E> {
         for _ in 0..TRIES_MAX {
+            let lock = self.state.update_locks.lock(address).await;
             let resolved = self.read(address).map_err(WriteError::from)?.document;
             let if_match = resolved.as_ref().map(|resolved| IfMatch::Tags(vec![resolved.etag.clone()]));
             let create_only = resolved.is_none();
-            let body = change(resolved)?;
-            let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing, diff: true };
-            match self.write(vec![write], durability).await {
+            let (body, indivisible) = change(resolved)?.into();
+            let address = address.clone();
+            let write = DocumentWrite { address, body, if_match, create_only, missing, diff: true, indivisible };
+            match self.write_and_unlock(Some(lock), WriteOrigin::Client, vec![write], durability).await {
                 Err(WriteError::Precondition { .. }) => {}
                 written => return Ok(written?),
             }
@@ -198,5 +219,5 @@ impl DataNode {
 pub fn decided_receipt(node: &DataNode, decided: &Decided) -> Receipt {
     let token = node.written_token();
     let durability = Durability::Quorum;
-    Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }
+    Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false, put_as_edit: false }
 }

@@ -63,7 +63,8 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     node.shutdown().await;
 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
-    assert_eq!(node.collection("notes").unwrap().list().unwrap(), [("kept".to_owned(), json!({ "v": 1 }))]);
+    let listed = node.collection::<Json>("notes").unwrap().list().unwrap();
+    assert!(matches!(&listed[..], [(id, Ok(note))] if id == "kept" && *note == json!({ "v": 1 })), "{listed:?}");
     node.shutdown().await;
 }
 

@@ -49,6 +49,28 @@ async fn a_repeated_write_makes_a_new_version_unless_it_is_a_diff() {
 }
 
 #[tokio::test]
+async fn an_update_writes_only_what_differs_and_refuses_a_counter() {
+    let server = Server::start().await;
+    let schema = json!({"fields": {"visits": {"type": "pncounter"}}});
+    assert_eq!(server.json("PUT", "/v1/schemas/doors", schema).await.status, 200);
+    assert_eq!(server.json("PUT", "/v1/docs/doors/1", json!({"state": "open", "visits": 1})).await.status, 200);
+    let media = "application/vnd.folkmoot.update+json";
+    let update = async |steps: serde_json::Value| {
+        server.ask("PATCH", "/v1/docs/doors/1", &[("content-type", media)], steps.to_string().as_bytes()).await
+    };
+    let step = json!({"op": "add", "path": "/state", "value": "open"});
+    let unchanged = update(vec![step; folkmoot_contract::PATCH_OPS_MAX + 1].into()).await;
+    assert!(unchanged.status == 200 && unchanged.value()["dot"].is_null());
+    update(json!([{"op": "add", "path": "/visits", "value": 2}])).await.problem("does-not-fit");
+    update(json!([{"op": "copy", "from": "/state", "path": "/copy"}])).await.problem("bad-json");
+    update(json!([{"op": "add", "path": "", "value": {}}])).await.problem("bad-json");
+    let head = json!({"method": "PATCH", "path": "/v1/docs/doors/1", "content-type": media});
+    let shared = format!("{head}\n{}\n", json!([{"op": "remove", "path": "/state"}]));
+    assert_eq!(server.ask("POST", "/v1/writes", &[], shared.as_bytes()).await.status, 200);
+    assert_eq!(server.get("/v1/docs/doors/1").await.value()["fields"], json!({"visits": 1}));
+}
+
+#[tokio::test]
 async fn ids_may_hold_slashes_and_any_utf8_but_no_control_characters() {
     let server = Server::start().await;
     for (path, id) in

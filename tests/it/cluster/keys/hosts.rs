@@ -55,7 +55,7 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     };
     for (round, join) in [&["--join", &string][..], &[]].into_iter().enumerate() {
         let _second = start(on(second, dir, &[&[PROGRAM, "run"], join].concat()), &log);
-        let document = format!("vms/{round}");
+        let document = format!("apps/{round}");
         let read_log = async || fs::read_to_string(&log).unwrap();
         ask(first, &["put", &document, r#"{"state":"running"}"#]);
         eventually("the document", async || ask(second, &["get", &document]), |got| got.contains("running")).await;
@@ -74,9 +74,9 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     };
     fs::write(dir.join("connect"), succeed(first, &["token", "create", "reader", "--role", "read"])).unwrap();
     fs::set_permissions(dir.join("connect"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    assert!(succeed(third, &["get", "vms/0", "--connect-file", "connect"]).contains("running"));
+    assert!(succeed(third, &["get", "apps/0", "--connect-file", "connect"]).contains("running"));
     fs::write(dir.join("ca.pem"), succeed(first, &["keys", "ca"])).unwrap();
-    let words = [PROGRAM, "get", "vms/0", "--api", &url, "--ca-file", "ca.pem"];
+    let words = [PROGRAM, "get", "apps/0", "--api", &url, "--ca-file", "ca.pem"];
     let refused = on(third, dir, &words).output().unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(6) && message.contains("`folkmoot token create "), "{message}");

@@ -6,6 +6,7 @@ use super::{acquire_briefly, settled};
 use crate::crdt::Value;
 use crate::document::Address;
 use crate::document::plan::Write;
+use crate::engine::AwaitedDurability;
 use crate::engine::consensus::{Consensus, owners};
 use crate::engine::members::eviction::departure_edit;
 use crate::engine::paxos::acceptor::RegisterRecord;
@@ -235,8 +236,88 @@ fn voters_keep_the_decisions_of_a_deleted_document_while_their_writer_is_away() 
     assert!((0..4).all(|node| world.get(node, NAME) == json!({ "cores": 4 })));
 }
 
+const MACHINE: &str = "machines/7";
+
+impl TestCluster {
+    /// Creates a user's document whose quorum field `host` is `ash`.
+    fn create_machine(&mut self, node: usize) {
+        self.put(node, "schemas/machines", json!({ "definition": { "fields": { "host": { "type": "quorum" } } } }));
+        self.put(node, MACHINE, json!({ "cores": 2 }));
+        self.settle();
+        self.move_machine(node, moves(1, None, "ash"));
+        self.settle();
+    }
+
+    fn move_machine(&mut self, node: usize, change: FieldsChange) {
+        let address = Address::parse(MACHINE).unwrap();
+        let change = owners::bind_to_document(change, &address, None, self.replica(node).state()).unwrap();
+        assert_eq!(self.decide(node, MACHINE, change, &[]).outcome, FieldsOutcome::Done);
+    }
+}
+
 #[test]
-fn a_put_does_not_bring_back_a_document_whose_decisions_are_forgotten() {
+fn a_put_wins_over_a_deletion_and_its_document_gets_the_latest_decisions_back() {
+    for put in [json!({ "cores": 2, "host": "ash" }), json!({ "cores": 2 })] {
+        let mut world = world();
+        world.create_machine(0);
+        world.partition(&[2], &[0, 1]);
+        world.move_machine(0, moves(2, Some("ash"), "oak"));
+        world.write(0, MACHINE, Write::Delete);
+        world.put(2, MACHINE, put);
+        world.live(100);
+        world.heal();
+        world.live(150);
+        for node in 0..3 {
+            assert_eq!(world.get(node, MACHINE), json!({ "cores": 2, "host": "oak" }));
+        }
+    }
+}
+
+#[test]
+fn a_late_put_brings_back_no_decision_that_the_voters_have_forgotten() {
+    let mut world = world_of(4);
+    world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 5_000);
+    let (spare, voters) = world.spare();
+    world.create_machine(voters[0]);
+    world.partition(&[spare], &voters);
+    world.move_machine(voters[0], moves(2, Some("ash"), "oak"));
+    world.write(voters[0], MACHINE, Write::Delete);
+    for n in 0..100 {
+        let token = world.take(voters[0], &format!("{n:04}"), acquire(1));
+        world.change(voters[0], &format!("{n:04}"), LockChange::Release { token });
+        world.live(5);
+    }
+    world.live(200);
+    assert!(voters.iter().all(|node| world.replica(*node).consensus().acceptor().document_register(MACHINE).is_none()));
+    world.put(spare, MACHINE, json!({ "cores": 2, "host": "ash" }));
+    world.heal();
+    world.live(150);
+    for node in 0..4 {
+        assert_eq!(world.get(node, MACHINE), json!({ "cores": 2 }));
+    }
+    world.move_machine(spare, moves(3, None, "elm"));
+}
+
+#[test]
+fn a_put_beside_quorum_fields_stays_an_edit_and_says_so_until_the_gate_opens() {
+    let is_edit = |world: &mut TestCluster| {
+        let fields = serde_json::Map::from_iter([("cores".to_owned(), json!(2))]);
+        let put = [(Address::parse(MACHINE).unwrap(), Write::Put(fields))];
+        let written = world.nodes[0].replica.write(&put, AwaitedDurability::Here, world.now).unwrap();
+        world.carry_out(0);
+        assert_eq!(written.seq.is_none(), written.put_as_edit, "only a real put writes the unchanged value");
+        written.put_as_edit
+    };
+    let mut world = TestCluster::of_previous_level(1, Default::default());
+    world.create_machine(0);
+    assert!(is_edit(&mut world));
+    world.upgrade(0);
+    assert!(!is_edit(&mut world));
+    assert_eq!(world.get(0, MACHINE), json!({ "cores": 2, "host": "ash" }));
+}
+
+#[test]
+fn a_put_does_not_bring_back_a_built_in_document_whose_decisions_are_forgotten() {
     let mut world = world();
     world.declare_host();
     world.place_vms(0..100);

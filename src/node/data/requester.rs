@@ -1,0 +1,62 @@
+//! What the data layer must know about the sender of a request.
+//!
+//! A task stores copies of the results of its prerequisites, and an access token can cover a task without covering its
+//! prerequisites. So the handle of such a request reads tasks without these copies. This happens below all reads,
+//! searches, watches, patches and the history, so that none of them has to remember it.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use folkmoot_contract::Scope;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::{Document, path};
+use folkmoot_fleet::tasks::{self, EARLIER_RESULTS};
+
+use crate::ResolvedDocument;
+
+/// The sender of a request. The default stands for the node itself, or for the program that embeds it.
+#[derive(Clone, Debug, Default)]
+pub struct Requester {
+    /// The scopes of its access token, if they do not cover all tasks.
+    pub task_scopes: Option<Arc<[Scope]>>,
+    /// True for an HTTP request that comes from none of our commands and libraries. It may create any document in a
+    /// reserved collection, because `/v1` has always allowed that.
+    pub is_raw: bool,
+}
+
+impl Requester {
+    pub(crate) fn may_read_task(&self, id: &str) -> bool {
+        let name = format!("{}/{id}", tasks::COLLECTION);
+        self.task_scopes.as_ref().is_none_or(|scopes| scopes.iter().any(|scope| scope.has_document(&name)))
+    }
+
+    /// True if the requester must not see the copied results in the document with this name.
+    pub(crate) fn hides_copied_results(&self, name: &str) -> bool {
+        self.task_scopes.is_some() && collection_of(name) == tasks::COLLECTION
+    }
+
+    /// True if the requester must not see the values of this field, or of this key of a field.
+    pub fn hides(&self, name: &str, register: &str) -> bool {
+        self.hides_copied_results(name) && path::field(register) == EARLIER_RESULTS
+    }
+
+    /// Returns the document without what the requester must not see.
+    pub(crate) fn redact(&self, name: &str, mut resolved: ResolvedDocument) -> ResolvedDocument {
+        if self.hides_copied_results(name) {
+            resolved.view.fields.remove(EARLIER_RESULTS);
+            resolved.view.siblings.retain(|register, _| !self.hides(name, register));
+        }
+        resolved
+    }
+
+    /// Like [`Requester::redact`], for a stored document from which a search reads single fields.
+    pub(crate) fn redact_stored<'a>(&self, name: &str, stored: &'a Document) -> Cow<'a, Document> {
+        let mut redacted = Cow::Borrowed(stored);
+        if self.hides_copied_results(name) {
+            for cell in stored.cells_of(EARLIER_RESULTS) {
+                _ = redacted.to_mut().put(cell.key, &[]);
+            }
+        }
+        redacted
+    }
+}

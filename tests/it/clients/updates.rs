@@ -1,0 +1,161 @@
+//! The promises of `update`, `incr`, `add` and `remove` in the Rust client.
+
+use folkmoot_client::{
+    Address, Body, Client, Priority, ProblemKind, Session, SessionError, SessionOptions, WriteOptions,
+};
+use futures::future::join_all;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::{Map, Value, json};
+
+use crate::harness::Cluster;
+
+fn client_of(cluster: &Cluster) -> Client {
+    Client::new(&format!("127.0.0.1:{}", cluster[0].ready.api_port())).unwrap()
+}
+
+/// Starts a node that has the document `notes/a`.
+async fn start(fields: Value) -> (Cluster, Session, Address) {
+    let cluster = Cluster::start(1).await;
+    cluster[0].http.put("notes/a", fields).await.ok();
+    let session = client_of(&cluster).session(SessionOptions::default());
+    (cluster, session, Address::new("notes", "a").unwrap())
+}
+
+fn add_one(fields: &mut Map<String, Value>) {
+    fields["n"] = json!(fields["n"].as_u64().unwrap() + 1);
+}
+
+#[tokio::test]
+async fn an_update_that_changes_nothing_sends_no_write() {
+    let (cluster, session, note) = start(json!({ "price": 20.0, "env": { "tags": [1, 2], "empty": {} } })).await;
+    let before = session.get(&note).await.unwrap().unwrap();
+    assert_eq!(session.update(&note, |_| {}, &WriteOptions::default()).await.unwrap(), before.fields);
+    assert_eq!(session.get(&note).await.unwrap().unwrap().etag, before.etag);
+    assert_eq!(cluster[0].http.metric_where("folkmoot_http_requests_total", "method=\"PATCH\"").await, 0.0);
+}
+
+#[tokio::test]
+async fn concurrent_updates_of_one_document_wait_for_each_other() {
+    let (cluster, session, note) = start(json!({ "n": 0 })).await;
+    let mut runs = [0; 60];
+    let updates = runs.iter_mut().map(|runs| {
+        let change = move |fields: &mut Map<String, Value>| {
+            *runs += 1;
+            add_one(fields);
+        };
+        session.update(&note, change, &WriteOptions::default())
+    });
+    for (earlier, fields) in join_all(updates).await.into_iter().enumerate() {
+        assert_eq!(fields.unwrap()["n"], json!(earlier + 1));
+    }
+    assert!(runs.iter().all(|runs| *runs <= 3), "{runs:?}");
+    assert_eq!(cluster[0].http.fields("notes/a").await, json!({ "n": 60 }));
+}
+
+#[tokio::test]
+async fn an_update_sees_earlier_writes_and_a_later_patch_wins() {
+    let (cluster, session, note) = start(json!({ "n": 0 })).await;
+    let usual = WriteOptions::default();
+    let set = |n: u64| Body::merge_patch(json!({ "n": n }));
+    session.with_priority(Priority::Low).patch(&note, set(10), &usual).unwrap();
+    let update = session.update(&note, add_one, &usual);
+    let later = session.with_priority(Priority::High).patch(&note, set(20), &usual).unwrap();
+    // The update has not been polled yet, and holds up no other document.
+    session.put(&Address::new("notes", "b").unwrap(), Map::new(), &usual).unwrap().await.unwrap();
+    assert_eq!(update.await.unwrap()["n"], json!(11));
+    later.await.unwrap();
+    assert_eq!(cluster[0].http.fields("notes/a").await, json!({ "n": 20 }));
+}
+
+#[tokio::test]
+async fn an_update_that_is_dropped_or_closed_frees_its_place() {
+    let (cluster, session, note) = start(json!({ "n": 0 })).await;
+    let usual = WriteOptions::default();
+    let dropped = session.update(&note, add_one, &usual);
+    session.patch(&note, Body::merge_patch(json!({ "n": 5 })), &usual).unwrap();
+    let spawned = tokio::spawn(session.update(&note, add_one, &usual));
+    drop(dropped);
+    session.flush().await;
+    assert_eq!(cluster[0].http.fields("notes/a").await, json!({ "n": 6 }));
+    spawned.await.unwrap().unwrap();
+
+    let unpolled = session.update(&note, add_one, &usual);
+    let later = session.delete(&note, &usual).unwrap();
+    session.close().await;
+    assert!(matches!(later.await, Err(SessionError::Unavailable(_))));
+    assert!(matches!(unpolled.await, Err(SessionError::Unavailable(_))));
+    assert_eq!(session.queued(), 0);
+}
+
+#[tokio::test]
+async fn an_update_refuses_to_change_a_counter() {
+    let (cluster, session, note) = start(json!({ "title": "x" })).await;
+    let usual = WriteOptions::default();
+    session.incr(&note, "n", 10, &usual).unwrap();
+    let update = session.update(&note, add_one, &usual);
+    assert_eq!(update.await.unwrap_err().kind(), Some(ProblemKind::DoesNotFit));
+    assert_eq!(cluster[0].http.fields("notes/a").await, json!({ "title": "x", "n": 10 }));
+}
+
+#[tokio::test]
+async fn incr_and_add_create_a_missing_document_but_remove_does_not() {
+    let cluster = Cluster::start(1).await;
+    let client = client_of(&cluster);
+    let session = client.session(SessionOptions::default());
+    let documents = client.documents();
+    let usual = WriteOptions::default();
+    let note = |id: &str| Address::new("notes", id).unwrap();
+
+    session.incr(&note("a"), "n", 2, &usual).unwrap().await.unwrap();
+    documents.incr(&note("b"), "n", 2, &usual).await.unwrap();
+    session.add(&note("c"), "tags", "x", &usual).unwrap().await.unwrap();
+    documents.add(&note("d"), "tags", "x", &usual).await.unwrap();
+    for name in ["notes/a", "notes/b"] {
+        assert_eq!(cluster[0].http.fields(name).await, json!({ "n": 2 }));
+    }
+    for name in ["notes/c", "notes/d"] {
+        assert_eq!(cluster[0].http.fields(name).await, json!({ "tags": ["x"] }));
+    }
+    let queued = session.remove(&note("e"), "tags", "x", &usual).unwrap().await;
+    assert_eq!(queued.unwrap_err().kind(), Some(ProblemKind::NotFound));
+    let direct = documents.remove(&note("e"), "tags", "x", &usual).await;
+    assert_eq!(direct.unwrap_err().kind(), Some(ProblemKind::NotFound));
+}
+
+/// Returns an object, and adds the JSON Pointers of its leaves to `leaves`.
+fn random_object(rng: &mut StdRng, pointer: &str, depth: u32, leaves: &mut Vec<String>) -> Value {
+    let values = [json!(20.0), json!(0.1), json!(u64::MAX), json!("é"), json!(true), json!([1, { "a": 2.0 }])];
+    let mut object = Map::new();
+    for key in ["a", "b", "0", "c/~"].into_iter().take(rng.random_range(2..=4)) {
+        let pointer = format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+        let value = if depth > 0 && rng.random_bool(0.4) {
+            random_object(rng, &pointer, depth - 1, leaves)
+        } else {
+            leaves.push(pointer);
+            values[rng.random_range(0..values.len())].clone()
+        };
+        object.insert(key.to_owned(), value);
+    }
+    Value::Object(object)
+}
+
+#[tokio::test]
+async fn an_update_of_one_leaf_leaves_the_rest_as_it_was() {
+    let cluster = Cluster::start(1).await;
+    let session = client_of(&cluster).session(SessionOptions::default());
+    for seed in 0..30 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut leaves = Vec::new();
+        let mut expected = json!({ "price": 20.0, "env": random_object(&mut rng, "/env", 2, &mut leaves) });
+        let name = format!("notes/{seed}");
+        cluster[0].http.put(&name, expected.clone()).await.ok();
+        let leaf = &leaves[rng.random_range(0..leaves.len())];
+        *expected.pointer_mut(leaf).unwrap() = json!("changed");
+        let inside = leaf.strip_prefix("/env").unwrap();
+        let change = |fields: &mut Map<String, Value>| *fields["env"].pointer_mut(inside).unwrap() = json!("changed");
+        let address: Address = name.parse().unwrap();
+        session.update(&address, change, &WriteOptions::default()).await.unwrap();
+        assert_eq!(cluster[0].http.fields(&name).await, expected, "seed {seed}, leaf {leaf}");
+    }
+}
