@@ -5,6 +5,7 @@
 
 import argparse
 import asyncio
+import os
 import random
 import shlex
 import sys
@@ -45,6 +46,8 @@ async def adapters(args: argparse.Namespace, directory: Path) -> dict[str, tools
 
 async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitStack) -> None:
     program = str(Path(args.program).resolve())
+    # The unit tests of the TypeScript client start their own nodes.
+    os.environ["FOLKMOOT_PROGRAM"] = program
     cluster = Cluster(program, directory)
     for node in cluster.nodes:
         cleanup.push_async_callback(node.stop)

@@ -1,7 +1,6 @@
 """The client: documents, subscriptions, queues, messages, and all other requests."""
 
 import os
-import random
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from math import inf
@@ -13,7 +12,7 @@ from .backlog import Priority
 from .cache import AsyncCache, Waiters
 from .documents import Document, Neighbour, Receipt, path_of
 from .drivers import BLOCKING, AsyncioDriver
-from .errors import Refused, TimedOut
+from .errors import Refused
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
@@ -25,10 +24,8 @@ from .session import Session, log
 from .subscription import Change, changes, events
 from .target import Target
 from .tasks import AsyncQueue
+from .updates import Updater
 from .writes import Writes
-
-# `update` gives up after this many attempts.
-UPDATES_MAX = 100
 
 
 class Options(TypedDict, total=False):
@@ -141,36 +138,20 @@ class AsyncClient:
         request = Request.of("PUT", path_of(name), dict(fields), {"durability": durability}, {"if-none-match": "*"})
         return self._writes.add(request, Receipt.of, priority)
 
-    async def update(
+    def update(
         self, name: str, change: Callable[[Any], Any], *, durability: str | None = None, priority: Priority = "normal"
-    ) -> Object:
-        """Reads a document, lets `change` edit its fields or return new ones, and writes only the differences.
+    ) -> Future[Object]:
+        """Reads a document, lets `change` edit its fields or return all of them, and writes only what has changed.
 
         Returns the new fields. If the document has changed at the node meanwhile, it starts again, so `change` can run
-        several times. Raises `Refused` with the code `not-found` if the document does not exist.
+        several times. Only that node checks this: updates at two nodes can both succeed, and then merge. Later writes
+        of the document wait for the update.
+
+        Raises `Refused` with the code `not-found` if the document does not exist, and with `does-not-fit` if `change`
+        changes a counter: use `incr` for that. Raises `TypeError` if a returned document lacks a field.
         """
-        await self.flush()
-        attempts = 0
-        while True:
-            read = await self._nodes.ask(Request.of("GET", path_of(name)))
-            before, parts = encode(fields := read.body["fields"]), _dicts_in(fields)
-            new = await self._nodes.driver.result_of(change(fields))
-            # A lambda that calls `setdefault` or `pop` returns a part of the document.
-            if isinstance(new, dict) and not any(new is it for it in parts + _dicts_in(fields)):
-                if encode(fields) != before:
-                    raise TypeError("`change` has edited its argument, and returned other fields: do only one of these")
-                # This could be the default of a `pop`, and would remove everything.
-                if fields and fields.keys().isdisjoint(new):
-                    raise TypeError("`change` has returned none of the fields: edit its argument, and return nothing")
-                fields = new
-            try:
-                etag = read.headers.get("etag") or read.body["etag"]
-                await self.put(name, fields, diff=True, if_match=etag, durability=durability, priority=priority)
-                return dict(fields)
-            except Refused as error:
-                if error.code != "precondition-failed" or (attempts := attempts + 1) == UPDATES_MAX:
-                    raise
-            await self._nodes.driver.wait(seconds=random.uniform(0, min(2**attempts, 200)) / 1000)
+        path = path_of(name)
+        return self._writes.add_update(path, priority, Updater(self._writes, path, change, durability, priority).run)
 
     def put(
         self,
@@ -211,6 +192,55 @@ class AsyncClient:
             media = "json-patch+json" if any("op" in it for it in patch) else "vnd.folkmoot.ops+json"
         params = given(durability=durability, upsert=upsert or None, diff=diff or None, token=token)
         return self._change("PATCH", name, patch, media, if_match, priority, params)
+
+    def incr(
+        self,
+        name: str,
+        field: str,
+        by: int = 1,
+        *,
+        key: str | None = None,
+        if_match: str | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
+    ) -> Future[Receipt]:
+        """Adds `by` to a counter. Concurrent increments add up. Creates the document and the counter if needed.
+
+        With `key`, the counter is that key of the map in `field`.
+        """
+        operation = given(field=field, key=key) | {"incr": by}
+        return self.patch(name, [operation], upsert=True, if_match=if_match, durability=durability, priority=priority)
+
+    def add(
+        self,
+        name: str,
+        field: str,
+        element: Any,
+        *,
+        if_match: str | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
+    ) -> Future[Receipt]:
+        """Adds one element to a set. Concurrent additions all stay. Creates the document and the set if needed."""
+        operation = {"field": field, "add": element}
+        return self.patch(name, [operation], upsert=True, if_match=if_match, durability=durability, priority=priority)
+
+    def remove(
+        self,
+        name: str,
+        field: str,
+        element: Any,
+        *,
+        if_match: str | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
+    ) -> Future[Receipt]:
+        """Removes one element from a set. The element stays if somebody adds it concurrently.
+
+        Raises `Refused` with the code `not-found` if the document does not exist.
+        """
+        operation = {"field": field, "remove": element}
+        return self.patch(name, [operation], if_match=if_match, durability=durability, priority=priority)
 
     def delete(
         self, name: str, *, if_match: str | None = None, durability: str | None = None, priority: Priority = "normal"
@@ -299,8 +329,7 @@ class AsyncClient:
 
     async def flush(self) -> None:
         """Waits until each write that is queued now has its result."""
-        if not await self._writes.flush(self._writes.wait):
-            raise TimedOut(f"{self.queued} writes still wait for a node after {self._writes.wait} s")
+        await self._writes.flush_or_raise()
 
     async def close(self) -> None:
         """Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
@@ -347,8 +376,3 @@ class AsyncClient:
         else:
             request = Request(method, path_of(name), b"" if body is None else encode(body), headers)
         return self._writes.add(request, Receipt.of, priority)
-
-
-def _dicts_in(value: Any) -> list[Any]:
-    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
-    return [value] * isinstance(value, dict) + [found for it in inner for found in _dicts_in(it)]

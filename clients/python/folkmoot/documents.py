@@ -55,10 +55,12 @@ class Receipt:
     """The id of the write. It may be None if nothing had to change."""
     clock: str
     durability: str
+    put_as_edit: bool = False
+    """True if a put was too large to write all its values again, so that a concurrent deletion wins over it."""
 
     @staticmethod
     def of(body: dict[str, Any]) -> "Receipt":
-        return Receipt(body["dot"], body["clock"], body["durability"])
+        return Receipt(body["dot"], body["clock"], body["durability"], body.get("put_as_edit", False))
 
 
 def pack(vector: Iterable[float]) -> str:

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from math import inf
 from typing import Any, Generic, TypeVar
 
+from . import ordering
 from .drivers import BLOCKING, Flag, Work, watching
 from .errors import FolkmootError, LeaseEnded, Unavailable
 from .nodes import DECISION_TIME, RELEASE_MAX, WITHDRAWAL_WAIT, Nodes
@@ -104,6 +105,8 @@ class Lease:
         self.writes_may_be_missing = bool(grant.get("writes_may_be_missing"))
         self.nodes.session.succeeded(grant.get("clock"))
         self._gaps = self.nodes.session.gaps
+        # A release does not wait for an update from before the grant, whose function may be the holder.
+        self._granted = next(ordering.numbers)
         # The reason why the handler must stop, or None once it has ended without one.
         self.stop = Flag[LeaseEnded | None]()
         # The further members of a release.
@@ -179,7 +182,8 @@ class Lease:
         """A release skips the write queue. So it first waits for the queued writes. Returns False if that fails."""
         if self.owner and len(self._writes):
             self._writes.take_over()
-            await self.keep(Flag(), done := self.nodes.driver.spawn(lambda: self._writes.flush(seconds)))
+            calls = self._writes.queues.pending(since=self._granted)
+            await self.keep(Flag(), done := self.nodes.driver.spawn(lambda: self._writes.flush(seconds, calls)))
             if done.error or not done.result():
                 self._gaps = -1
                 return False

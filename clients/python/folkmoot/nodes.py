@@ -46,6 +46,8 @@ class Nodes:
         self.driver, self.target, self.timeout, self.session = driver, target, timeout, session
         self.urls, self.current, self._backoff = list(target.urls), 0, backoff
         self.headers = {"authorization": f"Bearer {target.token}"} if target.token else {}
+        # With this header, the node refuses to create a document that does not belong in its reserved collection.
+        self.headers["folkmoot-strict"] = "1"
         self.trust, self._places = Trust(driver, target), Places(driver, RUNNING_MAX)
         self.connections = Connections(driver, self.trust.context)
         # Handlers stop when the client is closing. Its dependents are other clients, which close with it.

@@ -51,7 +51,7 @@ def results_of(body: dict[str, Any]) -> list[Result]:
     def result_of(result: dict[str, Any]) -> Result:
         if problem := result.get("problem"):
             return refusal(problem["status"], encode(problem))
-        return {"dot": result["dot"], "clock": body["clock"], "durability": body["durability"]}
+        return {**result, "clock": body["clock"], "durability": body["durability"]}
 
     return [None if it is None else result_of(it) for it in body["results"]]
 

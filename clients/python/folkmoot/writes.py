@@ -12,8 +12,9 @@ import asyncio
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from math import inf
 from typing import Any, TypeVar, cast
@@ -21,9 +22,10 @@ from typing import Any, TypeVar, cast
 from . import shared
 from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write
 from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
-from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, Unavailable
+from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, TimedOut, Unavailable
 from .errors import is_full, is_lasting, is_temporary
 from .nodes import CLOCK, DECISION_TIME, Nodes
+from .ordering import DocumentQueues, QueuedCall, documents_of
 from .request import Answer, Request
 from .session import log
 from .wire import SILENCE_MAX
@@ -63,6 +65,7 @@ class Writes:
         self.nodes, self._driver, self._session, self.wait = nodes, nodes.driver, nodes.session, wait
         # The main thread never takes the mutex of the backlog, because a signal can suspend it anywhere.
         self._backlog = Backlog(queue_max, inf if nodes.driver is BLOCKING else BYTES_MAX)
+        self.queues = DocumentQueues(nodes, queue_max)
         self._mutex, self._is_sending = threading.RLock(), False
         # Whoever removes an arrival from this list is responsible for its write.
         self._arrivals = list[_Arrival]()
@@ -75,7 +78,7 @@ class Writes:
         self._failure: FolkmootError | None = None
 
     def __len__(self) -> int:
-        return len(self._arrivals) + len(self._backlog)
+        return len(self._arrivals) + len(self._backlog) + sum(not it.is_writing for it in self.queues.calls.copy())
 
     def __del__(self) -> None:
         if self._driver is not BLOCKING and (count := len(self)):
@@ -83,17 +86,15 @@ class Writes:
             log.warning("the event loop has ended with %d queued writes, which may be lost: %s", count, advice)
 
     def add(self, request: Request, parse: Callable[[Any], T], priority: Priority = "normal") -> asyncio.Future[T]:
-        if self.nodes.closed:
-            raise Unavailable("the client is closed")
-        if priority not in PRIORITIES:
-            raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
+        self._check_accepts(priority)
         if (size := len(request.body)) > BYTES_MAX:
             detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
             raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
         write = Write(request, priority)
         if type(self._driver) is not AsyncioDriver:
             # A caller that blocks only awaits the result.
-            return cast("asyncio.Future[T]", (self._block if self.wait == inf else self._block_in_time)(write, parse))
+            block = self._block_in_order if self.wait == inf else self._block_in_time
+            return cast("asyncio.Future[T]", block(write, parse))
         result: asyncio.Future[T] = self._driver.loop().create_future()
 
         def settle() -> None:
@@ -104,29 +105,85 @@ class Writes:
                 except Exception as error:
                     result.set_exception(error)
 
-        self._backlog.add(write, 0)
         write.then(settle)
-        if not self._is_sending:
-            self._collect()
+        if call := self.queues.call_for(request):
+            self.queues.add(call)
+            self._driver.spawn(partial(self._enqueue_later, write, call), is_lasting=True)
+        else:
+            self._enqueue(write)
         return result
 
-    async def flush(self, seconds: float = inf) -> bool:
-        """Ignores later writes, or a task that keeps writing would block it forever. Returns False after `seconds`."""
-        if not (self._arrivals or self._is_sending):
+    def add_update(
+        self, path: str, priority: Priority, update: Callable[[QueuedCall], Awaitable[T]]
+    ) -> asyncio.Future[T]:
+        """Runs `update` after the earlier updates of its document. Later writes of the document wait for its end."""
+        self._check_accepts(priority)
+        call = QueuedCall(documents_of(Request("PATCH", path)), is_update=True)
+
+        async def run(is_queued: bool) -> T:
+            with self.queues.running(call):
+                if not is_queued:
+                    self.queues.add(call)
+                self.take_over()
+                await self.queues.await_earlier(call, self.wait)
+                return await update(call)
+
+        if type(self._driver) is not AsyncioDriver:
+            # A signal handler must know that it is inside this call before it can find the call in a queue.
+            return cast("asyncio.Future[T]", run(is_queued=False))
+        loop = self._driver.loop()
+        self.queues.add(call)
+        call.task = task = loop.create_task(run(is_queued=True))
+        # A task that is cancelled before its start runs none of its code.
+        task.add_done_callback(lambda _: self.queues.end(call))
+        return task
+
+    async def flush(self, seconds: float = inf, calls: list[QueuedCall] | None = None) -> bool:
+        """Ignores later writes, or a task that keeps writing would block it forever. Returns False after `seconds`.
+
+        It waits for the backlog, and for `calls`. By default, these are all updates and the writes behind them.
+        """
+        calls = self.queues.pending() if calls is None else calls
+        if not (calls or self._arrivals or self._is_sending):
             return True
         with self._driver.until(seconds=seconds):
             self.take_over()
+            await self.queues.await_all(calls)
             await self._await_callers()
-            for write in await self._guarded(lambda: list(self._collect())):
-                await self._driver.wait(write)
+            if self._arrivals or self._is_sending:
+                for write in await self._guarded(lambda: list(self._collect())):
+                    await self._driver.wait(write)
             return True
         return False
+
+    async def flush_or_raise(self) -> None:
+        if not await self.flush(self.wait):
+            raise TimedOut(f"{len(self)} writes still wait for a node after {self.wait} s")
 
     def take_over(self) -> None:
         """If this thread is in the middle of a write, we are in a signal handler, and must not wait for that call."""
         for arrival in self._arrivals[:]:
             if arrival.thread == threading.get_ident():
                 arrival.set()
+
+    def _check_accepts(self, priority: Priority) -> None:
+        if self.nodes.closed:
+            raise Unavailable("the client is closed")
+        if priority not in PRIORITIES:
+            raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
+
+    def _enqueue(self, write: Write) -> None:
+        self._backlog.add(write, 0)
+        if not self._is_sending:
+            self._collect()
+
+    async def _enqueue_later(self, write: Write, call: QueuedCall) -> None:
+        try:
+            await self.queues.await_earlier(call)
+            self._enqueue(write)
+        except FolkmootError as error:
+            write.set(error=error)
+        self.queues.end(call)
 
     async def _block_in_time(self, write: Write, parse: Callable[[Any], T]) -> T:
         def give_up() -> None:
@@ -136,16 +193,28 @@ class Writes:
             self._backlog.finish(write, error) if write in self._backlog else write.set(error=error)
 
         with self._driver.until(seconds=self.wait):
-            return await self._block(write, parse)
+            return await self._block_in_order(write, parse)
         await self._guarded(give_up)
         return parse(write.result())
 
-    async def _block(self, write: Write, parse: Callable[[Any], T]) -> T:
+    async def _block_in_order(self, write: Write, parse: Callable[[Any], T]) -> T:
+        if not (call := self.queues.call_for(write.request)):
+            return await self._block(write, parse)
+        with self.queues.running(call):
+            self.queues.add(call)
+            self.take_over()
+            await self.queues.await_earlier(call)
+            return await self._block(write, parse, call)
+
+    async def _block(self, write: Write, parse: Callable[[Any], T], call: QueuedCall | None = None) -> T:
+        """Ends `call` as soon as the write has its place, so that the writes behind it can share a request."""
         if self._backlog.bytes + len(write.request.body) > BYTES_MAX:
-            await self.flush()
+            await self.flush(calls=[])
         arrival, node, answer = _Arrival(write), self.nodes.current, None
         try:
             self._arrivals.append(arrival)
+            if call:
+                self.queues.end(call)
             if self._arrivals[:1] == [arrival] and not self._is_sending and not _is_vote(write.request):
                 arrival.is_first = True
                 ticket = await self._prepare(node)

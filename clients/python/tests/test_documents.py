@@ -21,11 +21,6 @@ def test_concurrent_updates_all_count(nodes: list[str]) -> None:
         assert sorted(counts) == list(range(1, 21))
         assert client.update("updated/a", lambda it: it.setdefault("m", {"k": 1})) == {"n": 20, "m": {"k": 1}}
         assert client.update("updated/a", lambda it: it.pop("m")) == {"n": 20}
-        with pytest.raises(TypeError, match="only one"):
-            client.update("updated/a", lambda it: {"m": it.pop("n")})
-        for default in ({}, {"q": 1}):
-            with pytest.raises(TypeError, match="none of the fields"):
-                client.update("updated/a", lambda it: it.pop("missing", default))
 
 
 def test_only_one_compare_and_set_succeeds(nodes: list[str]) -> None:

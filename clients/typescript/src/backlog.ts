@@ -7,7 +7,14 @@ import { SharedRequest } from "./shared.js";
 
 const PRIORITIES: Priority[] = ["urgent", "high", "normal", "low"];
 /** The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts. */
-const BYTES_MAX = 16 << 20;
+export const BYTES_MAX = 16 << 20;
+
+/** The most urgent priority has the rank 0. Throws for anything that is not a priority. */
+export function rankOf(priority: Priority): number {
+  const rank = PRIORITIES.indexOf(priority);
+  if (rank < 0) throw new TypeError(`"${priority}" is not a priority: choose "low", "normal", "high" or "urgent"`);
+  return rank;
+}
 
 export class Write {
   readonly result: Promise<any>;
@@ -64,9 +71,8 @@ export class Backlog {
   }
 
   add(write: Write, priority: Priority): void {
-    const rank = PRIORITIES.indexOf(priority);
-    const lane = this.lanes[rank];
-    if (!lane) throw new TypeError(`"${priority}" is not a priority: choose "low", "normal", "high" or "urgent"`);
+    const rank = rankOf(priority);
+    const lane = this.lanes[rank]!;
     if (write.bytes > BYTES_MAX) {
       const detail = `this write has ${write.bytes} bytes, and a node accepts at most ${BYTES_MAX / 2}: split the data`;
       throw new Refused(413, { type: "urn:folkmoot:problem:body-too-large", detail });

@@ -1,6 +1,6 @@
 import { Cache, Waiters } from "./cache.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-import { type PatchOptions, type PatchStep, changed, pack, pathOf } from "./documents.js";
+import { type IncrOptions, type PatchOptions, type PatchStep, pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
@@ -9,9 +9,10 @@ import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } 
 import { Nodes, type Platform, type RequestOptions, request, segment, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { Conflicts, History, Knowledge, checkCoverage, pages } from "./resources.js";
-import { type Backoff, Session, sleep } from "./retry.js";
+import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
+import { Updater } from "./updates.js";
 import { Writes } from "./writes.js";
 
 export interface ClientOptions {
@@ -35,9 +36,6 @@ export interface ClientOptions {
 }
 
 export const OPTIONS = ["nodes", "token", "queueMax", "failoverWaitMs", "timeoutMs", "backoff", "onWarning"];
-
-/** An update fails if other writers get in its way this many times. */
-const UPDATE_ATTEMPTS = 100;
 
 const BROWSER: Platform = {
   fetch: (url, init) => fetch(url, init),
@@ -134,8 +132,11 @@ export class Client {
   }
 
   /**
-   * Reads a document, calls `change`, and writes only the differences. `change` edits the fields in place, or returns
-   * new ones. It runs again if the document has changed at that node meanwhile. Returns the new fields.
+   * Reads a document, calls `change`, and writes only what it has changed. `change` edits the fields in place, or
+   * returns all of them. Returns the new fields. Later writes of the document wait for the update.
+   *
+   * `change` runs again if the document has changed at the node meanwhile. Only that node checks this: updates at two
+   * nodes can both succeed, and then merge. Rejects with the code `does-not-fit` if it changes a counter: use `incr`.
    */
   async update<F extends object = Record<string, any>>(
     name: string,
@@ -144,19 +145,9 @@ export class Client {
   ): Promise<F> {
     checkOptions("update", options, ["durability", "priority"]);
     if (typeof change !== "function") throw new TypeError("`update` takes a function. For new values, use `patch`");
-    await this.flush();
-    for (let attempt = 1; ; attempt++) {
-      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name)), this.#session);
-      const fields = await changed<F>(body.fields, change);
-      try {
-        await this.put(name, fields, { ...options, diff: true, ifMatch: headers.get("etag") ?? "" });
-        return fields;
-      } catch (error) {
-        const hasChanged = error instanceof Refused && error.code === "precondition-failed";
-        if (!hasChanged || attempt === UPDATE_ATTEMPTS) throw error;
-      }
-      await sleep(Math.random() * Math.min(2 ** attempt, 200), this.#nodes.closing.signal);
-    }
+    const path = pathOf(name);
+    const updater = new Updater(this.#nodes, this.#writes, path, change, options);
+    return this.#writes.addUpdate(path, (call) => updater.run(call), options.priority);
   }
 
   /**
@@ -180,6 +171,37 @@ export class Client {
     const media = !Array.isArray(patch) ? "merge-patch" : "op" in Object(patch[0]) ? "json-patch" : "vnd.folkmoot.ops";
     const headers = { "content-type": `application/${media}+json`, "if-match": ifMatch };
     return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority });
+  }
+
+  /** Adds `by` to a counter. Concurrent increments add up. Creates the document and the counter if needed. */
+  async incr(name: string, field: string, by: number | bigint = 1, options: IncrOptions = {}): Promise<Receipt> {
+    if (typeof by !== "bigint" && !Number.isSafeInteger(by)) {
+      throw new TypeError('`incr` takes an integer before its options, as in incr("stats/today", "visits", 1)');
+    }
+    return this.#edit("incr", name, field, by, options);
+  }
+
+  /** Adds one element to a set. Concurrent additions all stay. Creates the document and the set if needed. */
+  add(name: string, field: string, element: unknown, options: WriteOptions = {}): Promise<Receipt> {
+    return this.#edit("add", name, field, element, options);
+  }
+
+  /**
+   * Removes one element from a set. The element stays if somebody adds it concurrently. Rejects with the code
+   * `not-found` if the document does not exist.
+   */
+  remove(name: string, field: string, element: unknown, options: WriteOptions = {}): Promise<Receipt> {
+    return this.#edit("remove", name, field, element, options);
+  }
+
+  async #edit(verb: "incr" | "add" | "remove", name: string, field: string, value: unknown, options: IncrOptions) {
+    checkOptions(verb, options, ["ifMatch", "durability", "priority", ...(verb === "incr" ? ["key"] : [])]);
+    if (typeof field !== "string" || value === undefined) {
+      throw new TypeError(`\`${verb}\` takes a document, a field and a value, as in ${verb}("jobs/7", "ports", 80)`);
+    }
+    const { key, ...rest } = options;
+    const operation = { field, key, [verb]: value } as Operation;
+    return this.patch(name, [operation], { ...rest, upsert: verb === "remove" ? undefined : true });
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {

@@ -1,4 +1,3 @@
-import { stringify } from "./json.js";
 import type { Priority } from "./messages.js";
 import { segment } from "./nodes.js";
 
@@ -37,13 +36,15 @@ export interface Receipt {
   dot: string | null;
   clock: string;
   durability: string;
+  /** True if a put was too large to write all its values again, so that a concurrent deletion wins over it. */
+  put_as_edit?: boolean;
 }
 
 /** An edit of one field, as in `{ field: "attempts", incr: 1 }`. */
 export type Operation = { field: string; key?: string } & (
   | { set: unknown }
   | { unset: true }
-  | { incr: number }
+  | { incr: number | bigint }
   | { add: unknown }
   | { remove: unknown }
   | { splice: { at: number; delete?: number; insert?: string } }
@@ -73,6 +74,11 @@ export interface WriteOptions {
   priority?: Priority;
 }
 
+export interface IncrOptions extends WriteOptions {
+  /** The counter is this key of the map in the field. */
+  key?: string;
+}
+
 /** The compact form of an embedding: little-endian 32-bit floats in Base64. */
 export function pack(vector: Iterable<number>): string {
   const floats = Float32Array.from(vector);
@@ -80,17 +86,6 @@ export function pack(vector: Iterable<number>): string {
   const bytes = new DataView(new ArrayBuffer(floats.byteLength));
   floats.forEach((float, at) => bytes.setFloat32(4 * at, float, true));
   return btoa(Array.from(new Uint8Array(bytes.buffer), (byte) => String.fromCharCode(byte)).join(""));
-}
-
-/** Runs the function of an update. An arrow function can return a part of its argument without meaning to. */
-export async function changed<F extends object>(fields: F, change: (fields: F) => unknown): Promise<F> {
-  const before = stringify(fields);
-  const result = await change(fields);
-  const isObject = (it: unknown): it is object => typeof it === "object" && it !== null;
-  const hasResult = (it: unknown): boolean => it === result || (isObject(it) && Object.values(it).some(hasResult));
-  if (!isObject(result) || Array.isArray(result) || hasResult(fields)) return fields;
-  if (stringify(fields) === before) return result as F;
-  throw new TypeError("the function of `update` has changed its argument, and returned another object: do only one");
 }
 
 export function pathOf(name: string): string {

@@ -2,6 +2,7 @@
 
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { CLOCK } from "./nodes.js";
+import { nextNumber } from "./ordering.js";
 import { EMPTY, INCOMPLETE, merge } from "./token.js";
 import type { Writes } from "./writes.js";
 
@@ -18,6 +19,8 @@ export interface Grant {
 export class Handover {
   /** True if the next holder must be told that writes may be missing. */
   warns = false;
+  /** A release does not wait for an update from before the grant, whose function may be the holder. */
+  readonly granted = nextNumber();
   private gaps: number;
 
   constructor(
@@ -36,6 +39,6 @@ export class Handover {
 
   /** Waits a limited time for the queued writes. */
   async flush(ms = RELEASE_MS_MAX): Promise<void> {
-    if (this.writes.length && !(await endsWithin(this.writes.flush(), ms))) this.warns = true;
+    if (this.writes.length && !(await endsWithin(this.writes.flush(this.granted), ms))) this.warns = true;
   }
 }

@@ -3,7 +3,7 @@
 export type { Cache, ComputeOptions, EntryOptions, Hit } from "./cache.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-export type { PatchOptions, PatchStep } from "./documents.js";
+export type { IncrOptions, PatchOptions, PatchStep } from "./documents.js";
 export { pack } from "./documents.js";
 export { FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused } from "./errors.js";
 export { TaskFailed, Unavailable, Untrusted } from "./errors.js";

@@ -3,7 +3,7 @@ const TYPES: [RegExp, string, (value: any) => boolean][] = [
   [/Ms$/, "a number of milliseconds, such as 30_000", (it) => typeof it === "number" && it >= 0],
   [/^(queueMax|maxAttempts|limit|factor)$/, "a number", (it) => typeof it === "number" && it >= 0],
   [/^(diff|upsert|retry|cancelled|replicate|dryRun|force)$/, "true or false", (it) => typeof it === "boolean"],
-  [/^(holder|worker|where|prefix|sort|select|at|ifMatch|durability)$/, "a string", (it) => typeof it === "string"],
+  [/^(holder|worker|where|prefix|sort|select|at|key|ifMatch|durability)$/, "a string", (it) => typeof it === "string"],
   [/^(tags|runningTasks)$/, "an array", Array.isArray],
   [/^signal$/, "an AbortSignal", (it) => typeof it?.throwIfAborted === "function"],
   [/^onWarning$/, "a function", (it) => typeof it === "function"],

@@ -56,7 +56,7 @@ export function resultsOf(body: any): Result[] {
   }
   return body.results.map((result: any): Result => {
     if (result?.problem) return refusal(result.problem.status, stringify(result.problem));
-    return result && { dot: result.dot, clock: body.clock, durability: body.durability };
+    return result && { ...result, clock: body.clock, durability: body.durability };
   });
 }
 

@@ -87,7 +87,8 @@ export class Task<P = unknown> {
 
   /** A report skips the write queue. A task that is done never runs again, so its writes must arrive first. */
   static async awaitWrites(task: Task, signal?: AbortSignal): Promise<boolean> {
-    return !task.#writes.length || task.#lease.keepDuring(endsWithin(task.#writes.flush(), undefined, signal));
+    if (!task.#writes.length) return true;
+    return task.#lease.keepDuring(endsWithin(task.#writes.flush(task.#lease.handover!.granted), undefined, signal));
   }
 
   static reportDone(task: Task, result: unknown, signal?: AbortSignal): Promise<void> {

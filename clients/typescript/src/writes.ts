@@ -3,10 +3,11 @@
 // A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
 // lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
-import { Backlog, Write } from "./backlog.js";
+import { Backlog, Write, rankOf } from "./backlog.js";
 import { OutcomeUnknown, Refused, Unavailable, isFinal, isFull, isLasting, temporary } from "./errors.js";
 import type { Priority } from "./messages.js";
 import { type Answer, CLOCK, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
+import { DocumentQueues, QueuedCall } from "./ordering.js";
 import type { Session } from "./retry.js";
 import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 
@@ -27,6 +28,7 @@ interface Attempt {
 
 export class Writes {
   private backlog: Backlog;
+  private queues: DocumentQueues;
   private isSending = false;
   private ticket?: string;
   private number = 0;
@@ -40,20 +42,44 @@ export class Writes {
     queueMax: number,
   ) {
     this.backlog = new Backlog(queueMax);
+    this.queues = new DocumentQueues(queueMax, nodes.closing.signal);
   }
 
   get length(): number {
-    return this.backlog.length;
+    return this.backlog.length + [...this.queues.calls].filter((call) => !call.isWriting).length;
   }
 
-  async add(request: Request, priority: Priority = "normal"): Promise<any> {
-    const write = new Write(request);
-    this.backlog.add(write, priority);
-    if (!this.isSending) void this.sendAll();
+  async add(request: Request, priority?: Priority): Promise<any> {
+    const call = this.queues.callFor(request);
+    const addNow = () => this.addNow(request, priority);
+    const write = call ? await this.queues.run(call, addNow) : addNow();
     return await write.result;
   }
 
-  async flush(): Promise<void> {
+  /** Adds a write to the backlog, even if an update of its document is under way. */
+  addNow(request: Request, priority: Priority = "normal"): Write {
+    const write = new Write(request);
+    this.backlog.add(write, priority);
+    if (!this.isSending) void this.sendAll();
+    return write;
+  }
+
+  /** Runs `update` after the earlier updates of its document. Later writes of the document wait for its end. */
+  addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority: Priority = "normal"): Promise<T> {
+    // Report a wrong priority now, because the update may never write.
+    rankOf(priority);
+    const call = new QueuedCall(request("PATCH", path));
+    return this.queues.run(call, () => update(call));
+  }
+
+  /** Waits for the queued writes. Of the updates and the writes behind them, it skips those up to `since`. */
+  async flush(since = 0): Promise<void> {
+    const calls = this.queues.pending(since);
+    if (calls.length) await this.queues.awaitAll(calls);
+    await this.flushBacklog();
+  }
+
+  async flushBacklog(): Promise<void> {
     await Promise.allSettled([...this.backlog.all()].map((write) => write.result));
   }
 

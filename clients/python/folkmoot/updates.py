@@ -1,0 +1,115 @@
+"""Runs the function of an update, and writes only what it has changed.
+
+The comparison happens here, and not at the node, because only the client knows which differences come from its language
+and which from the function.
+"""
+
+import json
+import random
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from .backlog import Priority
+from .errors import Refused
+from .ordering import QueuedCall
+from .request import Request, encode
+from .resources import Object
+from .writes import Writes
+
+# An update fails if other writers get in its way this many times.
+ATTEMPTS_MAX = 100
+
+
+@dataclass
+class Updater:
+    writes: Writes
+    path: str
+    change: Callable[[Any], Any]
+    durability: str | None
+    priority: Priority
+
+    async def run(self, call: QueuedCall) -> Object:
+        nodes = self.writes.nodes
+        await self.writes.flush_or_raise()
+        attempts = 0
+        while True:
+            read = await nodes.ask(Request.of("GET", self.path))
+            fields = read.body["fields"]
+            before = _as_json(fields)
+            parts = _dicts_in(fields)
+            returned = await nodes.driver.result_of(self.change(fields))
+            new, steps = _outcome(before, fields, returned, parts)
+            try:
+                if steps:
+                    await self._write(call, steps, read.headers.get("etag") or read.body["etag"])
+                return new
+            except Refused as error:
+                attempts += 1
+                if error.code != "precondition-failed" or attempts == ATTEMPTS_MAX:
+                    raise
+            await nodes.driver.wait(seconds=random.uniform(0, min(2**attempts, 200)) / 1000)
+
+    async def _write(self, call: QueuedCall, steps: list[Object], etag: str) -> None:
+        async def send(media: str) -> None:
+            headers = {"content-type": f"application/{media}+json", "if-match": etag}
+            request = Request.of("PATCH", self.path, steps, {"durability": self.durability}, headers)
+            await self.writes.add(request, lambda it: it, self.priority)
+
+        call.is_writing = True
+        try:
+            await send("vnd.folkmoot.update")
+        except Refused as error:
+            if error.status != 415:
+                raise
+            # A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
+            await send("json-patch")
+        finally:
+            call.is_writing = False
+
+
+def _outcome(before: Object, argument: Object, returned: Any, parts: list[Any]) -> tuple[Object, list[Object]]:
+    """The new fields, and the steps that lead to them. `parts` are the dicts that the argument had at first."""
+    edits = list(_steps(before, _as_json(argument)))
+    # A lambda that calls `setdefault` or `pop` returns a part of the document without meaning to.
+    if not isinstance(returned, Mapping) or any(returned is it for it in parts + _dicts_in(argument)):
+        return argument, edits
+    after = _as_json(dict(returned))
+    for field in before:
+        if field not in after:
+            raise TypeError(
+                f"`change` has returned a document without the field `{field}`, so nothing was written. Return all "
+                "fields, or edit the argument and return nothing. To remove a field, delete it from the argument"
+            )
+    steps = list(_steps(before, after))
+    # A shallow copy shares its nested values with the argument, so an edit can show in both.
+    if not set(map(_text, edits)) <= set(map(_text, steps)):
+        raise TypeError("`change` has edited its argument, and returned other fields: do only one of these")
+    return dict(returned), steps
+
+
+def _steps(before: Object, after: Object, pointer: str = "") -> Iterator[Object]:
+    """The difference as a JSON Patch. Only objects are compared key by key."""
+    for key in before | after:
+        path = f"{pointer}/{key.replace('~', '~0').replace('/', '~1')}"
+        if key not in after:
+            yield {"op": "remove", "path": path}
+        elif isinstance(before.get(key), dict) and isinstance(after[key], dict):
+            yield from _steps(before[key], after[key], path)
+        elif key not in before or _text(before[key]) != _text(after[key]):
+            yield {"op": "add", "path": path, "value": after[key]}
+
+
+def _as_json(value: Any) -> Any:
+    """A deep copy, as a reader would get it: with lists for tuples, and strings for keys. Raises for NaN."""
+    return json.loads(encode(value))
+
+
+def _text(value: Any) -> str:
+    """Values are compared as text, because `==` takes `True`, `1` and `1.0` for the same."""
+    return json.dumps(value, sort_keys=True)
+
+
+def _dicts_in(value: Any) -> list[Any]:
+    inner = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
+    return [value] * isinstance(value, dict) + [found for it in inner for found in _dicts_in(it)]
