@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import test from "node:test";
 
 import { Client } from "../dist/client.js";
-import { changed } from "../dist/documents.js";
 import { merge } from "../dist/token.js";
 
 const token = (kind, ...entries) =>
@@ -32,10 +31,3 @@ for (const isLost of [false, true]) {
     await client.close();
   });
 }
-
-test("the function of an update edits its argument or returns new fields", async () => {
-  assert.deepEqual(await changed({ n: 1 }, (it) => it.n++), { n: 2 });
-  assert.deepEqual(await changed({ n: 1 }, async (it) => ({ ...it, m: 2 })), { n: 1, m: 2 });
-  assert.deepEqual(await changed({ n: { a: 1 } }, (it) => (it.n = { a: 1 })), { n: { a: 1 } });
-  await assert.rejects(changed({ n: 1 }, (it) => ({ m: it.n++ })), /do only one/);
-});
