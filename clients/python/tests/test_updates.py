@@ -253,12 +253,12 @@ def test_a_signal_handler_can_update_the_document_of_an_interrupted_update(nodes
     script = """
 import folkmoot, random, signal, sys, threading
 client, counted, signals = folkmoot.connect(sys.argv[1]), [], 0
-client.put("interrupted/a", {"n": 0})
+client.put("interrupted/update", {"n": 0})
 def count():
-    counted.append(client.update("interrupted/a", lambda it: it.update(n=it["n"] + 1), durability="memory"))
+    counted.append(client.update("interrupted/update", lambda it: it.update(n=it["n"] + 1), durability="memory"))
 def handle(*_):
     global signals
-    [count, client.flush, lambda: client.incr("interrupted/a", "other", durability="memory")][signals % 3]()
+    [count, client.flush, lambda: client.incr("interrupted/update", "other", durability="memory")][signals % 3]()
     if (signals := signals + 1) < 45:
         signal.setitimer(signal.ITIMER_REAL, random.uniform(0.0001, 0.004))
 def repeat():
@@ -269,7 +269,7 @@ signal.signal(signal.SIGALRM, handle)
 handle()
 repeat()
 other.join()
-assert client.get("interrupted/a").fields["n"] == len(counted)
+assert client.get("interrupted/update").fields["n"] == len(counted)
 """
     subprocess.check_call([sys.executable, "-c", script, nodes[0]], cwd=Path(__file__).parents[1], timeout=120)
 
