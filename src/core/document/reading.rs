@@ -123,8 +123,13 @@ fn without_parts<'a>(seen: &[TypedCell<'a>]) -> Vec<TypedCell<'a>> {
 fn object_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
     let others = without_parts(seen);
     let values = effective_field(&others, None).map(|used| match siblings(&others, &used) {
-        none if none.is_empty() => values_of(&others, used.kind, &used),
-        several => several,
+        several if !several.is_empty() => several,
+        _ if used.kind.is_register() => values_of(&others, used.kind, &used),
+        // The latest write of a counter or a set can be in the register that it continues from.
+        _ => {
+            let newest = others.iter().flat_map(|cell| &cell.state.live).max_by_key(|entry| entry.rank());
+            newest.copied().zip(read(&others, &used)).into_iter().collect()
+        }
     });
     let register = live_state_of(&others, FieldKind::Contested);
     let whole = |(entry, value): (LiveEntry<'a>, Json)| {

@@ -43,7 +43,10 @@ pub fn write(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], edit: ObjectEdi
         path: Vec::new(),
         values: BTreeMap::new(),
     };
-    let has_other_kinds = live_kinds(seen).iter().any(|kind| !matches!(kind, FieldKind::Contested | FieldKind::Object));
+    // Parts can mask only what is in the contested register. A counter is no object, so the edit just replaces it.
+    let may_hold_object =
+        |kind: &FieldKind| !kind.is_counter() && !matches!(kind, FieldKind::Contested | FieldKind::Object);
+    let has_other_kinds = live_kinds(seen).iter().any(may_hold_object);
     // A value of this transaction has no id yet. Nobody else has seen it, so replacing it loses nothing.
     let can_mask =
         objects.len() <= usize::from(u8::MAX) && !objects.iter().any(|entry| plan.writer.is_provisional(entry));
@@ -61,9 +64,9 @@ pub fn write(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], edit: ObjectEdi
     if writer.values.is_empty() {
         return Ok(true);
     }
-    if old.is_none() {
-        plan.remove_cells(seen.iter().filter(|cell| cell.kind != FieldKind::Object));
-    } else if !scalars.is_empty() {
+    let stays = |kind: FieldKind| kind == FieldKind::Object || kind == FieldKind::Contested && old.is_some();
+    plan.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
+    if old.is_some() && !scalars.is_empty() {
         let supersedes = scalars.iter().map(|entry| entry.dot).collect();
         plan.push(FieldKind::Contested, Some(CellOp { value: None, supersedes }));
     }

@@ -127,6 +127,28 @@ fn what_a_scalar_has_replaced_stays_hidden_when_an_object_replaces_the_scalar() 
 }
 
 #[test]
+fn a_counter_that_was_assigned_later_shows_in_place_of_an_object() {
+    let mut world = ReplicatedDocument::new(2).holding(json!({"env": {}}));
+    world.edit(0, Edit::incr_key("env", "db", 4)).unwrap();
+    merge_db(&mut world, 1, json!({"port": 2}));
+    world.edit(0, set_key("env", "db", json!(12))).unwrap();
+    world.sync();
+    assert_eq!(world.siblings(0, "env.db"), [json!(12), json!({"port": 2})]);
+}
+
+#[test]
+fn an_edit_of_an_object_that_has_overruled_a_counter_still_names_only_its_leaf() {
+    let mut world = ReplicatedDocument::new(3).holding(json!({"env": {}}));
+    world.edit(2, Edit::incr_key("env", "db", 4)).unwrap();
+    world.edit(0, set_key("env", "db", db("old", 1))).unwrap();
+    world.sync();
+    assert_eq!(merge_db(&mut world, 0, json!({"missing": null})), 0);
+    merge_db(&mut world, 0, json!({"host": "new"}));
+    merge_db(&mut world, 1, json!({"port": 2}));
+    assert_healed(&mut world, json!({"env": {"db": db("new", 2)}}));
+}
+
+#[test]
 fn edits_apply_inside_each_of_two_whole_values() {
     let mut world = with_db();
     world.meet(&[set_key("env", "db", db("a", 1))], &[set_key("env", "db", db("b", 1))]);
