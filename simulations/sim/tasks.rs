@@ -155,10 +155,12 @@ impl Tasks {
     }
 
     fn end_task(world: &mut World, home: usize, task: usize) {
-        let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel;
         if task_at(world, home, task).is_some_and(|task| can_be_retried(&task)) {
             return retry(world, home, task);
         }
+        // Like the workers of a queue, this one leaves a task alone until its prerequisites are done.
+        let is_done = |id: &str| task_with_id(world, home, id).is_some_and(|it| it.state == TaskState::Done);
+        let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel && task.awaited().all(is_done);
         // The voters take back or cancel the other tasks.
         if !task_at(world, home, task).is_some_and(is_free) {
             return;
@@ -317,6 +319,10 @@ fn open_tasks(world: &World, home: usize, made: usize) -> Vec<usize> {
 }
 
 fn task_at(world: &World, host: usize, task: usize) -> Option<Task> {
-    let view = world.hosts[host].replica()?.view(&name(task))?;
-    Some(Task::of(&id(task), &view.fields, Vec::new()))
+    task_with_id(world, host, &id(task))
+}
+
+fn task_with_id(world: &World, host: usize, id: &str) -> Option<Task> {
+    let view = world.hosts[host].replica()?.view(&format!("{COLLECTION}/{id}"))?;
+    Some(Task::of(id, &view.fields, Vec::new()))
 }
