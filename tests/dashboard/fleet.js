@@ -12,7 +12,8 @@ import { fileURLToPath } from 'node:url';
 import axe from 'axe-core';
 import { chromium } from 'playwright-core';
 
-const WAIT_MS = 20_000;
+// This limit only ends a hang. On a busy host, the heal of 5,500 conflicts alone can take more than 20 s.
+const WAIT_MS = 120_000;
 const SUBPATH = '/ops/folkmoot';
 
 /** Runs `test` with `{ nodes, page, proxy, open }`. Fails if a page throws an error or breaks its security policy. */
