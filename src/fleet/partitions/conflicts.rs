@@ -68,6 +68,16 @@ pub struct WriteConflict {
     pub writes: Vec<SideWrite>,
 }
 
+/// An earlier version of a document, which [`WriteConflictFinder::conflicts`] needs from the history.
+#[derive(Clone, Copy, Debug)]
+pub enum EarlierVersion {
+    /// The document at this time.
+    At(HybridTime),
+    /// The document with the writes that the sides had in common. The time at which the partition began would not do,
+    /// because it is that of the last heartbeat, and writes can get through for seconds after it.
+    CommonAncestor,
+}
+
 /// Finds the write conflicts of one network partition in documents. For that, it knows when the partition began, and on
 /// which side each replica was.
 #[derive(Debug)]
@@ -85,29 +95,35 @@ impl<'a> WriteConflictFinder<'a> {
         Self { sides, from: HybridTime::from_ms(partition.from_ms), replica_table }
     }
 
+    /// The index of the side on which a replica was.
+    pub fn side_of(&self, replica: Slot) -> Option<usize> {
+        self.sides.get(&replica).copied()
+    }
+
     /// Returns false if the document cannot have a conflict. This check is fast.
     pub fn may_have_conflicts(&self, document: &Document) -> bool {
         document.cells().flat_map(|cell| cell.entries()).any(|entry| entry.at >= self.from)
     }
 
-    /// Lists the conflicts of a document, which must have exactly the tombstones of the partition. `earlier` reads the
-    /// same document at an earlier time.
+    /// Lists the conflicts of a document, which must have exactly the tombstones of the partition. `earlier` reads
+    /// another version of the same document.
     pub fn conflicts<E>(
         &self,
         document: &Document,
         schema: &Schema,
-        earlier: impl FnOnce(HybridTime) -> Result<Document, E>,
+        earlier: impl FnOnce(EarlierVersion) -> Result<Document, E>,
     ) -> Result<Vec<WriteConflict>, E> {
         let Some((deletion, mut writes)) = self.deletion(document) else {
             let objects = self.edited_objects(document, schema);
             let mut conflicts = self.registers(document, schema);
             if !objects.is_empty() {
                 conflicts.retain(|it| it.register.as_ref().is_none_or(|register| !objects.contains_key(register)));
-                conflicts.extend(self.object_conflicts(objects, &earlier(self.from)?, document, schema));
+                let ancestor = earlier(EarlierVersion::CommonAncestor)?;
+                conflicts.extend(self.object_conflicts(objects, &ancestor, document, schema));
             }
             return Ok(conflicts);
         };
-        let before = earlier(HybridTime(deletion.at.0.saturating_sub(1)))?;
+        let before = earlier(EarlierVersion::At(HybridTime(deletion.at.0.saturating_sub(1))))?;
         let undeleted = self.with_writes(before, document, |side| side != Some(deletion.side));
         let edited = DocumentView::of(&undeleted, schema, self.replica_table);
         let fields = edited.map(|view| Json::Object(view.fields));
@@ -135,7 +151,7 @@ impl<'a> WriteConflictFinder<'a> {
         is_chosen: impl Fn(Option<usize>) -> bool,
     ) -> Document {
         for cell in later.cells() {
-            let is_applied = |entry: &EntryRef<'_>| is_chosen(self.sides.get(&entry.dot.slot()).copied());
+            let is_applied = |entry: &EntryRef<'_>| is_chosen(self.side_of(entry.dot.slot()));
             let edits: Vec<_> = cell.entries().filter(is_applied).collect();
             let Some((_, kind)) = ConflictSite::of(&cell).filter(|_| !edits.is_empty()) else { continue };
             // An edit of a text or a counter adds to the old entries. Any other edit replaces them.
@@ -244,7 +260,7 @@ impl<'a> WriteConflictFinder<'a> {
     }
 
     fn write(&self, entry: &EntryRef<'_>, value: Option<Json>) -> Option<SideWrite> {
-        Some(SideWrite { side: *self.sides.get(&entry.dot.slot())?, dot: entry.dot, at: entry.at, value })
+        Some(SideWrite { side: self.side_of(entry.dot.slot())?, dot: entry.dot, at: entry.at, value })
     }
 }
 

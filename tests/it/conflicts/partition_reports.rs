@@ -193,9 +193,11 @@ async fn the_kept_side_wins_wherever_it_clashes_inside_a_nested_object() {
     let patch = async |node: usize, id: &str, env: Value| {
         cluster[node].http.ask("PATCH", &format!("/v1/docs/apps/{id}"), &[], json!({ "env": env })).await.ok();
     };
-    for id in ["apart", "leaf", "key", "mixed"] {
+    // These writes come after the last heartbeat before the cut, but both sides have them.
+    for id in ["apart", "leaf", "key", "mixed", "again"] {
         cluster[0].http.put(&format!("apps/{id}"), json!({ "env": { "db": { "x": 0, "y": 0 } } })).await.ok();
     }
+    patch(0, "again", json!({ "db": null })).await;
     cluster.agree().await;
     cluster.partition(&[&[0, 1], &[2]]).await;
     for node in cluster.running() {
@@ -204,7 +206,7 @@ async fn the_kept_side_wins_wherever_it_clashes_inside_a_nested_object() {
     patch(0, "apart", json!({ "db": { "y": "major" } })).await;
     patch(0, "leaf", json!({ "db": { "x": null } })).await;
     patch(0, "key", json!({ "db": null })).await;
-    for id in ["apart", "leaf", "key"] {
+    for id in ["apart", "leaf", "key", "again"] {
         patch(2, id, json!({ "db": { "x": "minor" } })).await;
     }
     // The majority has the later `y`, and the minority the later `x`.
@@ -217,6 +219,7 @@ async fn the_kept_side_wins_wherever_it_clashes_inside_a_nested_object() {
     let id = cluster[0].http.get("/v1/partitions").await.ok()["items"][0]["id"].as_str().unwrap().to_owned();
     cluster[0].cli(&["partition", "resolve", &id, "--keep", "majority"]).await.ok();
     let expected = json!({
+        "again": { "env": { "db": { "x": "minor" } } },
         "apart": { "env": { "db": { "x": "minor", "y": "major" } } },
         "leaf": { "env": { "db": { "y": 0 } } },
         "key": { "env": {} },

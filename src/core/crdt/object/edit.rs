@@ -77,9 +77,13 @@ pub fn write(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], edit: ObjectEdi
         let state = plan.state_at(&key);
         plan.push_at(key, value.map_or_else(|| state.remove(), |value| Some(state.replace(value))));
     }
-    // These dots are in another cell, so they stay. But no node applies the parts before them (rule R1).
+    // These dots are in another cell, so they stay. But no node applies the parts before them (rule R1), and the
+    // history shows that this edit had seen the whole values, or their removal by another replica.
+    let register = plan.state_at(&map::register_cell_key(plan.name, FieldKind::Contested, plan.key));
+    let me = plan.writer.me;
+    let removals = register.tombstones.into_iter().filter(|dot| old.is_none() && dot.slot() != me);
     if let Some(op) = plan.out.get_mut(first) {
-        op.supersedes.extend(objects.iter().map(|entry| entry.dot));
+        op.supersedes.extend(objects.iter().map(|entry| entry.dot).chain(removals));
     }
     Ok(true)
 }

@@ -408,6 +408,31 @@ impl PastState<'_> {
         Ok(())
     }
 
+    /// The version of a document from which several sides went apart, at `since` or later. It has the earlier writes,
+    /// and those that a write of another side had seen, together with what their replica wrote before them.
+    pub fn common_ancestor(
+        &self,
+        name: &str,
+        since: HybridTime,
+        side_of: impl Fn(Slot) -> Option<usize>,
+    ) -> Result<Document> {
+        let mut merge = self.merge(&Selection::document(name));
+        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        let mut seen_across = Clock::new();
+        for op in ops.iter().filter(|op| self.has_happened(op)) {
+            let own_side = side_of(op.entry.dot.slot());
+            for dot in op.supersedes.iter().filter(|dot| side_of(dot.slot()) != own_side) {
+                seen_across.set(dot.slot(), dot.seq().max(seen_across.get(dot.slot())));
+            }
+        }
+        // The ops of one transaction have the same stamp, and arrive together.
+        let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
+        let mut shared = BTreeSet::new();
+        shared.extend(ops.iter().filter(|op| seen_across.covers(op.entry.dot)).map(write));
+        ops.retain(|op| op.entry.at < since || shared.contains(&write(op)));
+        Ok(self.document(name, ops))
+    }
+
     /// False if the archive lacks ops that may be stamped up to this time.
     pub fn is_complete(&self) -> bool {
         self.is_complete

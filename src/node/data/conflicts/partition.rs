@@ -13,7 +13,7 @@ use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::view::format_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Selection};
-use folkmoot_fleet::partitions::conflicts::{ConflictSite, WriteConflict, WriteConflictFinder};
+use folkmoot_fleet::partitions::conflicts::{ConflictSite, EarlierVersion, WriteConflict, WriteConflictFinder};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions};
 use serde_json::Value as Json;
 
@@ -160,9 +160,14 @@ impl Partitions {
             };
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
             let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
-            let conflicts = split.conflicts(&document, &schema, |time| {
-                let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
-                let mut earlier = read.map(|(_, document)| document).unwrap_or_default();
+            let conflicts = split.conflicts(&document, &schema, |version| {
+                let mut earlier = match version {
+                    EarlierVersion::At(time) => {
+                        let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
+                        read.map(|(_, document)| document).unwrap_or_default()
+                    }
+                    EarlierVersion::CommonAncestor => past.common_ancestor(&name, since, |slot| split.side_of(slot))?,
+                };
                 past.drop_replaced_shares(&name, &mut earlier)?;
                 bytes += earlier.bytes();
                 Ok::<_, PartitionError>(earlier)
