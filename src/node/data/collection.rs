@@ -7,15 +7,16 @@
 //! |---|---|
 //! | `shape` | tells maps from structs and enums |
 //! | `flatten` | looks behind `#[serde(flatten)]` |
+//! | `probe` | lists the errors of reading a document, for `flatten` |
 //! | `difference` | turns the change of a value into the patch of an `update` |
 
 mod difference;
 mod flatten;
+mod probe;
 mod shape;
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::OnceLock;
 
 use folkmoot_contract::Group;
 use folkmoot_core::document::address::check_collection;
@@ -28,7 +29,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 
 use self::difference::TypedUpdate;
-use self::flatten::{has_flattened_enum, serialized_fields};
+use self::flatten::{EnumSearch, serialized_fields};
 use self::shape::{SerdeKind, SerdeShape};
 use super::filtered::FilterEvent;
 use super::find::{FindError, Paging, Query};
@@ -51,8 +52,7 @@ pub struct Collection<T> {
     node: DataNode,
     name: String,
     durability: Durability,
-    /// The search for a flattened enum reads a document many times, so its result is kept.
-    has_flattened_enum: OnceLock<bool>,
+    enum_search: EnumSearch,
     of: PhantomData<fn() -> T>,
 }
 
@@ -132,7 +132,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             node: node.clone(),
             name: name.to_owned(),
             durability: Durability::Local,
-            has_flattened_enum: OnceLock::new(),
+            enum_search: EnumSearch::default(),
             of: PhantomData,
         })
     }
@@ -315,7 +315,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
         let Json::Object(document) = json else { return Err(CollectionError::NotAnObject) };
         if shape.kind == SerdeKind::Flattening {
             let fields = serialized_fields(value);
-            if *self.has_flattened_enum.get_or_init(|| has_flattened_enum::<T>(&document, &fields)) {
+            if self.enum_search.finds_enum::<T>(&document, &fields) {
                 return Err(CollectionError::Enum);
             }
             for field in &fields {

@@ -5,6 +5,7 @@ use folkmoot_client::{
 };
 use futures::future::join_all;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
@@ -140,22 +141,122 @@ fn random_object(rng: &mut StdRng, pointer: &str, depth: u32, leaves: &mut Vec<S
     Value::Object(object)
 }
 
-#[tokio::test]
-async fn an_update_of_one_leaf_leaves_the_rest_as_it_was() {
-    let cluster = Cluster::start(1).await;
-    let session = client_of(&cluster).session(SessionOptions::default());
-    for seed in 0..30 {
+/// A random schema and a document for it, in a collection of their own.
+struct RandomCase {
+    collection: String,
+    schema: Value,
+    fields: Value,
+    /// The JSON Pointers of the values that merge independently, and that `update` may change.
+    leaves: Vec<String>,
+}
+
+impl RandomCase {
+    fn new(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut leaves = Vec::new();
-        let mut expected = json!({ "price": 20.0, "env": random_object(&mut rng, "/env", 2, &mut leaves) });
-        let name = format!("notes/{seed}");
-        cluster[0].http.put(&name, expected.clone()).await.ok();
-        let leaf = &leaves[rng.random_range(0..leaves.len())];
-        *expected.pointer_mut(leaf).unwrap() = json!("changed");
-        let inside = leaf.strip_prefix("/env").unwrap();
-        let change = |fields: &mut Map<String, Value>| *fields["env"].pointer_mut(inside).unwrap() = json!("changed");
-        let address: Address = name.parse().unwrap();
-        session.update(&address, change, &WriteOptions::default()).await.unwrap();
-        assert_eq!(cluster[0].http.fields(&name).await, expected, "seed {seed}, leaf {leaf}");
+        let mut leaves = vec!["/price".to_owned()];
+        let env = random_object(&mut rng, "/env", 2, &mut leaves);
+        let mut fields = json!({ "price": 20.0, "env": env, "visits": 3 });
+        let mut declared = json!({ "visits": { "type": "pncounter" } });
+        for name in ["contested", "lww", "mv", "map", "map_of_lww", "json", "orset", "text", "gcounter"] {
+            if rng.random_bool(0.4) {
+                continue;
+            }
+            let value = random_field(&mut rng, name, &mut leaves);
+            declared[name] = match name {
+                "map_of_lww" => json!({ "type": "map", "inner": "lww" }),
+                _ => json!({ "type": name }),
+            };
+            // The default of a map cannot have keys.
+            if !name.starts_with("map") && rng.random_bool(0.3) {
+                declared[name]["default"] = value;
+            } else {
+                fields[name] = value;
+            }
+        }
+        leaves.shuffle(&mut rng);
+        Self { collection: format!("seed{seed}"), schema: json!({ "fields": declared }), fields, leaves }
+    }
+
+    fn name(&self) -> String {
+        format!("{}/a", self.collection)
+    }
+
+    fn address(&self) -> Address {
+        Address::new(&self.collection, "a").unwrap()
+    }
+}
+
+/// Returns a value for the field that is named after its type, and adds its leaves to `leaves`.
+fn random_field(rng: &mut StdRng, name: &str, leaves: &mut Vec<String>) -> Value {
+    let pointer = format!("/{name}");
+    let object = random_object(rng, "", 1, &mut Vec::new());
+    let whole = match name {
+        "map" | "json" => return random_object(rng, &pointer, 2, leaves),
+        "map_of_lww" => {
+            leaves.extend(["a", "b"].map(|key| format!("{pointer}/{key}")));
+            return json!({ "a": object, "b": 20.0 });
+        }
+        "gcounter" => return json!((1_u64 << 53) + 1),
+        "orset" => json!([2.5, 7, "x"]),
+        "text" => json!("some text"),
+        _ => object,
+    };
+    leaves.push(pointer);
+    whole
+}
+
+fn assign(fields: &mut Map<String, Value>, leaves: &[String], word: &str) {
+    let mut document = Value::Object(fields.clone());
+    for leaf in leaves {
+        *document.pointer_mut(leaf).unwrap() = if leaf == "/orset" { json!([word]) } else { json!(word) };
+    }
+    *fields = serde_json::from_value(document).unwrap();
+}
+
+#[tokio::test]
+async fn an_update_under_a_random_schema_writes_only_the_leaf_that_it_changes() {
+    let cluster = Cluster::start(2).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
+    }
+    let earlier = client_of(&cluster).session(SessionOptions::default());
+    let later_client = Client::new(&format!("127.0.0.1:{}", cluster[1].ready.api_port())).unwrap();
+    let later = later_client.session(SessionOptions::default());
+    let usual = WriteOptions::default();
+    let http = &cluster[0].http;
+    let mut cases = Vec::new();
+    for seed in 0..30 {
+        let case = RandomCase::new(seed);
+        http.ask("PUT", &format!("/v1/schemas/{}", case.collection), &[], case.schema.clone()).await.ok();
+        http.put(&case.name(), case.fields.clone()).await.ok();
+        let before = earlier.update(&case.address(), |_| {}, &usual).await.unwrap();
+        cases.push((case, before));
+    }
+    assert_eq!(http.metric_where("folkmoot_http_requests_total", "method=\"PATCH\"").await, 0.0);
+    cluster.agree().await;
+
+    // One side changes all leaves but one. The other side writes later, so all that it names would overrule them.
+    cluster.partition(&[&[0], &[1]]).await;
+    for (case, _) in &cases {
+        earlier.update(&case.address(), |fields| assign(fields, &case.leaves[1..], "earlier"), &usual).await.unwrap();
+        http.incr(&case.name(), "visits", 1).await.ok();
+    }
+    for (case, expected) in &mut cases {
+        let leaf = &case.leaves[..1];
+        later.update(&case.address(), |fields| assign(fields, leaf, "later"), &usual).await.unwrap();
+        assign(expected, leaf, "later");
+        let shown = cluster[1].http.fields(&case.name()).await;
+        assert_eq!(shown, Value::Object(expected.clone()), "{}, {leaf:?}: {}", case.collection, case.schema);
+    }
+    cluster.heal().await;
+    cluster.agree().await;
+
+    for (case, mut expected) in cases {
+        assign(&mut expected, &case.leaves[1..], "earlier");
+        expected["visits"] = json!(4);
+        let merged = http.document(&case.name()).await;
+        let context = format!("{}, {}: {}", case.collection, case.leaves[0], case.schema);
+        assert_eq!(merged["fields"], Value::Object(expected), "{context}");
+        assert_eq!(merged["siblings"], json!({}), "{context}");
     }
 }

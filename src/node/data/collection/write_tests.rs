@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use folkmoot_core::document::{Indivisible, PlanError};
+use folkmoot_core::document::{Address, Indivisible, PlanError, Schema};
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_fleet::Host;
 use rand::rngs::StdRng;
@@ -279,6 +279,12 @@ async fn a_document_that_is_an_enum_or_flattens_one_is_refused() {
     assert!(is_refused::<Flattened<Internal>>(&node, titled("internal")).await);
     assert!(is_refused::<Flattened<Adjacent>>(&node, titled("adjacent")).await);
     assert!(is_refused::<Flattened<Untagged>>(&node, titled("untagged")).await);
+    assert!(is_refused::<Flattened<Option<External>>>(&node, titled("external")).await);
+    assert!(is_refused::<Flattened<Option<Internal>>>(&node, titled("internal")).await);
+    assert!(is_refused::<Flattened<Option<Adjacent>>>(&node, titled("adjacent")).await);
+    assert!(is_refused::<Flattened<Option<Untagged>>>(&node, titled("untagged")).await);
+    assert!(is_refused::<Flattened<EitherMap>>(&node, titled("either")).await);
+    assert!(!is_refused::<Flattened<Option<Position>>>(&node, titled("position")).await);
     assert!(!is_refused::<Flattened<Position>>(&node, titled("position")).await);
     assert!(!is_refused::<Flattened<HashMap<String, u32>>>(&node, titled("labels")).await);
     assert!(!is_refused::<BTreeMap<u32, External>>(&node, shapes["by_number"].clone()).await);
@@ -297,6 +303,8 @@ struct Sensor {
 struct Station {
     #[serde(default)]
     visits: u32,
+    #[serde(default)]
+    note: String,
     price: f64,
     tags: HashSet<u32>,
     main: Sensor,
@@ -318,12 +326,19 @@ fn random_station(rng: &mut StdRng) -> Json {
         "price": 20, "tags": [9, 2, 7, 4, 5, 1, 8], "main": sensors[0],
         "by_room": { "1": sensors[1], "2": sensors[2] }, "spares": [sensors[3]],
     });
-    with_some(station, json!({ "visits": 3, "price": 20.0, "tags": [], "owner": { "name": "ada" } }))
+    with_some(station, json!({ "visits": 3, "price": 20.0, "tags": [], "note": "a b", "owner": { "name": "ada" } }))
+}
+
+type Change = fn(&mut Station);
+
+/// Inserts or replaces the value at a JSON Pointer.
+fn add_at(document: &mut Json, path: &str, value: &Json) {
+    let step: json_patch::Patch = typed(json!([{ "op": "add", "path": path, "value": value }]));
+    json_patch::patch(document, &step.0).unwrap();
 }
 
 #[tokio::test]
 async fn an_update_writes_only_the_leaf_that_it_changes() {
-    type Change = fn(&mut Station);
     let changes: [(&str, Json, Change); 6] = [
         ("/visits", json!(77), |it| it.visits = 77),
         ("/price", json!(0.5), |it| it.price = 0.5),
@@ -346,11 +361,98 @@ async fn an_update_writes_only_the_leaf_that_it_changes() {
         assert!(stations.update(&id, |_| {}).await.unwrap().dot.is_none(), "seed {seed}");
         let (path, value, change) = &changes[rng.random_range(0..changes.len())];
         stations.update(&id, *change).await.unwrap();
-        let step: json_patch::Patch = typed(json!([{ "op": "add", "path": path, "value": value }]));
-        json_patch::patch(&mut expected, &step.0).unwrap();
+        add_at(&mut expected, path, value);
         assert_eq!(stored(&node, &id), expected, "seed {seed}, {path}");
     }
     node.shutdown().await;
+}
+
+/// A schema for a [`Station`]. It always declares `visits` as a counter, and leaves some other fields undeclared.
+fn random_schema(rng: &mut StdRng) -> Json {
+    let choices = json!({
+        "visits": [{ "type": "pncounter" }, { "type": "gcounter" }, { "type": "pncounter", "default": 10 }],
+        "note": [null, { "type": "text" }, { "type": "text", "default": "b" }, { "type": "lww", "default": "b" }],
+        "price": [null, { "type": "contested" }, { "type": "lww" }, { "type": "mv" }],
+        "tags": [null, { "type": "orset" }, { "type": "lww" }],
+        "main": [null, { "type": "contested" }, { "type": "mv" }, { "type": "map" }, { "type": "json" }],
+        "by_room": [null, { "type": "map" }, { "type": "map", "inner": "lww" }, { "type": "json" }],
+        "spares": [null, { "type": "contested" }, { "type": "json" }],
+        "owner": [null, { "type": "map" }, { "type": "contested", "default": { "share": 20.0 } }],
+    });
+    let mut fields = json!({});
+    for (name, declarations) in choices.as_object().unwrap() {
+        let declarations = declarations.as_array().unwrap();
+        let declaration = &declarations[rng.random_range(0..declarations.len())];
+        if !declaration.is_null() {
+            fields[name] = declaration.clone();
+        }
+    }
+    json!({ "fields": fields })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_update_under_a_random_schema_overrules_no_concurrent_change_of_another_leaf() {
+    let changes: [(&str, Json, Change); 7] = [
+        ("/note", json!("a b c"), |it| it.note = "a b c".into()),
+        ("/price", json!(0.5), |it| it.price = 0.5),
+        ("/tags", json!([77]), |it| it.tags = HashSet::from([77])),
+        ("/main/offset", json!(77), |it| it.main.offset = 77),
+        ("/by_room/1/offset", json!(77), |it| it.by_room.get_mut(&1).unwrap().offset = 77),
+        ("/by_room/2/gain", json!(0.5), |it| it.by_room.get_mut(&2).unwrap().gain = 0.5),
+        ("/spares/0", json!({ "gain": 0.5, "offset": 0 }), |it| it.spares.insert(0, Sensor { gain: 0.5, offset: 0 })),
+    ];
+    let cluster = TestCluster::start(2).await.unwrap();
+    let [a, b] = cluster.nodes() else { unreachable!() };
+    until_the_gate_is_open(a).await;
+    until_the_gate_is_open(b).await;
+    let stations = |node: &Node, name: &str| node.collection::<Station>(name).unwrap().durability(Durability::Memory);
+    let view = |node: &Node, name: &str| node.read(&Address::new(name, "1").unwrap()).unwrap().document.unwrap().view;
+    let mut cases: Vec<(String, Json, Json)> = Vec::new();
+    for seed in 0..28_u64 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let name = format!("seed{seed}");
+        let schema = random_schema(&mut rng);
+        a.schemas().set(&name, &Schema::parse(&schema.to_string()).unwrap()).await.unwrap();
+        let untyped = a.collection::<Json>(&name).unwrap().durability(Durability::Memory);
+        untyped.put("1", &random_station(&mut rng)).await.unwrap();
+        let unchanged = stations(a, &name).update("1", |_| {}).await.unwrap();
+        assert!(unchanged.dot.is_none(), "{name}: {schema}");
+        let before = Json::Object(view(a, &name).fields);
+        cases.push((name, schema, before));
+    }
+    cluster.settle().await.unwrap();
+
+    // One side changes all leaves but one. The other side writes later, so all that it names would overrule them.
+    let cut = cluster.partition(&[&[a], &[b]]);
+    for (number, (name, ..)) in cases.iter().enumerate() {
+        let mut others = changes.to_vec();
+        others.remove(number % changes.len());
+        for (_, _, change) in others {
+            stations(a, name).update("1", change).await.unwrap();
+        }
+        stations(a, name).incr("1", "visits", 1).await.unwrap();
+    }
+    for (number, (name, schema, before)) in cases.iter().enumerate() {
+        let (path, value, change) = &changes[number % changes.len()];
+        stations(b, name).update("1", *change).await.unwrap();
+        let mut expected = before.clone();
+        add_at(&mut expected, path, value);
+        assert_eq!(Json::Object(view(b, name).fields), expected, "{name}, {path}: {schema}");
+    }
+    drop(cut);
+    cluster.settle().await.unwrap();
+
+    for (name, schema, before) in &cases {
+        let mut expected = before.clone();
+        for (path, value, _) in &changes {
+            add_at(&mut expected, path, value);
+        }
+        expected["visits"] = json!(before["visits"].as_u64().unwrap_or(0) + 1);
+        let merged = view(b, name);
+        assert!(merged.siblings.is_empty(), "{name}: {schema} has {:?}", merged.siblings);
+        assert_eq!(Json::Object(merged.fields), expected, "{name}: {schema}");
+    }
+    cluster.shutdown().await;
 }
 
 #[tokio::test]
