@@ -168,8 +168,7 @@ impl Sessions {
         let mut verdict = session.check(&process.replica, &process.shadow, &world.ledger);
         for document in documents {
             verdict = verdict.and_then(|()| session.read(document, &process.replica, &process.shadow, &world.ledger));
-            let late = &world.late_increments;
-            verdict = verdict.and_then(|()| self.increments.check(document, late, &process.replica, &process.shadow));
+            verdict = verdict.and_then(|()| self.increments.check(document, &process.replica, &process.shadow));
             let view = process.replica.view(document);
             world.probes.reached_if(Probe::Siblings, view.is_some_and(|view| !view.siblings.is_empty()));
         }

@@ -231,16 +231,14 @@ impl Retention {
         world.record_verdict(host, verdict);
     }
 
-    /// A fold may change no value. The oracles allow only for the writes of nodes and disks that it does not wait for.
+    /// A fold may change no value. The oracles allow only for the writes of nodes that it does not wait for.
     fn on_folded(&mut self, world: &mut World, host: usize, before: &Copies) {
         let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
         let mut unawaited = unawaited(world, replica);
         unawaited.retain(|node| !replica.members().is_forgotten(node));
-        let unheard = Vec::from_iter(world.hosts.iter().map(|it| it.node).filter(|node| has_other_disk(world, node)));
         // The same task also writes the marks.
         for name in before.keys().filter(|name| !name.starts_with("members/")) {
             world.probes.reached(Probe::SharesFolded);
-            world.late_increments.on_folded(name, &unheard, replica, shadow);
             self.tallies.on_upkeep(name, TallyChange::Compaction { unawaited: unawaited.clone() }, replica, shadow);
         }
     }
@@ -267,8 +265,7 @@ impl Retention {
     pub(super) fn check_tallies(&mut self, world: &mut World, host: usize) {
         let Some(names) = self.changed_tallies.remove(&host) else { return };
         let Some(Process { replica, shadow, .. }) = &world.hosts[host].process else { return };
-        let check = |name: &Arc<str>| self.tallies.check(name, replica, shadow, |node| has_other_disk(world, node));
-        let verdict = names.iter().try_for_each(check);
+        let verdict = names.iter().try_for_each(|name| self.tallies.check(name, replica, shadow));
         world.record_verdict(host, verdict);
     }
 
@@ -374,11 +371,6 @@ fn unawaited(world: &World, replica: &Replica) -> BTreeSet<NodeId> {
     let members = replica.members();
     let nodes = world.ledger.all().map(|(id, _)| id.node);
     nodes.filter(|node| !members.is_present(node) && !members.has_expired(node)).collect()
-}
-
-/// True if the node's disk was copied or set back. Its reports then say nothing about the writes on the other disk.
-fn has_other_disk(world: &World, node: &NodeId) -> bool {
-    world.hosts.iter().any(|host| host.node == *node && (host.copy_of.is_some() || host.disk.epoch > 0))
 }
 
 /// After a restart, a node relies on the wall clocks for the age of a key.

@@ -270,7 +270,7 @@ impl Simulation {
         shadow.check_entries(replica, &world.ledger)?;
         check_first_day(world, replica)?;
         conflicts::check_list(replica)?;
-        self.driver.sessions.increments.check_all(&world.late_increments, replica, shadow)?;
+        self.driver.sessions.increments.check_all(replica, shadow)?;
         if shadow.is_blind() { Ok(()) } else { world.promises.check(in_use, shadow, &world.ledger) }
     }
 

@@ -17,7 +17,6 @@ use super::evidence::Evidence;
 use super::flows::Flows;
 use super::host::Host;
 use super::network::SimulatedNetwork;
-use super::oracle::counter::LateIncrements;
 use super::oracle::durability::Promises;
 use super::oracle::ledger::Ledger;
 use super::oracle::{Finding, Verdict, decisions};
@@ -122,7 +121,6 @@ pub struct World {
     pub(super) asked: BTreeMap<(usize, u64, QuorumRequestId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::DecisionHistory,
-    pub(super) late_increments: LateIncrements,
     pub(super) evidence: Evidence,
     /// The first violation that an oracle found.
     pub finding: Option<Finding>,

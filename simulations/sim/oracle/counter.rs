@@ -136,20 +136,13 @@ impl Tallies {
         writes.push(TallyWrite { dot, replica: replica.id(), at: None, seen, change });
     }
 
-    /// `has_other_disk` tells whether a node's disk was copied or set back.
-    pub fn check(
-        &self,
-        name: &str,
-        replica: &Replica,
-        shadow: &Shadow,
-        has_other_disk: impl Fn(&NodeId) -> bool,
-    ) -> Verdict {
+    pub fn check(&self, name: &str, replica: &Replica, shadow: &Shadow) -> Verdict {
         let Some(writes) = self.writes.get(name).filter(|_| !shadow.is_blind()) else { return Ok(()) };
         let Some(view) = replica.view(name) else { return Ok(()) };
         let writes = Vec::from_iter(writes.iter().filter(|write| shadow.covers(write.dot)));
         // Ops do not arrive in causal order. The rules apply once the node has all that these writes had seen.
         let is_complete = SeenWrites::by(writes.iter().copied()).dots().all(|dot| shadow.covers(dot));
-        if !is_complete || has_unawaited_write(&writes, has_other_disk) {
+        if !is_complete || has_unawaited_write(&writes) {
             return Ok(());
         }
         let shown = view.fields.get("count").and_then(serde_json::Value::as_i64).unwrap_or(0);
@@ -185,37 +178,14 @@ fn expected_count(writes: &[&TallyWrite]) -> Option<i64> {
 }
 
 /// True for the exception in the manual: a write is concurrent with a compaction that did not wait for it, because it
-/// comes from a node that was evicted or forgotten, or from another disk of a member.
-fn has_unawaited_write(writes: &[&TallyWrite], has_other_disk: impl Fn(&NodeId) -> bool) -> bool {
+/// comes from a node that was evicted or forgotten.
+fn has_unawaited_write(writes: &[&TallyWrite]) -> bool {
     writes.iter().any(|compaction| {
         let TallyChange::Compaction { unawaited } = &compaction.change else { return false };
         let of_clients = writes.iter().filter(|write| !matches!(write.change, TallyChange::Compaction { .. }));
         let mut concurrent = of_clients.filter(|write| !compaction.seen.has(write) && !write.seen.has(compaction));
-        concurrent.any(|write| unawaited.contains(&write.replica.node) || has_other_disk(&write.replica.node))
+        concurrent.any(|write| unawaited.contains(&write.replica.node))
     })
-}
-
-/// The increments that a fold may drop, because they can return on a copied disk after their start was folded. For each
-/// document, it has the last op of each such start that the fold knew.
-#[derive(Debug, Default)]
-pub struct LateIncrements(BTreeMap<String, BTreeMap<u32, u64>>);
-
-impl LateIncrements {
-    /// Call this after a node has folded in a document. `unheard` has the nodes whose disks were copied or set back.
-    pub fn on_folded(&mut self, document: &str, unheard: &[NodeId], replica: &Replica, shadow: &Shadow) {
-        let state = replica.state();
-        let marks = replica.members().forgotten().fold_marks();
-        let last_known = self.0.entry(document.to_owned()).or_default();
-        for (slot, id) in state.replica_table().iter() {
-            if unheard.contains(&id.node) && marks.has_ended(id) {
-                last_known.entry(shadow.slots().number(slot)).or_insert(state.clock().get(slot));
-            }
-        }
-    }
-
-    fn is_late(&self, document: &str, (replica, seq): GlobalDot) -> bool {
-        self.0.get(document).and_then(|last_known| last_known.get(&replica)).is_some_and(|last| seq > *last)
-    }
 }
 
 /// The increments of the counters that nobody deletes.
@@ -230,34 +200,18 @@ impl CounterIncrements {
         self.increments.entry(document.to_owned()).or_default().push((dot, by));
     }
 
-    pub fn check(&self, document: &str, late: &LateIncrements, replica: &Replica, shadow: &Shadow) -> Verdict {
+    pub fn check(&self, document: &str, replica: &Replica, shadow: &Shadow) -> Verdict {
         let Some(increments) = self.increments.get(document).filter(|_| !shadow.is_blind()) else { return Ok(()) };
-        // The count is too high until a voter has dropped a late share. `check_shares` demands that it does.
-        let cells = replica.state().document(document).into_iter().flat_map(|it| it.cells_of(COUNTER));
-        let mut shares = cells.flat_map(|cell| cell.live_entries());
-        if shares.any(|share| late.is_late(document, shadow.slots().global(share.dot))) {
-            return Ok(());
-        }
-        let covered = increments.iter().filter(|(dot, _)| shadow.covers(*dot));
-        let sum: i64 = covered.clone().map(|(_, by)| by).sum();
-        let mut late_sums = BTreeMap::<u32, i64>::new();
-        for (dot, by) in covered.filter(|(dot, _)| late.is_late(document, *dot)) {
-            *late_sums.entry(dot.0).or_default() += by;
-        }
-        // The late increments of a start are dropped together, or count once if no fold had covered its mark yet.
-        let mut allowed = BTreeSet::from([sum]);
-        for late_sum in late_sums.into_values() {
-            allowed = allowed.into_iter().flat_map(|count| [count, count - late_sum]).collect();
-        }
+        let sum: i64 = increments.iter().filter(|(dot, _)| shadow.covers(*dot)).map(|(_, by)| by).sum();
         let shown = replica.view(document).and_then(|view| view.fields.get(COUNTER)?.as_i64()).unwrap_or(0);
-        match allowed.contains(&shown) {
+        match shown == sum {
             true => Ok(()),
             false => wrong("counter", format!("{document} shows {shown}, but the sum of its increments is {sum}")),
         }
     }
 
-    pub fn check_all(&self, late: &LateIncrements, replica: &Replica, shadow: &Shadow) -> Verdict {
-        self.increments.keys().try_for_each(|document| self.check(document, late, replica, shadow))
+    pub fn check_all(&self, replica: &Replica, shadow: &Shadow) -> Verdict {
+        self.increments.keys().try_for_each(|document| self.check(document, replica, shadow))
     }
 }
 

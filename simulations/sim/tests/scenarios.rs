@@ -560,7 +560,14 @@ fn planted_bugs_of_an_old_cluster_are_found() {
     for mutant in [Mutant::BaseUnchecked, Mutant::DifferenceOnlyRaises, Mutant::DifferenceFromPresent] {
         check_found("cluster-grows-old", mutant, "state");
     }
-    for mutant in [Mutant::EndedStartsKept, Mutant::LateShareFolded] {
-        check_found("ended-starts-are-folded", mutant, "counter");
-    }
+    check_found("ended-starts-are-folded", Mutant::EndedStartsKept, "counter");
+}
+
+/// docs/limits.md has this fault. Once the node passes, move the scenario to the others.
+#[test]
+#[ignore = "slow: needs an optimized build"]
+fn known_failure_a_disk_copy_returns_with_increments_of_a_folded_start() {
+    let text = fs::read_to_string(simulations().join("known-failures/disk-copy-returns-late.toml")).unwrap();
+    let finding = run(&Scenario::parse_simulated(&text).unwrap(), 1, RunOptions::default()).finding;
+    assert_eq!(finding.map(|finding| finding.oracle), Some("counter"));
 }

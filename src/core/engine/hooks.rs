@@ -205,7 +205,6 @@ mutants! {
     EndedReplicaForgotten, "ended-replica-forgotten", "the row of a replica without entries is dropped from the clock";
     EndedReplicaSealed, "ended-replica-sealed", "late writes of a replica without entries count as seen";
     EndedStartsKept, "ended-starts-kept", "the counter shares of starts that ended long ago are never folded";
-    LateShareFolded, "late-share-folded", "a share that returns on an old disk after its fold is folded a second time";
     BaseUnchecked, "base-unchecked", "a new link compares only the newest rows, and takes the older ones as equal";
     DifferenceOnlyRaises, "difference-only-raises", "the clock of a catch-up cannot be lower than that of its request";
     DifferenceFromPresent, "difference-from-present", "the clock of a catch-up is read against the present clock";

@@ -72,12 +72,6 @@ impl FoldMarks {
     pub(super) fn of_share(&self, share: &Share) -> Option<u64> {
         self.starts.get(&share.writer).into_iter().chain(self.nodes.get(&share.node)).min().copied()
     }
-
-    /// For the planted bug `LateShareFolded`: makes all starts look as if they had only just been marked.
-    pub(crate) fn raised_to(&self, last: u64) -> Self {
-        let starts = self.starts.iter().map(|(key, mark)| (*key, last.max(*mark))).collect();
-        Self { nodes: self.nodes.clone(), starts }
-    }
 }
 
 /// Describes who wrote a share of a counter, and when. The voters decide from this which starts to mark as ended.

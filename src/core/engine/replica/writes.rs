@@ -169,8 +169,6 @@ impl Replica {
     pub fn plan_folds(&self, name: &str, last: u64, settled: &Clock) -> Vec<Vec<PlannedOp>> {
         let schema = self.schemas.of(collection_of(name)).0;
         let marks = self.members().forgotten().fold_marks();
-        let renumbered = self.config.planted(Mutant::LateShareFolded).then(|| marks.raised_to(last));
-        let marks = renumbered.as_ref().unwrap_or(marks);
         let plan =
             |document| plan_folds(document, schema, self.state.replica_table(), FinalShares { marks, last, settled });
         self.state.document(name).map(plan).unwrap_or_default()
