@@ -15,7 +15,7 @@ use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
 use crate::document::folding::plan_folds;
 use crate::document::{Address, CellRef, Document, DocumentView, PlannedOp, Write};
 use crate::engine::write::{PlannedWrite, WriteError, WriteSnapshot, Written, check_fences, has_put_as_edit};
-use crate::engine::{AwaitedDurability, Mutant, Now, Replica};
+use crate::engine::{AwaitedDurability, Now, Replica};
 
 impl Replica {
     /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
