@@ -8,6 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::ballot::Ballot;
 use super::register::DocumentRegister;
@@ -114,7 +115,10 @@ impl Acceptor {
 
     /// The lock and the decided fields that this voter accepted for `name`.
     pub fn document_register(&self, name: &str) -> Option<DocumentRegister> {
-        self.get(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"))?.document_register()
+        // Each change of a user's document asks this, so the key stays on the stack.
+        let mut register = SmallVec::<[u8; 128]>::from_slice(DOCUMENT_REGISTER_PREFIX.as_bytes());
+        register.extend_from_slice(name.as_bytes());
+        self.get(std::str::from_utf8(&register).ok()?)?.document_register()
     }
 
     /// All accepted locks and decided fields, by name.
