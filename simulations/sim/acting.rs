@@ -470,7 +470,7 @@ impl Acting {
     fn check_rules(world: &mut World, host: usize) {
         let Some(replica) = world.hosts[host].replica() else { return };
         let is_own = |name: &str| world.plan.scenario.collections.contains_key(collection_of(name));
-        let broken = replica.conflicts().iter().find(|it| it.rule.is_some() && is_own(&it.document)).cloned();
+        let broken = replica.conflicts().iter().find(|it| it.rule.is_some() && is_own(&it.document));
         if let Some(conflict) = broken {
             let rule = conflict.rule.as_deref().unwrap_or_default();
             let name = &conflict.document;

@@ -43,8 +43,9 @@ impl ConflictActions {
             ConflictAction::Settle => {
                 let replica = world.hosts[home].replica()?;
                 let is_left_alone = |name: &str| LEFT_ALONE.contains(&collection_of(name)) || is_tally(name);
-                let is_free = |it: &&Conflict| !it.siblings.is_empty() && !is_left_alone(&it.document);
-                let open: Vec<Conflict> = replica.conflicts().in_single_documents().filter(is_free).cloned().collect();
+                let is_free = |it: &Conflict| !it.siblings.is_empty() && !is_left_alone(&it.document);
+                let listed = replica.conflicts().in_single_documents().map(|listed| listed.unpack());
+                let open: Vec<Conflict> = listed.filter(is_free).collect();
                 world.rng.pick(&open)?.clone()
             }
         };
@@ -76,7 +77,7 @@ impl ConflictActions {
             return;
         }
         let field = conflict.field.as_deref().unwrap_or_default();
-        let listed = replica.conflicts().of(&conflict.document).iter().find(|now| now.field.as_deref() == Some(field));
+        let listed = replica.conflicts().of_register(&conflict.document, field);
         let Some(view) = replica.view(&conflict.document) else { return };
         let text = match action {
             ConflictAction::Settle if !reads_as(view.fields.get(field), &value) || listed.is_some() => Some(format!(

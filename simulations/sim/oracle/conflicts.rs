@@ -12,11 +12,11 @@ use folkmoot_core::engine::Replica;
 use super::{Verdict, Violation, wrong};
 
 /// All conflicts of a node, by id. Two conflicts with the same id are an error.
-fn listed(replica: &Replica) -> Result<BTreeMap<&str, &Conflict>, Violation> {
+fn listed(replica: &Replica) -> Result<BTreeMap<String, Conflict>, Violation> {
     let mut by_id = BTreeMap::new();
     for conflict in replica.conflicts().iter() {
-        if by_id.insert(conflict.id.as_str(), conflict).is_some() {
-            wrong("conflicts", format!("two conflicts have the id {}", conflict.id))?;
+        if let Some(other) = by_id.insert(conflict.id.clone(), conflict) {
+            wrong("conflicts", format!("two conflicts have the id {}", other.id))?;
         }
     }
     Ok(by_id)
@@ -27,12 +27,12 @@ pub fn check_alike<'a>(mut replicas: impl Iterator<Item = &'a Replica>) -> Verdi
     let Some(expected) = replicas.next().map(listed).transpose()? else { return Ok(()) };
     for other in replicas {
         let found = listed(other)?;
-        let differs = |(id, conflict): &(&&str, &&Conflict)| expected.get(**id) != Some(*conflict);
+        let differs = |(id, conflict): &(&String, &Conflict)| expected.get(*id) != Some(*conflict);
         if let Some((id, conflict)) = found.iter().find(differs) {
-            let text = format!("{conflict:?} at one node, {:?} at another", expected.get(*id));
+            let text = format!("{conflict:?} at one node, {:?} at another", expected.get(id));
             return wrong("conflicts", text);
         }
-        if let Some((_, lacks)) = expected.iter().find(|(id, _)| !found.contains_key(**id)) {
+        if let Some((_, lacks)) = expected.iter().find(|(id, _)| !found.contains_key(*id)) {
             return wrong("conflicts", format!("one node lists {lacks:?}, another does not"));
         }
     }
@@ -43,7 +43,9 @@ pub fn check_alike<'a>(mut replicas: impl Iterator<Item = &'a Replica>) -> Verdi
 pub fn check_list(replica: &Replica) -> Verdict {
     let list = replica.conflicts();
     for status in Status::ALL {
-        if !list.with_status(status, None).eq(list.iter_after(None).filter(|conflict| conflict.status == status)) {
+        let all = list.iter_after(None).map(|listed| listed.unpack());
+        let indexed = list.with_status(status, None).map(|listed| listed.unpack());
+        if !indexed.eq(all.filter(|conflict| conflict.status == status)) {
             return wrong("conflicts", format!("the index of the status {status} differs from the list"));
         }
     }
@@ -53,6 +55,10 @@ pub fn check_list(replica: &Replica) -> Verdict {
         if kept != anew {
             return wrong("conflicts", format!("{name}: the list has {kept:?}, but the state gives {anew:?}"));
         }
+        let frozen = list.frozen_in(name).map(|listed| listed.unpack());
+        if !frozen.eq(anew.into_iter().filter(Conflict::is_frozen)) {
+            return wrong("conflicts", format!("{name}: the index of frozen fields differs from the list"));
+        }
         check_read(replica, name, document)?;
     }
     Ok(())
@@ -61,9 +67,9 @@ pub fn check_list(replica: &Replica) -> Verdict {
 /// Like [`check_list`], but only for documents with conflicts. If the node's conflict list is not up to date, only
 /// reads are checked.
 pub fn check_open(replica: &Replica) -> Verdict {
-    for conflict in replica.conflicts().in_single_documents() {
+    for conflict in replica.conflicts().in_single_documents().map(|listed| listed.unpack()) {
         let anew = replica.documents().detect_conflicts(&conflict.document);
-        if !replica.conflicts().is_behind() && !anew.iter().any(|other| **other == *conflict) {
+        if !replica.conflicts().is_behind() && !anew.contains(&conflict) {
             return wrong("conflicts", format!("the list has {conflict:?}, but the state gives {anew:?}"));
         }
         if let Some(document) = replica.state().document(&conflict.document) {

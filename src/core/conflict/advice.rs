@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 
 use super::advisor::case::{FIELD_BYTES_MAX, SIBLINGS_MAX};
 use super::advisor::{Advice, Case as AdvisorCase, Kind, Severity, TrainedModel};
-use super::detect::{AUTOMATIC_SCORE_MAX, Conflict};
+use super::detect::{AUTOMATIC_SCORE_MAX, COUNTED_REGISTERS_MAX, Conflict};
 use crate::crdt::Resolver;
 use crate::document::Sibling;
 use crate::document::address::collection_of;
@@ -48,10 +48,9 @@ pub fn advisor_case_with_habit(trained_model: &TrainedModel, conflict: Contested
 }
 
 /// Adds advice to each conflict that waits for a decision or that the advisor resolved. All conflicts in `found` must
-/// belong to the same document.
-pub fn attach_advice(trained_model: Option<&TrainedModel>, found: &mut [Conflict]) {
+/// belong to the same document, which has `contested` registers with siblings.
+pub fn attach_advice(trained_model: Option<&TrainedModel>, found: &mut [Conflict], contested: usize) {
     let Some(trained_model) = trained_model else { return };
-    let contested = found.iter().filter(|conflict| !conflict.siblings.is_empty()).count();
     for conflict in found {
         let asked = conflict.status.waits() || conflict.resolver == Some(Resolver::Advisor.name());
         if let Some(register) = contested_register(conflict, contested).filter(|_| asked) {
@@ -69,7 +68,13 @@ pub fn attach_advice(trained_model: Option<&TrainedModel>, found: &mut [Conflict
 pub fn contested_register(conflict: &Conflict, contested: usize) -> Option<ContestedRegister<'_>> {
     let Conflict { document, siblings, score, .. } = conflict;
     let field = conflict.field.as_deref().filter(|_| siblings.len() > 1)?;
-    Some(ContestedRegister { document, field, siblings, contested, score: *score })
+    Some(ContestedRegister {
+        document,
+        field,
+        siblings,
+        contested: contested.min(COUNTED_REGISTERS_MAX),
+        score: *score,
+    })
 }
 
 /// Builds the case for the model, with an empty [`habit`](AdvisorCase::habit).

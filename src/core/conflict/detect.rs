@@ -33,6 +33,9 @@ use crate::document::{DocumentView, Sibling, path};
 
 /// If the score of a conflict exceeds this limit, a person must decide, even if a resolver produces a value.
 pub const AUTOMATIC_SCORE_MAX: u32 = 24;
+/// Scores and the advisor count at most this many contested registers of a document. Without a limit, the end of one
+/// conflict in a large map would change all the others.
+pub const COUNTED_REGISTERS_MAX: usize = 64;
 
 /// Scores how complex a conflict is. Each sibling adds one point. Each other contested field of the document adds
 /// three. Each JSON type among the values adds two, except for the first type. A schema with invariants adds four.

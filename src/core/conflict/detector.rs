@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json};
 
 use super::advisor::TrainedModel;
 use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
-use super::detect::{conflict_id, score};
+use super::detect::{COUNTED_REGISTERS_MAX, conflict_id, score};
 use super::expression::Expression;
 use super::knowledge;
 use super::merge::{MergeRules, Strategy};
@@ -80,6 +80,35 @@ pub struct RegisterResolution {
     pub escalate: Option<Escalate>,
     /// True if the wait for a decision has timed out.
     pub is_timed_out: bool,
+    /// What readers see differently because of this resolution.
+    pub correction: Correction,
+}
+
+/// How the resolution of a register changes the merged view of its document. It changes nothing if the last writer wins.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Correction {
+    /// The value that replaces the one of the last writer.
+    pub value: Option<Json>,
+    /// True if the siblings are equal, and their changes do not add up. Readers then see no siblings.
+    pub hides_siblings: bool,
+}
+
+impl Correction {
+    fn new(register: &str, view: &DocumentView, value: Option<&Json>, adds_up: bool) -> Self {
+        let value = value.filter(|value| path::get(&view.fields, register) != Some(value)).cloned();
+        let hides_siblings = !adds_up && view.siblings.get(register).is_some_and(|siblings| are_equal(siblings));
+        Self { value, hides_siblings }
+    }
+
+    /// Writes the result of the resolver into the view.
+    pub fn apply(&self, register: &str, view: &mut DocumentView) {
+        if let Some(value) = &self.value {
+            path::set(&mut view.fields, register, value.clone());
+        }
+        if self.hides_siblings {
+            view.siblings.remove(register);
+        }
+    }
 }
 
 /// Looks up whether a conflict has been escalated because it waited too long for a decision. Each escalation is
@@ -201,7 +230,7 @@ impl ConflictDetector {
     ) -> Vec<RegisterResolution> {
         let settle = |field: &String| self.resolve_register(document, field, view, in_force);
         let settlements: Vec<RegisterResolution> = view.siblings.keys().map(settle).collect();
-        apply_resolutions(view, &settlements);
+        settlements.iter().for_each(|settlement| settlement.correction.apply(&settlement.field, view));
         settlements
     }
 
@@ -212,7 +241,7 @@ impl ConflictDetector {
         view: &DocumentView,
         in_force: ResolutionContext<'_>,
     ) -> RegisterResolution {
-        let is_merged = view.assigned.iter().any(|it| it == field) || view.overruled.contains_key(field);
+        let is_merged = view.assigned.contains(field) || view.overruled.contains_key(field);
         let kind = self.declared_type(field);
         if (kind.is_some() || is_merged)
             && let Some(shown) = path::get(&view.fields, field).cloned()
@@ -230,6 +259,7 @@ impl ConflictDetector {
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
                 is_timed_out: false,
+                correction: Correction::new(field, view, None, false),
             };
         }
         self.with_case(document, field, view, in_force, |case, choice, mut errors, described| {
@@ -264,6 +294,7 @@ impl ConflictDetector {
             RegisterResolution {
                 field: field.to_owned(),
                 resolver,
+                correction: Correction::new(field, view, verdict.value(), adds_up),
                 verdict,
                 policy: choice.map(|choice| format!("{}@{}/{}", choice.policy, choice.version, choice.rule)),
                 errors,
@@ -295,7 +326,7 @@ impl ConflictDetector {
             custom_resolvers: in_force.custom_resolvers,
             inputs: ResolverInputs::default(),
         };
-        let contested = view.siblings.len();
+        let contested = view.contested_registers().min(COUNTED_REGISTERS_MAX);
         let score = score(&case, contested, self.has_invariants());
         case.inputs = ResolverInputs { trained_model: in_force.advisor, contested, score, budget: in_force.budget };
         let other_names = if self.schema.has_renames() { self.schema.register_names(field) } else { Vec::new() };
@@ -356,6 +387,13 @@ impl ConflictDetector {
         self.rules.iter().any(|ready| ready.rule.over.is_none() && ready.rule.check.is_some())
     }
 
+    /// True if the schema lets the conflict of one register depend on other fields of its document.
+    pub fn relates_fields(&self) -> bool {
+        self.has_single_document_rules()
+            || self.schema.has_renames()
+            || self.compiled_settings.values().any(CompiledSettings::reads_document)
+    }
+
     pub(super) fn has_invariants(&self) -> bool {
         self.rules.iter().any(|ready| ready.rule.class() == Class::Invariant)
     }
@@ -379,19 +417,6 @@ impl ConflictDetector {
         let own = StepBudget::default();
         let variables = document_variables(document, &fields, spent.unwrap_or(&own));
         at_stake.find_map(|ready| ready.violation(&variables)).map_or(Ok(()), Err)
-    }
-}
-
-/// Writes the results of the resolvers into the view. They replace the values of the last writers. Drops equal
-/// siblings, unless their changes add up.
-pub fn apply_resolutions(view: &mut DocumentView, settlements: &[RegisterResolution]) {
-    for settlement in settlements {
-        if let Some(value) = settlement.verdict.value() {
-            path::set(&mut view.fields, &settlement.field, value.clone());
-        }
-        if !settlement.adds_up && view.siblings.get(&settlement.field).is_some_and(|siblings| are_equal(siblings)) {
-            view.siblings.remove(&settlement.field);
-        }
     }
 }
 

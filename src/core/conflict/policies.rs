@@ -146,6 +146,15 @@ impl Policies {
         (None, failed)
     }
 
+    /// True if a rule for this collection lets the conflict of one register depend on other fields of its document. Every
+    /// condition does, because the expressions for a document share one budget.
+    pub fn relate_fields_in(&self, collection: &str) -> bool {
+        let mut rules = self.enforced().flat_map(|(_, ready)| ready.policy.rules.iter().zip(&ready.rules));
+        rules.any(|(rule, (_, settings))| {
+            is_for_collection(rule, collection) && (rule.when.is_some() || settings.reads_document())
+        })
+    }
+
     fn enforced(&self) -> impl Iterator<Item = (&String, &CompiledPolicy)> {
         let mut rules = 0;
         self.by_name.iter().take_while(move |(_, ready)| {
@@ -161,10 +170,13 @@ fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
         Some(start) => field.starts_with(start) || !start.contains('.') && path::field(field).starts_with(start),
         None => field == pattern,
     };
+    is_for_collection(rule, collection) && (rule.fields.is_empty() || rule.fields.iter().any(named))
+}
+
+fn is_for_collection(rule: &Rule, collection: &str) -> bool {
     // A rule for all collections must not discard knowledge by accident.
     let is_general = rule.collections.is_empty() && collection != super::knowledge::DISPUTES;
-    let here = is_general || rule.collections.iter().any(|name| name == collection);
-    here && (rule.fields.is_empty() || rule.fields.iter().any(named))
+    is_general || rule.collections.iter().any(|name| name == collection)
 }
 
 #[cfg(test)]

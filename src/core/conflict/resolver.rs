@@ -41,6 +41,11 @@ impl CompiledSettings {
         let merge = settings.merge.as_ref().and_then(|json| MergeRules::parse(&json.to_string()).ok());
         Self { settings: settings.clone(), expression, merge: merge.unwrap_or_default() }
     }
+
+    /// True if these settings name a resolver that gets the whole document.
+    pub fn reads_document(&self) -> bool {
+        self.settings.expr.is_some() || self.settings.custom.is_some()
+    }
 }
 
 /// The result of trying a field's resolver, and then its fallbacks, on concurrent values: which resolver was used, what

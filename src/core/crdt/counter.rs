@@ -640,9 +640,14 @@ fn are_needless(removed: &[Share], live: &[Share], assignments: &[CounterAssignm
 }
 
 /// The key of the cell with the copies for the counter `field`. For a key of a map, its `sub` is 1 and that key.
-pub(super) fn removal_key(field: &str, key: Option<&str>) -> Vec<u8> {
+pub(crate) fn removal_key(field: &str, key: Option<&str>) -> Vec<u8> {
     let sub = key.map(|key| [&[1u8], key.as_bytes()].concat()).unwrap_or_default();
     CellKey { field, tag: REMOVED_SHARES, sub: &sub }.encode()
+}
+
+/// The key of a map that the last part of a [`removal_key`] names. `None` if the counter is a whole field.
+pub(crate) fn key_of_removal(sub: &[u8]) -> Option<&str> {
+    std::str::from_utf8(sub.get(1..)?).ok()
 }
 
 /// If `key` names a cell with shares, returns their type and the key of the cell for their copies.

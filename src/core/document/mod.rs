@@ -28,6 +28,7 @@ pub mod decided;
 pub mod draft;
 pub(crate) mod edit;
 pub mod evolution;
+pub(crate) mod excerpt;
 pub mod expiry;
 mod field;
 pub(crate) mod folding;

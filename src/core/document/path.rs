@@ -47,6 +47,11 @@ pub fn field(path: &str) -> Cow<'_, str> {
     split(path).0
 }
 
+/// The path of the field, without the key that may follow it.
+pub fn without_key(path: &str) -> &str {
+    &path[..path.len() - split(path).1.map_or(0, |key| key.len() + 1)]
+}
+
 /// The value at a path.
 pub fn get<'f>(fields: &'f Map<String, Json>, path: &str) -> Option<&'f Json> {
     let (field, key) = split(path);
@@ -73,6 +78,7 @@ mod tests {
         for field in names {
             for key in names.into_iter().chain([""]).map(Some).chain([None]) {
                 assert_eq!(split(&join(field, key)), (field.into(), key));
+                assert_eq!(without_key(&join(field, key)), join(field, None));
             }
         }
     }

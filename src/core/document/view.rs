@@ -1,7 +1,7 @@
 //! Reads a stored document into the form that clients see: a JSON value for each field, and the concurrent values
 //! (*siblings*) of the fields that are in conflict.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_base::conflict::Overruled;
 use serde::Serialize;
@@ -46,13 +46,16 @@ pub struct DocumentView {
     pub decided: Vec<String>,
     /// The counters among `siblings`. Their type decides between the assignments, not a resolver.
     #[serde(skip)]
-    pub assigned: Vec<String>,
+    pub assigned: BTreeSet<String>,
     /// The `json` fields among `siblings`, each with the changes that its merge has lost.
     #[serde(skip)]
     pub overruled: BTreeMap<String, Vec<Overruled>>,
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
     pub ttl_ms: BTreeMap<String, u64>,
+    /// If this is the view of an excerpt, the number of registers with siblings in the rest of the document.
+    #[serde(skip)]
+    pub contested_elsewhere: usize,
 }
 
 impl DocumentView {
@@ -129,6 +132,11 @@ impl DocumentView {
         expired.map(|(name, _)| name.clone()).collect()
     }
 
+    /// The number of registers with siblings in the whole document.
+    pub fn contested_registers(&self) -> usize {
+        self.siblings.len() + self.contested_elsewhere
+    }
+
     /// True if this field, or this key of a map, has siblings.
     pub fn has_siblings(&self, field: &str, key: Option<&str>) -> bool {
         self.siblings.contains_key(&*path::join(field, key))
@@ -187,7 +195,7 @@ impl DocumentView {
             return;
         }
         if counter::is_assigned(seen, used.kind) {
-            self.assigned.push(name.to_owned());
+            self.assigned.insert(name.to_owned());
         }
         if live_kinds(seen)[..] == [FieldKind::Json] {
             let lost = json::siblings(&AutomergeCells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {

@@ -18,7 +18,7 @@ pub fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
     let mut reported =
         PartitionConflict { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
     match replica.conflicts().get(&reference.id) {
-        Some(conflict) => fill_from_conflict(&mut reported, conflict),
+        Some(conflict) => fill_from_conflict(&mut reported, &conflict),
         None => fill_from_note(&mut reported, replica),
     }
     reported.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);

@@ -254,7 +254,7 @@ impl<H: UpkeepHost> KnowledgeCleanup<H> {
     fn write(&self, name: &str, writes: Vec<(Address, Write)>) -> Option<Duration> {
         // A timer must not overrule a person who has to resolve a frozen conflict.
         let is_frozen = |replica: &Replica| {
-            writes.iter().flat_map(|(address, _)| replica.conflicts().of(address.as_str())).any(|it| it.is_frozen())
+            writes.iter().any(|(address, _)| replica.conflicts().frozen_in(address.as_str()).next().is_some())
         };
         if self.host.read_replica(is_frozen) {
             return Some(REFUSED_RETRY);

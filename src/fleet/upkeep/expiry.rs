@@ -150,5 +150,5 @@ pub fn next_expired(replica: &Replica, ages: &WriteAges, collection: &str, after
 /// A timer must not overrule a quorum, or a person who has to resolve a frozen conflict.
 fn is_protected(replica: &Replica, name: &str, document: &Document) -> bool {
     decided_cells(document).any(|(_, cell)| cell.live_entries().next().is_some())
-        || replica.conflicts().of(name).iter().any(|conflict| conflict.is_frozen())
+        || replica.conflicts().frozen_in(name).next().is_some()
 }

@@ -78,7 +78,7 @@ fn select(index: &QueueIndex, replica: &Replica, ages: &WriteAges, now: Now, lim
         names.take_while(move |(_, name)| age_ms(name) > Some(retention_ms))
     });
     // A timer must not overrule a person who has to resolve a frozen conflict.
-    due.filter(|(_, name)| !replica.conflicts().of(name).iter().any(|conflict| conflict.is_frozen()))
+    due.filter(|(_, name)| replica.conflicts().frozen_in(name).next().is_none())
         .filter_map(|(id, name)| Some(Task::of(id, &replica.view(&name)?.fields, Vec::new())))
         .take(limit)
         .collect()

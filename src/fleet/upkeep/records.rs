@@ -64,5 +64,5 @@ pub fn is_old(replica: &Replica, ages: &WriteAges, name: &str, record: &Document
     };
     // A vote whose leader has died leaves a note without a status. The empty field stands for the creation.
     let age_ms = ["status", ""].into_iter().find_map(|field| ages.field_age_ms(replica, record, field, now));
-    age_ms >= Some(kept_ms.saturating_mul(NOTE_FACTOR)) && !conflicts.is_behind() && conflicts.get(id).is_none()
+    age_ms >= Some(kept_ms.saturating_mul(NOTE_FACTOR)) && !conflicts.is_behind() && !conflicts.contains(id)
 }

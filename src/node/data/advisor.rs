@@ -27,7 +27,7 @@ use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
-use super::conflicts::{COLLECTION, count_contested_registers};
+use super::conflicts::COLLECTION;
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::data::DataNode;
 use folkmoot_fleet::upkeep::sweep::stagger_rank;
@@ -145,7 +145,7 @@ impl Advisor {
         let replica = self.node.inner.replica.read();
         let trained_model = replica.schemas().advisor().ok_or(AdvisorError::Off)?;
         let conflict = replica.conflicts().get(id).ok_or_else(|| AdvisorError::NoConflict(id.to_owned()))?;
-        let register = contested_register(conflict, count_contested_registers(&replica, &conflict.document));
+        let register = contested_register(&conflict, replica.conflicts().contested_registers(&conflict.document));
         let register = register.ok_or_else(|| AdvisorError::OfRule(id.to_owned()))?;
         let case = advisor_case_with_habit(trained_model, register);
         let explanation = explain(&trained_model.model, &case);

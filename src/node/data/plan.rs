@@ -26,8 +26,8 @@ pub(crate) fn refuse_frozen(
     let settles =
         |id: &str| all.iter().any(|other| other.address.collection() == COLLECTION && other.address.id() == id);
     let shown = LazyCell::new(|| replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default());
-    for conflict in replica.conflicts().of(write.address.as_str()).iter().filter(|conflict| conflict.is_frozen()) {
-        let register = conflict.field.as_deref().unwrap_or_default();
+    for conflict in replica.conflicts().frozen_in(write.address.as_str()) {
+        let register = conflict.field().unwrap_or_default();
         let schema = replica.schemas().of(write.address.collection()).0;
         let names = |field: &str| path::field(register) == schema.current_name(field);
         let touches = match &write.body {
@@ -45,10 +45,10 @@ pub(crate) fn refuse_frozen(
             }
             WriteBody::MergePatch(_) | WriteBody::Delete => true,
         };
-        if touches && !settles(&conflict.id) {
+        if touches && !settles(&conflict.id()) {
             let address = write.address.clone();
             let field = register.to_owned();
-            let id = conflict.id.clone();
+            let id = conflict.id();
             return Err(WriteError::Frozen { index, address, field, id });
         }
     }

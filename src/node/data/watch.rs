@@ -244,8 +244,8 @@ pub fn watch_change_signal(
 /// The notes of the next `limit` current conflicts whose ids sort after `after`. They have no positions.
 pub fn conflict_notes(node: &DataNode, after: &str, limit: usize) -> Vec<(ConflictNote, DataSources)> {
     let replica = node.inner.replica.read();
-    let conflicts = replica.conflicts().iter_after(Some(after)).take(limit);
-    conflicts.map(|conflict| (conflict_note(conflict), node.state.conflicts.sources(&replica, conflict))).collect()
+    let conflicts = replica.conflicts().iter_after(Some(after)).take(limit).map(|listed| listed.unpack());
+    conflicts.map(|conflict| (conflict_note(&conflict), node.state.conflicts.sources(&replica, &conflict))).collect()
 }
 
 fn watch_ring(

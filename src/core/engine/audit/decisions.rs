@@ -10,9 +10,15 @@ use super::events::{MANUAL, nodes_of_replicas, text_field, without_empty_fields}
 use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::{Dot, HybridTime, NodeId};
+use crate::conflict::Conflict;
+use crate::conflict::knowledge::is_knowledge_conflict;
 use crate::conflict::policy::To;
-use crate::document::address::split_name;
+use crate::document::CellRef;
+use crate::document::address::{collection_of, split_name};
 use crate::document::collections::TOKENS;
+use crate::document::excerpt::{cells_of_register, unit_of_reading};
+use crate::document::expiry::MARK_KEY;
+use crate::document::view::EXISTENCE_KEY;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::rollback::MARK_REPLICAS_MAX;
@@ -107,7 +113,11 @@ pub(super) fn decision_of(id: &str, cx: &AuditContext<'_>) -> Option<Map<String,
 
 /// The newest op of a document.
 fn newest_of(name: &str, cx: &AuditContext<'_>) -> Option<(Dot, HybridTime)> {
-    let entries = cx.documents.state.document(name)?.cells().flat_map(|cell| cell.entries());
+    newest_in(cx.documents.state.document(name)?.cells(), cx)
+}
+
+fn newest_in<'c>(cells: impl Iterator<Item = CellRef<'c>>, cx: &AuditContext<'_>) -> Option<(Dot, HybridTime)> {
+    let entries = cells.flat_map(|cell| cell.entries());
     let rank = |entry: &crate::crdt::cell::EntryRef<'_>| {
         (entry.at, *cx.documents.state.replica_table().id(entry.dot.slot()), entry.dot.seq())
     };
@@ -117,6 +127,21 @@ fn newest_of(name: &str, cx: &AuditContext<'_>) -> Option<(Dot, HybridTime)> {
 /// The node that last wrote this document.
 pub(super) fn writer_of(name: &str, cx: &AuditContext<'_>) -> Option<NodeId> {
     newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table().id(dot.slot()).node)
+}
+
+/// The node that last wrote the register of a conflict, or deleted its document. A broken rule has no register, so for
+/// that it is the last writer of the document.
+pub(super) fn writer_that_ended(conflict: &Conflict, cx: &AuditContext<'_>) -> Option<NodeId> {
+    let name = &conflict.document;
+    let Some(register) = conflict.field.as_deref().filter(|_| !is_knowledge_conflict(name)) else {
+        return writer_of(name, cx);
+    };
+    let document = cx.documents.state.document(name)?;
+    let paths = cx.documents.schemas.of(collection_of(name)).0.register_names(register);
+    let of_register = paths.iter().flat_map(|path| cells_of_register(document, unit_of_reading(document, path)));
+    let of_document = [EXISTENCE_KEY, MARK_KEY].into_iter().filter_map(|key| document.cell(key));
+    let (dot, _) = newest_in(of_register.chain(of_document), cx)?;
+    Some(cx.documents.state.replica_table().id(dot.slot()).node)
 }
 
 /// Returns a mark for the state just before the latest transaction that wrote `names[0]`.

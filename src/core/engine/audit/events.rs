@@ -19,14 +19,14 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::decisions::{decision_name, decision_of, mark_before, writer_of};
+use super::decisions::{decision_name, decision_of, mark_before, writer_of, writer_that_ended};
 use super::log::abbreviated;
 use super::{Audit, AuditContext};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::document::rule::Severity;
-use crate::document::{Sibling, path};
+use crate::document::{DocumentView, Sibling, path};
 use crate::engine::Now;
 use crate::engine::checkpoint::CheckpointHeader;
 use crate::engine::disk::salvage::{SalvagedRowCounts, StoreLoss};
@@ -145,7 +145,8 @@ impl Audit {
         }
     }
 
-    pub(super) fn record_ended(&mut self, conflict: &Conflict, cx: &mut AuditContext<'_>) {
+    /// `view` shows the conflict's register as it is now.
+    pub(super) fn record_ended(&mut self, conflict: &Conflict, view: Option<&DocumentView>, cx: &mut AuditContext<'_>) {
         if !self.is_recording {
             return;
         }
@@ -165,15 +166,14 @@ impl Audit {
             (true, None) => {
                 self.counts.count_resolution(WRITE, "settled");
                 let mut entry = with_conflict(self.entry(Kind::Resolved, cx.now), conflict);
-                entry.actor = writer_of(&conflict.document, cx).map_or(entry.actor, |node| node.to_string());
+                entry.actor = writer_that_ended(conflict, cx).map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
-                let view = cx.documents.view(&conflict.document);
-                let value = view.as_ref().and_then(|view| path::get(&view.fields, field)).map(abbreviated);
+                let value = view.and_then(|view| path::get(&view.fields, field)).map(abbreviated);
                 self.record(entry.detail(without_empty_fields(json!({ STRATEGY: WRITE, VALUE: value }))), cx);
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
                 let mut entry = with_conflict(self.entry(Kind::Overruled, cx.now), conflict);
-                let writer = || writer_of(&conflict.document, cx).map(|node| node.to_string());
+                let writer = || writer_that_ended(conflict, cx).map(|node| node.to_string());
                 let by = text_field(&decision, "by").filter(|_| is_explicit_decision(&decision));
                 entry.actor = by.or_else(writer).unwrap_or(entry.actor);
                 let shown = conflict.value.as_ref().map(abbreviated);
@@ -203,7 +203,7 @@ impl Audit {
             return self.conflict_limiter.add_to_summary(Kind::Resolved, conflict, WRITE, mono_ms);
         }
         if !missed {
-            return self.record_ended(conflict, cx);
+            return self.record_ended(conflict, None, cx);
         }
         self.counts.count_resolution(WRITE, "settled");
         let detail = json!({ STRATEGY: WRITE, "rule": conflict.rule, "missed": true });

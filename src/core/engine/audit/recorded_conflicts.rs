@@ -12,12 +12,14 @@
 //! within one document), document, field, rule.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::conflict_limiter::BURST;
 use super::rows::AuditWriteBuffer;
 use super::{Audit, AuditContext};
 use crate::conflict::detect::cross_document;
 use crate::conflict::{Conflict, Status};
+use crate::document::DocumentView;
 use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 use crate::engine::conflicts::{ConflictListDiff, DetectionFinding};
 
@@ -160,10 +162,11 @@ impl Audit {
                 _ => {}
             }
         }
+        let view = view_of_ended(&difference.ended, cx);
         for conflict in &difference.ended {
             match self.is_one_of_many(conflict) {
                 true => self.record_ended_or_group(conflict, false, cx),
-                false => self.record_ended(conflict, cx),
+                false => self.record_ended(conflict, view.as_ref(), cx),
             }
             self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows);
         }
@@ -180,10 +183,9 @@ impl Audit {
             return;
         }
         self.has_recorded_missed = true;
-        let waits = |conflict: &&Conflict| conflict.status.waits();
         let conflicts = cx.documents.conflicts;
-        let listed: Vec<Conflict> =
-            conflicts.in_single_documents().chain(conflicts.overflow_summaries()).filter(waits).cloned().collect();
+        let within = conflicts.in_single_documents().chain(conflicts.overflow_summaries());
+        let listed = Vec::from_iter(within.filter(|listed| listed.status().waits()).map(|listed| listed.unpack()));
         for conflict in
             listed.iter().filter(|conflict| !self.recorded_conflicts.holds(WITHIN, &conflict.id)).collect::<Vec<_>>()
         {
@@ -248,6 +250,14 @@ impl Audit {
             self.end_missed(&collection, &BTreeSet::new(), cx);
         }
     }
+}
+
+/// The present values of the registers whose conflicts have ended while they waited. All are in one document.
+fn view_of_ended(ended: &[Arc<Conflict>], cx: &AuditContext<'_>) -> Option<DocumentView> {
+    let waited = ended.iter().filter(|conflict| conflict.status.waits() && conflict.field.is_some());
+    let name = &waited.clone().next()?.document;
+    let registers = waited.filter_map(|conflict| conflict.field.as_deref());
+    cx.documents.view_of_registers(name, cx.documents.state.document(name)?, registers)
 }
 
 /// Returns true while a rebuilt store waits for its documents. Missing documents do not mean that their conflicts

@@ -82,6 +82,19 @@ fn the_record_names_the_writer_if_a_plain_write_resolves_a_conflict() {
 }
 
 #[test]
+fn a_later_write_of_another_field_does_not_count_as_the_resolution() {
+    let mut world = TestCluster::new(2);
+    contested(&mut world);
+    world.partition(&[0], &[1]);
+    world.set(1, "vms/1", "place", "h9");
+    world.advance_time(10);
+    world.set(0, "vms/1", "note", "later");
+    world.heal();
+    world.settle();
+    assert_eq!(records(&world, 0, &[Kind::Resolved])[0].actor, world.id(1).to_string());
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_flood_of_automatically_resolved_conflicts_is_recorded_in_groups() {
     let mut world = TestCluster::new(2);

@@ -4,26 +4,31 @@
 //! hundred thousand documents. They are checked in portions, between other inputs. Reads are still correct in the
 //! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts and the
 //! ledger are out of date.
+//!
+//! One map can have as many conflicts as a whole collection. So a check looks only at the registers that have changed,
+//! and takes them in portions too, unless a rule or a policy relates the fields of the document to each other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use super::list::{ConflictListDiff, Detection};
+use super::results::CheckScope;
 use super::scans::ScanTarget;
 use super::throttle::DetectionThrottle;
 use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader, escalation};
 use crate::conflict::advice::attach_advice;
 use crate::conflict::detect::cross_document::has_cross_document_rules;
-use crate::conflict::detect::{conflicts_within, deletion_conflict};
-use crate::conflict::detector::Escalations;
+use crate::conflict::detect::{COUNTED_REGISTERS_MAX, conflicts_within, deletion_conflict};
+use crate::conflict::detector::{Correction, Escalations, RegisterResolution};
 use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, StepBudget};
 use crate::conflict::{Conflict, Policies, knowledge};
-use crate::document::Document;
 use crate::document::address::collection_of;
 use crate::document::collections::CollectionProperty;
+use crate::document::excerpt::{RegisterPaths, can_have_siblings, excerpt, unit_of_reading};
 use crate::document::leftovers::LostEdits;
+use crate::document::{Document, DocumentView, path};
 use crate::engine::outbox::Outbox;
 use crate::engine::schemas::Schemas;
 use crate::engine::state::LeftoversSince;
@@ -54,10 +59,12 @@ impl Conflicts {
             // A note about a conflict changes the state of the conflict.
             let Some(conflict) = self.get(id) else { continue };
             let name: Arc<str> = conflict.document.as_str().into();
+            if let Some(register) = &conflict.field {
+                cx.state.set_registers_stale(&name, [register.as_str().into()].into());
+            }
             if conflict.escalate.is_some_and(Escalate::is_timeout) {
                 // It also changes what readers see, like a new policy.
                 cx.schemas.count_rule_change();
-                cx.state.set_stale(&name);
                 self.mark_rules_dirty(collection_of(&name), cx);
                 self.waiting.insert(name);
             } else {
@@ -100,7 +107,7 @@ impl Conflicts {
             && let Some(name) = due.next()
         {
             match self.throttle.resume_us(collection_of(&name)) <= cx.now.mono_us {
-                true => portion.add(self.detect_in_document(&name, cx)),
+                true => portion.add(self.detect_in_document(&name, cx).steps),
                 false => drop(self.waiting.insert(name)),
             }
         }
@@ -141,6 +148,7 @@ impl Conflicts {
         let with_strays =
             renamed.map(|(name, _)| name).filter(|name| self.reader(cx).has_cells_under_other_names(name));
         let contested: Vec<Arc<str>> = cx.state.contested_from(Bound::Unbounded).chain(with_strays).cloned().collect();
+        contested.iter().for_each(|name| cx.state.set_stale(name));
         self.waiting.extend(contested);
         self.waiting.extend(cx.state.check_leftovers(LeftoversSince::BeforeStart));
         // The previous process may have ended before it had recorded all siblings.
@@ -195,19 +203,19 @@ impl Conflicts {
         self.scan(cx);
         self.throttle.end_timing(cx.now);
         self.throttle.forget_idle(cx.now);
-        let mut read_anew = Vec::new();
         let mut portion = DetectionBudget::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
             && let Ok(name) = self.next_waiting(cx.now)
         {
             self.waiting.remove(&name);
-            let before = self.shown_for(&name);
-            portion.add(self.detect_in_document(&name, cx));
+            let CheckOutcome { steps, may_read_differently } = self.detect_in_document(&name, cx);
+            portion.add(steps);
             let is_reshaped = cx.schemas.reshaped().contains(collection_of(&name)) && cx.state.is_visible(&name);
-            if is_reshaped || before != self.shown_for(&name) {
-                read_anew.push(name);
+            if is_reshaped || may_read_differently {
+                self.read_anew.insert(name);
             }
         }
+        let read_anew = Vec::from_iter(self.read_anew.extract_if(.., |name| !self.waiting.contains(name)));
         self.list_counts(cx);
         self.finish_ledger_entries(cx);
         self.forget_reshaped_if_done(cx);
@@ -215,12 +223,6 @@ impl Conflicts {
         if !read_anew.is_empty() {
             cx.out.emit(Event::Changed(read_anew));
         }
-    }
-
-    /// The values that the contested registers of a document show.
-    fn shown_for(&self, name: &str) -> Vec<(String, Option<serde_json::Value>)> {
-        let settlements = self.settlements(name).unwrap_or_default();
-        settlements.iter().map(|settled| (settled.field.clone(), settled.verdict.value().cloned())).collect()
     }
 
     fn mark_changed_rules_dirty(&mut self, collection: Option<&str>, cx: &DetectionContext<'_>) {
@@ -236,13 +238,17 @@ impl Conflicts {
         self.due.extend(gone);
     }
 
-    /// Checks a document. Returns the cost, in steps.
-    fn detect_in_document(&mut self, name: &Arc<str>, cx: &mut DetectionContext<'_>) -> u64 {
-        if cx.config.planted(Mutant::DetectedOnce) && !self.of(name).is_empty() {
-            return 0;
+    /// Checks a document, or a portion of its stale registers. In the second case, the document may still wait afterwards.
+    fn detect_in_document(&mut self, name: &Arc<str>, cx: &mut DetectionContext<'_>) -> CheckOutcome {
+        if cx.config.planted(Mutant::DetectedOnce) && self.listed_in(name).next().is_some() {
+            return CheckOutcome::default();
         }
         self.waiting.remove(name);
-        let mut detection = self.reader(cx).detect_uncached(name);
+        let mut stale = self.take_stale_registers(name, cx);
+        let mut detection = match &mut stale {
+            Some(stale) => self.reader(cx).detect_in_registers(name, stale),
+            None => self.reader(cx).detect_uncached(name),
+        };
         let steps = detection.steps;
         self.throttle.spend(collection_of(name), detection.expression_steps, cx.now);
         let moves = self.violations.record(name, &mut detection.conflicts, cx.schemas);
@@ -252,18 +258,52 @@ impl Conflicts {
             emit_difference(&difference, cx.out);
             self.findings.push_back(DetectionFinding::Unlisted(difference.ended));
         }
-        cx.state.set_checked(name, !detection.is_empty());
-        if !cx.config.planted(Mutant::IndexMissesResolution) {
+        let found = detection.conflicts.clone();
+        let rest = stale.filter(|stale| !stale.is_empty());
+        let checked_part = match (&detection.scope, cx.state.document(name)) {
+            (CheckScope::Registers(registers), Some(document)) if rest.is_some() => {
+                Some(excerpt_with_siblings(document, registers))
+            }
+            _ => None,
+        };
+        let (difference, has_other_corrections) = self.put_within(name, detection);
+        cx.state.set_checked(name, self.within.has(name));
+        if let Some(rest) = rest {
+            cx.state.set_registers_stale(name, rest);
+            self.waiting.insert(name.clone());
+        } else if !cx.config.planted(Mutant::IndexMissesResolution) {
             cx.state.mark_values_changed(name);
         }
-        let difference = self.put_within(name, detection);
         let begun = difference.found.iter().filter(|(_, earlier)| earlier.is_none()).count();
         let changes = begun + difference.ended.len();
+        let may_read_differently = has_other_corrections || difference.changes_registers();
         self.report_within(difference, cx);
-        if self.reader(cx).has_untracked_siblings(name) {
-            self.record_untracked_siblings(name, cx);
+        if self.reader(cx).has_untracked_siblings(name, &found) {
+            self.record_untracked_siblings(name, &found, cx);
         }
-        steps + RECORD_STEPS * (changes + self.record_deferred(name, cx)) as u64
+        let recorded = match checked_part {
+            Some(part) => self.record_deferred_in_cells(name, part.cells().map(|cell| cell.key), &found, cx),
+            None => self.record_deferred(name, &found, cx),
+        };
+        CheckOutcome { steps: steps + RECORD_STEPS * (changes + recorded) as u64, may_read_differently }
+    }
+
+    /// The registers that the check of a document must look at. `None` if it must read the document as a whole.
+    fn take_stale_registers(&self, name: &str, cx: &mut DetectionContext<'_>) -> Option<RegisterPaths> {
+        let stale = cx.state.take_stale_registers(name, self.within.has(name));
+        // A small document is read faster than it is searched.
+        if stale.is_none() && cx.state.document(name)?.pages().len() <= 1 {
+            return None;
+        }
+        let is_divisible = cx.state.is_visible(name)
+            && !cx.state.leftovers().may_be_in(name)
+            && !self.within.has_conflict_of_whole(name)
+            && self.reader(cx).are_registers_independent(collection_of(name));
+        let all = || {
+            let earlier = self.within.contested_in(name, &CheckScope::WholeDocument);
+            cx.state.contested_registers(name).into_iter().chain(earlier.into_iter().map(Box::from)).collect()
+        };
+        is_divisible.then(|| stale.unwrap_or_else(all))
     }
 
     fn report_within(&mut self, difference: ConflictListDiff, cx: &mut DetectionContext<'_>) {
@@ -285,7 +325,7 @@ impl Conflicts {
     pub(in crate::engine) fn plant_detection_beyond_clock(&mut self, names: &[String], cx: &DetectionContext<'_>) {
         for name in names {
             let Some(conflict) = self.reader(cx).detect_conflicts(name).into_iter().next() else { continue };
-            let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
+            let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..conflict })];
             self.put_within(&name.as_str().into(), Detection { conflicts, ..Detection::default() });
         }
     }
@@ -302,17 +342,69 @@ impl<'a> DocumentReader<'a> {
     }
 
     /// The conflicts within a document as it is now, also those that the list only counts.
-    pub fn detect_conflicts(&self, name: &str) -> Vec<Arc<Conflict>> {
-        self.detect_uncached(name).conflicts
+    pub fn detect_conflicts(&self, name: &str) -> Vec<Conflict> {
+        self.detect_uncached(name).conflicts.into_iter().map(Arc::unwrap_or_clone).collect()
     }
 
     fn detect_uncached(&self, name: &str) -> Detection {
-        let document = self.state.document(name);
-        let Some(mut view) = document.and_then(|document| self.merged(name, document)) else {
-            return document.map(|document| self.detect_in_hidden(name, document)).unwrap_or_default();
-        };
+        let Some(document) = self.state.document(name) else { return Detection::default() };
+        let Some(view) = self.merged(name, document) else { return self.detect_in_hidden(name, document) };
+        let mut detection = self.detect_in_view(name, view);
+        let deletion = self.detect_deletion(name, document);
+        if detection.contested > 0 || deletion.is_some() {
+            detection.steps += STEPS_PER_BYTE * document.bytes() as u64;
+        }
+        detection.conflicts.extend(deletion.map(Arc::new));
+        detection
+    }
+
+    /// Takes a portion of the `stale` registers of a visible document, and checks them.
+    fn detect_in_registers(&self, name: &str, stale: &mut RegisterPaths) -> Detection {
+        let Some(document) = self.state.document(name) else { return Detection::default() };
+        let results = &self.conflicts.within;
+        let mut registers = RegisterPaths::new();
+        while registers.len() < self.config.limits.checked_at_once.max(1)
+            && let Some(register) = stale.pop_first()
+        {
+            // If the field had a conflict of its own, readers may not have seen the keys of its map.
+            let field = path::without_key(&register);
+            let unit = if results.is_contested(name, field) { field } else { unit_of_reading(document, &register) };
+            if unit == field {
+                let keys = Box::from(format!("{field}."))..Box::from(format!("{field}/"));
+                stale.extract_if(keys, |_| true).for_each(drop);
+            }
+            registers.insert(unit.into());
+        }
+        let before = results.contested_len(name);
+        let mut detection = self.detect_in_excerpt(name, document, registers);
+        // The number of contested registers is a part of each score.
+        if before.min(COUNTED_REGISTERS_MAX) != detection.contested.min(COUNTED_REGISTERS_MAX)
+            && let CheckScope::Registers(checked) = &detection.scope
+            && results.contested_in(name, &detection.scope).len() < before
+        {
+            let others = results.contested_in(name, &CheckScope::WholeDocument);
+            let others = others.into_iter().map(|register| unit_of_reading(document, register).into());
+            let steps = detection.steps;
+            detection = self.detect_in_excerpt(name, document, checked.iter().cloned().chain(others).collect());
+            detection.steps += steps;
+        }
+        detection
+    }
+
+    fn detect_in_excerpt(&self, name: &str, document: &Document, registers: RegisterPaths) -> Detection {
+        let results = &self.conflicts.within;
+        let part = excerpt_with_siblings(document, &registers);
+        let scope = CheckScope::Registers(registers);
+        let contested_elsewhere = results.contested_len(name) - results.contested_in(name, &scope).len();
+        let view = DocumentView { contested_elsewhere, ..self.merged(name, &part).unwrap_or_default() };
+        let detection = self.detect_in_view(name, view);
+        Detection { scope, steps: detection.steps + STEPS_PER_BYTE * part.bytes() as u64, ..detection }
+    }
+
+    /// Resolves the registers of a merged view, and checks the rules of its schema.
+    fn detect_in_view(&self, name: &str, mut view: DocumentView) -> Detection {
         let spent = StepBudget::default();
-        let has_siblings = !view.siblings.is_empty();
+        let contested = view.contested_registers();
         let settlements = self.resolve_view(name, &mut view, &spent);
         let mut found =
             conflicts_within(name, &view, &settlements, &self.schemas.detector(collection_of(name)), &spent);
@@ -323,16 +415,14 @@ impl<'a> DocumentReader<'a> {
                 conflict.escalate(to);
             }
         }
-        attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut found);
-        let deletion = document.and_then(|document| self.detect_deletion(name, document));
-        let is_slow = has_siblings || deletion.is_some();
-        found.extend(deletion);
-        let bytes = document.filter(|_| is_slow).map_or(0, Document::bytes) as u64;
+        attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut found, contested);
         Detection {
-            settlements,
-            steps: EXPRESSION_WEIGHT * spent.total_steps() + STEPS_PER_BYTE * bytes,
-            expression_steps: spent.total_steps(),
+            scope: CheckScope::WholeDocument,
+            corrections: corrections_to_keep(settlements, &found),
             conflicts: found.into_iter().map(Arc::new).collect(),
+            contested,
+            steps: EXPRESSION_WEIGHT * spent.total_steps(),
+            expression_steps: spent.total_steps(),
         }
     }
 
@@ -353,31 +443,53 @@ impl<'a> DocumentReader<'a> {
     pub fn preview_policies(&self, policies: &Policies, after: Option<&str>) -> PolicyPreviewSlice {
         let mut slice = PolicyPreviewSlice::default();
         let mut portion = DetectionBudget::new(self.config.limits.checked_at_once);
-        let names = self.conflicts.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
+        let names = self.conflicts.within.documents_from(after.map_or(Bound::Unbounded, Bound::Excluded));
         for name in names.filter(|name| !CollectionProperty::System.holds_for(collection_of(name))) {
             if portion.is_full() {
                 return slice;
             }
             slice.last = Some(name.clone());
-            slice.conflicts += self.conflicts.of(name).iter().filter(|conflict| conflict.field.is_some()).count();
+            slice.conflicts += self.conflicts.listed_in(name).filter(|conflict| conflict.field().is_some()).count();
             let detector = self.schemas.detector(collection_of(name));
             let Some(mut view) = self.state.document(name).and_then(|document| self.merged(name, document)) else {
                 portion.add(0);
                 continue;
             };
             let spent = StepBudget::default();
+            let contested = view.contested_registers();
             let settlements = detector.resolve_registers(name, &mut view, self.in_force(policies, &spent));
             let mut then = conflicts_within(name, &view, &settlements, &detector, &spent);
-            attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut then);
-            let now = self.conflicts.of(name).iter();
-            let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
-            let changed = pairs.filter(|(now, then)| now != then);
-            slice.changed.extend(changed.map(|(now, then)| (now.clone(), then.clone())));
+            attach_advice(self.schemas.advisor().map(Arc::as_ref), &mut then, contested);
+            let mut then = BTreeMap::from_iter(then.into_iter().map(|conflict| (conflict.id.clone(), conflict)));
+            let pairs = self.conflicts.listed_in(name).filter_map(|now| Some((now.unpack(), then.remove(&now.id())?)));
+            slice.changed.extend(pairs.filter(|(now, then)| now != then));
             slice.steps += spent.total_steps();
             portion.add(EXPRESSION_WEIGHT * spent.total_steps());
         }
         PolicyPreviewSlice { last: None, ..slice }
     }
+}
+
+fn excerpt_with_siblings(document: &Document, registers: &RegisterPaths) -> Document {
+    excerpt(document, registers.iter().map(|register| &**register).filter(|it| can_have_siblings(document, it)))
+}
+
+/// The corrections that change something, and those of the registers without a conflict, which nothing else remembers.
+/// Both lists are sorted by register.
+fn corrections_to_keep(settlements: Vec<RegisterResolution>, found: &[Conflict]) -> Vec<(String, Correction)> {
+    let mut with_conflict = found.iter().filter_map(|conflict| conflict.field.as_ref()).peekable();
+    let is_needed = |it: &RegisterResolution| {
+        with_conflict.next_if_eq(&&it.field).is_none() || it.correction != Correction::default()
+    };
+    settlements.into_iter().filter(is_needed).map(|it| (it.field, it.correction)).collect()
+}
+
+/// What one check of a document has cost, and what it means for watchers.
+#[derive(Debug, Default)]
+struct CheckOutcome {
+    steps: u64,
+    /// False if a read gives the same values as the results that were cached before.
+    may_read_differently: bool,
 }
 
 /// One batch of results from a dry run of new conflict policies: the conflicts that they would resolve differently,

@@ -1,10 +1,11 @@
 //! Keeps the dirty set of conflict detection: reads the state's change feed, and collects the documents and the
 //! concurrent values that the next check for conflicts must look at.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Conflicts;
+use crate::document::excerpt::RegisterPaths;
 use crate::engine::state::{NewSibling, State};
 
 /// The dirty set of conflict detection: the documents that have changed since their last check for conflicts, and the
@@ -18,14 +19,16 @@ pub(super) struct DetectionDirtySet {
     pub siblings: Vec<NewSibling>,
     /// The documents and fields in which an edit of a text may have lost against a removal.
     pub edited_fields: BTreeSet<(Arc<str>, Box<str>)>,
-    /// The changed documents in which a register has values of several types.
-    pub mixed: BTreeSet<Arc<str>>,
+    /// The changed registers that have values of several types, by document.
+    pub mixed: BTreeMap<Arc<str>, RegisterPaths>,
+    /// The documents and cells that may have lost a sibling whose entry in the ledger was deferred.
+    pub replaced: Vec<(Arc<str>, Box<[u8]>)>,
 }
 
 impl Conflicts {
     /// Reads the feed up to its end. Call this before [`Conflicts::detect_in_changed`].
     pub(in crate::engine) fn read_changes(&mut self, state: &mut State) {
-        let DetectionDirtySet { position, stale, siblings, edited_fields, mixed } = &mut self.dirty;
+        let DetectionDirtySet { position, stale, siblings, edited_fields, mixed, replaced } = &mut self.dirty;
         for change in state.read_changes(position) {
             if change.is_stale {
                 stale.push(change.name.clone());
@@ -34,7 +37,13 @@ impl Conflicts {
             let Some(competition) = change.concurrent_values.take() else { continue };
             siblings.extend(competition.siblings);
             edited_fields.extend(competition.edited_fields.into_iter().map(|field| (change.name.clone(), field)));
-            mixed.extend(competition.has_mixed_types.then(|| change.name.clone()));
+            if !competition.mixed_registers.is_empty() {
+                mixed.entry(change.name.clone()).or_default().extend(competition.mixed_registers);
+            }
+            if self.unrecorded.has(&change.name) {
+                let cells = competition.cells_with_earlier_siblings.into_iter();
+                replaced.extend(cells.map(|key| (change.name.clone(), key)));
+            }
         }
     }
 }

@@ -35,7 +35,7 @@ impl Conflicts {
     pub(in crate::engine) fn advance_escalation_scan(&mut self, now: Now) {
         if now.mono_ms() >= self.escalated_ms + CHECK_INTERVAL_MS {
             self.escalated_ms = now.mono_ms();
-            let last = self.escalating().nth(VISITED_AT_ONCE - 1).map(|conflict| conflict.id.as_str().into());
+            let last = self.escalating().nth(VISITED_AT_ONCE - 1).map(|conflict| conflict.id().into());
             self.escalated_until = last;
         }
     }
@@ -54,13 +54,14 @@ impl<'a> DocumentReader<'a> {
         }
         // A resolution may be on its way to this node.
         let Some(now) = membership.synced_until(now) else { return Vec::new() };
-        let late = |conflict: &&Conflict| {
+        let late = |conflict: &Conflict| {
             count_visits(1);
             let waited_ms = self.waited_ms(conflict, arrivals, now);
             conflict.escalate.zip(waited_ms).is_some_and(|(escalate, waited_ms)| waited_ms >= escalate.after_ms)
         };
-        let mut due = self.conflicts.escalating().take(VISITED_AT_ONCE).filter(late).take(AT_ONCE).peekable();
-        if due.peek().is_none() || !membership.is_leader() { Vec::new() } else { due.cloned().collect() }
+        let visited = self.conflicts.escalating().take(VISITED_AT_ONCE).map(|listed| listed.unpack());
+        let mut due = visited.filter(late).take(AT_ONCE).peekable();
+        if due.peek().is_none() || !membership.is_leader() { Vec::new() } else { due.collect() }
     }
 
     /// The time since this node received the newest value of a conflict, in ms.

@@ -7,11 +7,15 @@ use std::sync::Arc;
 use super::DocumentReader;
 use super::across::PendingRuleCheck;
 use super::dirty_set::DetectionDirtySet;
+use super::packed::{
+    ConflictById, ConflictByPlace, ConflictPacker, ListedConflict, PackedConflict, PackedId, document_place, pack_id,
+};
+use super::results::{CheckResults, CheckScope};
 use super::scans::DetectionScans;
 use super::siblings::UnrecordedSiblings;
 use super::throttle::DetectionThrottle;
 use super::violations::Violations;
-use crate::conflict::detector::RegisterResolution;
+use crate::conflict::detector::Correction;
 use crate::conflict::{Conflict, Status, knowledge};
 use crate::crdt::FieldKind;
 use crate::engine::outbox::Outbox;
@@ -21,26 +25,30 @@ use crate::engine::state::State;
 use crate::engine::{Config, Now};
 use crate::history::ledger::{Ledger, LedgerRowChanges};
 
-type ById = BTreeMap<Box<str>, Arc<Conflict>>;
+type ById = BTreeSet<ConflictById>;
 
 /// This node's list of current conflicts, which are concurrent values of a field and broken rules of a schema. It also
 /// tracks the documents that still have to be checked for conflicts.
 #[derive(Debug, Default)]
 pub struct Conflicts {
+    packer: ConflictPacker,
     by_id: ById,
     /// The conflicts that wait for a decision. Alerts, metrics and `top` poll them, and must not visit all others.
     undecided: BTreeMap<Status, ById>,
-    /// The result of checking each document that has siblings or broken rules.
-    within: BTreeMap<Arc<str>, Detection>,
+    /// The conflicts whose registers nobody may write. Each write looks for them.
+    frozen: BTreeSet<ConflictByPlace>,
+    pub(super) within: CheckResults,
     pub(super) violations: Violations,
     /// The conflicts that stand for the unlisted documents of a rule, by collection.
-    overflow_summaries: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
+    overflow_summaries: BTreeMap<Box<str>, Vec<PackedConflict>>,
     pub(super) throttle: DetectionThrottle,
     /// Conflicts across documents, by collection.
-    across: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
+    across: BTreeMap<Box<str>, Vec<PackedConflict>>,
     /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
     pub(super) waiting: BTreeSet<Arc<str>>,
+    /// The waiting documents of which a part is checked, and that watchers must read again once the rest is.
+    pub(super) read_anew: BTreeSet<Arc<str>>,
     /// The running scans for documents that a new schema or policy affects. They add these documents to `waiting`.
     pub(super) scans: DetectionScans,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
@@ -63,7 +71,7 @@ pub struct Conflicts {
     pub(super) dirty: DetectionDirtySet,
     pub(super) ledger: Ledger,
     /// The siblings that enter the ledger when their document is checked. Between two steps, all these documents wait.
-    pub(super) unrecorded: BTreeMap<Arc<str>, UnrecordedSiblings>,
+    pub(super) unrecorded: UnrecordedSiblings,
     pub(super) findings: VecDeque<DetectionFinding>,
 }
 
@@ -110,22 +118,21 @@ impl DetectionProgress {
     }
 }
 
-/// The cached result of checking one document for conflicts: how each register with concurrent values was resolved, and
-/// which conflicts the document has. Reads use it instead of running the resolvers again.
+/// The result of checking a document, or some of its registers, for conflicts. Reads use its corrections instead of
+/// running the resolvers again.
 #[derive(Debug, Default)]
 pub(super) struct Detection {
-    pub settlements: Vec<RegisterResolution>,
-    /// The cost of checking the document.
+    pub scope: CheckScope,
+    /// Those of registers come first, sorted by their paths.
+    pub conflicts: Vec<Arc<Conflict>>,
+    /// Sorted by register. A register with a conflict is missing if its correction would change nothing.
+    pub corrections: Vec<(String, Correction)>,
+    /// The number of registers with siblings in the whole document.
+    pub contested: usize,
+    /// The cost of the check.
     pub steps: u64,
     /// The steps of the expressions in rules and policies.
     pub expression_steps: u64,
-    pub conflicts: Vec<Arc<Conflict>>,
-}
-
-impl Detection {
-    pub fn is_empty(&self) -> bool {
-        self.settlements.is_empty() && self.conflicts.is_empty()
-    }
 }
 
 /// How one check has changed the list of conflicts: the conflicts that it found, whether new or known, and those that
@@ -135,6 +142,14 @@ pub(in crate::engine) struct ConflictListDiff {
     /// The current conflicts. Each is paired with its previous version, if there is one.
     pub found: Vec<(Arc<Conflict>, Option<Arc<Conflict>>)>,
     pub ended: Vec<Arc<Conflict>>,
+}
+
+impl ConflictListDiff {
+    /// True if the conflict of a register has begun or ended, or shows another value.
+    pub fn changes_registers(&self) -> bool {
+        let found = self.found.iter().filter(|(now, earlier)| earlier.as_ref().is_none_or(|it| it.value != now.value));
+        found.map(|(now, _)| now).chain(&self.ended).any(|conflict| conflict.field.is_some())
+    }
 }
 
 impl Conflicts {
@@ -159,45 +174,47 @@ impl Conflicts {
     }
 
     /// All conflicts, sorted by document. Conflicts across documents come last.
-    pub fn iter(&self) -> impl Iterator<Item = &Conflict> {
-        let across = self.across.values().flatten().map(|conflict| &**conflict);
-        self.in_single_documents().chain(self.overflow_summaries()).chain(across)
+    pub fn iter(&self) -> impl Iterator<Item = Conflict> {
+        let across = self.listed(self.across.values().flatten());
+        self.in_single_documents().chain(self.overflow_summaries()).chain(across).map(|listed| listed.unpack())
     }
 
     /// The conflicts that stand for the unlisted documents of a rule.
-    pub(in crate::engine) fn overflow_summaries(&self) -> impl Iterator<Item = &Conflict> {
-        self.overflow_summaries.values().flatten().map(|conflict| &**conflict)
+    pub(in crate::engine) fn overflow_summaries(&self) -> impl Iterator<Item = ListedConflict<'_>> {
+        self.listed(self.overflow_summaries.values().flatten())
     }
 
     /// All conflicts that concern a single document.
-    pub fn in_single_documents(&self) -> impl Iterator<Item = &Conflict> {
-        self.within.values().flat_map(|detection| &detection.conflicts).map(|conflict| &**conflict)
+    pub fn in_single_documents(&self) -> impl Iterator<Item = ListedConflict<'_>> {
+        self.listed(self.within.conflicts())
     }
 
     /// The conflicts that name other documents: those of knowledge, and broken rules across documents.
-    pub(in crate::engine) fn involving_other_documents(&self) -> impl Iterator<Item = &Conflict> {
-        let prefix = format!("{}/", knowledge::DISPUTES);
-        let from_prefix = self.within.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
-        let of_knowledge = from_prefix.take_while(move |(name, _)| name.starts_with(&prefix));
-        let all = of_knowledge.flat_map(|(_, detection)| &detection.conflicts).chain(self.across.values().flatten());
-        all.map(|conflict| &**conflict).filter(|conflict| !conflict.others.is_empty())
+    pub(in crate::engine) fn involving_other_documents(&self) -> impl Iterator<Item = Conflict> {
+        let all = self.within.conflicts_in_collection(knowledge::DISPUTES).chain(self.across.values().flatten());
+        self.listed(all).filter(ListedConflict::involves_other_documents).map(|listed| listed.unpack())
     }
 
     /// The conflicts with ids above `after`, sorted by id.
-    pub fn iter_after<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
-        above(&self.by_id, after)
+    pub fn iter_after<'a>(&'a self, after: Option<&str>) -> impl Iterator<Item = ListedConflict<'a>> + use<'a> {
+        self.above(&self.by_id, after)
     }
 
     /// Like [`Conflicts::iter_after`], for one status. If that status waits for a decision, no other conflict is
     /// visited.
-    pub fn with_status<'a>(&'a self, status: Status, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> {
+    pub fn with_status<'a>(
+        &'a self,
+        status: Status,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = ListedConflict<'a>> + use<'a> {
         let index = if status.waits() { self.undecided.get(&status) } else { Some(&self.by_id) };
-        index.map(|index| above(index, after)).into_iter().flatten().filter(move |conflict| conflict.status == status)
+        let listed = index.map(|index| self.above(index, after)).into_iter().flatten();
+        listed.filter(move |conflict| conflict.status() == status)
     }
 
     /// The conflicts that may become overdue, from where the last search has ended.
-    pub(super) fn escalating(&self) -> impl Iterator<Item = &Conflict> {
-        above(&self.escalating, self.escalated_until.as_deref())
+    pub(super) fn escalating(&self) -> impl Iterator<Item = ListedConflict<'_>> {
+        self.above(&self.escalating, self.escalated_until.as_deref())
     }
 
     /// The number of conflicts that wait for a decision.
@@ -205,14 +222,43 @@ impl Conflicts {
         self.undecided.values().map(|index| index.len()).sum()
     }
 
-    /// Finds a conflict by its id.
-    pub fn get(&self, id: &str) -> Option<&Conflict> {
-        self.by_id.get(id).map(|conflict| &**conflict)
+    /// True if a current conflict has this id.
+    pub fn contains(&self, id: &str) -> bool {
+        pack_id(id).is_some_and(|id| self.by_id.contains(&id))
     }
 
-    /// The conflicts within a document.
-    pub fn of(&self, document: &str) -> &[Arc<Conflict>] {
-        self.within.get(document).map_or(&[], |detection| &detection.conflicts)
+    /// Finds a conflict by its id.
+    pub fn get(&self, id: &str) -> Option<Conflict> {
+        self.by_id.get(&pack_id(id)?).map(|conflict| self.unpack(&conflict.0))
+    }
+
+    /// The conflicts within a document. A large map can have very many, so prefer [`Conflicts::of_register`].
+    pub fn of(&self, document: &str) -> Vec<Conflict> {
+        self.listed_in(document).map(|listed| listed.unpack()).collect()
+    }
+
+    /// Like [`Conflicts::of`], but does not unpack them.
+    pub fn listed_in(&self, document: &str) -> impl Iterator<Item = ListedConflict<'_>> + use<'_> {
+        self.listed(self.within.conflicts_of(document))
+    }
+
+    /// The conflict of the register with this [path](crate::document::path).
+    pub fn of_register(&self, document: &str, register: &str) -> Option<Conflict> {
+        self.within.conflict_of_register(document, register).map(|conflict| self.unpack(conflict))
+    }
+
+    /// The conflicts of a document that [freeze](Conflict::is_frozen) their fields.
+    pub fn frozen_in<'a>(&'a self, document: &'a str) -> impl Iterator<Item = ListedConflict<'a>> {
+        // Each write asks for them, and nearly always there are none.
+        let first = (!self.frozen.is_empty()).then(|| document_place(document));
+        let later = first.map(|first| self.frozen.range::<[u8], _>((Bound::Included(&*first), Bound::Unbounded)));
+        let listed = self.listed(later.into_iter().flatten().map(|conflict| &conflict.0));
+        listed.take_while(move |conflict| conflict.document() == document)
+    }
+
+    /// The number of registers with siblings that the last check has found in a document.
+    pub fn contested_registers(&self, document: &str) -> usize {
+        self.within.contested_len(document)
     }
 
     /// Returns true if documents still wait to be checked. Then the list and the ledger are not up to date.
@@ -249,31 +295,21 @@ impl Conflicts {
         &self.ledger
     }
 
-    /// The outcome for each contested register of a document.
-    pub(super) fn settlements(&self, document: &str) -> Option<&[RegisterResolution]> {
-        self.within.get(document).map(|detection| detection.settlements.as_slice())
-    }
-
-    /// Documents that have siblings or conflicts.
-    pub(super) fn documents_from(&self, from: Bound<&str>) -> impl Iterator<Item = &Arc<str>> {
-        self.within.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name)
-    }
-
-    pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> ConflictListDiff {
-        let conflicts = detection.conflicts.clone();
-        let before = match detection.is_empty() {
-            true => self.within.remove(document),
-            false => self.within.insert(document.clone(), detection),
-        };
-        self.reindex(before.unwrap_or_default().conflicts, conflicts)
+    /// Stores the result of a check. Also returns whether it changes what the cached results show to readers.
+    pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> (ConflictListDiff, bool) {
+        let Detection { scope, conflicts, corrections, contested, .. } = detection;
+        let packed = self.pack(&conflicts);
+        let (before, has_other_corrections) = self.within.replace(document, &scope, &packed, corrections, contested);
+        (self.reindex(before, conflicts, packed), has_other_corrections)
     }
 
     pub(super) fn put_across(&mut self, collection: Box<str>, found: Vec<Arc<Conflict>>) -> ConflictListDiff {
+        let packed = self.pack(&found);
         let before = match found.is_empty() {
             true => self.across.remove(&collection),
-            false => self.across.insert(collection, found.clone()),
+            false => self.across.insert(collection, packed.clone()),
         };
-        self.reindex(before.unwrap_or_default(), found)
+        self.reindex(before.unwrap_or_default(), found, packed)
     }
 
     pub(super) fn put_overflow_summaries(
@@ -281,21 +317,23 @@ impl Conflicts {
         collection: Box<str>,
         found: Vec<Arc<Conflict>>,
     ) -> ConflictListDiff {
+        let packed = self.pack(&found);
         let before = match found.is_empty() {
             true => self.overflow_summaries.remove(&collection),
-            false => self.overflow_summaries.insert(collection, found.clone()),
+            false => self.overflow_summaries.insert(collection, packed.clone()),
         };
-        self.reindex(before.unwrap_or_default(), found)
+        self.reindex(before.unwrap_or_default(), found, packed)
     }
 
     /// Removes the conflict of a document with a rule.
     pub(super) fn unlist(&mut self, document: &str, rule: &str) -> ConflictListDiff {
-        let Some(detection) = self.within.get_mut(document) else { return ConflictListDiff::default() };
-        let before = detection.conflicts.extract_if(.., |conflict| conflict.rule.as_deref() == Some(rule)).collect();
-        if detection.is_empty() {
-            self.within.remove(document);
-        }
-        self.reindex(before, Vec::new())
+        let is_of_rule = |conflict: &&PackedConflict| {
+            let listed = self.packer.listed(conflict);
+            listed.field().is_none() && listed.unpack().rule.as_deref() == Some(rule)
+        };
+        let before = Vec::from_iter(self.within.conflicts_of(document).filter(is_of_rule).cloned());
+        before.iter().for_each(|conflict| self.within.remove(document, conflict));
+        self.reindex(before, Vec::new(), Vec::new())
     }
 
     /// Collections that have conflicts across documents.
@@ -303,34 +341,80 @@ impl Conflicts {
         self.across.keys()
     }
 
-    fn reindex(&mut self, before: Vec<Arc<Conflict>>, found: Vec<Arc<Conflict>>) -> ConflictListDiff {
-        let enter = |conflict: Arc<Conflict>| {
-            let id = conflict.id.as_str();
-            let earlier = self.by_id.insert(id.into(), conflict.clone());
-            self.undecided.values_mut().chain([&mut self.escalating]).for_each(|index| drop(index.remove(id)));
-            if conflict.escalate.is_some() && conflict.escalated.is_none() {
-                self.escalating.insert(id.into(), conflict.clone());
-            }
-            if conflict.status.waits() {
-                self.undecided.entry(conflict.status).or_default().insert(id.into(), conflict.clone());
-            }
-            (conflict, earlier)
-        };
-        let found = found.into_iter().map(enter).collect();
-        // If a conflict was found again, the index has a newer entry under its id.
-        let is_over = |conflict: &Arc<Conflict>| {
-            let kept = self.by_id.get(conflict.id.as_str());
-            kept.is_some_and(|kept| Arc::ptr_eq(kept, conflict))
-        };
-        let ended: Vec<Arc<Conflict>> = before.into_iter().filter(is_over).collect();
-        for index in self.undecided.values_mut().chain([&mut self.by_id, &mut self.escalating]) {
-            ended.iter().for_each(|conflict| drop(index.remove(conflict.id.as_str())));
+    /// Updates the indexes. `packed` has the packed form of each conflict in `found`.
+    fn reindex(
+        &mut self,
+        before: Vec<PackedConflict>,
+        found: Vec<Arc<Conflict>>,
+        packed: Vec<PackedConflict>,
+    ) -> ConflictListDiff {
+        let mut difference = ConflictListDiff::default();
+        for (conflict, packed) in found.into_iter().zip(packed) {
+            let earlier = self.by_id.replace(ConflictById(packed.clone())).map(|earlier| earlier.0);
+            earlier.iter().for_each(|earlier| self.remove_from_subsets(earlier));
+            self.add_to_subsets(&conflict, &packed);
+            let unpack = |earlier| if earlier == packed { conflict.clone() } else { Arc::new(self.unpack(&earlier)) };
+            difference.found.push((conflict.clone(), earlier.map(unpack)));
         }
-        ConflictListDiff { found, ended }
+        for conflict in before {
+            // If a conflict was found again, the index has a newer entry under its id.
+            if self.by_id.get(conflict.id()).is_some_and(|kept| kept.0.ptr_eq(&conflict)) {
+                self.by_id.remove(conflict.id());
+                self.remove_from_subsets(&conflict);
+                difference.ended.push(Arc::new(self.unpack(&conflict)));
+            }
+        }
+        difference
     }
-}
 
-fn above<'a>(index: &'a ById, after: Option<&str>) -> impl Iterator<Item = &'a Conflict> + use<'a> {
-    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    index.range::<str, _>((from, Bound::Unbounded)).map(|(_, conflict)| &**conflict)
+    fn add_to_subsets(&mut self, conflict: &Conflict, packed: &PackedConflict) {
+        if conflict.escalate.is_some() && conflict.escalated.is_none() {
+            self.escalating.insert(ConflictById(packed.clone()));
+        }
+        if conflict.status.waits() {
+            self.undecided.entry(conflict.status).or_default().insert(ConflictById(packed.clone()));
+        }
+        if conflict.is_frozen() {
+            self.frozen.replace(ConflictByPlace(packed.clone()));
+        }
+    }
+
+    fn remove_from_subsets(&mut self, conflict: &PackedConflict) {
+        self.escalating.remove(conflict.id());
+        if let Some(undecided) = self.undecided.get_mut(&conflict.status()) {
+            undecided.remove(conflict.id());
+        }
+        // A newer conflict may have taken its place.
+        if self.frozen.get(conflict.place()).is_some_and(|frozen| frozen.0.ptr_eq(conflict)) {
+            self.frozen.remove(conflict.place());
+        }
+    }
+
+    fn pack(&mut self, conflicts: &[Arc<Conflict>]) -> Vec<PackedConflict> {
+        let mut position = 0u16;
+        let pack = |conflict: &Arc<Conflict>| {
+            position = position.wrapping_add(u16::from(conflict.field.is_none()));
+            self.packer.pack(conflict, position)
+        };
+        conflicts.iter().map(pack).collect()
+    }
+
+    fn unpack(&self, conflict: &PackedConflict) -> Conflict {
+        self.packer.listed(conflict).unpack()
+    }
+
+    fn listed<'a, I: Iterator<Item = &'a PackedConflict>>(
+        &'a self,
+        conflicts: I,
+    ) -> impl Iterator<Item = ListedConflict<'a>> + use<'a, I> {
+        conflicts.map(|conflict| self.packer.listed(conflict))
+    }
+
+    fn above<'a>(&'a self, index: &'a ById, after: Option<&str>) -> impl Iterator<Item = ListedConflict<'a>> + use<'a> {
+        let from = after.and_then(pack_id).map_or(Bound::Unbounded, Bound::Excluded);
+        // A client can pass any text as its cursor.
+        let other_text = after.filter(|after| pack_id(after).is_none()).map(str::to_owned);
+        let later = self.listed(index.range::<PackedId, _>((from, Bound::Unbounded)).map(|conflict| &conflict.0));
+        later.skip_while(move |conflict| other_text.as_ref().is_some_and(|after| conflict.id() <= *after))
+    }
 }

@@ -4,6 +4,8 @@
 //! | file | purpose |
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
+//! | `packed` | the few bytes in which the list keeps a conflict |
+//! | `results` | the cached results of the checks, by document and register |
 //! | `dirty_set` | collects the changed documents that the next check must look at |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `scans` | lists the documents that a new schema or policy affects |
@@ -20,7 +22,11 @@ mod detection;
 mod dirty_set;
 pub mod escalation;
 mod list;
+mod packed;
 mod reading;
+#[cfg(test)]
+mod register_tests;
+mod results;
 #[cfg(test)]
 mod rule_tests;
 mod scans;
@@ -34,6 +40,7 @@ pub(crate) mod vote;
 pub use detection::PolicyPreviewSlice;
 pub(super) use list::{ConflictListDiff, DetectionContext, DetectionFinding};
 pub use list::{Conflicts, DetectionProgress};
+pub use packed::ListedConflict;
 pub use reading::DocumentReader;
 pub use violations::LISTED_PER_RULE_MAX;
 pub use vote::OUTCOME;

@@ -7,12 +7,13 @@
 use std::sync::Arc;
 
 use super::Conflicts;
-use crate::conflict::detector::{RegisterResolution, ResolutionContext, apply_resolutions};
+use crate::conflict::detector::{RegisterResolution, ResolutionContext};
 use crate::conflict::variables::StepBudget;
 use crate::conflict::{Policies, knowledge};
 use crate::document::address::collection_of;
 use crate::document::collections::CollectionProperty;
-use crate::document::{Document, DocumentView, Sibling};
+use crate::document::excerpt::excerpt;
+use crate::document::{Document, DocumentView, Sibling, path};
 use crate::engine::schemas::Schemas;
 use crate::engine::state::State;
 use crate::engine::{Config, Mutant};
@@ -44,11 +45,45 @@ impl<'a> DocumentReader<'a> {
         if view.siblings.is_empty() {
             return view;
         }
-        match self.settlements_of(name, document) {
-            Some(settlements) => apply_resolutions(&mut view, settlements),
-            None => drop(self.resolve_view(name, &mut view, &StepBudget::default())),
+        if self.config.planted(Mutant::SettledOnce) && self.conflicts.within.has(name) {
+            for conflict in self.conflicts.of(name) {
+                conflict
+                    .field
+                    .zip(conflict.value)
+                    .into_iter()
+                    .for_each(|(at, it)| path::set(&mut view.fields, &at, it));
+            }
+        } else if self.has_cached_results(name, document) {
+            for (register, correction) in self.conflicts.within.corrections(name) {
+                correction.apply(register, &mut view);
+            }
+        } else {
+            self.resolve_view(name, &mut view, &StepBudget::default());
         }
         view
+    }
+
+    /// A view that has these registers as [`Self::view_of`] would give them. It may lack all others.
+    pub(in crate::engine) fn view_of_registers<'r>(
+        &self,
+        name: &str,
+        document: &Document,
+        registers: impl IntoIterator<Item = &'r str>,
+    ) -> Option<DocumentView> {
+        if !self.are_registers_independent(collection_of(name)) {
+            return self.view_of(name, document);
+        }
+        let mut view = self.merged(name, &excerpt(document, registers))?;
+        view.contested_elsewhere = self.conflicts.contested_registers(name).saturating_sub(view.siblings.len());
+        self.resolve_view(name, &mut view, &StepBudget::default());
+        Some(view)
+    }
+
+    /// True if the conflict of a register depends only on that register, and on the number of contested ones beside it.
+    pub(super) fn are_registers_independent(&self, collection: &str) -> bool {
+        collection != knowledge::DISPUTES
+            && !self.schemas.detector(collection).relates_fields()
+            && !self.schemas.policies().relate_fields_in(collection)
     }
 
     /// A document with merged fields, before its conflicts are resolved.
@@ -57,15 +92,11 @@ impl<'a> DocumentReader<'a> {
         Some(knowledge::expand_into_siblings(name, view))
     }
 
-    /// The cached results for a document. `None` if the document or its rules have changed since it was checked, or if
-    /// `document` differs from the stored document.
-    fn settlements_of(&self, name: &str, document: &Document) -> Option<&[RegisterResolution]> {
+    /// False if the document or its rules have changed since it was checked, or if `document` differs from the stored
+    /// document.
+    fn has_cached_results(&self, name: &str, document: &Document) -> bool {
         let is_checked = self.state.is_checked(name, document) && !self.conflicts.scans.may_list(name);
-        let is_checked = is_checked || self.config.planted(Mutant::SettledOnce);
-        if self.config.planted(Mutant::ResolvedByArrival) || !is_checked {
-            return None;
-        }
-        self.conflicts.settlements(name)
+        is_checked && !self.config.planted(Mutant::ResolvedByArrival) && self.conflicts.within.has(name)
     }
 
     /// Like [`Self::view_of`], but does not use the cached results.

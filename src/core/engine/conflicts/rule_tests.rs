@@ -23,11 +23,13 @@ fn declare(world: &mut TestCluster, rules: Json) {
 #[track_caller]
 fn assert_lists(world: &TestCluster, node: usize, rule: &str, breaking: &BTreeSet<String>) {
     let conflicts = world.replica(node).conflicts();
-    let is_of_rule = |conflict: &&Conflict| conflict.rule.as_deref() == Some(rule);
-    let listed = Vec::from_iter(conflicts.in_single_documents().filter(is_of_rule).map(|conflict| &conflict.document));
-    assert_eq!(listed, Vec::from_iter(breaking.iter().take(PLACES)));
-    let number = |conflict: &Conflict| conflict.cause.as_ref().unwrap().split(' ').next().unwrap().parse().unwrap();
-    let counted: Vec<usize> = conflicts.overflow_summaries().filter(is_of_rule).map(number).collect();
+    let is_of_rule = |conflict: &Conflict| conflict.rule.as_deref() == Some(rule);
+    let within = conflicts.in_single_documents().map(|listed| listed.unpack());
+    let listed = Vec::from_iter(within.filter(is_of_rule).map(|conflict| conflict.document));
+    assert_eq!(listed, Vec::from_iter(breaking.iter().take(PLACES).cloned()));
+    let number = |conflict: Conflict| conflict.cause.as_ref().unwrap().split(' ').next().unwrap().parse().unwrap();
+    let summaries = conflicts.overflow_summaries().map(|listed| listed.unpack());
+    let counted: Vec<usize> = summaries.filter(is_of_rule).map(number).collect();
     assert_eq!(counted, Vec::from_iter(breaking.len().checked_sub(PLACES).filter(|further| *further > 0)));
     assert_eq!(conflicts.undecided_len(), conflicts.iter().count());
 }

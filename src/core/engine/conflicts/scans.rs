@@ -59,7 +59,7 @@ impl Conflicts {
         {
             let from = Bound::Excluded(&*after);
             let names: Box<dyn Iterator<Item = &Arc<str>>> = match affected {
-                ScanTarget::Checked => Box::new(self.documents_from(from)),
+                ScanTarget::Checked => Box::new(self.within.documents_from(from)),
                 ScanTarget::Contested => Box::new(cx.state.contested_from(from)),
                 ScanTarget::WithLeftovers => Box::new(cx.state.leftovers_from(from).map(|(name, _)| name)),
                 ScanTarget::All => Box::new(cx.state.documents_from(from).map(|(name, _)| name)),

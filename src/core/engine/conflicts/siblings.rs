@@ -6,18 +6,20 @@
 //! because a start finds all siblings in the state again. A sibling that leaves the state is recorded at once, for the
 //! same commit.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde_json::Value as Json;
 
 use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader};
-use crate::clock::Dot;
+use crate::clock::{Dot, HybridTime};
+use crate::conflict::Conflict;
 use crate::conflict::knowledge::DISPUTES;
 use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
+use crate::document::excerpt::RegisterPaths;
 use crate::document::kinds::has_parts;
 use crate::document::view::format_dot;
 use crate::document::{CellKey, Document, EntryRef, Sibling, leftovers, path, reading};
@@ -28,13 +30,42 @@ use crate::history::ledger::LedgerEntry;
 /// The rule in the ledger for an edit that lost against a removal.
 const REMOVED: &str = "removed";
 
-/// The concurrent values of one document that are not in the ledger of overruled values yet. They wait until the
-/// document is checked for conflicts, because only that check tells which value has won.
-#[derive(Debug)]
+/// The concurrent values that are not in the ledger of overruled values yet. They wait until their register is checked
+/// for conflicts, because only that check tells which value has won.
+#[derive(Debug, Default)]
 pub(super) struct UnrecordedSiblings {
-    /// The last version of the document that had all these siblings. It shares its pages with the state.
-    document: Document,
-    siblings: Vec<NewSibling>,
+    /// The last version of each document that had all its siblings below. It shares its pages with the state.
+    versions: BTreeMap<Arc<str>, Document>,
+    /// They are sorted by document, and then by cell.
+    siblings: BTreeSet<NewSibling>,
+}
+
+impl UnrecordedSiblings {
+    pub fn is_empty(&self) -> bool {
+        self.versions.is_empty()
+    }
+
+    pub fn has(&self, document: &str) -> bool {
+        self.versions.contains_key(document)
+    }
+
+    /// The siblings of one cell, or with `None` of the whole document.
+    fn of<'a>(&'a self, document: &'a Arc<str>, key: Option<&'a [u8]>) -> impl Iterator<Item = &'a NewSibling> {
+        let from_first = self.siblings.range(first_possible(document, key.unwrap_or_default())..);
+        from_first.take_while(move |it| it.document == *document && key.is_none_or(|key| *it.key == *key))
+    }
+
+    /// Like [`UnrecordedSiblings::of`], and removes them.
+    fn take(&mut self, document: &Arc<str>, key: Option<&[u8]>) -> Vec<NewSibling> {
+        let count = self.of(document, key).count();
+        let from_first = self.siblings.extract_if(first_possible(document, key.unwrap_or_default()).., |_| true);
+        from_first.take(count).collect()
+    }
+}
+
+/// A bound that sorts before all siblings of this cell.
+fn first_possible(document: &Arc<str>, key: &[u8]) -> NewSibling {
+    NewSibling { document: document.clone(), key: key.into(), dot: Dot(0), at: HybridTime(0), value: Vec::new() }
 }
 
 impl Conflicts {
@@ -50,30 +81,56 @@ impl Conflicts {
             let will_be_checked = (due.contains(name) || self.waiting.contains(name)) && state.is_visible(name);
             match state.document(name).filter(|document| will_be_checked && sibling.competes_in(document)) {
                 Some(document) => {
-                    let new = || UnrecordedSiblings { document: document.clone(), siblings: Vec::with_capacity(2) };
-                    self.unrecorded.entry(name.clone()).or_insert_with(new).siblings.push(sibling);
+                    self.unrecorded.versions.entry(name.clone()).or_insert_with(|| document.clone());
+                    self.unrecorded.siblings.insert(sibling);
                 }
                 None => self.dirty.siblings.push(sibling),
             }
         }
     }
 
-    /// Records the deferred siblings of each changed document that has lost one of them.
+    /// Records the deferred siblings of each cell that has lost one of them, and of each document that is hidden now.
     pub(super) fn record_replaced(&mut self, changed: &[Arc<str>], cx: &DetectionContext<'_>) {
+        for (name, key) in std::mem::take(&mut self.dirty.replaced) {
+            let competes = |it: &NewSibling| cx.state.document(&name).is_some_and(|document| it.competes_in(document));
+            if !self.unrecorded.of(&name, Some(&key)).all(competes) {
+                self.record_deferred_in_cells(&name, [&*key], &[], cx);
+            }
+        }
         for name in changed {
-            let Some(unrecorded) = self.unrecorded.get_mut(name) else { continue };
-            let has_all = |document: &&Document| unrecorded.siblings.iter().all(|it| it.competes_in(document));
-            match cx.state.document(name).filter(|_| cx.state.is_visible(name)).filter(has_all) {
-                Some(document) => unrecorded.document = document.clone(),
-                None => _ = self.record_deferred(name, cx),
+            let Some(version) = self.unrecorded.versions.get_mut(name) else { continue };
+            match cx.state.document(name).filter(|_| cx.state.is_visible(name)) {
+                Some(document) => *version = document.clone(),
+                None => _ = self.record_deferred(name, &[], cx),
             }
         }
     }
 
-    /// Records the deferred siblings of a document. Returns their number.
-    pub(super) fn record_deferred(&mut self, name: &str, cx: &DetectionContext<'_>) -> usize {
-        let Some(UnrecordedSiblings { document, siblings }) = self.unrecorded.remove(name) else { return 0 };
-        siblings.iter().for_each(|sibling| self.enter_sibling(sibling, Some(&document), cx));
+    /// Records all deferred siblings of a document, and returns their number. `found` has the conflicts that a check has
+    /// just found in it, which saves unpacking them.
+    pub(super) fn record_deferred(
+        &mut self,
+        name: &Arc<str>,
+        found: &[Arc<Conflict>],
+        cx: &DetectionContext<'_>,
+    ) -> usize {
+        let Some(version) = self.unrecorded.versions.remove(name) else { return 0 };
+        let siblings = self.unrecorded.take(name, None);
+        siblings.iter().for_each(|sibling| self.enter_sibling(sibling, Some(&version), found, cx));
+        siblings.len()
+    }
+
+    /// Like [`Conflicts::record_deferred`], for the cells with these keys.
+    pub(super) fn record_deferred_in_cells<'k>(
+        &mut self,
+        name: &Arc<str>,
+        keys: impl IntoIterator<Item = &'k [u8]>,
+        found: &[Arc<Conflict>],
+        cx: &DetectionContext<'_>,
+    ) -> usize {
+        let Some(version) = self.unrecorded.versions.get(name).cloned() else { return 0 };
+        let siblings = Vec::from_iter(keys.into_iter().flat_map(|key| self.unrecorded.take(name, Some(key))));
+        siblings.iter().for_each(|sibling| self.enter_sibling(sibling, Some(&version), found, cx));
         siblings.len()
     }
 
@@ -87,13 +144,12 @@ impl Conflicts {
         if self.dirty.siblings.is_empty() && self.dirty.mixed.is_empty() {
             return;
         }
-        for name in std::mem::take(&mut self.dirty.mixed) {
-            if let Some(registers) = cx.state.mixed_registers(&name) {
-                self.enter_mixed(&name, &registers, cx);
-            }
+        for (name, mut registers) in std::mem::take(&mut self.dirty.mixed) {
+            registers.retain(|register| cx.state.has_mixed_types(&name, register));
+            self.enter_mixed(&name, &registers, cx);
         }
         for sibling in std::mem::take(&mut self.dirty.siblings) {
-            self.enter_sibling(&sibling, cx.state.document(&sibling.document), cx);
+            self.enter_sibling(&sibling, cx.state.document(&sibling.document), &[], cx);
         }
     }
 
@@ -105,31 +161,41 @@ impl Conflicts {
         }
     }
 
-    fn enter_sibling(&mut self, sibling: &NewSibling, document: Option<&Document>, cx: &DetectionContext<'_>) {
+    fn enter_sibling(
+        &mut self,
+        sibling: &NewSibling,
+        document: Option<&Document>,
+        found: &[Arc<Conflict>],
+        cx: &DetectionContext<'_>,
+    ) {
         if cx.config.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
             return;
         }
         if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
             self.findings.push_back(DetectionFinding::Merged(kind));
         }
-        if let Some(entry) = self.reader(cx).entry_of(sibling, document, cx.now) {
+        if let Some(entry) = self.reader(cx).entry_of(sibling, document, found, cx.now) {
             self.ledger.insert(entry);
         }
     }
 
     /// See [`DocumentReader::has_untracked_siblings`].
-    pub(super) fn record_untracked_siblings(&mut self, name: &Arc<str>, cx: &DetectionContext<'_>) {
+    pub(super) fn record_untracked_siblings(
+        &mut self,
+        name: &Arc<str>,
+        found: &[Arc<Conflict>],
+        cx: &DetectionContext<'_>,
+    ) {
         let schema = cx.schemas.of(collection_of(name)).0.clone();
         let Some(document) = cx.state.document(name).cloned() else { return };
         let gathered = schema.merge_stray_cells(&document);
         let cells = schema.stray_cells(&document).filter_map(|(key, _)| gathered.cell(&key));
         for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
-            if let Some(entry) = self.reader(cx).entry_of(&sibling, Some(&document), cx.now) {
+            if let Some(entry) = self.reader(cx).entry_of(&sibling, Some(&document), found, cx.now) {
                 self.ledger.insert(entry);
             }
         }
-        let listed = self.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
-        let registers: Vec<Box<str>> = listed.map(Box::from).collect();
+        let registers = found.iter().filter_map(|conflict| conflict.field.as_deref()).map(Box::from).collect();
         self.enter_mixed(name, &registers, cx);
     }
 
@@ -159,15 +225,14 @@ impl Conflicts {
 
     /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
     /// of the newest entry of that type.
-    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &DetectionContext<'_>) {
-        let Some(view) = cx.state.document(name).and_then(|document| self.reader(cx).view_of(name, document)) else {
-            return;
-        };
+    fn enter_mixed(&mut self, name: &str, registers: &RegisterPaths, cx: &DetectionContext<'_>) {
+        let Some(document) = cx.state.document(name).filter(|_| !registers.is_empty()) else { return };
+        let paths = registers.iter().map(|register| &**register);
+        let Some(view) = self.reader(cx).view_of_registers(name, document, paths) else { return };
         for register in registers {
             let register = &cx.schemas.of(collection_of(name)).0.current_register(register);
             let siblings = view.siblings.get(&**register).map_or(&[][..], Vec::as_slice);
-            let conflict =
-                self.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
+            let conflict = self.of_register(name, register);
             let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
             let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
             for sibling in siblings.iter().filter(|sibling| !view.has_merged(register, sibling)) {
@@ -194,15 +259,14 @@ impl Conflicts {
 impl<'a> DocumentReader<'a> {
     /// The state notes different values within one cell. Only a check finds these siblings: values under two names of a
     /// renamed field, a set or a counter that continues from one of several values, equal values that add up, and
-    /// versions of a JSON value that a removal had hidden.
-    pub(super) fn has_untracked_siblings(&self, name: &str) -> bool {
-        let listed = self.conflicts.of(name);
+    /// versions of a JSON value that a removal had hidden. `found` has the conflicts that the check has found.
+    pub(super) fn has_untracked_siblings(&self, name: &str, found: &[Arc<Conflict>]) -> bool {
         let are_equal = |all: &[Sibling]| all.len() > 1 && all.iter().all(|it| it.value == all[0].value);
         self.has_cells_under_other_names(name)
-            || listed
+            || found
                 .iter()
                 .any(|conflict| are_equal(&conflict.siblings) || conflict.resolver == Some(FieldKind::Json.name()))
-            || !listed.is_empty() && self.state.had_mixed_types(name)
+            || !found.is_empty() && self.state.had_mixed_types(name)
     }
 
     /// True if the ledger has this write, under any name of its register.
@@ -212,7 +276,13 @@ impl<'a> DocumentReader<'a> {
     }
 
     /// `document` is the version that decides which value has won.
-    fn entry_of(&self, sibling: &NewSibling, document: Option<&Document>, now: Now) -> Option<LedgerEntry> {
+    fn entry_of(
+        &self,
+        sibling: &NewSibling,
+        document: Option<&Document>,
+        found: &[Arc<Conflict>],
+        now: Now,
+    ) -> Option<LedgerEntry> {
         let replica_table = self.state.replica_table();
         let key = CellKey::decode(&sibling.key)?;
         let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
@@ -234,9 +304,9 @@ impl<'a> DocumentReader<'a> {
             FieldKind::Json => self.overruled_json(&sibling.document, document?, &field, &dot)?,
             _ => Value::decode(&sibling.value).map_or(Json::Null, Value::into_json),
         };
-        let conflict =
-            self.conflicts.of(&sibling.document).iter().find(|conflict| conflict.field.as_ref() == Some(&field));
-        let (winner, rule, policy) = match conflict.filter(|_| kind == FieldKind::Contested) {
+        let listed = || self.conflicts.of_register(&sibling.document, &field).map(Arc::new);
+        let conflict = (kind == FieldKind::Contested).then(|| in_register(found, &field).cloned().or_else(listed));
+        let (winner, rule, policy) = match conflict.flatten() {
             Some(conflict) => {
                 let shown = conflict.siblings.iter().find(|sibling| Some(&sibling.value) == conflict.value.as_ref());
                 let rule = conflict.resolver.unwrap_or("contested").to_owned();
@@ -262,7 +332,7 @@ impl<'a> DocumentReader<'a> {
 
     /// The JSON value that the write `dot` stored. `None` if the merged value has all its changes.
     fn overruled_json(&self, name: &str, document: &Document, field: &str, dot: &str) -> Option<Json> {
-        let view = self.view_of(name, document)?;
+        let view = self.view_of_registers(name, document, [field])?;
         let version = view.siblings.get(field)?.iter().find(|sibling| sibling.dot == dot)?;
         (!view.has_merged(field, version)).then(|| version.value.clone())
     }
@@ -290,4 +360,10 @@ impl<'a> DocumentReader<'a> {
         };
         shown.map(|entry| entry.dot)
     }
+}
+
+/// Finds the conflict of a register. A check gives those of registers first, sorted by their paths.
+fn in_register<'c>(found: &'c [Arc<Conflict>], register: &str) -> Option<&'c Arc<Conflict>> {
+    let earlier = found.partition_point(|conflict| conflict.field.as_deref().is_some_and(|other| other < register));
+    found.get(earlier).filter(|conflict| conflict.field.as_deref() == Some(register))
 }

@@ -1,7 +1,5 @@
 //! Tests that the list of conflicts matches the state.
 
-use std::sync::Arc;
-
 use serde_json::{Value as Json, json};
 
 use crate::conflict::Conflict;
@@ -42,7 +40,7 @@ fn outcomes<'a>(world: &'a TestCluster, name: &str) -> Vec<(&'a str, LedgerOutco
 }
 
 fn listed(world: &TestCluster, node: usize) -> Vec<Conflict> {
-    world.replica(node).conflicts().iter().cloned().collect()
+    world.replica(node).conflicts().iter().collect()
 }
 
 #[test]
@@ -112,7 +110,7 @@ fn a_new_policy_is_checked_in_portions_but_applies_to_reads_at_once() {
     replica.write(&[(address, Write::Put(definition))], AwaitedDurability::Here, now).unwrap();
     assert!(replica.conflicts().is_behind(), "a thousand documents are not checked in one step");
     let by_policy = |replica: &crate::engine::Replica| {
-        replica.conflicts().in_single_documents().filter(|conflict| conflict.policy.is_some()).count()
+        replica.conflicts().iter().filter(|conflict| conflict.policy.is_some()).count()
     };
     assert!(by_policy(replica) <= replica.config().limits.checked_at_once);
     for n in [0, 7, MANY - 1] {
@@ -182,11 +180,12 @@ fn a_conflict_is_found_by_its_id_as_long_as_it_is_listed() {
     let mut world = TestCluster::new(2);
     contested(&mut world, 3);
     let conflicts = world.replica(0).conflicts();
-    let ids: Vec<String> = conflicts.iter_after(None).map(|conflict| conflict.id.clone()).collect();
+    let ids: Vec<String> = conflicts.iter_after(None).map(|conflict| conflict.id()).collect();
     assert!(ids.len() == 3 && ids.is_sorted());
     assert_eq!(conflicts.iter_after(Some(&ids[0])).count(), 2);
-    let [first]: &[Arc<Conflict>] = conflicts.of("vms/0") else { panic!("one conflict") };
-    assert_eq!(conflicts.get(&first.id), Some(&**first));
+    assert_eq!(["", &ids[0][..31], "g"].map(|after| conflicts.iter_after(Some(after)).count()), [3, 3, 0]);
+    let [first] = &conflicts.of("vms/0")[..] else { panic!("one conflict") };
+    assert_eq!(conflicts.get(&first.id).as_ref(), Some(first));
     let id = first.id.clone();
     world.set(0, "vms/0", "power_state", "running");
     world.settle();
@@ -210,7 +209,7 @@ fn values_of_a_type_that_the_schema_does_not_declare_are_listed_beside_the_decla
     world.heal();
     world.settle();
     assert_eq!(world.get(0, "k/1")["f"], 12, "the last writer wins, whatever type it wrote");
-    let [conflict]: &[Arc<Conflict>] = world.replica(0).conflicts().of("k/1") else { panic!("one conflict") };
+    let [conflict] = &world.replica(0).conflicts().of("k/1")[..] else { panic!("one conflict") };
     let values: Vec<_> = conflict.siblings.iter().map(|sibling| sibling.value.clone()).collect();
     assert_eq!((values, &conflict.value), (vec![json!(12), json!(11), json!(10)], &Some(json!(12))));
     assert!(conflict.cause.as_deref().is_some_and(|cause| cause.contains("lww")), "{:?}", conflict.cause);
@@ -311,7 +310,7 @@ fn a_value_that_moves_during_a_check_is_not_seen_twice() {
     assert_eq!(world.replica(0).statistics().conflicts_detected, 0);
     world.put(0, "hosts/2", json!({ "ip": 1 }));
     world.run(3_000);
-    assert_eq!(Vec::from_iter(world.replica(0).conflicts().iter().flat_map(|it| &it.others)), ["hosts/4"]);
+    assert_eq!(Vec::from_iter(world.replica(0).conflicts().iter().flat_map(|it| it.others)), ["hosts/4"]);
 }
 
 #[test]
@@ -327,7 +326,7 @@ fn an_overdue_conflict_is_escalated_behind_thousands_that_still_wait() {
     world.heal();
     world.run(20_000);
     let escalated = world.replica(0).conflicts().iter().filter(|conflict| conflict.escalated.is_some());
-    assert_eq!(Vec::from_iter(escalated.map(|conflict| conflict.field.as_deref())), [Some("fast"); 20]);
+    assert_eq!(Vec::from_iter(escalated.map(|conflict| conflict.field.unwrap())), ["fast"; 20]);
 }
 
 fn patch_db(world: &mut TestCluster, node: usize, patch: Json) {

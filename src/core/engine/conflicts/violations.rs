@@ -1,6 +1,6 @@
 //! Counts the documents that break each rule, and chooses those that are listed as conflicts.
 //!
-//! A wrong rule can be broken by every document, and a listed conflict takes about 3 KB. So a rule lists only its first
+//! A wrong rule can be broken by every document, and would then flood the list and the audit. So a rule lists only its first
 //! documents by name, and one more conflict has the number of the others. Nodes with equal clocks choose the same
 //! documents. An unlisted document takes about 60 bytes, however many rules it breaks.
 

@@ -62,7 +62,7 @@ struct ConflictVote {
 impl ConflictVotes {
     /// The time of the next step of a vote, in µs.
     pub fn due_us(&self, conflicts: &Conflicts, membership: MembershipView<'_>) -> u64 {
-        let has_arrived = |id: &String| conflicts.get(id).is_some();
+        let has_arrived = |id: &String| conflicts.contains(id);
         if !self.decided.is_empty() || self.early.keys().any(has_arrived) || self.next(conflicts, membership).is_some()
         {
             return 0;
@@ -72,7 +72,7 @@ impl ConflictVotes {
 
     /// Runs on every tick. Returns the requests for a nomination whose conflicts have arrived, with their leaders.
     pub fn on_tick(&mut self, conflicts: &Conflicts, now: Now) -> Vec<(String, NodeId)> {
-        let is_open = |conflict: &str| conflicts.get(conflict).is_some();
+        let is_open = |conflict: &str| conflicts.contains(conflict);
         // Keep a vote with a pending request, so that its answer is recognized.
         self.running
             .retain(|id, vote| now.mono_us < vote.begun_us + TIMEOUT_US && (vote.proposal.is_some() || is_open(id)));
@@ -80,19 +80,19 @@ impl ConflictVotes {
         self.early.extract_if(.., |id, _| is_open(id)).map(|(id, (leader, _))| (id, leader)).collect()
     }
 
-    /// A conflict on which this node must start a vote now.
-    fn next<'a>(&self, conflicts: &'a Conflicts, membership: MembershipView<'_>) -> Option<&'a Conflict> {
+    /// The id of a conflict on which this node must start a vote now.
+    fn next(&self, conflicts: &Conflicts, membership: MembershipView<'_>) -> Option<String> {
         if self.running.len() >= VOTES_MAX {
             return None;
         }
-        let after = |id| conflicts.with_status(Status::NoQuorum, id);
-        let next = after(self.latest.as_deref()).chain(after(None)).find(|it| !self.running.contains_key(&it.id));
+        let after = |id| conflicts.with_status(Status::NoQuorum, id).map(|conflict| conflict.id());
+        let next = after(self.latest.as_deref()).chain(after(None)).find(|id| !self.running.contains_key(id));
         next.filter(|_| membership.has_quorum() && membership.is_leader())
     }
 
     /// Starts a vote, if one is due. Returns its conflict. Ask every voter for a nomination.
     pub fn begin_next(&mut self, conflicts: &Conflicts, membership: MembershipView<'_>, now: Now) -> Option<String> {
-        let conflict = self.next(conflicts, membership)?.id.clone();
+        let conflict = self.next(conflicts, membership)?;
         self.latest = Some(conflict.clone());
         self.running.insert(
             conflict.clone(),
@@ -154,11 +154,11 @@ impl ConflictVotes {
     pub fn take_outcome(&mut self, id: &str, conflicts: &Conflicts, now: Now) -> Option<Vec<(Address, Write)>> {
         let value = self.decided.remove(id)?;
         let conflict = conflicts.get(id).filter(|conflict| conflict.status == Status::NoQuorum)?;
-        settlement_of(conflict, Value::decode(&value).ok()?.into_json(), now).ok()
+        settlement_of(&conflict, Value::decode(&value).ok()?.into_json(), now).ok()
     }
 
     pub fn forget_if_ended(&mut self, id: &str, conflicts: &Conflicts) {
-        if conflicts.get(id).is_none() {
+        if !conflicts.contains(id) {
             self.running.remove(id);
         }
     }

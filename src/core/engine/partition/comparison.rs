@@ -86,12 +86,12 @@ impl PartitionTracker {
                 continue;
             }
             comparison.both.add(name);
-            budget.spend(CONFLICTS_COST * conflicts.of(name).len().max(1));
-            for conflict in conflicts.of(name).iter().filter(|conflict| conflict.others.is_empty()) {
+            budget.spend(CONFLICTS_COST * conflicts.contested_registers(name).max(1));
+            for conflict in conflicts.listed_in(name).filter(|conflict| !conflict.involves_other_documents()) {
                 // A full list gets no more entries, so no conflict counts twice.
                 let has_room = self.conflicts.len() < FOUND_MAX;
-                match self.conflicts.entry(conflict.id.clone()) {
-                    Entry::Vacant(entry) if has_room => _ = entry.insert(ConflictAfterHeal::of(conflict)),
+                match self.conflicts.entry(conflict.id()) {
+                    Entry::Vacant(entry) if has_room => _ = entry.insert(ConflictAfterHeal::of(&conflict.unpack())),
                     Entry::Vacant(_) => comparison.further_conflicts += 1,
                     Entry::Occupied(_) => {}
                 }

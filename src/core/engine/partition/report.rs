@@ -166,7 +166,7 @@ impl PartitionTracker {
             .documents
             .conflicts
             .involving_other_documents()
-            .map(ConflictAfterHeal::of)
+            .map(|conflict| ConflictAfterHeal::of(&conflict))
             .filter(between)
             .map(|found| found.reference);
         let settled = self.conflicts.values().filter(|found| between(found)).map(|found| found.reference.clone());

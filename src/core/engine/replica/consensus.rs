@@ -148,9 +148,9 @@ impl Replica {
     fn on_vote(&mut self, peer: NodeId, message: ConsensusMessage, now: Now) {
         match message {
             ConsensusMessage::Nominate { conflict } if self.consensus.is_voter(&self.own.id.node) => {
-                match self.conflicts.get(&conflict) {
-                    Some(_) => self.nominate(peer, conflict, now),
-                    None => self.votes.postpone(conflict, peer, now),
+                match self.conflicts.contains(&conflict) {
+                    true => self.nominate(peer, conflict, now),
+                    false => self.votes.postpone(conflict, peer, now),
                 }
             }
             ConsensusMessage::Nominated { conflict, store, value } => {

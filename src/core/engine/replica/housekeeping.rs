@@ -166,7 +166,7 @@ impl Replica {
             }
             HousekeepingWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
             HousekeepingWrite::Vote(id) => {
-                let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());
+                let document = self.conflicts.get(id).map(|conflict| conflict.document);
                 document.into_iter().chain([note(id)]).collect()
             }
             HousekeepingWrite::Observation(id) => documents_of_report(id, &lend!(cuts, self, now)),

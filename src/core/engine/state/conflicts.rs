@@ -2,6 +2,7 @@
 //! register), and which documents must be checked again after a change. To *check* a document means to find and resolve
 //! its conflicts.
 
+use std::borrow::Cow;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -9,13 +10,14 @@ use super::State;
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, ancestry, creation, map};
+use crate::document::excerpt::{RegisterPaths, register_of};
 use crate::document::kinds::{KindRelation, has_parts, kind_relation, may_have_edited_siblings};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
 
 /// A value that has just become a sibling: one of several concurrent values of a register. The state reports a copy of
 /// it, so that the ledger of overruled values can record it even if a later write replaces it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::engine) struct NewSibling {
     pub document: Arc<str>,
     pub key: Box<[u8]>,
@@ -64,6 +66,10 @@ const CHECKED: u8 = 2;
 /// says so too.
 const STALE: u8 = 4;
 
+/// A catch-up can change millions of documents. Beyond this many, only those of several pages get a list of their stale
+/// registers, because the others are quick to check as a whole.
+const SMALL_DOCUMENTS_LISTED_MAX: usize = 1_024;
+
 impl ConflictState {
     fn is(self, flag: u8) -> bool {
         self.flags & flag != 0
@@ -76,6 +82,10 @@ impl State {
         let Some(kind) = CellKey::decode(new.key).and_then(|key| register_kind(&key)) else { return };
         // A schema can declare any register as contested later.
         self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
+        if had {
+            let values = self.feed_entry(at).concurrent_values.get_or_insert_default();
+            values.cells_with_earlier_siblings.push(old.key.into());
+        }
         if has && competes(new) {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already. JSON values are the exception: a version is listed
@@ -108,13 +118,24 @@ impl State {
                 self.track_kind_relation(at, cell.field, Some(key));
             }
         }
-        self.report_mixed_types(at);
+        self.report_mixed_types(at, || register_of(key));
     }
 
-    fn report_mixed_types(&mut self, at: u32) {
-        if self.mixed.contains_key(&self.stored[at as usize].name) {
-            self.feed_entry(at).concurrent_values.get_or_insert_default().has_mixed_types = true;
-        }
+    /// Reports the registers with several types that a change can affect. `changed` gives `None` for all registers.
+    fn report_mixed_types<'r>(&mut self, at: u32, changed: impl FnOnce() -> Option<Cow<'r, str>>) {
+        let stored = &self.stored[at as usize];
+        let Some(mixed) = self.mixed.get(&stored.name) else { return };
+        let affected: Vec<Box<str>> = match changed().filter(|_| !stored.is_expiring) {
+            None => mixed.iter().cloned().collect(),
+            Some(register) => {
+                let prefix = format!("{register}.");
+                let from_prefix = mixed.range::<str, _>((Bound::Included(&*prefix), Bound::Unbounded));
+                let keys = from_prefix.take_while(|key| key.starts_with(&prefix));
+                let own = [&register, path::without_key(&register)].map(|path| mixed.get(path));
+                own.into_iter().flatten().chain(keys).cloned().collect()
+            }
+        };
+        self.feed_entry(at).concurrent_values.get_or_insert_default().mixed_registers.extend(affected);
     }
 
     fn track_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
@@ -139,8 +160,8 @@ impl State {
             if has_parts(document, &field, key) {
                 let has = may_have_edited_siblings(document, &field, key, &self.replica_table);
                 self.set_mixed(at, &field, key, has);
-                self.report_mixed_types(at);
-                self.queue_for_detection(at);
+                self.report_mixed_types(at, || Some(Cow::Borrowed(&register)));
+                self.queue_for_detection(at, || Some(Cow::Borrowed(&register)));
             }
         }
     }
@@ -178,9 +199,17 @@ impl State {
         }
     }
 
-    /// The registers of a document that have values of several types. `None` if it has none.
-    pub(in crate::engine) fn mixed_registers(&self, name: &str) -> Option<Vec<Box<str>>> {
-        Some(self.mixed.get(name)?.iter().cloned().collect())
+    /// True if this register has values of several types.
+    pub(in crate::engine) fn has_mixed_types(&self, name: &str, register: &str) -> bool {
+        self.mixed.get(name).is_some_and(|registers| registers.contains(register))
+    }
+
+    /// All registers of a document that may have siblings. This visits each of its cells.
+    pub(in crate::engine) fn contested_registers(&self, name: &str) -> RegisterPaths {
+        let cells = self.document(name).into_iter().flat_map(Document::live_cells);
+        let with_several = cells.filter(|cell| cell.live_entries().nth(1).is_some());
+        let registers = with_several.filter_map(|cell| register_of(cell.key)).map(Box::from);
+        registers.chain(self.mixed.get(name).into_iter().flatten().cloned()).collect()
     }
 
     /// True if a register of the document has had values of several types at once.
@@ -199,18 +228,53 @@ impl State {
         }
     }
 
-    /// Notes that a cell of the document changed, so its last check for conflicts is outdated.
-    pub(super) fn queue_for_detection(&mut self, at: u32) {
+    /// Notes that a register of the document changed, so its last check for conflicts is outdated. `changed` gives `None`
+    /// if the change concerns the whole document.
+    pub(super) fn queue_for_detection<'r>(&mut self, at: u32, changed: impl FnOnce() -> Option<Cow<'r, str>>) {
         let conflict = self.stored[at as usize].conflict;
-        if (conflict.contested > 0 || conflict.is(CHECKED)) && !conflict.is(STALE) {
+        if conflict.contested == 0 && !conflict.is(CHECKED) && !conflict.is(STALE) {
+            return;
+        }
+        if !conflict.is(STALE) {
             self.stored[at as usize].conflict.flags |= STALE;
             self.feed_entry(at).is_stale = true;
+            let stored = &self.stored[at as usize];
+            if self.stale_registers.len() < SMALL_DOCUMENTS_LISTED_MAX || stored.document.pages().len() > 1 {
+                self.stale_registers.insert(stored.name.clone(), RegisterPaths::new());
+            }
+        }
+        let stored = &self.stored[at as usize];
+        let Some(stale) = self.stale_registers.get_mut(&stored.name) else { return };
+        // Any renewal can bring back a document that has an expiry mark.
+        match changed().filter(|_| !stored.is_expiring) {
+            Some(register) => _ = stale.insert(register.into()),
+            None => _ = self.stale_registers.remove(&stored.name),
+        }
+    }
+
+    /// Takes the registers that have changed since the document's last check. `None` if any of them may have.
+    /// `has_result` says whether the caller has a cached result for this name, which may belong to an earlier document.
+    pub(in crate::engine) fn take_stale_registers(&mut self, name: &str, has_result: bool) -> Option<RegisterPaths> {
+        let stale = self.stale_registers.remove(name)?;
+        (self.stored[self.find(name)? as usize].conflict.is(CHECKED) == has_result).then_some(stale)
+    }
+
+    /// Notes that these registers must be checked again, although none of their cells has changed.
+    pub(in crate::engine) fn set_registers_stale(&mut self, name: &str, registers: RegisterPaths) {
+        let Some(at) = self.find(name) else { return };
+        let stored = &mut self.stored[at as usize];
+        if !stored.conflict.is(STALE) {
+            stored.conflict.flags |= STALE;
+            self.stale_registers.insert(stored.name.clone(), registers);
+        } else if let Some(stale) = self.stale_registers.get_mut(name) {
+            stale.extend(registers);
         }
     }
 
     /// Notes that the document was checked. `kept` is true if a result was cached. In that case, the document must be
     /// checked again when it changes.
     pub(in crate::engine) fn set_checked(&mut self, name: &str, kept: bool) {
+        self.stale_registers.remove(name);
         if let Some(at) = self.find(name) {
             let conflict = &mut self.stored[at as usize].conflict;
             conflict.flags = (conflict.flags & MIXED) | if kept { CHECKED } else { 0 };
@@ -228,6 +292,7 @@ impl State {
                 self.set_checked(&change.name, false);
             }
             let Some(competition) = &mut change.concurrent_values else { continue };
+            competition.cells_with_earlier_siblings = Vec::new();
             competition.siblings.retain(|sibling| {
                 let cell = self.document(&sibling.document).and_then(|document| document.cell(&sibling.key));
                 cell.is_some_and(|cell| {
@@ -240,6 +305,7 @@ impl State {
 
     /// Notes that the rules for this document changed.
     pub(in crate::engine) fn set_stale(&mut self, name: &str) {
+        self.stale_registers.remove(name);
         if let Some(at) = self.find(name) {
             self.stored[at as usize].conflict.flags |= STALE;
         }

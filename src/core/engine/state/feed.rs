@@ -39,8 +39,10 @@ pub(in crate::engine) struct ConcurrentValues {
     pub siblings: Vec<NewSibling>,
     /// The fields in which an edit of a text may have lost against a removal.
     pub edited_fields: Vec<Box<str>>,
-    /// A register has values of several types.
-    pub has_mixed_types: bool,
+    /// The registers that have values of several types, and whose values may have changed.
+    pub mixed_registers: Vec<Box<str>>,
+    /// The keys of the cells that had siblings before the change, and may have lost one.
+    pub cells_with_earlier_siblings: Vec<Box<[u8]>>,
 }
 
 /// The queue of changed documents. Each reader consumes it from a position of its own.

@@ -40,6 +40,7 @@ use crate::crdt::cell::{apply_op, is_removed_shares};
 use crate::crdt::creation;
 use crate::document::batch::OpRef;
 use crate::document::codec::ByteWriter;
+use crate::document::excerpt::{RegisterPaths, register_of};
 use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, TouchedPages};
 use crate::document::page::packed_len;
@@ -126,7 +127,10 @@ pub struct State {
     /// Documents with a contested register that has siblings.
     contested: BTreeSet<Arc<str>>,
     /// Registers that have values of several types, or edits inside an object that may compete, by document.
-    mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
+    mixed: BTreeMap<Arc<str>, RegisterPaths>,
+    /// The registers that have changed since the last check for conflicts, by document. A document is missing here if its
+    /// next check must look at all registers.
+    stale_registers: BTreeMap<Arc<str>, RegisterPaths>,
     /// The documents and registers with edits inside an object that have changed since `mixed` was updated for them.
     edited_objects: BTreeSet<(Arc<str>, Box<str>)>,
     /// Buffers that are kept between calls, so that applying an op does not allocate new ones.
@@ -373,7 +377,7 @@ impl State {
             {
                 self.queue_leftover_check(at);
             }
-            self.queue_for_detection(at);
+            self.queue_for_detection(at, || register_of(key));
         }
         self.scratch_old = old;
         self.scratch = new;

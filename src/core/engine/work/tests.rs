@@ -201,15 +201,14 @@ fn story(size: usize) -> Vec<(&'static str, usize)> {
     meter.end_part("report of a partition");
 
     meter.define("policies/p", json!({ "rules": [{ "name": "r", "resolver": "priority", "order": [2] }] }));
-    let by_policy =
-        meter.world.replica(1).conflicts().in_single_documents().filter(|conflict| conflict.policy.is_some()).count();
+    let by_policy = meter.world.replica(1).conflicts().iter().filter(|conflict| conflict.policy.is_some()).count();
     assert_eq!(by_policy as u64, changed);
     meter.end_part("new policy");
     meter.define("schemas/things", json!({ "fields": { "w": { "type": "lww", "default": 1 } } }));
     meter.end_part("new default");
     let rule = json!({ "name": "r", "resolver": "manual", "escalate": { "to": "freeze", "after_ms": 3_600_000 } });
     meter.define("policies/p", json!({ "rules": [rule] }));
-    assert!(meter.world.replica(0).conflicts().in_single_documents().all(|conflict| conflict.escalate.is_some()));
+    assert!(meter.world.replica(0).conflicts().iter().all(|conflict| conflict.escalate.is_some()));
     (0..50).for_each(|_| meter.advance(100));
     meter.end_part("conflicts that wait for their escalation");
     meter.define("schemas/things", json!({ "rules": [{ "name": "unique", "exclusive": "v" }] }));

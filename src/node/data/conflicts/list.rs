@@ -10,6 +10,7 @@ use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policies, Policy};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, path};
+use folkmoot_core::engine::conflicts::ListedConflict;
 use folkmoot_core::history::ledger::{LedgerEntry, LedgerOutcome};
 use folkmoot_fleet::Host;
 
@@ -133,20 +134,22 @@ pub fn list_conflicts_where(
     let replica = node.inner.replica.read();
     let all = replica.conflicts();
     let after = filter.after.as_deref();
-    let listed: Box<dyn Iterator<Item = &Conflict>> = match filter.status {
+    let listed: Box<dyn Iterator<Item = ListedConflict<'_>>> = match filter.status {
         Some(status) => Box::new(all.with_status(status, after)),
         None => Box::new(all.iter_after(after)),
     };
     let is_wanted = |conflict: &Conflict| wanted(&node.state.conflicts.sources(&replica, conflict));
+    let listed = listed.filter(|listed| may_pass(filter, listed)).map(|listed| listed.unpack());
     let listed = listed.filter(|conflict| passes(filter, conflict, now_ms) && is_wanted(conflict));
-    paginate(listed.cloned(), limit, |conflict| &conflict.id)
+    paginate(listed, limit, |conflict| &conflict.id)
 }
 
 /// A current conflict, and the collections whose data it shows.
 pub fn conflict_with_sources(node: &DataNode, id: &str) -> Option<(Conflict, DataSources)> {
     let replica = node.inner.replica.read();
     let conflict = replica.conflicts().get(id)?;
-    Some((conflict.clone(), node.state.conflicts.sources(&replica, conflict)))
+    let sources = node.state.conflicts.sources(&replica, &conflict);
+    Some((conflict, sources))
 }
 
 /// Like [`Conflicts::ledger`], for the documents whose names `wanted` accepts.
@@ -161,15 +164,19 @@ pub fn list_ledger_where(
     let asked =
         ledger.iter().filter(|(number, entry)| before.is_none_or(|before| *number < before) && wanted(&entry.document));
     let waits = |entry: &LedgerEntry| {
-        let mut within = replica.conflicts().of(&entry.document).iter().filter(|conflict| conflict.status.waits());
-        within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))
+        let register = replica.schemas().of(collection_of(&entry.document)).0.current_register(&entry.field);
+        let conflict = replica.conflicts().of_register(&entry.document, &register);
+        conflict.is_some_and(|it| it.status.waits() && it.siblings.iter().any(|sibling| sibling.dot == entry.dot))
     };
+    // Many entries can belong to one large document.
+    let mut views = BTreeMap::new();
     let item = |(number, entry): (u64, &LedgerEntry)| {
         let (outcome, description) = match waits(entry) {
             true => (LedgerOutcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
             false => ledger.outcome(entry),
         };
-        let now = replica.view(&entry.document).and_then(|view| path::get(&view.fields, &entry.field).cloned());
+        let view = views.entry(entry.document.clone()).or_insert_with(|| replica.view(&entry.document));
+        let now = view.as_ref().and_then(|view| path::get(&view.fields, &entry.field).cloned());
         let entry = entry.clone();
         LedgerItem {
             number,
@@ -212,6 +219,15 @@ fn rule_of<'c>(conflict: &'c Conflict, versions: &[String]) -> Option<&'c str> {
     let rule = conflict.policy.as_deref()?;
     let tried = rule.strip_prefix('@').and_then(|rule| Some(rule.split_once('/')?.1));
     tried.or_else(|| versions.iter().find_map(|version| rule.strip_prefix(version.as_str())))
+}
+
+/// False if the conflict certainly does not pass. This spares a narrow search from unpacking all conflicts.
+fn may_pass(filter: &ConflictFilter, conflict: &ListedConflict<'_>) -> bool {
+    let document = conflict.document();
+    let is_in_place = filter.collection.as_deref().is_none_or(|collection| collection_of(document) == collection)
+        && filter.document.as_deref().is_none_or(|name| document == name);
+    filter.severity.is_none_or(|severity| conflict.severity() == severity)
+        && (is_in_place || conflict.involves_other_documents())
 }
 
 /// True if the conflict passes all conditions except `after`.

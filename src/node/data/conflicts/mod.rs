@@ -23,6 +23,5 @@ pub use folkmoot_contract::ConflictFilter;
 pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
 pub use list::{Conflicts, conflict_with_sources, list_conflicts_where, list_ledger_where, missing_conflict_error};
 pub use partition::{PartitionError, Partitions};
-pub(crate) use resolve::count_contested_registers;
 pub use resolve::{Resolution, Resolved};
 pub(crate) use tracker::{ConflictTracker, RecoveryKind};

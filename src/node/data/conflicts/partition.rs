@@ -230,7 +230,7 @@ impl Partitions {
         let replica = self.node.inner.replica.read();
         let present = replica.state().document(name).cloned().unwrap_or_default();
         let copied = DetachedDocument::new(&replica, name, &present);
-        let listed = replica.conflicts().of(name).iter().find(|it| field.is_some() && it.field == field).cloned();
+        let listed = field.as_ref().and_then(|field| replica.conflicts().of_register(name, field));
         let dot = kept.map(|kept| format_dot(kept.dot, replica.state().replica_table()));
         drop(replica);
         let (fields, etag) =
@@ -245,7 +245,7 @@ impl Partitions {
         };
         let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));
         // A side's version of a nested object need not be among the siblings, which know nothing of removals.
-        let is_sibling = |(listed, dot): &(Arc<Conflict>, String)| match &after {
+        let is_sibling = |(listed, dot): &(Conflict, String)| match &after {
             Some(object @ Json::Object(_)) => listed.siblings.iter().any(|it| it.dot == *dot && it.value == *object),
             after => after.is_some(),
         };

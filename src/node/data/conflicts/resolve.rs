@@ -1,9 +1,8 @@
 //! Resolves conflicts, reopens resolved ones, and restores overruled values. Each operation changes only the register
 //! that has the conflict. A register is a field or one key of a map.
 
-use std::sync::Arc;
-
 use folkmoot_core::conflict::case::ResolverInputs;
+use folkmoot_core::conflict::detect::COUNTED_REGISTERS_MAX;
 use folkmoot_core::conflict::detector::ResolutionContext;
 use folkmoot_core::conflict::knowledge::{self, is_knowledge_conflict};
 use folkmoot_core::conflict::merge::SIDES_MAX;
@@ -84,11 +83,11 @@ impl Conflicts {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
             let replica = self.node.inner.replica.read_intact()?;
-            replica.conflicts().get(id).cloned().map(|conflict| {
+            replica.conflicts().get(id).map(|conflict| {
                 let document = &conflict.document;
                 let value = chosen_value(&replica, &conflict, resolution)?;
                 let etag = etag_of(&replica, document);
-                let contested = count_contested_registers(&replica, document);
+                let contested = replica.conflicts().contested_registers(document).min(COUNTED_REGISTERS_MAX);
                 Ok::<_, ResolveError>((conflict, value, etag, contested))
             })
         };
@@ -155,8 +154,7 @@ impl Conflicts {
         let receipt = self.node.write(vec![open, record_write(id, reopened)?], durability).await?;
         self.node.state.conflicts.on_recovered(RecoveryKind::Reopen);
         let replica = self.node.inner.replica.read();
-        let of_field = |conflict: &&Arc<Conflict>| conflict.field.as_deref() == Some(&field);
-        let conflict = replica.conflicts().of(&document).iter().find(of_field).map(|conflict| conflict.id.clone());
+        let conflict = replica.conflicts().of_register(&document, &field).map(|conflict| conflict.id);
         Ok((receipt, conflict))
     }
 
@@ -263,11 +261,6 @@ impl Conflicts {
 
 fn etag_of(replica: &Replica, name: &str) -> Option<String> {
     resolve_document(replica, name, replica.state().document(name)?, Now::default()).map(|resolved| resolved.etag)
-}
-
-/// Counts how many of the document's registers have siblings.
-pub(crate) fn count_contested_registers(replica: &Replica, document: &str) -> usize {
-    replica.conflicts().of(document).iter().filter(|conflict| !conflict.siblings.is_empty()).count()
 }
 
 /// The value that a resolution selects.

@@ -128,7 +128,7 @@ fn queue_report(node: &DataNode, reports: &ReportQueue, conflict: String, is_new
         replica
             .conflicts()
             .get(&conflict)
-            .is_some_and(|it| may_have_reports(it, &replica))
+            .is_some_and(|it| may_have_reports(&it, &replica))
             .then(|| stagger_rank(&replica))
     };
     let Some(turn) = turn.filter(|turn| *turn < REPORTERS_MAX) else { return };
@@ -151,7 +151,7 @@ fn messages_about(node: &DataNode, id: &str) -> Option<(u64, Vec<OutgoingMessage
     let now = node.now();
     let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
     let replica = node.inner.replica.read();
-    let conflict = replica.conflicts().get(id)?;
+    let conflict = &replica.conflicts().get(id)?;
     let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
     let written_ms = || cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.at.ms()).max();
     let noted_ms = || replica.view(&format!("{NOTES}/{id}"))?.fields.get("at_ms")?.as_u64();

@@ -41,20 +41,20 @@ pub(super) fn inspect_conflicts(monitor: &Monitor) -> Vec<Condition> {
     loop {
         let replica = monitor.node.inner.replica.read();
         // A broken rule is always an open conflict.
-        let page: Vec<&Conflict> = replica.conflicts().with_status(Status::Open, after.as_deref()).take(PAGE).collect();
-        for conflict in &page {
+        let page = Vec::from_iter(replica.conflicts().with_status(Status::Open, after.as_deref()).take(PAGE));
+        for conflict in page.iter().filter(|listed| listed.field().is_none()).map(|listed| listed.unpack()) {
             match (conflict.document.split_once('/'), conflict.rule.as_deref()) {
                 (Some((vms::COLLECTION, id)), Some(ONE_HOST)) if doubled.len() < CONFLICTS_MAX => {
                     doubled.push(id.to_owned());
                 }
                 _ if conflict.severity == Severity::Critical && others.len() < CONFLICTS_MAX => {
-                    others.insert(conflict.document.clone(), critical(conflict));
+                    others.insert(conflict.document.clone(), critical(&conflict));
                 }
                 _ => {}
             }
         }
         let Some(last) = page.get(PAGE - 1) else { break };
-        after = Some(last.id.clone());
+        after = Some(last.id());
     }
     Vms::of(&monitor.node)
         .statuses_of(&doubled)
