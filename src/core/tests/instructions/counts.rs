@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
@@ -83,27 +83,36 @@ pub fn counted(run: &mut dyn FnMut()) {
     std::hint::black_box(());
 }
 
-fn profiles() -> std::path::PathBuf {
+fn profiles() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("instructions").join(env!("CARGO_PKG_NAME"))
 }
 
-fn count() -> Counts {
-    let _ = fs::remove_dir_all(profiles());
-    fs::create_dir_all(profiles()).unwrap();
-    fs::write(profiles().join("clock.c"), include_str!("stopped_clock.c")).unwrap();
-    run(Command::new("cc").args(["-shared", "-fPIC", "-o", "clock.so", "clock.c"]));
+/// Runs another test of this program under callgrind. Returns the file of the profile for each call of [`counted`].
+pub fn run_under_callgrind(test: &str) -> Vec<PathBuf> {
+    let folder = profiles().join(test.replace("::", "-"));
+    let _ = fs::remove_dir_all(&folder);
+    fs::create_dir_all(&folder).unwrap();
+    fs::write(folder.join("clock.c"), include_str!("stopped_clock.c")).unwrap();
+    run(Command::new("cc").args(["-shared", "-fPIC", "-o", "clock.so", "clock.c"]).current_dir(&folder));
     run(Command::new("timeout")
         .args(["--verbose", "900", "env", "LD_PRELOAD=./clock.so", "valgrind", "--tool=callgrind"])
         .args(["--dump-before=instructions::counts::counted", "--dump-after=instructions::counts::counted"])
         .args(["--read-inline-info=no", "--compress-strings=no", "--callgrind-out-file=dump"])
         .arg(env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "counts::cases_under_callgrind"]));
+        .args(["--ignored", "--exact", test])
+        .current_dir(&folder));
+    (1..).map(|call| folder.join(format!("dump.{}", 2 * call))).take_while(|path| path.exists()).collect()
+}
+
+fn count() -> Counts {
+    let dumps = run_under_callgrind("counts::cases_under_callgrind");
+    assert_eq!(dumps.len(), CASES.len() * ROUNDS, "a profile for each round");
     let mut counts = Counts { build: build(), instructions: BTreeMap::new(), allocations: BTreeMap::new() };
     for (case, (name, _)) in CASES.iter().enumerate() {
         let read = |round: usize| {
-            let dump = 2 * (case * ROUNDS + round + 1);
-            let path = profiles().join(format!("{name}.{round}"));
-            fs::rename(profiles().join(format!("dump.{dump}")), &path).expect("a profile for each round");
+            let dump = &dumps[case * ROUNDS + round];
+            let path = dump.with_file_name(format!("{name}.{round}"));
+            fs::rename(dump, &path).unwrap();
             fs::read_to_string(path).unwrap()
         };
         let rounds: Vec<_> = (0..ROUNDS).map(read).collect();
@@ -121,11 +130,12 @@ fn count() -> Counts {
 }
 
 fn run(command: &mut Command) {
-    let run = command.current_dir(profiles()).output().unwrap();
+    let run = command.output().unwrap();
     assert!(run.status.success(), "{}{}", String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
 }
 
-fn instructions(profile: &str) -> u64 {
+/// The number of instructions in a profile.
+pub fn instructions(profile: &str) -> u64 {
     profile.lines().find_map(|line| line.strip_prefix("totals: ")).unwrap().parse().unwrap()
 }
 
