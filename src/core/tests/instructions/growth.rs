@@ -100,7 +100,9 @@ fn item(n: usize) -> String {
 #[ignore = "needs valgrind"]
 fn no_operation_grows_faster_than_the_table_allows() {
     let profiles = run_under_callgrind("growth::operations_under_callgrind");
-    let counts = Vec::from_iter(profiles.iter().map(|path| instructions(&fs::read_to_string(path).unwrap())));
+    let counts = profiles.iter().map(|path| instructions(&fs::read_to_string(path).unwrap()));
+    // Callgrind also writes some empty profiles, which belong to no call.
+    let counts = Vec::from_iter(counts.filter(|count| *count > 0));
     assert_eq!(counts.len(), TABLE.len() * 2 * OPERATIONS.len());
     let mut failures = Vec::new();
     for ((size, allowed), counts) in TABLE.iter().zip(counts.chunks(2 * OPERATIONS.len())) {
@@ -136,10 +138,13 @@ fn run(size: Size, len: usize) {
     let conflicts = |node: &Node| node.replica.conflicts().iter_after(None).count();
     assert_eq!(conflicts(&there), if has_conflicts { len } else { 0 }, "{size:?}");
 
-    // Otherwise the flush of the heal would fall into one of the small operations.
+    // The flush of the heal must not fall into a small operation. Neither must the allocator's sorting of the memory
+    // that the flush frees, so some other writes come first.
     here.flush();
     there.flush();
     let items = || (0..REPEATS).map(|n| n * (len / REPEATS));
+    items().for_each(|n| here.write(&size.write(n + 1, "written")));
+    here.settle(&mut there);
     counted(&mut || items().for_each(|n| here.write(&size.write(n, "written"))));
     here.tick();
     let mut messages = here.take_sent();
