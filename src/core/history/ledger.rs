@@ -237,16 +237,26 @@ impl Ledger {
         self.entries.get(at).map(|(_, entry)| entry)
     }
 
-    fn keep(&mut self, number: u64, entry: LedgerEntry) {
+    fn keep(&mut self, number: u64, mut entry: LedgerEntry) {
+        // Remove first. A push to a full buffer would double its capacity.
+        if self.entries.len() == ENTRIES_MAX {
+            self.remove_oldest();
+        }
+        // Formatting leaves a text with up to twice the room that it needs.
+        [&mut entry.dot, &mut entry.value].into_iter().chain(&mut entry.winner).for_each(String::shrink_to_fit);
         self.next = number + 1;
         self.bytes += entry.value.len();
         self.known.insert(hash(&entry.dot, &entry.field), number);
         self.entries.push_back((number, entry));
-        while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
-            let Some((_, oldest)) = self.entries.pop_front() else { break };
-            self.bytes -= oldest.value.len();
-            self.known.remove(&hash(&oldest.dot, &oldest.field));
+        while self.bytes > BYTES_MAX {
+            self.remove_oldest();
         }
+    }
+
+    fn remove_oldest(&mut self) {
+        let Some((_, oldest)) = self.entries.pop_front() else { return };
+        self.bytes -= oldest.value.len();
+        self.known.remove(&hash(&oldest.dot, &oldest.field));
     }
 }
 
