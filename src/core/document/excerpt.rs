@@ -31,6 +31,12 @@ pub fn register_of(cell_key: &[u8]) -> Option<Cow<'_, str>> {
     Some(path::join(cell.field, key))
 }
 
+/// The registers that have a cell with concurrent values. This visits each cell of the document.
+pub fn registers_with_several_values(document: &Document) -> impl Iterator<Item = Cow<'_, str>> {
+    let with_several = document.live_cells().filter(|cell| cell.live_entries().nth(1).is_some());
+    with_several.filter_map(|cell| register_of(cell.key))
+}
+
 /// The register itself, or its whole field if the register is a key of a map that competes with other types.
 pub fn unit_of_reading<'r>(document: &Document, register: &'r str) -> &'r str {
     let (field, key) = path::split(register);

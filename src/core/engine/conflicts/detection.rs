@@ -26,7 +26,9 @@ use crate::conflict::variables::{STEPS_MAX, StepBudget};
 use crate::conflict::{Conflict, Policies, knowledge};
 use crate::document::address::collection_of;
 use crate::document::collections::CollectionProperty;
-use crate::document::excerpt::{RegisterPaths, can_have_siblings, excerpt, unit_of_reading};
+use crate::document::excerpt::{
+    RegisterPaths, can_have_siblings, excerpt, registers_with_several_values, unit_of_reading,
+};
 use crate::document::leftovers::LostEdits;
 use crate::document::{Document, DocumentView, path};
 use crate::engine::outbox::Outbox;
@@ -301,7 +303,9 @@ impl Conflicts {
             && self.reader(cx).are_registers_independent(collection_of(name));
         let all = || {
             let earlier = self.within.contested_in(name, &CheckScope::WholeDocument);
-            cx.state.contested_registers(name).into_iter().chain(earlier.into_iter().map(Box::from)).collect()
+            let present = cx.state.document(name).into_iter().flat_map(registers_with_several_values).map(Box::from);
+            let mixed = cx.state.mixed_registers(name).into_iter().flatten().cloned();
+            present.chain(mixed).chain(earlier.into_iter().map(Box::from)).collect()
         };
         is_divisible.then(|| stale.unwrap_or_else(all))
     }

@@ -145,7 +145,8 @@ impl Conflicts {
             return;
         }
         for (name, mut registers) in std::mem::take(&mut self.dirty.mixed) {
-            registers.retain(|register| cx.state.has_mixed_types(&name, register));
+            let Some(still_mixed) = cx.state.mixed_registers(&name) else { continue };
+            registers.retain(|register| still_mixed.contains(register));
             self.enter_mixed(&name, &registers, cx);
         }
         for sibling in std::mem::take(&mut self.dirty.siblings) {

@@ -199,17 +199,9 @@ impl State {
         }
     }
 
-    /// True if this register has values of several types.
-    pub(in crate::engine) fn has_mixed_types(&self, name: &str, register: &str) -> bool {
-        self.mixed.get(name).is_some_and(|registers| registers.contains(register))
-    }
-
-    /// All registers of a document that may have siblings. This visits each of its cells.
-    pub(in crate::engine) fn contested_registers(&self, name: &str) -> RegisterPaths {
-        let cells = self.document(name).into_iter().flat_map(Document::live_cells);
-        let with_several = cells.filter(|cell| cell.live_entries().nth(1).is_some());
-        let registers = with_several.filter_map(|cell| register_of(cell.key)).map(Box::from);
-        registers.chain(self.mixed.get(name).into_iter().flatten().cloned()).collect()
+    /// The registers of a document that have values of several types. `None` if it has none.
+    pub(in crate::engine) fn mixed_registers(&self, name: &str) -> Option<&RegisterPaths> {
+        self.mixed.get(name)
     }
 
     /// True if a register of the document has had values of several types at once.
