@@ -69,6 +69,7 @@
 #![warn(missing_docs, unreachable_pub)]
 
 pub use folkmoot_base::ParseError;
+pub use folkmoot_base::error::{Error, ErrorKind};
 #[cfg(feature = "client")]
 #[doc(inline)]
 pub use folkmoot_client::{self as client, Client};

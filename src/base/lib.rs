@@ -16,6 +16,7 @@ pub mod capacity;
 pub mod check_answer;
 pub mod conflict;
 pub mod edit;
+pub mod error;
 pub mod evaluation;
 pub mod fence;
 pub mod finding;

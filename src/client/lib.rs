@@ -50,6 +50,7 @@ mod backlog;
 mod connection;
 mod documents;
 mod error;
+mod error_kinds;
 mod failover;
 mod history;
 mod holding;

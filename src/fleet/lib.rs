@@ -15,6 +15,7 @@ pub mod cache;
 pub mod capacity;
 pub mod deciding;
 pub mod disaster;
+mod error;
 pub mod handover;
 pub mod host;
 pub mod knowledge;

@@ -25,6 +25,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use folkmoot_base::error::{Classified, ErrorKind};
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value as Json, json};
@@ -156,6 +157,12 @@ pub struct SchemaError {
     pub column: usize,
     /// What is wrong.
     pub cause: String,
+}
+
+impl Classified for SchemaError {
+    fn error_kind(&self) -> ErrorKind {
+        ErrorKind::Invalid
+    }
 }
 
 impl Schema {

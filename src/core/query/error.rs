@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use folkmoot_base::error::{Classified, ErrorKind};
+
 /// A message lists at most this many fields.
 const LISTED_MAX: usize = 40;
 /// A message shows at most this many characters on each side of the error.
@@ -20,6 +22,12 @@ pub struct QueryError {
     pub cause: String,
     /// Fields that exist, sorted. Empty if they are unknown.
     pub fields: Vec<String>,
+}
+
+impl Classified for QueryError {
+    fn error_kind(&self) -> ErrorKind {
+        ErrorKind::Invalid
+    }
 }
 
 impl QueryError {
