@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, Deadline, Problem, QueueClient};
 use folkmoot_contract::{
-    AwaitedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried, TaskClaimRequest, TaskFailure, TaskGivenBack,
-    TaskProgress, TaskResult,
+    AWAIT_ROUND_MS, AwaitedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried, StallReports, TaskClaimRequest,
+    TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec, TaskState};
@@ -207,7 +207,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             state => format!("task {id} is {state}; it is cancelled when its worker learns of it"),
         }),
         TaskCommand::Retry(Id { id }) => tell(tasks.retry(&id).await?),
-        TaskCommand::Show { id, wait: Some(wait) } => output.pretty(&finished(&client, &id, wait).await?),
+        TaskCommand::Show { id, wait: Some(wait) } => output.pretty(&finished(&client, &id, wait, output).await?),
         TaskCommand::Show { id, wait: None } => output.pretty(&tasks.get(&id).await?),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
@@ -217,13 +217,16 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
     }
 }
 
-async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error> {
+async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Result<Task, Error> {
     let nodes = client.failover();
     let end = Deadline::after(Duration::from_millis(wait.0));
-    let ask = |client: Client, wait_ms| async move {
-        client.tasks().finished(&AwaitedTasks { ids: vec![id.to_owned()], wait_ms }).await
-    };
+    let mut reports = StallReports::default();
+    // The first round does not wait, so that a task that is stalled already is reported at once.
+    let mut round_ms = 0;
     loop {
+        let ask = move |client: Client, wait_ms: u64| async move {
+            client.tasks().finished(&AwaitedTasks { ids: vec![id.to_owned()], wait_ms: wait_ms.min(round_ms) }).await
+        };
         let mut answer = match nodes.waiting(end, ask).await {
             Err(error) if error.is_temporary() && !end.has_passed() => {
                 nodes.pause().await;
@@ -243,8 +246,13 @@ async fn finished(client: &Client, id: &str, wait: Millis) -> Result<Task, Error
         }
         if end.has_passed() {
             let advice = format!("`folkmoot task show {id}` tells whether it exists");
-            return Err(Error::Nothing(format!("task {id} has not finished within {wait}: {advice}")));
+            let reason = answer.stalled.remove(id).unwrap_or(advice);
+            return Err(Error::Nothing(format!("task {id} has not finished within {wait}: {reason}")));
         }
+        for warning in reports.news(answer.stalled) {
+            output.say(format!("warning: {warning}"));
+        }
+        round_ms = AWAIT_ROUND_MS;
     }
 }
 

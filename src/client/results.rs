@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::base::tasks::Task;
-use folkmoot_contract::{AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, WAIT_MS_MAX};
+use folkmoot_contract::{AWAIT_ROUND_MS, AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, StallReports};
 use futures_util::future::{join_all, select_all};
 use reqwest::Method;
 use serde_json::json;
@@ -50,6 +50,7 @@ impl Results {
 
 async fn serve(nodes: &Nodes, mut arrivals: mpsc::Receiver<(String, Waiter)>) {
     let mut waiters = Waiters::new();
+    let mut reports = StallReports::default();
     let mut is_quiet = false;
     loop {
         for _ in 0..arrivals.len() {
@@ -59,6 +60,7 @@ async fn serve(nodes: &Nodes, mut arrivals: mpsc::Receiver<(String, Waiter)>) {
         }
         waiters.values_mut().for_each(|same| same.retain(|waiter| !waiter.is_closed()));
         waiters.retain(|_, same| !same.is_empty());
+        reports.retain(|id| waiters.contains_key(id));
         let ids = Vec::from_iter(waiters.keys().cloned());
         let abandoned = async {
             for same in waiters.values_mut() {
@@ -69,7 +71,7 @@ async fn serve(nodes: &Nodes, mut arrivals: mpsc::Receiver<(String, Waiter)>) {
         };
         tokio::select! {
             answers = round(nodes, &ids, is_quiet), if !ids.is_empty() => {
-                answers.into_iter().for_each(|answer| settle(&mut waiters, answer));
+                answers.into_iter().for_each(|answer| settle(&mut waiters, &mut reports, answer));
                 is_quiet = waiters.len() == ids.len();
             }
             arrival = arrivals.recv(), if is_quiet || ids.is_empty() => {
@@ -83,7 +85,7 @@ async fn serve(nodes: &Nodes, mut arrivals: mpsc::Receiver<(String, Waiter)>) {
 }
 
 async fn round(nodes: &Nodes, ids: &[String], is_long: bool) -> Vec<Result<FinishedTasks, SessionError>> {
-    let wait = if is_long { Duration::from_millis(WAIT_MS_MAX) } else { SHORT_ROUND };
+    let wait = if is_long { Duration::from_millis(AWAIT_ROUND_MS) } else { SHORT_ROUND };
     let wait_ms = wait.min(nodes.options.timeout / 2).as_millis() as u64;
     let request = |ids: &[String]| Box::pin(ask(nodes, AwaitedTasks { ids: ids.to_vec(), wait_ms }));
     let requests = Vec::from_iter(ids.chunks(AWAITED_TASKS_MAX).map(request));
@@ -102,10 +104,13 @@ async fn ask(nodes: &Nodes, awaited: AwaitedTasks) -> Result<FinishedTasks, Sess
     }
 }
 
-fn settle(waiters: &mut Waiters, answer: Result<FinishedTasks, SessionError>) {
+fn settle(waiters: &mut Waiters, reports: &mut StallReports, answer: Result<FinishedTasks, SessionError>) {
     let refusal = |problem| SessionError::Refused(serde_json::from_value(problem).unwrap_or_default());
     let outcomes: Vec<_> = match answer {
-        Ok(FinishedTasks { items, refused }) => {
+        Ok(FinishedTasks { items, refused, stalled }) => {
+            for warning in reports.news(stalled) {
+                tracing::warn!("{warning}");
+            }
             let refused = refused.into_iter().map(|(id, problem)| (id, Err(refusal(problem))));
             items.into_iter().map(|task| (task.id.clone(), Ok(task))).chain(refused).collect()
         }

@@ -107,6 +107,8 @@ fn yes() -> bool {
 
 /// One request can wait for this many tasks.
 pub const AWAITED_TASKS_MAX: usize = 1_000;
+/// A client asks again for its awaited tasks after this time, because only an answer tells it that one is stalled.
+pub const AWAIT_ROUND_MS: u64 = 10_000;
 
 /// Waits until one of several tasks is done, has failed for good, or is cancelled.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -128,6 +130,36 @@ pub struct FinishedTasks {
     pub items: Vec<Task>,
     /// The problem of each id that is malformed, or that the token may not read.
     pub refused: BTreeMap<String, Value>,
+    /// For each task that will not finish unless something changes, the reason and what to do about it: a prerequisite
+    /// has failed, the node reaches no quorum, or the task has not arrived during a wait of at least 5 s.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stalled: BTreeMap<String, String>,
+}
+
+/// Remembers why awaited tasks are stalled, so that a wait tells each reason once.
+#[derive(Debug, Default)]
+pub struct StallReports(BTreeMap<String, String>);
+
+impl StallReports {
+    /// Returns a warning for each new reason in `stalled`. Tasks with the same reason share a warning.
+    pub fn news(&mut self, stalled: BTreeMap<String, String>) -> Vec<String> {
+        let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for (id, reason) in stalled {
+            if self.0.insert(id.clone(), reason.clone()).as_ref() != Some(&reason) {
+                by_reason.entry(reason).or_default().push(id);
+            }
+        }
+        let warning = |(reason, ids): (String, Vec<String>)| match ids.len() {
+            1 => format!("still waiting for the task {}: {reason}", ids[0]),
+            count => format!("still waiting for the task {} and {} more: {reason}", ids[0], count - 1),
+        };
+        by_reason.into_iter().map(warning).collect()
+    }
+
+    /// Forgets the tasks that nobody waits for any more.
+    pub fn retain(&mut self, is_awaited: impl Fn(&str) -> bool) {
+        self.0.retain(|id, _| is_awaited(id));
+    }
 }
 
 /// A new task in a queue.

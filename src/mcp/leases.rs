@@ -1,5 +1,5 @@
 //! The tasks and locks of a connected agent. A step of an agent can take minutes, and an agent can end at any moment.
-//! So the server renews the leases, and gives them back when the connection ends.
+//! So the server renews the leases, and ends them with the connection.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +26,8 @@ const RENEWED_FOR: Duration = Duration::from_secs(3_600);
 const LEASES_MAX: usize = 1_000;
 /// An attempt gets a fifth of the lease, but at least this long, so that a node that hangs leaves time for another.
 const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
+/// The error of an attempt whose agent is gone.
+const AGENT_LEFT: &str = "the agent has exited or crashed before it completed the task";
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Held {
@@ -128,14 +130,27 @@ impl Leases {
         warnings
     }
 
-    /// Gives the tasks back, and releases the locks. Where that fails, the lease runs out.
-    pub async fn give_back(&self, call: &Call) {
+    /// Ends the attempts of the tasks, and releases the locks. Where that fails, the lease runs out.
+    ///
+    /// The attempts count, because an agent that a task has killed looks like one that has quit. Otherwise such a task
+    /// would stay at the head of its queue for ever.
+    pub async fn end_all(&self, call: &Call) {
         let all = std::mem::take(&mut *self.0.lock());
-        let give_back = |((held, token), kept): ((Held, u64), Kept)| async move {
+        let end = |((held, token), kept): ((Held, u64), Kept)| async move {
             kept.keeper.abort();
-            call.send::<IgnoredAny>(Method::DELETE, &held.path()?, json!({ "token": token })).await
+            let (method, path, body) = match &held {
+                Held::Lock(_) => (Method::DELETE, held.path()?, json!({ "token": token })),
+                Held::Task(_) if kept.is_cancelled => {
+                    (Method::DELETE, held.path()?, json!({ "token": token, "cancelled": true }))
+                }
+                Held::Task(id) => {
+                    let path = format!("/v1/tasks/{}/fail", segment(id)?);
+                    (Method::POST, path, json!({ "token": token, "error": AGENT_LEFT }))
+                }
+            };
+            call.send::<IgnoredAny>(method, &path, body).await
         };
-        join_all(all.into_iter().map(give_back)).await;
+        join_all(all.into_iter().map(end)).await;
     }
 }
 

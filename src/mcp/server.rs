@@ -54,10 +54,10 @@ impl Server {
         Self { leases: Some(Leases::default()), ..self }
     }
 
-    /// Gives back the tasks and locks that the agent still holds.
+    /// Frees the tasks and locks that the agent still holds. Each such task has used up an attempt.
     pub async fn disconnect(&self) {
         if let Some(leases) = &self.leases {
-            leases.give_back(&Call::new(self.gateway.clone(), &self.memory, SessionToken::default())).await;
+            leases.end_all(&Call::new(self.gateway.clone(), &self.memory, SessionToken::default())).await;
         }
     }
 

@@ -150,6 +150,37 @@ impl QueueIndex {
         })
     }
 
+    /// For each of these tasks that is stuck, finds the prerequisite at which the trouble begins, however far away. It
+    /// has failed, is cancelled or missing, or else belongs to a cycle.
+    pub fn root_blockers<'a>(&'a self, ids: impl IntoIterator<Item = &'a str>) -> BTreeMap<&'a str, Blocker> {
+        let is_unfinished = |id: &str| self.tasks.get(id).is_some_and(|task| !task.state.is_finished());
+        let stuck_prerequisite = |id: &str| {
+            let stuck =
+                self.graph.prerequisites_of(id).find(|it| self.prerequisite_state(it) == PrerequisiteState::Stuck);
+            stuck.filter(|_| is_unfinished(id)).map(|it| &**it)
+        };
+        // Many of the tasks can be on one long chain, which is then followed only once.
+        let mut roots: BTreeMap<&str, &str> = BTreeMap::new();
+        let mut blockers = BTreeMap::new();
+        for id in ids {
+            let is_pending = self.tasks.get(id).is_some_and(|task| task.state == TaskState::Pending);
+            let Some(mut current) = stuck_prerequisite(id).filter(|_| is_pending) else { continue };
+            let mut chain = BTreeSet::new();
+            while !roots.contains_key(current) && chain.insert(current) {
+                current = stuck_prerequisite(current).unwrap_or(current);
+            }
+            let root = roots.get(current).copied().unwrap_or(current);
+            roots.extend(chain.into_iter().map(|link| (link, root)));
+            blockers.extend(self.blocker(root).map(|blocker| (id, blocker)));
+        }
+        blockers
+    }
+
+    /// True if this node has the task.
+    pub fn contains(&self, id: &str) -> bool {
+        self.tasks.contains_key(id)
+    }
+
     fn prerequisite_state(&self, id: &str) -> PrerequisiteState {
         self.tasks.get(id).map_or(PrerequisiteState::Stuck, IndexedTask::prerequisite_state)
     }

@@ -13,6 +13,7 @@ pub(crate) mod messages;
 pub(crate) mod presence;
 pub(crate) mod services;
 
+mod task_waits;
 pub(crate) mod tasks;
 mod vm_status;
 pub(crate) mod vms;

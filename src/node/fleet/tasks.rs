@@ -25,10 +25,8 @@ use crate::data::DataNode;
 use crate::data::read::{paginate, resolve_copies};
 use crate::data::requester::Requester;
 use crate::data::snapshot::Snapshot;
-use crate::data::watch::{WatchError, WatchRegistration};
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
-use crate::runtime::watchers::WatchInterest;
 
 /// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
@@ -193,33 +191,6 @@ impl Tasks {
             by_name.extend(empty.chain(with_tasks).map(|activity| (activity.queue.clone(), activity)));
             by_name.into_values().collect()
         })?)
-    }
-
-    /// Waits until one of these tasks is done, failed or cancelled, and returns the ids of all that are. It also waits
-    /// for a task that has not reached this node. The result is empty if the node stops.
-    pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
-        let node = &self.0.host;
-        let prefix = format!("{}/", tasks::COLLECTION);
-        let watch = WatchRegistration::new(node, &prefix, WatchInterest::Documents)?;
-        loop {
-            let mut position = node.change_count();
-            let finished: Vec<String> = node.if_intact(|| {
-                self.0.with_index(|index| ids.iter().filter(|id| index.is_finished(id)).cloned().collect())
-            })?;
-            let changed = async {
-                loop {
-                    match watch.next_document(&mut position) {
-                        Ok(None) => watch.changed().await,
-                        Ok(Some(name)) if !ids.contains(&name[prefix.len()..]) => {}
-                        _ => break,
-                    }
-                }
-            };
-            if !finished.is_empty() || !node.inner.unless_stopping(changed).await {
-                node.check_intact()?;
-                return Ok(finished);
-            }
-        }
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.

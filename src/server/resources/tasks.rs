@@ -1,7 +1,7 @@
 //! `/v1/tasks` and `/v1/queues`: manages tasks. A task has one worker at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use folkmoot_contract::{
     AWAITED_TASKS_MAX, AwaitedTasks, FencingToken, FinishedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried,
@@ -66,7 +66,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs_no_key()
         .description(
             "Waits until one of up to 1,000 tasks is done, has failed for good, or is cancelled, for at most \
-             `wait_ms`. The request changes nothing.",
+             `wait_ms`. `stalled` says why a task cannot finish. The request changes nothing.",
         )
         .headers(&[WAIT])
         .gives::<FinishedTasks>()
@@ -218,10 +218,11 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
     let tasks = req.node.tasks();
     let withdrawn = withdrawn(&req);
     let wait = req.wait(if refused.is_empty() { wait_ms } else { 0 }).await?;
+    let started = Instant::now();
     let ids = tokio::select! {
         biased;
         () = req.node.stopping() => return Err(Problem::new(Kind::ShuttingDown, "this node stops: ask another one")),
-        ids = tasks.finished(&allowed) => ids?,
+        ids = tasks.finished_silently(&allowed) => ids?,
         () = tokio::time::sleep(wait) => Vec::new(),
         () = withdrawn => Vec::new(),
     };
@@ -237,7 +238,8 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
             break;
         }
     }
-    let mut answer = answer(&req.clock_now(), &FinishedTasks { items, refused });
+    let stalled = tasks.stalled(&allowed, started.elapsed(), |id| check_readable(&req, [id]).is_ok());
+    let mut answer = answer(&req.clock_now(), &FinishedTasks { items, refused, stalled });
     answer.0.extensions_mut().insert(OnlyRead);
     Ok(answer)
 }

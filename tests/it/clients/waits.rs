@@ -56,6 +56,29 @@ async fn a_command_waits_for_a_task() {
 }
 
 #[tokio::test]
+async fn a_wait_names_the_prerequisite_at_the_root_unless_the_token_may_not_read_it() {
+    let cluster = Cluster::voting(1).await;
+    let node = &cluster[0];
+    let http = &node.http;
+    create_cancelled(http, "compile").await;
+    http.post("/v1/tasks/test", json!({ "after": ["compile"] })).await.ok();
+    http.post("/v1/tasks/ship", json!({ "after": ["test"] })).await.ok();
+    http.post("/v1/tasks/sound", json!({})).await.ok();
+    let awaited = json!({ "ids": ["ship", "sound", "not-here-yet"] });
+    let answer = http.post("/v1/results", awaited.clone()).await.ok();
+    assert_eq!(Vec::from_iter(answer["stalled"].as_object().unwrap().keys()), ["ship"]);
+    let said = node.cli(&["task", "show", "ship", "--wait=1s"]).await;
+    assert!(said.failed(4).contains("within 1s: its prerequisite compile is cancelled"), "{said:?}");
+
+    let limited = format!("Bearer {}", secret(http, "read", "tasks/s*").await);
+    let hidden = http.ask("POST", "/v1/results", &[("authorization", limited.as_str())], awaited.clone()).await.ok();
+    assert_eq!(hidden["stalled"], Value::Null);
+
+    node.cli(&["task", "retry", "compile"]).await.ok();
+    assert_eq!(http.post("/v1/results", awaited).await.ok()["stalled"], Value::Null);
+}
+
+#[tokio::test]
 async fn only_the_token_that_began_a_wait_ends_it() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

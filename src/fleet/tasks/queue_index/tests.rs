@@ -95,6 +95,9 @@ fn a_failure_makes_all_later_tasks_stuck_until_it_is_retried() {
     put(&mut index, "a", TaskState::Failed, &[]);
     assert_eq!(held_up(&mut index), (3, 3));
     assert_eq!(["a", "b"].map(|id| index.blocker(id).unwrap().to_string()), ["a (failed)", "b (stuck)"]);
+    let roots = index.root_blockers(["a", "d", "c", "unknown"]);
+    let roots = Vec::from_iter(roots.iter().map(|(id, root)| format!("{id}: {root}")));
+    assert_eq!(roots, ["c: a (failed)", "d: a (failed)"]);
     put(&mut index, "a", TaskState::Pending, &[]);
     assert_eq!(held_up(&mut index), (3, 0));
     put(&mut index, "a", TaskState::Done, &[]);

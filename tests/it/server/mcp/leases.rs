@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Http, stays};
 /// Returns an agent that holds the task `t` and the lock `l`.
 async fn holder(http: &Http, lease_seconds: u64) -> Agent {
     let mut agent = Agent::start("FOLKMOOT_API", &http.base).await;
-    let claim = json!({ "queue": "q", "worker": "ada", "lease_seconds": lease_seconds });
+    let claim = json!({ "queue": "q", "worker": "ada", "lease_seconds": lease_seconds, "wait_seconds": 30 });
     assert_eq!(succeeded(agent.ask(request("claim_task", claim)).await)["task"]["id"], "t");
     let lock = json!({ "name": "l", "holder": "ada", "lease_seconds": lease_seconds });
     succeeded(agent.ask(request("acquire_lock", lock)).await);
@@ -25,16 +25,16 @@ fn signal(agent: &Agent, signal: Signal) {
 
 async fn with_task() -> Cluster {
     let cluster = Cluster::voting(1).await;
-    cluster[0].http.post("/v1/tasks/t", json!({ "queue": "q" })).await.ok();
+    cluster[0].http.post("/v1/tasks/t", json!({ "queue": "q", "max_attempts": 3, "backoff_ms": 1 })).await.ok();
     cluster
 }
 
 #[tokio::test]
-async fn the_task_and_the_lock_are_free_as_soon_as_the_agent_has_left() {
+async fn an_agent_that_leaves_frees_its_lock_and_uses_up_an_attempt_of_its_task() {
     let cluster = with_task().await;
     let http = &cluster[0].http;
-    // Each round can take them only because the one before has given them back.
-    for is_signalled in [false, true, false] {
+    // Each round can take them only because the one before has freed them.
+    for (is_signalled, state, attempt) in [(false, "pending", 1), (true, "pending", 2), (false, "failed", 3)] {
         let mut agent = holder(http, 3_600).await;
         if is_signalled {
             signal(&agent, Signal::TERM)
@@ -44,7 +44,8 @@ async fn the_task_and_the_lock_are_free_as_soon_as_the_agent_has_left() {
         let _stdin = agent.child.stdin.take();
         assert!(agent.child.wait().await.unwrap().success());
         let task = http.get("/v1/tasks/t").await.ok();
-        assert_eq!(json!([task["state"], task["attempt"]]), json!(["pending", 0]));
+        assert_eq!(json!([task["state"], task["attempt"]]), json!([state, attempt]));
+        assert!(task["error"].as_str().unwrap().contains("the agent has exited"), "{task}");
     }
 }
 

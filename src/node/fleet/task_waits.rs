@@ -1,0 +1,106 @@
+//! Waits for tasks to finish, and explains why a wait cannot end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use folkmoot_contract::{AWAIT_ROUND_MS, StallReports};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::tasks::{self, Blocker, TaskState};
+
+use super::tasks::Tasks;
+use crate::data::watch::{WatchError, WatchRegistration};
+use crate::runtime::watchers::WatchInterest;
+
+/// A task may be on its way from another node, so only a wait of this length reports that it is unknown.
+const ARRIVAL_TIME: Duration = Duration::from_secs(5);
+
+const NO_QUORUM: &str = "the node reaches no quorum, which a task needs to finish. `folkmoot voters` shows the voters";
+const UNKNOWN: &str = "the node does not know it. The id may be wrong, or the task may have expired";
+
+impl Tasks {
+    /// Waits until one of these tasks is done, failed or cancelled, and returns the ids of all that are. It also waits
+    /// for a task that has not reached this node. The result is empty if the node stops.
+    ///
+    /// It logs a warning if a task cannot finish, for example because a prerequisite has failed. It is safe to cancel.
+    pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
+        tokio::select! {
+            biased;
+            finished = self.finished_silently(ids) => finished,
+            never = self.warn_of_stalls(ids) => match never {},
+        }
+    }
+
+    /// Like [`Tasks::finished`], for the server, which tells its client of stalled tasks instead of its log.
+    #[doc(hidden)]
+    pub async fn finished_silently(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
+        let node = &self.0.host;
+        let prefix = format!("{}/", tasks::COLLECTION);
+        let watch = WatchRegistration::new(node, &prefix, WatchInterest::Documents)?;
+        loop {
+            let mut position = node.change_count();
+            let finished: Vec<String> = node.if_intact(|| {
+                self.0.with_index(|index| ids.iter().filter(|id| index.is_finished(id)).cloned().collect())
+            })?;
+            let changed = async {
+                loop {
+                    match watch.next_document(&mut position) {
+                        Ok(None) => watch.changed().await,
+                        Ok(Some(name)) if !ids.contains(&name[prefix.len()..]) => {}
+                        _ => break,
+                    }
+                }
+            };
+            if !finished.is_empty() || !node.inner.unless_stopping(changed).await {
+                node.check_intact()?;
+                return Ok(finished);
+            }
+        }
+    }
+
+    /// Says of each task that cannot finish by itself why that is so, after a wait of the length `waited`. It tells
+    /// only of the prerequisites that `may_read` allows.
+    #[doc(hidden)]
+    pub fn stalled(
+        &self,
+        ids: &BTreeSet<String>,
+        waited: Duration,
+        may_read: impl Fn(&String) -> bool,
+    ) -> BTreeMap<String, String> {
+        let has_quorum = self.0.host.read_replica(|replica| replica.membership().check_quorum().is_ok());
+        self.0.with_index(|index| {
+            let blockers = index.root_blockers(ids.iter().map(String::as_str));
+            let reason = |id: &str| match blockers.get(id) {
+                // Without a quorum, the node may not have heard of a retry.
+                _ if !has_quorum => Some(NO_QUORUM.to_owned()),
+                Some(blocker) => may_read(&blocker.id).then(|| advice(blocker)),
+                None => (waited >= ARRIVAL_TIME && !index.contains(id)).then(|| UNKNOWN.to_owned()),
+            };
+            let unfinished = ids.iter().filter(|id| !index.is_finished(id));
+            unfinished.filter_map(|id| Some((id.clone(), reason(id)?))).collect()
+        })
+    }
+
+    async fn warn_of_stalls(&self, ids: &BTreeSet<String>) -> Infallible {
+        let round = Duration::from_millis(AWAIT_ROUND_MS);
+        let mut reports = StallReports::default();
+        let mut waited = Duration::ZERO;
+        loop {
+            for warning in reports.news(self.stalled(ids, waited, |_| true)) {
+                tracing::warn!("{warning}");
+            }
+            tokio::time::sleep(round).await;
+            waited += round;
+        }
+    }
+}
+
+fn advice(Blocker { id, state, .. }: &Blocker) -> String {
+    let retry = format!("Go on with `folkmoot task retry {id}`, or cancel the tasks that wait for it");
+    match state {
+        Some(TaskState::Failed) => format!("its prerequisite {id} has failed. {retry}"),
+        Some(TaskState::Cancelled) => format!("its prerequisite {id} is cancelled. {retry}"),
+        Some(_) => format!("its prerequisite {id} waits for itself in a cycle. Delete the tasks of that cycle"),
+        None => format!("its prerequisite {id} is missing. Cancel the tasks that wait for it"),
+    }
+}
