@@ -26,7 +26,7 @@ def typescript(scratch: Path) -> Adapter:
         raise FileNotFoundError("the packages of the TypeScript client are missing: run `.ci/install npm`")
     copytree(source, built, ignore=lambda *_: ["node_modules", "dist"])
     (built / "node_modules").symlink_to(source / "node_modules")
-    subprocess.run([built / "node_modules/.bin/tsc"], cwd=built, check=True)
+    subprocess.run(["npm", "run", "--silent", "build"], cwd=built, check=True)
     return ["node", str(copy(HERE / "adapter.mjs", built))], {}
 
 

@@ -13,6 +13,7 @@ from .blocking import (
     Knowledge,
     Lock,
     Queue,
+    Schemas,
     Task,
     Tasks,
     Vms,
@@ -41,7 +42,7 @@ from .leases import check_lease
 from .locks import AsyncLock, Grant
 from .messages import AsyncInbox, Dropped, Message, Sent
 from .node import AsyncNode, Node, start
-from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge
+from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, AsyncSchemas
 from .retry import Backoff
 from .subscription import Change, Enter, Leave, Synced, Update
 from .tasks import AsyncQueue, AsyncTask
@@ -56,6 +57,7 @@ __all__ = [
     "AsyncLock",
     "AsyncNode",
     "AsyncQueue",
+    "AsyncSchemas",
     "AsyncTask",
     "AsyncTasks",
     "AsyncVms",
@@ -88,6 +90,7 @@ __all__ = [
     "QueueFull",
     "Receipt",
     "Refused",
+    "Schemas",
     "Sent",
     "StartError",
     "Synced",

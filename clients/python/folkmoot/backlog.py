@@ -1,10 +1,12 @@
 """The writes that have no result yet, in the order in which they are sent."""
 
+import json
 from collections import deque
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Literal
+from urllib.parse import unquote
 
 from . import shared
 from .drivers import Flag
@@ -28,6 +30,10 @@ class Write(Flag[Any]):
     @cached_property
     def part(self) -> shared.Part | None:
         return shared.Part.of(self.request)
+
+    @cached_property
+    def documents(self) -> set[str]:
+        return documents_of(self.request)
 
     def shares_document(self, other: "Write") -> bool:
         path = self.request.path.partition("?")[0]
@@ -102,3 +108,16 @@ class Backlog:
             size -= len(other.request.body)
         for other in displaced:
             self.finish(other, QueueFull("this write was not sent: a write of a higher priority took its place"))
+
+
+def documents_of(request: Request) -> set[str]:
+    """The names of the documents that a write changes, as far as the client can tell."""
+    path = request.path.partition("?")[0]
+    if path.startswith("/v1/docs/"):
+        return {unquote(path.removeprefix("/v1/docs/"))}
+    try:
+        writes = json.loads(request.body)["writes"] if path == "/v1/batch" else []
+        return {f"{it['collection']}/{it['id']}" for it in writes}
+    except (ValueError, LookupError, TypeError):
+        # The node refuses such a batch.
+        return set()

@@ -11,7 +11,7 @@ from .drivers import BLOCKING, run
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, Grant, LockOptions
 from .messages import AsyncInbox
-from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge
+from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, AsyncSchemas
 from .runner import Blocking, blocking, iterating, wrapping
 from .target import Target
 from .tasks import AsyncQueue, AsyncTask, check_handler
@@ -138,6 +138,15 @@ class Knowledge(Blocking[AsyncKnowledge]):
     similar = blocking(AsyncKnowledge.similar)
 
 
+class Schemas(Blocking[AsyncSchemas]):
+    """The types of the fields of each collection."""
+
+    get = blocking(AsyncSchemas.get)
+    find = iterating(AsyncSchemas.find)
+    put = blocking(AsyncSchemas.put)
+    check = blocking(AsyncSchemas.check)
+
+
 class Tasks(Blocking[AsyncTasks]):
     """The tasks of all queues."""
 
@@ -207,6 +216,7 @@ class Client(Blocking[AsyncClient]):
         inner = self._inner
         self.conflicts, self.history = Conflicts(lambda: inner().conflicts), History(lambda: inner().history)
         self.knowledge, self.tasks = Knowledge(lambda: inner().knowledge), Tasks(lambda: inner().tasks)
+        self.schemas = Schemas(lambda: inner().schemas)
         self.workers, self.vms = Workers(lambda: inner().workers), Vms(lambda: inner().vms)
 
     get = blocking(AsyncClient.get)

@@ -70,6 +70,7 @@ class AsyncCache:
 
     async def get(self, key: str) -> Hit | None:
         """Returns None if the node has no value. It does not wait for a running computation."""
+        await self._await_invalidations()
         try:
             hit = await self._ask(Request.of("GET", f"{self._path}/entry", params={"key": key}))
         except Refused as error:
@@ -82,6 +83,7 @@ class AsyncCache:
         self, key: str, value: Any, *, ttl: float | None = None, tags: Sequence[str] = (), replicate: bool = False
     ) -> None:
         """Stores a JSON value at the current node. With `replicate`, all nodes get a copy."""
+        await self._await_invalidations()
         await self._ask(Request.of("PUT", f"{self._path}/entry", {**_entry(key, ttl, tags, replicate), "value": value}))
 
     async def get_or_compute(
@@ -100,6 +102,7 @@ class AsyncCache:
         If the node has no lease left, each caller does that at once.
         The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
         """
+        await self._await_invalidations()
         entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
         nodes, due, store = self._nodes, 0.0, None
 
@@ -191,6 +194,9 @@ class AsyncCache:
             log.warning("%s %s failed: %s", request.method, request.path, error)
             return False
         return True
+
+    async def _await_invalidations(self) -> None:
+        await self._writes.await_earlier(Request("GET", self._path))
 
     async def _ask(self, request: Request) -> Any:
         return (await self._nodes.ask(request)).body

@@ -18,7 +18,17 @@ from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
 from .nodes import RELEASE_MAX, Nodes
 from .request import Request, encode, segment
-from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, Object, check_coverage, given, packed, pages
+from .resources import (
+    AsyncConflicts,
+    AsyncHistory,
+    AsyncKnowledge,
+    AsyncSchemas,
+    Object,
+    check_coverage,
+    given,
+    packed,
+    pages,
+)
 from .retry import Backoff
 from .session import Session, log
 from .subscription import Change, changes, events
@@ -41,8 +51,8 @@ class Options(TypedDict, total=False):
 
 @checked
 class AsyncClient:
-    """A client of one cluster. Its attributes `tasks`, `workers`, `vms`, `conflicts`, `history` and `knowledge` have
-    further methods.
+    """A client of one cluster. Its attributes `tasks`, `workers`, `vms`, `conflicts`, `history`, `knowledge` and
+    `schemas` have further methods.
 
     A write returns when a node has saved it. With asyncio, it is queued at once, or raises `QueueFull`, and you await
     its result. If you stop waiting, the write stays in the queue. Writes of a higher `priority` are sent first, but
@@ -85,18 +95,20 @@ class AsyncClient:
         self._writes = writes = Writes(self._nodes, queue_max, wait if self._BLOCKS else inf)
         self._waiters, self.knowledge = Waiters(driver), AsyncKnowledge(writes)
         self.conflicts, self.history = AsyncConflicts(writes), AsyncHistory(writes)
+        self.schemas = AsyncSchemas(writes)
         self.tasks, self.workers, self.vms = AsyncTasks(writes), AsyncWorkers(writes), AsyncVms(writes)
 
     async def get(self, name: str, *, at: str | None = None, consistency: str | None = None) -> Document | None:
         """Returns the `Document` with the name `collection/id`, or None. Its values are in its attribute `fields`.
 
         `at` is a past time, as in `-2h`. With `consistency="quorum"`, the quorum fields have their latest values.
+        With `"local"`, the read does not wait for your queued writes.
         """
         request = Request("GET", path_of(name))
         if at is not None or consistency is not None:
             request = Request.of("GET", request.path, params={"at": at, "consistency": consistency})
         try:
-            answer = await self._nodes.ask(request)
+            answer = await (self._nodes if consistency == "local" else self._writes).ask(request)
         except Refused as error:
             if error.code == "not-found":
                 return None
@@ -109,7 +121,7 @@ class AsyncClient:
     ) -> AsyncGenerator[Document, None]:
         """Reads the documents that match a filter, such as `host == "ash"`, page by page."""
         params = {"where": where, "prefix": prefix, "sort": sort}
-        async for item in pages(self._nodes.call, f"/v1/docs/{segment(collection)}", params):
+        async for item in pages(self._writes.call, f"/v1/docs/{segment(collection)}", params):
             yield Document.of({**item, "collection": collection})
 
     async def nearest(
@@ -130,7 +142,7 @@ class AsyncClient:
         """
         query = {"field": field, "limit": limit, "prefix": prefix, "where": where, "select": select}
         query |= given(vector=packed(vector), text=text)
-        found = await self._nodes.call("POST", f"/v1/nearest/{segment(collection)}", query)
+        found = await self._writes.call("POST", f"/v1/nearest/{segment(collection)}", query)
         if "warning" in found:
             log.warning("%s", found["warning"])
         return [Neighbour(item["score"], Document.of({**item, "collection": collection})) for item in found["items"]]
@@ -312,8 +324,8 @@ class AsyncClient:
         params: Mapping[str, Any] | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Any:
-        """Sends any request of the HTTP API now, and returns the answer. It is applied at most once."""
-        return (await self._nodes.ask(Request.of(method, path, body, params, headers, is_raw=True))).body
+        """Sends any request of the HTTP API, and returns the answer. It is not queued, and is applied at most once."""
+        return (await self._writes.ask(Request.of(method, path, body, params, headers, is_raw=True))).body
 
     def write(
         self,

@@ -52,7 +52,8 @@ class AsyncTasks(_Resource):
         """Waits until the task is done, also through an outage, and returns its result.
 
         Raises `TaskFailed` if it has failed for good or is cancelled, and `TimedOut` after `wait` seconds. It also
-        waits for an unknown id, because the task may be on its way to the node.
+        waits for an unknown id, because the task may be on its way to the node. It logs a warning if the task
+        cannot finish, for example because a prerequisite has failed.
         """
         deadline = monotonic() + (inf if wait is None else wait)
         while True:
@@ -65,7 +66,19 @@ class AsyncTasks(_Resource):
             if task["state"] in ("failed", "cancelled"):
                 raise TaskFailed(dict(task))
             if monotonic() >= deadline:
-                raise TimedOut(f"after {wait} s, the task {id} is still {task['state']}")
+                raise TimedOut(f"after {wait} s, the task {id} is still {task['state']}{await self._why(task)}")
+
+    async def _why(self, task: Object) -> str:
+        """Asks the node why an unfinished task is stalled. It is empty if the node knows no reason."""
+        # Without an `id`, the node has not shown the task, and the state says why.
+        if "id" not in task:
+            return ""
+        nodes = self._writes.nodes
+        answer = nodes.driver.spawn(lambda: self._ask("POST", "/v1/results", {"ids": [task["id"]]}))
+        if not await nodes.within(0, answer, is_limit=True) or answer.error:
+            return ""
+        reason = answer.result().get("stalled", {}).get(task["id"])
+        return f": {reason}" if reason else ""
 
     async def _look(self, id: str, is_limit: bool) -> Any:
         nodes = self._writes.nodes

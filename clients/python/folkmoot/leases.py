@@ -54,6 +54,8 @@ class Holding(Generic[G]):
         self.grant, self.ready, self.left, self._job = Flag[G](), Flag[None](), Flag[None](), Flag[None]()
         # A caller that leaves without a grant waits this long for the withdrawal of its request.
         self.undo_wait = WITHDRAWAL_WAIT
+        # Why the last attempt has failed, if `acquire` notes that.
+        self.failure: FolkmootError | None = None
 
     async def run(self, use: Callable[[G], Awaitable[T]], wait: float = inf) -> T:
         try:
@@ -68,7 +70,8 @@ class Holding(Generic[G]):
         self._job = self._nodes.hold(self._serve)
         if not await self._nodes.within(wait, self.ready, self._job):
             self.undo_wait = 0
-            raise Unavailable(f"no node has decided within {wait} s (`wait`): check the nodes with `folkmoot status`")
+            why = self.failure or "check the nodes with `folkmoot status`"
+            raise Unavailable(f"no node has decided within {wait} s (`wait`): {why}") from self.failure
         if not self.grant:
             raise self._job.error or Unavailable("the client is closing")
         return self.grant.result()

@@ -1,9 +1,10 @@
 """Sends requests to the nodes, and moves to the next node after a failure."""
 
 import json
+import re
 import secrets
 from asyncio import CancelledError
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -22,6 +23,7 @@ from .trust import Trust
 from .wire import LOOK, SILENCE_MAX, Broken, Response
 
 T = TypeVar("T")
+OnFailure = Callable[[FolkmootError], None]
 
 CLOCK = "folkmoot-clock"
 # The time limit of the check whether a node still runs. Even a busy node answers it at once.
@@ -30,7 +32,7 @@ PROBE_TIMEOUT = 2.0
 OVERDUE, OVERDUE_TIMEOUT = 0.1, 0.4
 PROBE = Request("GET", "/healthz")
 # A POST to these paths changes nothing.
-SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar", "/v1/assign", "/v1/results")
+SEARCHES = re.compile(r"/v1/(nearest/|knowledge/similar|assign|results|schemas/[^/]+/check)")
 # A cancelled caller waits this many seconds for the withdrawal of its request. The rest happens in the background.
 WITHDRAWAL_WAIT = 0.2
 # The time limit for releasing a lease, in seconds. If the release fails, the lease expires by itself.
@@ -166,22 +168,25 @@ class Nodes:
                     attempts += not (failures or has_reached_node)
                     failures.append(error)
                     node = self.leave(node)
-                    if isinstance(error, OutcomeUnknown) and request.method != "GET":
-                        if not request.path.startswith(SEARCHES):
-                            raise
+                    if isinstance(error, OutcomeUnknown) and not is_read(request):
+                        raise
             retry = retry or self.retry(self.session)
             if not await retry.wait_for_catch_up(failures):
                 last = next(filter(is_lasting, failures), failures[-1])
                 raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
-    async def call(self, method: str, path: str, body: Any = None, params: Mapping[str, Any] | None = None) -> Any:
-        return (await self.ask(Request.of(method, path, body, params))).body
-
     async def insist(
-        self, request: Request, timeout: float, total: float = inf, pause_max: float = inf, clock: str | None = None
+        self,
+        request: Request,
+        timeout: float,
+        total: float = inf,
+        pause_max: float = inf,
+        clock: str | None = None,
+        on_failure: OnFailure | None = None,
     ) -> Any:
         """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
         node, retry = self.current, self.retry(is_patient=not request.path.endswith("/progress"))
+        cause = ""
         with self.driver.until(seconds=total):
             while total > 0:
                 try:
@@ -189,9 +194,12 @@ class Nodes:
                 except FolkmootError as error:
                     if not is_temporary(error) or self.closed:
                         raise
+                    cause = f": {error}"
+                    if on_failure:
+                        on_failure(error)
                     node = self.leave(node)
                     await retry.after(error, pause_max)
-        raise Unavailable(f"no node confirmed {request.method} {request.path} in time")
+        raise Unavailable(f"no node confirmed {request.method} {request.path} in time{cause}")
 
     async def within(self, wait: float, *flags: Flag[Any], is_limit: bool = False) -> bool:
         """Waits for a flag. After `wait`, only a node that runs gets more time, to finish one decision.
@@ -290,6 +298,11 @@ class Nodes:
         except FolkmootError as error:
             return isinstance(error, Refused) and error.status < 500
         return True
+
+
+def is_read(request: Request) -> bool:
+    """True if the request changes nothing."""
+    return request.method == "GET" or bool(SEARCHES.match(request.path))
 
 
 async def _has_hung() -> tuple[bool, float]:

@@ -11,14 +11,12 @@ the same time, and the condition of an update keeps that safe.
 """
 
 import itertools
-import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
-from urllib.parse import unquote
 
-from .backlog import BYTES_MAX
+from .backlog import BYTES_MAX, documents_of
 from .drivers import BLOCKING, Flag
 from .errors import QueueFull, Unavailable
 from .nodes import Nodes
@@ -41,6 +39,8 @@ class QueuedCall:
         self.ended = Flag[None]()
         # True while an update has a write in the backlog, where it must not be counted again.
         self.is_writing = False
+        # True while the function of an update runs.
+        self.is_changing = False
         # asyncio keeps no reference to a waiting task.
         self.task: object = None
 
@@ -125,19 +125,6 @@ class DocumentQueues:
                 if other.number < call.number:
                     return other
         return None
-
-
-def documents_of(request: Request) -> set[str]:
-    """The names of the documents that a write changes, as far as the client can tell."""
-    path = request.path.partition("?")[0]
-    if path.startswith("/v1/docs/"):
-        return {unquote(path.removeprefix("/v1/docs/"))}
-    try:
-        writes = json.loads(request.body)["writes"] if path == "/v1/batch" else []
-        return {f"{it['collection']}/{it['id']}" for it in writes}
-    except (ValueError, LookupError, TypeError):
-        # The node refuses such a batch.
-        return set()
 
 
 def _enclosing_call() -> QueuedCall | None:

@@ -1,11 +1,11 @@
-"""Conflicts, history and knowledge. The results are the objects of the HTTP API, which `/openapi.json` describes."""
+"""Conflicts, history, knowledge and schemas. The results are the objects that `/openapi.json` describes."""
 
 from asyncio import Future
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from .arguments import checked
-from .documents import pack, path_of
+from .documents import Receipt, pack, path_of
 from .request import Request, segment
 from .session import log
 from .writes import Writes
@@ -16,7 +16,7 @@ Object = dict[str, Any]
 
 class Part:
     def __init__(self, writes: Writes) -> None:
-        self._writes, self._ask = writes, writes.nodes.call
+        self._writes, self._ask = writes, writes.call
 
 
 @checked
@@ -100,6 +100,35 @@ class AsyncKnowledge(Part):
         """Compares a text with the items of its type, and adds nothing. The result has the `findings`."""
         question = given(type=type, content=content, embedding=packed(embedding), **options)
         return dict(await self._ask("POST", "/v1/knowledge/similar", question))
+
+
+@checked
+class AsyncSchemas(Part):
+    """The types of the fields of each collection. These calls need the role `admin`."""
+
+    async def get(self, collection: str) -> Object:
+        """Returns the `fields` and `rules` of a collection, and their `origin`: `declared`, `builtin` or `inferred`."""
+        return dict(await self._ask("GET", f"/v1/schemas/{segment(collection)}"))
+
+    async def find(self) -> AsyncGenerator[Object, None]:
+        """Yields the declared and the built-in schemas, each with its `collection`."""
+        for schema in (await self._ask("GET", "/v1/schemas"))["items"]:
+            yield schema
+
+    def put(
+        self, collection: str, schema: Mapping[str, Any], *, force: bool = False, durability: str | None = None
+    ) -> Future[Receipt]:
+        """Declares a schema, such as `{"fields": {"visits": {"type": "counter"}}}`. The write is queued like any other.
+
+        Without `force`, it is refused if it would delete documents, or if many would begin to break a rule.
+        """
+        params = given(force=force or None, durability=durability)
+        request = Request.of("PUT", f"/v1/schemas/{segment(collection)}", dict(schema), params)
+        return self._writes.add(request, Receipt.of)
+
+    async def check(self, collection: str, schema: Mapping[str, Any]) -> Object:
+        """Counts the documents that a schema would leave `deleted` or `broken`, and changes nothing."""
+        return dict(await self._ask("POST", f"/v1/schemas/{segment(collection)}/check", dict(schema)))
 
 
 async def pages(ask: Ask, path: str, params: Mapping[str, Any], cursor: str = "after") -> AsyncGenerator[Object, None]:

@@ -6,11 +6,14 @@ from .drivers import Flag
 from .errors import FolkmootError, Refused, is_temporary
 from .nodes import Nodes
 from .request import Request
+from .session import log
 
 # A node takes 1,000 ids. Threads that come at the same moment can exceed this limit a little.
 WAITERS_MAX = 900
 # After a change of the waiters, the next request is short, and nothing drops it. So a stream of changes starves nobody.
-SHORT, LONG = 0.05, 30.0
+SHORT = 0.05
+# Only an answer tells that a task is stalled, so a long request is shorter than a node would allow.
+LONG = 10.0
 
 
 class Results:
@@ -39,6 +42,8 @@ class Results:
 class _Group:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes, self.waiters, self.changed, self.job = nodes, dict[Flag[Any], str](), Flag[None](), Flag[Any]()
+        # The last reason for which each waiter was warned that its task is stalled.
+        self._reasons = dict[Flag[Any], str]()
 
     async def serve(self) -> None:
         nodes, retry = self._nodes, self._nodes.retry()
@@ -63,3 +68,16 @@ class _Group:
                 task.set(finished[id])
             elif problem := answer["refused"].get(id):
                 task.set(error=Refused(problem["status"], problem))
+        self._warn_of_stalls(waiters, answer.get("stalled", {}))
+
+    def _warn_of_stalls(self, waiters: dict[Flag[Any], str], stalled: dict[str, str]) -> None:
+        """Tells each reason once. Tasks with the same reason share a warning."""
+        self._reasons = {task: reason for task, reason in self._reasons.items() if task in waiters}
+        by_reason = dict[str, set[str]]()
+        for task, id in waiters.items():
+            if id in stalled and stalled[id] != self._reasons.get(task):
+                self._reasons[task] = stalled[id]
+                by_reason.setdefault(stalled[id], set()).add(id)
+        for reason, ids in by_reason.items():
+            more = f" and {len(ids) - 1} more" if len(ids) > 1 else ""
+            log.warning("still waiting for the task %s%s: %s", min(ids), more, reason)

@@ -16,7 +16,7 @@ from .arguments import checked
 from .drivers import Flag, watching
 from .errors import FolkmootError, LeaseEnded, Refused, Unavailable, WrongHandler, is_temporary
 from .leases import Holding
-from .nodes import RELEASE_MAX, WITHDRAWAL_WAIT
+from .nodes import RELEASE_MAX, WITHDRAWAL_WAIT, OnFailure
 from .request import Request, encode, segment
 from .resources import given
 from .session import log
@@ -105,12 +105,14 @@ class AsyncQueue:
 
     def __init__(self, writes: Writes, name: str) -> None:
         self._nodes, self._writes, self._path = writes.nodes, writes, f"/v1/queues/{segment(name)}"
+        self._name = name
         self._drained: set[str] = set()
 
     def push(
         self,
         payload: Any,
         *,
+        id: str | None = None,
         priority: int | None = None,
         max_attempts: int | None = None,
         backoff: float | None = None,
@@ -120,12 +122,14 @@ class AsyncQueue:
         """Adds a task, and returns its id. The write is queued like any other.
 
         `backoff` is the pause before the second attempt, and `delay` is the pause before the first, in seconds. A
-        worker gets the task only when the tasks with the ids in `after` are done.
+        worker gets the task only when the tasks with the ids in `after` are done. The `id` is random by default. With
+        your own, the call raises `Refused` with the code `precondition-failed` if the node has that task already.
         """
         backoff_ms, delay_ms = (None if seconds is None else round(seconds * 1000) for seconds in (backoff, delay))
         options = given(priority=priority, max_attempts=max_attempts, backoff_ms=backoff_ms, delay_ms=delay_ms)
-        request = Request.of("POST", self._path, {"payload": payload, **options, **given(after=list(after) or None)})
-        return self._writes.add(request, lambda body: str(body["id"]))
+        spec = {"queue": self._name, "payload": payload, **options, **given(after=list(after) or None)}
+        request = Request.of("POST", self._path if id is None else f"/v1/tasks/{segment(id)}", spec)
+        return self._writes.add(request, lambda body: id or str(body["id"]))
 
     async def claim(
         self, *, worker: str | None = None, lease: float = 30, wait: float | None = None
@@ -182,13 +186,20 @@ class AsyncQueue:
 
     @checked
     def _claiming(self, worker: str | None, lease: float, wait: float | None) -> Holding[AsyncTask | None]:
+        def note(failure: FolkmootError) -> None:
+            holding.failure = failure
+
         async def claim() -> AsyncTask | None:
             deadline = leases.now() + (left := CLAIM_WAIT_MAX if wait is None else wait)
-            while not (task := await self._claim(worker, lease, min(left, CLAIM_WAIT_MAX))) and left > CLAIM_WAIT_MAX:
+            while True:
+                task = await self._claim(worker, lease, min(left, CLAIM_WAIT_MAX), note)
+                if task or left <= CLAIM_WAIT_MAX:
+                    return task
+                holding.failure = None
                 left = max(deadline - leases.now(), 0)
-            return task
 
-        return Holding(self._nodes, claim, None, self._nodes.closing)
+        holding = Holding(self._nodes, claim, None, self._nodes.closing)
+        return holding
 
     async def _take(self, claiming: Holding[AsyncTask | None], wait: float | None) -> AsyncTask | None:
         if task := await claiming.enter(inf if wait is None else wait):
@@ -200,7 +211,9 @@ class AsyncQueue:
         await claiming.leave(WITHDRAWAL_WAIT)
         await self._nodes.settle(claiming.undo_wait)
 
-    async def _claim(self, worker: str | None, lease: float, wait: float = CLAIM_WAIT_MAX) -> AsyncTask | None:
+    async def _claim(
+        self, worker: str | None, lease: float, wait: float = CLAIM_WAIT_MAX, on_failure: OnFailure | None = None
+    ) -> AsyncTask | None:
         host, asked = socket.gethostname(), leases.now()
         worker = worker or f"{host}-{os.getpid()}"
         body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
@@ -209,7 +222,7 @@ class AsyncQueue:
             return AsyncTask(self._writes, claim, lease, asked) if claim is not None and claim["task"] else None
 
         request = Request.of("POST", f"{self._path}/claim", body, undo=lambda it: _return(task_of(it)))
-        claim = await self._nodes.insist(request, wait + self._nodes.timeout)
+        claim = await self._nodes.insist(request, wait + self._nodes.timeout, on_failure=on_failure)
         if not claim.get("drained"):
             self._drained.discard(worker)
         elif worker not in self._drained:

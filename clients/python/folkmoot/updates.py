@@ -38,7 +38,9 @@ class Updater:
             fields = read.body["fields"]
             before = _as_json(fields)
             parts = _dicts_in(fields)
+            call.is_changing = True
             returned = await nodes.driver.result_of(self.change(fields))
+            call.is_changing = False
             new, steps = _outcome(before, fields, returned, parts)
             try:
                 if steps:

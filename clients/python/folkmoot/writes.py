@@ -10,9 +10,10 @@ although it has interrupted a write.
 
 import asyncio
 import os
+import re
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -20,12 +21,12 @@ from math import inf
 from typing import Any, TypeVar, cast
 
 from . import shared
-from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write
+from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write, documents_of
 from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
 from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, TimedOut, Unavailable
 from .errors import is_full, is_lasting, is_temporary
-from .nodes import DECISION_TIME, Nodes
-from .ordering import DocumentQueues, QueuedCall, documents_of
+from .nodes import DECISION_TIME, Nodes, is_read
+from .ordering import DocumentQueues, QueuedCall
 from .request import Answer, Request
 from .session import log
 from .wire import SILENCE_MAX
@@ -37,6 +38,8 @@ T = TypeVar("T")
 REPEAT_AGE_MAX = 12 * 3600
 # One write gets at most this many new tickets. Only a load balancer makes so many stale.
 RENEWALS_MAX = 8
+# These routes are about the nodes. They must answer at once, because they tell why writes are stuck.
+NODE_ROUTES = re.compile(r"/(?!v1/)|/v1/(alerts|chaos|cluster|lag|locks|peers|ticket|voters)\b")
 
 
 @dataclass(slots=True)
@@ -76,6 +79,8 @@ class Writes:
         # The sender continues after this attempt or this failure, if it has taken over or was cancelled.
         self._attempt: _Attempt | None = None
         self._failure: FolkmootError | None = None
+        # The calls that wait for earlier writes. They are told when no node has answered.
+        self._followers = set[Flag[FolkmootError]]()
 
     def __len__(self) -> int:
         return len(self._arrivals) + len(self._backlog) + sum(not it.is_writing for it in self.queues.calls.copy())
@@ -138,6 +143,36 @@ class Writes:
         task.add_done_callback(lambda _: self.queues.end(call))
         return task
 
+    async def ask(self, request: Request) -> Answer:
+        """Sends a request that is not queued itself, after the writes that can change its answer."""
+        await self.await_earlier(request)
+        return await self.nodes.ask(request)
+
+    async def call(self, method: str, path: str, body: Any = None, params: Mapping[str, Any] | None = None) -> Any:
+        return (await self.ask(Request.of(method, path, body, params))).body
+
+    async def await_earlier(self, request: Request) -> None:
+        """Waits for the queued writes that can change the answer to `request`, but not through an outage."""
+        # A caller that blocks has waited for each of its writes already.
+        if self._driver is BLOCKING or not (self._backlog or self.queues.calls) or NODE_ROUTES.match(request.path):
+            return
+        is_affected = _affected_by(request)
+        calls = [it for it in self.queues.pending() if is_affected(it.documents)]
+        # A function that is running already may wait for this very caller, and holds up all writes of its document.
+        changing = {document for it in calls if it.is_changing for document in it.documents}
+        outage = Flag[FolkmootError]()
+        self._followers.add(outage)
+        try:
+            with self._driver.until(outage, seconds=self.nodes.timeout):
+                await self.queues.await_all([it for it in calls if not it.documents & changing])
+                for write in [it for it in self._backlog if is_affected(it.documents)]:
+                    await self._driver.wait(write)
+                return
+        finally:
+            self._followers.discard(outage)
+        cause = outage.result() if outage else f"they have no result after {self.nodes.timeout} s (`timeout`)"
+        raise Unavailable(f"this call must follow earlier writes of the client, which are still queued: {cause}")
+
     async def flush(self, seconds: float = inf, calls: list[QueuedCall] | None = None) -> bool:
         """Ignores later writes, or a task that keeps writing would block it forever. Returns False after `seconds`.
 
@@ -171,6 +206,10 @@ class Writes:
             raise Unavailable("the client is closed")
         if priority not in PRIORITIES:
             raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
+
+    def _tell_followers(self, outage: FolkmootError) -> None:
+        for follower in self._followers.copy():
+            follower.set(outage)
 
     def _enqueue(self, write: Write) -> None:
         self._backlog.add(write, 0)
@@ -336,6 +375,7 @@ class Writes:
         """Tries the nodes in turn, until one may have received a write. Returns None if all callers have given up."""
         node, retry, renewals = self.nodes.current, self.nodes.retry(self._session), 0
         failure, self._failure = self._failure, None
+        unanswered = 0
         if failure:
             node = self.nodes.leave(node)
             await retry.after(failure)
@@ -363,6 +403,10 @@ class Writes:
                     raise
                 self._backlog.sent = {}
                 if not _is_stale(error):
+                    unanswered = 0 if isinstance(error, Refused) else unanswered + 1
+                    # As in a read, one failure does not count, because it may come from a broken idle connection.
+                    if unanswered > len(self.nodes.urls):
+                        self._tell_followers(error)
                     node = self.nodes.leave(node)
                     await retry.after(error)
                 elif (renewals := renewals + 1) > RENEWALS_MAX:
@@ -421,12 +465,27 @@ class Writes:
                 besides = node if age < self.nodes.timeout else None
                 if age >= self._session.failover_wait and await self.nodes.any_answers(besides):
                     break
+                if self._followers and not await self.nodes.any_answers(None):
+                    self._tell_followers(error)
                 await retry.pause(error)
         self.nodes.leave(node)
         raise OutcomeUnknown(
             f"{self.nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
             f"you repeat the write. The cause: {cause}"
         )
+
+
+def _affected_by(request: Request) -> Callable[[set[str]], bool]:
+    """Returns a test of the documents of a write. A write without any, such as a push, can affect every request."""
+    if not (match := re.match(r"/v1/(?:docs|nearest)/([^/?]+)(/)?", request.path)):
+        # Other reads, such as that of a task, can show any document. Other calls, like heartbeats, must not be held up.
+        shows_any = is_read(request) and not request.path.startswith("/v1/cache/")
+        return lambda documents: shows_any or not documents
+    if match[2]:
+        wanted = documents_of(request)
+        return lambda documents: not documents or wanted <= documents
+    prefix = f"{match[1]}/"
+    return lambda documents: not documents or any(it.startswith(prefix) for it in documents)
 
 
 def _is_vote(request: Request) -> bool:

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 import folkmoot
 
 
@@ -43,5 +45,34 @@ def test_a_write_with_diff_skips_equal_values_alone_and_in_a_shared_request(node
                 assert await etags() == before
                 await write("equal/a", {"n": 1})
                 assert await etags() != before
+
+    asyncio.run(main())
+
+
+def test_a_read_follows_the_writes_that_nobody_has_awaited(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes[0]) as client:
+            client.put("drafts/a", {"n": 1})
+            client.update("drafts/a", lambda draft: draft.update(n=draft["n"] * 10))
+            client.patch("drafts/a", {"is_last": True})
+            draft = await client.get("drafts/a")
+            assert draft and draft.fields == {"n": 10, "is_last": True}
+            client.batch([{"op": "put", "collection": "drafts", "id": "b", "fields": {}}])
+            assert [it.id async for it in client.find("drafts")] == ["a", "b"]
+            client.queue("drafts").push(None, id="draft")
+            assert (await client.tasks.get("draft"))["state"] == "pending"
+
+    asyncio.run(main())
+
+
+def test_offline_a_read_fails_behind_a_queued_write() -> None:
+    async def main() -> None:
+        client = folkmoot.AsyncClient("http://127.0.0.1:1", timeout=3_600)
+        written = client.put("drafts/a", {})
+        with pytest.raises(folkmoot.Unavailable, match="still queued: cannot reach"):
+            await asyncio.wait_for(client.get("drafts/a"), 60)
+        await client.close()
+        with pytest.raises(folkmoot.Unavailable):
+            await written
 
     asyncio.run(main())

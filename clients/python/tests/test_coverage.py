@@ -65,11 +65,11 @@ def test_each_operation_has_a_method_or_is_left_to_request(operations: dict[str,
 def test_python_and_typescript_have_each_listed_method() -> None:
     source = "".join(it.read_text() for it in ROOT.glob("clients/typescript/src/*.ts") if it.stem != "node")
     classes = dict(re.findall(r"^(?:export |abstract )*class (\w+)(.*?)^}", source, re.M | re.S))
-    for kind, name, ids in METHODS:
+    for kind, name, _ in METHODS:
         assert hasattr(getattr(folkmoot, kind), name) and hasattr(getattr(folkmoot, f"Async{kind}"), name)
         body = classes[kind] + "".join(classes[it] for it in re.findall(r"^ extends (\w+)", classes[kind]))
         has_method = re.search(rf"^  (async )?\*?{name.replace('_', '')}[<(]", body, re.M | re.I)
-        assert bool(has_method) != (ids[0] in LISTS["request_in_typescript"].split()), f"{kind}.{name}"
+        assert has_method, f"{kind}.{name}"
 
 
 def test_rust_has_each_operation_or_leaves_it_to_request(operations: dict[str, tuple[str, str]]) -> None:

@@ -95,3 +95,15 @@ def test_concurrent_answers_keep_no_entry_that_a_node_has_left_out() -> None:
     # Every member has the write of the replica 1 by now.
     session.advance(clock((2, 6)), sent)
     assert session.clock == clock((2, 6), (3, 4))
+
+
+def test_a_schema_is_checked_declared_and_read(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        schema = {"fields": {"peak": {"type": "max"}}}
+        assert client.schemas.check("gauges", schema)["needs_force"] is False
+        assert client.schemas.get("gauges")["origin"] == "inferred"
+        client.schemas.put("gauges", schema, force=True)
+        assert client.schemas.get("gauges")["fields"]["peak"]["type"] == "max"
+        assert {"gauges", "tasks"} <= {it["collection"] for it in client.schemas.find()}
+        with pytest.raises(folkmoot.Refused, match="bad-schema"):
+            client.schemas.put("gauges", {"fields": {"peak": {"type": "nonsense"}}})

@@ -354,3 +354,12 @@ def test_a_progress_report_has_the_token_and_survives_a_lost_task(monkeypatch: p
     monkeypatch.setattr(Nodes, "send", send)
     asyncio.run(main())
     assert sent == [7]
+
+
+def test_a_task_with_an_id_of_its_own_is_pushed_only_once(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        assert client.queue("invoices").push(1, id="invoice-7") == "invoice-7"
+        with pytest.raises(Refused, match="precondition-failed"):
+            client.queue("invoices").push(2, id="invoice-7")
+        task = client.queue("invoices").claim()
+        assert task and (task.id, task.payload) == ("invoice-7", 1)

@@ -18,15 +18,25 @@ export function rankOf(priority: Priority): number {
 
 export class Write {
   readonly result: Promise<any>;
+  /** Resolves when the write has left the backlog. After an abort, that can be later than its result. */
+  readonly ended: Promise<void>;
   readonly bytes: number;
+  end!: () => void;
   resolve!: (body: unknown) => void;
   reject!: (error: unknown) => void;
   private document?: string;
+  private names?: string[];
 
   constructor(readonly request: Request) {
     this.result = new Promise((resolve, reject) => ([this.resolve, this.reject] = [resolve, reject]));
+    this.ended = new Promise((resolve) => (this.end = resolve));
     this.bytes = request.body?.length ?? 0;
     this.document = /^\/v1\/docs\/[^?]*/.exec(request.path)?.[0];
+  }
+
+  /** The names of the documents that it changes. It is empty if the client cannot tell. */
+  get documents(): string[] {
+    return (this.names ??= documentsOf(this.request));
   }
 
   sharesDocument(other: Write): boolean {
@@ -48,6 +58,10 @@ export class Backlog {
 
   *all(): Generator<Write> {
     for (const lane of this.lanes) yield* lane;
+  }
+
+  has(write: Write): boolean {
+    return this.lanes.some((lane) => lane.has(write));
   }
 
   /** The backlog must not be empty. */
@@ -90,6 +104,7 @@ export class Backlog {
     for (const lane of this.lanes) lane.delete(write);
     this.bytes -= write.bytes;
     this.sent.delete(write);
+    write.end();
     return write;
   }
 
@@ -113,5 +128,18 @@ export class Backlog {
     for (const other of displaced) {
       this.remove(other).reject(new QueueFull("this write was not sent: a write of a higher priority took its place"));
     }
+  }
+}
+
+/** The names of the documents that a write changes, as far as the client can tell. */
+export function documentsOf({ path, body }: Request): string[] {
+  const route = path.split("?")[0]!;
+  try {
+    if (route.startsWith("/v1/docs/")) return [decodeURIComponent(route.slice("/v1/docs/".length))];
+    const writes = route === "/v1/batch" ? JSON.parse(new TextDecoder().decode(body)).writes : [];
+    return writes.map((write: any) => `${write.collection}/${write.id}`);
+  } catch {
+    // The node refuses such a write.
+    return [];
   }
 }

@@ -2,8 +2,8 @@
 
 import { FolkmootError, Refused, isCrowded } from "./errors.js";
 import { RELEASE_MS_MAX } from "./holders.js";
-import { type Nodes, type RequestOptions, request, segment } from "./nodes.js";
-import { checkOptions } from "./options.js";
+import { type CallOptions, type Nodes, type RequestOptions, request, segment } from "./nodes.js";
+import { checkOptions, signalOf } from "./options.js";
 import { type Session, scope, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
@@ -21,7 +21,7 @@ export interface Hit<V = unknown> {
   expiresInMs: number;
 }
 
-export interface EntryOptions {
+export interface EntryOptions extends CallOptions {
   /** The default is the node's setting `cache_ttl`. */
   ttlMs?: number;
   tags?: string[];
@@ -73,9 +73,11 @@ export class Cache<V = unknown> {
   }
 
   /** Returns undefined if the node has no value. It does not wait for a running computation. */
-  async get(key: string): Promise<Hit<V> | undefined> {
+  async get(key: string, options?: CallOptions): Promise<Hit<V> | undefined> {
+    const signal = signalOf("get", options);
+    await this.#awaitInvalidations(signal);
     try {
-      const hit = await this.#call("GET", "entry", { params: { key } });
+      const hit = await this.#call("GET", "entry", { params: { key }, signal });
       return { value: hit.value, tags: hit.tags, ageMs: hit.age_ms, expiresInMs: hit.expires_in_ms };
     } catch (error) {
       if (error instanceof Refused && error.code === "not-found") return undefined;
@@ -85,8 +87,9 @@ export class Cache<V = unknown> {
 
   /** Stores a JSON value at the current node. */
   async put(key: string, value: V, options: EntryOptions = {}): Promise<void> {
-    checkOptions("put", options, ["ttlMs", "tags", "replicate"]);
-    await this.#call("PUT", "entry", { body: { ...entryOf(key, options), value } });
+    checkOptions("put", options, ["ttlMs", "tags", "replicate", "signal"]);
+    await this.#awaitInvalidations(options.signal);
+    await this.#call("PUT", "entry", { body: { ...entryOf(key, options), value }, signal: options.signal });
   }
 
   /**
@@ -96,6 +99,8 @@ export class Cache<V = unknown> {
    */
   async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
     checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs", "signal"]);
+    if (typeof compute !== "function") throw new TypeError("`getOrCompute` takes a function that computes the value");
+    await this.#awaitInvalidations(options.signal);
     const { waitMs = 600_000 } = options;
     const [entry, deadline] = [entryOf(key, options), performance.now() + waitMs];
     const answer = await this.nodes.within(waitMs, options.signal, async (signal) => {
@@ -115,22 +120,27 @@ export class Cache<V = unknown> {
    * Invalidates one key, or the entries with a tag, on all nodes. The request is queued behind your earlier writes.
    * Its result counts the entries that the current node removed.
    */
-  async invalidate(selection: { key: string } | { tag: string }): Promise<number> {
-    checkOptions("invalidate", selection, ["key", "tag"]);
+  async invalidate(options: CallOptions & ({ key: string } | { tag: string })): Promise<number> {
+    checkOptions("invalidate", options, ["key", "tag", "signal"]);
+    const { signal, ...selection } = options;
     const names = Object.values(selection);
     if (names.length !== 1 || typeof names[0] !== "string") {
       throw new TypeError("`invalidate` needs either a key or a tag. For the whole tool, call `invalidateAll`");
     }
-    return this.#invalidate(selection);
+    return this.#invalidate(selection, signal);
   }
 
   /** Like `invalidate`, for all entries of the tool. */
-  invalidateAll(): Promise<number> {
-    return this.#invalidate({});
+  async invalidateAll(options?: CallOptions): Promise<number> {
+    return this.#invalidate({}, signalOf("invalidateAll", options));
   }
 
-  async #invalidate(selection: object): Promise<number> {
-    return (await this.writes.add(request("DELETE", this.#path, { body: selection }))).removed;
+  async #invalidate(selection: object, signal?: AbortSignal): Promise<number> {
+    return (await this.writes.add(request("DELETE", this.#path, { body: selection }), "normal", signal)).removed;
+  }
+
+  #awaitInvalidations(signal?: AbortSignal): Promise<void> {
+    return this.writes.awaitEarlier(request("GET", this.#path), signal);
   }
 
   async #fill(entry: object, lease: object, compute: () => Promise<V>): Promise<V> {
@@ -147,21 +157,23 @@ export class Cache<V = unknown> {
   }
 
   /** Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead. */
-  async #waitFor(key: string, deadline: number, signal?: AbortSignal): Promise<any> {
+  async #waitFor(key: string, deadline: number, signal: AbortSignal): Promise<any> {
     const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
     const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));
-    const answer = await this.#lookUp(key, leftMs(), signal).catch((error) => {
+    const lookUp = (waitMs: number) => this.#lookUp(key, waitMs, signal);
+    const answer = await this.nodes.limits.waits.others.turn(leftMs(), signal, lookUp).catch((error) => {
       if (isCrowded(error)) return { state: "busy" };
       throw error;
     });
     const pauseMs = PAUSE_MS_MIN + Math.random() * (PAUSE_MS_MAX - PAUSE_MS_MIN);
-    if (answer.state === "busy") await sleep(Math.min(pauseMs, leftMs()), signal ?? this.nodes.closing.signal);
+    if (answer.state === "busy") await sleep(Math.min(pauseMs, leftMs()), signal);
     return answer;
   }
 
   async #lookUp(key: string, waitMs: number, signal?: AbortSignal): Promise<any> {
     signal?.throwIfAborted();
     const lookup = request("POST", `${this.#path}/lookup`, { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
+    lookup.lane = waitMs ? "none" : "calls";
     lookup.undo = async (answer) => {
       if (answer?.state === "fill") await this.#release({ key, lease: answer.lease });
     };
@@ -190,7 +202,9 @@ export class Cache<V = unknown> {
   }
 
   async #call(method: string, part: string, options: RequestOptions): Promise<any> {
-    return (await this.nodes.ask(request(method, `${this.#path}/${part}`, options), this.session)).body;
+    const call = request(method, `${this.#path}/${part}`, options);
+    if (part === "lease") call.lane = "leases";
+    return (await this.nodes.ask(call, this.session, false, options.signal)).body;
   }
 }
 

@@ -1,14 +1,16 @@
 import { Cache, Waiters } from "./cache.js";
+import { limitsOfBrowser } from "./connections.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-import { type IncrOptions, type PatchOptions, type PatchStep, pack, pathOf } from "./documents.js";
+import { type BatchWrite, type IncrOptions, type PatchOptions, type PatchStep, pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
-import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
+import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
 import { Lock } from "./locks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
-import { Nodes, type Platform, type RequestOptions, request, segment, socketUrl } from "./nodes.js";
-import { checkOptions } from "./options.js";
-import { Conflicts, History, Knowledge, checkCoverage, pages } from "./resources.js";
+import type { Answer, CallOptions, Platform, Request, RequestOptions } from "./nodes.js";
+import { Nodes, request, segment, socketUrl } from "./nodes.js";
+import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
+import { Conflicts, History, Knowledge, Schemas, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
@@ -51,6 +53,7 @@ export const OPTIONS = [
   "onWarning",
 ];
 
+/** All clients of a page share it, and so its limits. */
 const BROWSER: Platform = {
   fetch: (url, init) => fetch(url, init),
   // A browser does not say whether a failed request was sent.
@@ -58,13 +61,14 @@ const BROWSER: Platform = {
   socket: (url) => new WebSocket(socketUrl(url)),
   needsLogin: true,
   hasUnixSockets: false,
+  limits: limitsOfBrowser(),
 };
 
 /**
  * A client of one cluster. It connects when it needs to.
  *
  * Each write method adds the write to a queue at once, or rejects with `QueueFull`. Await its result to learn that
- * a node has saved the write.
+ * a node has saved the write. A later read waits for it in any case.
  */
 export class Client {
   #nodes: Nodes;
@@ -74,6 +78,7 @@ export class Client {
   readonly conflicts: Conflicts = new Conflicts(this);
   readonly history: History = new History(this, (message) => this.#nodes.warn(message));
   readonly knowledge: Knowledge = new Knowledge(this);
+  readonly schemas: Schemas = new Schemas(this);
   readonly tasks: Tasks;
   readonly workers: Workers;
   readonly vms: Vms;
@@ -96,14 +101,17 @@ export class Client {
   /**
    * Reads the document `collection/id`. Returns undefined if it does not exist. `at` is a past time, as in `-2h`.
    * With the consistency `quorum`, the node first asks the voters for the newest values of the quorum fields.
+   * With `local`, the read does not wait for your queued writes.
    */
   async get<F = Fields>(
     name: string,
-    options: { at?: string; consistency?: "session" | "local" | "quorum" } = {},
+    options: CallOptions & { at?: string; consistency?: "session" | "local" | "quorum" } = {},
   ): Promise<Document<F> | undefined> {
-    checkOptions("get", options, ["at", "consistency"]);
+    checkOptions("get", options, ["at", "consistency", "signal"]);
+    const { signal, ...params } = options;
     try {
-      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name), { params: options }), this.#session);
+      const read = request("GET", pathOf(name), { params });
+      const { body, headers } = await this.#ask(read, signal, params.consistency !== "local");
       checkCoverage(body.coverage, this.#nodes.warn);
       return { ...body, etag: headers.get("etag") ?? undefined };
     } catch (error) {
@@ -115,9 +123,9 @@ export class Client {
   /** Reads the documents that match a filter, such as `host == "ash"`, page by page. */
   async *find<F = Fields>(
     collection: string,
-    options: { where?: string; prefix?: string; sort?: string } = {},
+    options: CallOptions & { where?: string; prefix?: string; sort?: string } = {},
   ): AsyncGenerator<Document<F>, void> {
-    checkOptions("find", options, ["where", "prefix", "sort"]);
+    checkOptions("find", options, ["where", "prefix", "sort", "signal"]);
     for await (const item of pages(this, `/v1/docs/${segment(collection)}`, options)) yield { ...item, collection };
   }
 
@@ -130,19 +138,21 @@ export class Client {
     vector: Iterable<number> | string | { text: string },
     options: NearestOptions = {},
   ): Promise<Neighbour<F>[]> {
-    checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select"]);
+    checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select", "signal"]);
     const wanted = typeof vector === "string" ? { vector } : "text" in vector ? vector : { vector: pack(vector) };
-    const body = { ...options, ...wanted };
-    const { items, warning } = await this.request("POST", `/v1/nearest/${segment(collection)}`, { body });
+    const { signal, ...query } = options;
+    const body = { ...query, ...wanted };
+    const { items, warning } = await this.request("POST", `/v1/nearest/${segment(collection)}`, { body, signal });
     if (warning) this.#nodes.warn(warning);
     return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));
   }
 
   /** Creates a document. Rejects with the code `precondition-failed` if the node has the document already. */
   async create(name: string, fields: object, options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
-    checkOptions("create", options, ["durability", "priority"]);
-    const [{ durability, priority }, headers] = [options, { "if-none-match": "*" }];
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority });
+    checkOptions("create", options, ["durability", "priority", "signal"]);
+    const { durability, priority, signal } = options;
+    const headers = { "if-none-match": "*" };
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority, signal });
   }
 
   /**
@@ -157,11 +167,11 @@ export class Client {
     change: (fields: F) => unknown,
     options: Omit<WriteOptions, "ifMatch"> = {},
   ): Promise<F> {
-    checkOptions("update", options, ["durability", "priority"]);
+    checkOptions("update", options, ["durability", "priority", "signal"]);
     if (typeof change !== "function") throw new TypeError("`update` takes a function. For new values, use `patch`");
     const path = pathOf(name);
     const updater = new Updater(this.#nodes, this.#writes, path, change, options);
-    return this.#writes.addUpdate(path, (call) => updater.run(call), options.priority);
+    return this.#writes.addUpdate(path, (call) => updater.run(call), options.priority, options.signal);
   }
 
   /**
@@ -169,10 +179,10 @@ export class Client {
    * With `diff`, it writes only the values that differ from those of the node.
    */
   async put(name: string, fields: object, options: WriteOptions & { diff?: boolean } = {}): Promise<Receipt> {
-    checkOptions("put", options, ["ifMatch", "durability", "priority", "diff"]);
-    const { ifMatch, durability, priority, diff } = options;
+    checkOptions("put", options, ["ifMatch", "durability", "priority", "diff", "signal"]);
+    const { ifMatch, durability, priority, diff, signal } = options;
     const headers = { "if-match": ifMatch };
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability, diff }, headers, priority });
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability, diff }, headers, priority, signal });
   }
 
   /**
@@ -180,11 +190,11 @@ export class Client {
    * JSON Patch. With the durability `quorum`, a `test` in a JSON Patch makes it a compare-and-set.
    */
   async patch(name: string, patch: Fields | Operation[] | PatchStep[], options: PatchOptions = {}): Promise<Receipt> {
-    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff", "token"]);
-    const { ifMatch, priority, ...params } = options;
+    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff", "token", "signal"]);
+    const { ifMatch, priority, signal, ...params } = options;
     const media = !Array.isArray(patch) ? "merge-patch" : "op" in Object(patch[0]) ? "json-patch" : "vnd.folkmoot.ops";
     const headers = { "content-type": `application/${media}+json`, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority });
+    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority, signal });
   }
 
   /** Adds `by` to a counter. Concurrent increments add up. Creates the document and the counter if needed. */
@@ -209,7 +219,7 @@ export class Client {
   }
 
   async #edit(verb: "incr" | "add" | "remove", name: string, field: string, value: unknown, options: IncrOptions) {
-    checkOptions(verb, options, ["ifMatch", "durability", "priority", ...(verb === "incr" ? ["key"] : [])]);
+    checkOptions(verb, options, ["ifMatch", "durability", "priority", "signal", ...(verb === "incr" ? ["key"] : [])]);
     if (typeof field !== "string" || value === undefined) {
       throw new TypeError(`\`${verb}\` takes a document, a field and a value, as in ${verb}("jobs/7", "ports", 80)`);
     }
@@ -219,9 +229,18 @@ export class Client {
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
-    checkOptions("delete", options, ["ifMatch", "durability", "priority"]);
-    const { ifMatch, durability, priority } = options;
-    return this.write("DELETE", pathOf(name), { params: { durability }, headers: { "if-match": ifMatch }, priority });
+    checkOptions("delete", options, ["ifMatch", "durability", "priority", "signal"]);
+    const { ifMatch, durability, priority, signal } = options;
+    const headers = { "if-match": ifMatch };
+    return this.write("DELETE", pathOf(name), { params: { durability }, headers, priority, signal });
+  }
+
+  /** Applies up to 1,000 writes, all or none. If one is refused, `problem.index` of the error says which. */
+  async batch(writes: readonly BatchWrite[], options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
+    checkOptions("batch", options, ["durability", "priority", "signal"]);
+    if (!Array.isArray(writes)) throw new TypeError('`batch` takes an array of { op: "put", collection, id, fields }');
+    const { durability, priority, signal } = options;
+    return this.write("POST", "/v1/batch", { body: { writes }, params: { durability }, priority, signal });
   }
 
   /**
@@ -235,51 +254,68 @@ export class Client {
   ): AsyncGenerator<Change<F>, void> {
     checkOptions("subscribe", options, ["where", "marks", "signal"]);
     const marks = options.marks || undefined;
-    return changes<F>(this.events({ kind: "docs", prefix, where: options.where, marks }, options.signal));
+    return changes<F>(this.events({ kind: "docs", prefix, where: options.where, marks, signal: options.signal }));
   }
 
   /** Yields the raw events of any subscription, such as `{ kind: "conflicts" }`. You must handle `gap`. */
-  events(options: { kind: string } & Fields, signal?: AbortSignal): AsyncGenerator<Frame, void> {
-    return events(this.#nodes, this.#session, options, signal);
+  events(options: { kind: string } & CallOptions & Fields, ...more: never[]): AsyncGenerator<Frame, void> {
+    if (more.length) throw new TypeError('`events` takes the signal as an option: events({ kind: "alerts", signal })');
+    const { signal, rest } = splitSignal("events", options);
+    return events(this.#nodes, this.#session, rest, signal);
   }
 
-  lock(name: string): Lock {
+  /** A lock of the cluster. Only its method `run` takes it. */
+  lock(name: string, ...more: never[]): Lock {
+    checkNoMore("lock", more, "lock(name).run(handler, options)");
     return new Lock(this.#nodes, name, this.#writes);
   }
 
-  queue<P = unknown>(name: string): Queue<P> {
+  queue<P = unknown>(name: string, ...more: never[]): Queue<P> {
+    checkNoMore("queue", more, "queue(name).work(handler, options)");
     return new Queue<P>(this.#nodes, this.#writes, name);
   }
 
-  cache<V = unknown>(tool: string): Cache<V> {
+  cache<V = unknown>(tool: string, ...more: never[]): Cache<V> {
+    checkNoMore("cache", more, "cache(tool).getOrCompute(key, compute, options)");
     return new Cache<V>(this.#nodes, this.#session, this.#writes, this.#waiters, tool);
   }
 
   /** Sends a message to a name, to `group:NAME`, or to `all`. */
   async send(to: string, body: unknown, options: SendOptions = {}): Promise<Sent> {
-    checkOptions("send", options, ["from", "priority", "ttlMs", "id", "task"]);
+    checkOptions("send", options, ["from", "priority", "ttlMs", "id", "task", "signal"]);
     if (typeof to !== "string" || body === undefined) {
       throw new TypeError('`send` takes one receiver and a body, as in send("ash", "drain")');
     }
-    const { ttlMs, ...rest } = options;
+    const { ttlMs, signal, ...rest } = options;
     const message = { ...rest, to, body, ttl_ms: ttlMs };
-    const { id, dropped } = await this.write("POST", "/v1/messages", { body: message, priority: rest.priority });
+    const { priority } = rest;
+    const { id, dropped } = await this.write("POST", "/v1/messages", { body: message, priority, signal });
     return { id, dropped };
   }
 
   /** The messages to `name`, to its groups, and to all. */
   inbox<B = unknown>(name: string, options: InboxOptions = {}): Inbox<B> {
-    return new Inbox<B>((subscribe, signal) => this.events(subscribe, signal), this.#writes, name, options);
+    return new Inbox<B>((subscribe, signal) => this.events({ ...subscribe, signal }), this.#writes, name, options);
   }
 
-  /** Sends any request of the HTTP API now, and returns the answer. It is not queued, and is applied at most once. */
-  async request<T = any>(method: string, path: string, options?: RequestOptions): Promise<T> {
-    return (await this.#nodes.ask(request(method, path, options), this.#session)).body;
+  /**
+   * Sends any request of the HTTP API, and returns the answer. It is not queued, and is applied at most once. It waits
+   * only for the earlier writes that can change its answer.
+   */
+  async request<T = any>(method: string, path: string, options: RequestOptions = {}): Promise<T> {
+    checkOptions("request", options, ["body", "params", "headers", "signal"]);
+    return (await this.#ask(request(method, path, options), options.signal)).body;
   }
 
-  /** Queues any request that takes an idempotency key, such as `POST /v1/batch`. */
-  async write<T = any>(method: string, path: string, options?: RequestOptions & { priority?: Priority }): Promise<T> {
-    return this.#writes.add(request(method, path, options), options?.priority);
+  /** Queues any request that takes an idempotency key. */
+  async write<T = any>(method: string, path: string, options: RequestOptions & { priority?: Priority } = {}) {
+    checkOptions("write", options, ["body", "params", "headers", "priority", "signal"]);
+    return this.#writes.add(request(method, path, options), options.priority, options.signal) as Promise<T>;
+  }
+
+  async #ask(call: Request, signal?: AbortSignal, followsWrites = true): Promise<Answer> {
+    if (followsWrites) await this.#writes.awaitEarlier(call, signal);
+    return this.#nodes.ask(call, this.#session, false, signal);
   }
 
   /** The number of writes that have no result yet. */
@@ -295,20 +331,23 @@ export class Client {
     this.#session.reset();
   }
 
-  /** Waits until each queued write has its result. */
-  flush(): Promise<void> {
-    return this.#writes.flush();
+  /** Waits until each queued write has its result. An abort ends only the wait. */
+  async flush(options?: CallOptions): Promise<void> {
+    const signal = signalOf("flush", options);
+    return unlessAborted(this.#writes.flush(), signal);
   }
 
   /**
    * Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
    * It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
+   * An abort ends only the wait.
    */
-  async close(): Promise<void> {
+  async close(options?: CallOptions): Promise<void> {
+    const signal = signalOf("close", options);
     const closed = this.#nodes.holders.stop().then(() => {
       this.#nodes.closing.abort();
       return this.flush();
     });
-    await endsWithin(closed, RELEASE_MS_MAX);
+    await unlessAborted(endsWithin(closed, RELEASE_MS_MAX), signal);
   }
 }

@@ -1,5 +1,5 @@
 import type { Priority } from "./messages.js";
-import { segment } from "./nodes.js";
+import { type CallOptions, segment } from "./nodes.js";
 
 export type Fields = Record<string, unknown>;
 
@@ -21,7 +21,7 @@ export interface Neighbour<F = Fields> {
   document: Document<F>;
 }
 
-export interface NearestOptions {
+export interface NearestOptions extends CallOptions {
   /** The default is `embedding`. */
   field?: string;
   /** The default is 10. */
@@ -50,6 +50,19 @@ export type Operation = { field: string; key?: string } & (
   | { splice: { at: number; delete?: number; insert?: string } }
 );
 
+/** One write of a batch. A patch has either `fields` to merge, or `ops`. */
+export interface BatchWrite {
+  op: "put" | "patch" | "delete";
+  collection: string;
+  id: string;
+  fields?: object;
+  ops?: Operation[];
+  /** The `etag` that the document must have. */
+  if_match?: string;
+  upsert?: boolean;
+  diff?: boolean;
+}
+
 /** A step of a JSON Patch (RFC 6902), as in `{ op: "test", path: "/left", value: 3 }`. */
 export interface PatchStep {
   op: "test" | "add" | "replace" | "remove" | "move" | "copy";
@@ -67,7 +80,7 @@ export interface PatchOptions extends Omit<WriteOptions, "durability"> {
   diff?: boolean;
 }
 
-export interface WriteOptions {
+export interface WriteOptions extends CallOptions {
   ifMatch?: string;
   durability?: "memory" | "local" | `replicas:${number}`;
   /** Queued writes of a higher priority are sent first, but the writes of one document keep their order. */

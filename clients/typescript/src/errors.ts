@@ -49,6 +49,13 @@ export class TaskFailed extends FolkmootError {
 /** Too many writes wait for a node. This write will not be sent. */
 export class QueueFull extends FolkmootError {}
 
+/** The error of a write whose caller has stopped waiting, although a node may have it. */
+export function abortedTooLate(signal: AbortSignal, failure?: Error): OutcomeUnknown {
+  const what = failure?.message ?? "the call was aborted after its request was sent";
+  const message = `${what}. Read the state before you repeat the call`;
+  return new OutcomeUnknown(message, { cause: signal.reason });
+}
+
 /** True if no other node and no later attempt can succeed. */
 export function isFinal(refused: Refused): boolean {
   return refused.status < 500 && ![408, 429].includes(refused.status);

@@ -5,8 +5,8 @@ import { FolkmootError, TaskFailed } from "./errors.js";
 import { WRITES_MAY_BE_MISSING } from "./handover.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
-import { type Nodes, request, segment } from "./nodes.js";
-import { checkOptions } from "./options.js";
+import { type CallOptions, type Nodes, request, segment } from "./nodes.js";
+import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
 import { Results } from "./results.js";
 import type { Session } from "./retry.js";
@@ -25,8 +25,8 @@ abstract class Resource {
   }
 
   /** Rejects with `Refused` and the code `not-found` if it does not exist. */
-  get(id: string): Promise<ApiObject> {
-    return this.call("GET", id);
+  async get(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("GET", id, "", signalOf("get", options));
   }
 
   /** Yields all that match the filters, such as `state` for tasks, `status` for workers, `condition` for VMs. */
@@ -38,12 +38,12 @@ abstract class Resource {
     return this.#nodes;
   }
 
-  protected async call(method: string, id: string, action = "", body?: object): Promise<ApiObject> {
-    return this.client.request(method, `${this.path}/${segment(id)}${action}`, { body });
+  protected async call(method: string, id: string, action: string, signal?: AbortSignal, body?: object) {
+    return this.client.request<ApiObject>(method, `${this.path}/${segment(id)}${action}`, { body, signal });
   }
 
-  protected async write(method: string, id: string, action = "", body?: object): Promise<ApiObject> {
-    return this.client.write(method, `${this.path}/${segment(id)}${action}`, { body });
+  protected async write(method: string, id: string, action: string, signal?: AbortSignal, body?: object) {
+    return this.client.write<ApiObject>(method, `${this.path}/${segment(id)}${action}`, { body, signal });
   }
 }
 
@@ -60,6 +60,7 @@ export class Tasks extends Resource {
   /**
    * Waits until the task is done, also through an outage, and returns its result.
    * It also waits for a task that has not reached the node, and so for a wrong id.
+   * It warns if the task cannot finish, for example because a prerequisite has failed.
    * Rejects with `TaskFailed` if it has failed for good or is cancelled, and with the reason of `signal`.
    */
   async result<R = unknown>(id: string, options: { signal?: AbortSignal } = {}): Promise<R> {
@@ -72,13 +73,13 @@ export class Tasks extends Resource {
   }
 
   /** Cancels a pending task at once. A worker that has the task learns of it at its next renewal. */
-  cancel(id: string): Promise<ApiObject> {
-    return this.call("POST", id, "/cancel");
+  async cancel(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("POST", id, "/cancel", signalOf("cancel", options));
   }
 
   /** Puts a failed or cancelled task back into its queue. */
-  retry(id: string): Promise<ApiObject> {
-    return this.call("POST", id, "/retry");
+  async retry(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("POST", id, "/retry", signalOf("retry", options));
   }
 }
 
@@ -100,45 +101,46 @@ export class Workers extends Resource {
   }
 
   /** Adds a worker, or brings it back. It must send a heartbeat at least every 15 s. */
-  register(id: string, spec: WorkerSpec = {}): Promise<ApiObject> {
-    return this.write("PUT", id, "", spec);
+  async register(id: string, spec: WorkerSpec = {}, options?: CallOptions): Promise<ApiObject> {
+    return this.write("PUT", id, "", signalOf("register", options), spec);
   }
 
-  update(id: string, spec: WorkerSpec): Promise<ApiObject> {
-    return this.write("PATCH", id, "", spec);
+  async update(id: string, spec: WorkerSpec, options?: CallOptions): Promise<ApiObject> {
+    return this.write("PATCH", id, "", signalOf("update", options), spec);
   }
 
-  async heartbeat(id: string, options: { runningTasks?: string[] } = {}): Promise<ApiObject> {
-    checkOptions("heartbeat", options, ["runningTasks"]);
-    return this.call("POST", id, "/heartbeat", { running_tasks: options.runningTasks });
+  async heartbeat(id: string, options: CallOptions & { runningTasks?: string[] } = {}): Promise<ApiObject> {
+    checkOptions("heartbeat", options, ["runningTasks", "signal"]);
+    return this.call("POST", id, "/heartbeat", options.signal, { running_tasks: options.runningTasks });
   }
 
   /** A metric is stale after 15 s. Null removes it. */
-  publish(id: string, metrics: Record<string, number | null>): Promise<ApiObject> {
-    return this.call("POST", id, "/metrics", { metrics });
+  async publish(id: string, metrics: Record<string, number | null>, options?: CallOptions): Promise<ApiObject> {
+    return this.call("POST", id, "/metrics", signalOf("publish", options), { metrics });
   }
 
   /** The worker gets no new work. */
-  drain(id: string): Promise<ApiObject> {
-    return this.write("POST", id, "/drain");
+  async drain(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.write("POST", id, "/drain", signalOf("drain", options));
   }
 
-  undrain(id: string): Promise<ApiObject> {
-    return this.write("DELETE", id, "/drain");
+  async undrain(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.write("DELETE", id, "/drain", signalOf("undrain", options));
   }
 
-  leave(id: string): Promise<ApiObject> {
-    return this.write("DELETE", id);
+  async leave(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.write("DELETE", id, "", signalOf("leave", options));
   }
 
   /** Counts the `tasks` and `vms` of a worker. A drain is complete when both are 0, and `stale` is false. */
-  work(id: string): Promise<ApiObject> {
-    return this.call("GET", id, "/work");
+  async work(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("GET", id, "/work", signalOf("work", options));
   }
 
   /** Lists the workers that have these resources free, the best first. The options are `labels`, `by` and `limit`. */
-  assign(needs: Record<string, number>, options: ApiObject = {}): Promise<ApiObject> {
-    return this.client.request("POST", "/v1/assign", { body: { ...options, needs } });
+  async assign(needs: Record<string, number>, options: ApiObject = {}): Promise<ApiObject> {
+    const { signal, rest } = splitSignal("assign", options);
+    return this.client.request("POST", "/v1/assign", { body: { ...rest, needs }, signal });
   }
 }
 
@@ -147,40 +149,43 @@ export class Vms extends Resource {
   protected path = "/v1/vms";
 
   /** Defines a stopped VM, with `cpus`, `memory_mb`, `disks` and `network`. */
-  create(id: string, spec: ApiObject = {}): Promise<ApiObject> {
-    return this.write("POST", id, "", spec);
+  async create(id: string, spec: ApiObject = {}, options?: CallOptions): Promise<ApiObject> {
+    return this.write("POST", id, "", signalOf("create", options), spec);
   }
 
   /**
    * The right to run the VM. Use it like a lock. `holder` is the worker, by default the name of this host.
    * The lock counts as lost if somebody stops or migrates the VM. It stays held until your handler has ended.
    */
-  hold(id: string): Lock {
+  hold(id: string, ...more: never[]): Lock {
+    checkNoMore("hold", more, "hold(id).run(handler, options)");
     return new Lock(this.nodes, id, undefined, VM);
   }
 
   /** Orders the worker to stop the VM, and lets no worker run it. Does not wait. */
-  stop(id: string): Promise<ApiObject> {
-    return this.call("POST", id, "/stop");
+  async stop(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("POST", id, "/stop", signalOf("stop", options));
   }
 
   /** Ends the order to stop. */
-  start(id: string): Promise<ApiObject> {
-    return this.call("POST", id, "/start");
+  async start(id: string, options?: CallOptions): Promise<ApiObject> {
+    return this.call("POST", id, "/start", signalOf("start", options));
   }
 
   /** Orders the worker that has this token to stop the VM, so that the worker `to` can run it. */
-  migrate(id: string, to: string, options: { token: number }): Promise<ApiObject> {
-    return this.call("POST", id, "/migrate", { ...options, to });
+  async migrate(id: string, to: string, options: CallOptions & { token: number }): Promise<ApiObject> {
+    const { signal, rest } = splitSignal("migrate", options);
+    return this.call("POST", id, "/migrate", signal, { ...rest, to });
   }
 
   /** Adds a disk, or makes it larger. */
-  grow(id: string, disk: string, sizeMb: number): Promise<ApiObject> {
-    return this.write("POST", id, "/disks", { disk, size_mb: sizeMb });
+  async grow(id: string, disk: string, sizeMb: number, options?: CallOptions): Promise<ApiObject> {
+    return this.write("POST", id, "/disks", signalOf("grow", options), { disk, size_mb: sizeMb });
   }
 
-  snapshot(id: string, name: string, options: { hidden?: boolean } = {}): Promise<ApiObject> {
-    return this.write("POST", id, "/snapshots", { ...options, name });
+  async snapshot(id: string, name: string, options: CallOptions & { hidden?: boolean } = {}): Promise<ApiObject> {
+    const { signal, rest } = splitSignal("snapshot", options);
+    return this.write("POST", id, "/snapshots", signal, { ...rest, name });
   }
 }
 

@@ -38,7 +38,7 @@ export class Handover {
   }
 
   /** Waits a limited time for the queued writes. */
-  async flush(ms = RELEASE_MS_MAX): Promise<void> {
-    if (this.writes.length && !(await endsWithin(this.writes.flush(this.granted), ms))) this.warns = true;
+  async flush(ms = RELEASE_MS_MAX, signal?: AbortSignal): Promise<void> {
+    if (this.writes.length && !(await endsWithin(this.writes.flush(this.granted), ms, signal))) this.warns = true;
   }
 }

@@ -25,6 +25,12 @@ export class Holders {
   }
 }
 
+/** Returns the result of `work`, or throws the reason of `signal` if that aborts first. The work goes on. */
+export async function unlessAborted<T>(work: Promise<T>, signal?: AbortSignal): Promise<T> {
+  if (signal && !(await endsWithin(work, undefined, signal))) throw signal.reason;
+  return work;
+}
+
 /** Waits for `work`, but for at most `ms`, and only until `signal` aborts. Returns true if `work` has ended. */
 export async function endsWithin(work: Promise<unknown>, ms?: number, signal?: AbortSignal): Promise<boolean> {
   const timer = scope([signal], ms);

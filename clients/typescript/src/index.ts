@@ -3,15 +3,16 @@
 export type { Cache, ComputeOptions, EntryOptions, Hit } from "./cache.js";
 export { Client, type ClientOptions } from "./client.js";
 export type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-export type { IncrOptions, PatchOptions, PatchStep } from "./documents.js";
+export type { BatchWrite, IncrOptions, PatchOptions, PatchStep } from "./documents.js";
 export { pack } from "./documents.js";
 export { Behind, FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused } from "./errors.js";
 export { TaskFailed, Unavailable, Untrusted } from "./errors.js";
 export type { Tasks, Vms, WorkerSpec, Workers } from "./fleet.js";
 export type { Lock, LockHandler, LockOptions } from "./locks.js";
 export type { Dropped, Inbox, InboxOptions, Message, Priority, SendOptions, Sent } from "./messages.js";
-export type { RequestOptions } from "./nodes.js";
+export type { CallOptions, RequestOptions } from "./nodes.js";
 export type { ApiObject, Conflicts, History, Knowledge, KnowledgeOptions, Resolution } from "./resources.js";
+export type { SchemaOptions, Schemas } from "./resources.js";
 export type { Backoff } from "./retry.js";
 export type { Change, Frame } from "./subscription.js";
 export type { Handler, PushOptions, Queue, Task, WorkOptions } from "./tasks.js";

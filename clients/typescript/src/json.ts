@@ -28,12 +28,25 @@ export function stringify(body: unknown): string {
     const given = this[key];
     if (typeof given === "bigint") return MARK + given;
     const number = given instanceof Date ? given.getTime() : value;
-    if ((typeof number === "number" && !Number.isFinite(number)) || value instanceof Map || value instanceof Set) {
-      throw new TypeError(`JSON cannot hold ${given}, the value of "${key}"`);
+    if ((typeof number === "number" && !Number.isFinite(number)) || isOpaque(value)) {
+      const what = typeof value === "function" ? "a function" : isPromise(value) ? "a promise (await it first)" : given;
+      throw new TypeError(`JSON cannot hold ${what}${key && `, the value of "${key}"`}`);
     }
     // Without an exponent, this float would become an integer with other digits.
     const isLarge = typeof value === "number" && Math.abs(value) > Number.MAX_SAFE_INTEGER;
     return isLarge ? MARK + value.toExponential() : value;
   }
   return JSON.stringify(body, replace)?.replace(MARKED, "$1");
+}
+
+export function isPromise(value: any): boolean {
+  return typeof value?.then === "function";
+}
+
+/** True if JSON would lose the content, as of a `Map`. Under Jest, `instanceof` misses the objects of Node. */
+function isOpaque(value: unknown): boolean {
+  if (typeof value !== "object" || value === null) return typeof value === "function";
+  if (Array.isArray(value)) return false;
+  const isPlain = /^\[object (Object|Boolean|Number|String)\]$/.test(Object.prototype.toString.call(value));
+  return isPromise(value) || (!isPlain && !Object.keys(value).length);
 }

@@ -141,13 +141,20 @@ export class Lock {
       for (;;) {
         stop.throwIfAborted();
         const leftMs = untilDeadlineMs();
+        // After a poll, the wait goes on, whatever is left of it.
+        let isLastTurn = leftMs <= turnMsMax;
+        const ask = (ms: number) => {
+          if (ms === 0 && untilDeadlineMs() > 0) isLastTurn = false;
+          stop.throwIfAborted();
+          return this.#ask(node, body, ms, stop);
+        };
         try {
-          return await this.#ask(node, body, Math.round(Math.min(leftMs, turnMsMax)), stop);
+          return await nodes.limits.waits.locks.turn(Math.round(Math.min(leftMs, turnMsMax)), stop, ask);
         } catch (error) {
           const isHeld = error instanceof Refused && error.code === "held";
           isUnsure = (isUnsure || error instanceof OutcomeUnknown) && !isHeld;
           stop.throwIfAborted();
-          if (isHeld && leftMs > turnMsMax) {
+          if (isHeld && !isLastTurn) {
             retry = nodes.retry(stop);
             continue;
           }
@@ -166,6 +173,7 @@ export class Lock {
 
   async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
     const call = request("POST", this.#path, { body: { ...body, wait_ms: waitMs } });
+    call.lane = waitMs ? "none" : "calls";
     call.undo = (grant) => this.#undo(body, grant);
     const timeoutMs = waitMs + Math.min(this.#nodes.timeoutMs, DECISION_MS);
     return (await this.#nodes.sendWatched(node, call, undefined, timeoutMs, stop)).body;

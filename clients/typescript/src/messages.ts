@@ -1,13 +1,13 @@
 // Messages between workers and agents. The manual is docs/fleet/messages.md in the repository.
 
-import { request, segment } from "./nodes.js";
-import { checkOptions } from "./options.js";
+import { type CallOptions, request, segment } from "./nodes.js";
+import { checkOptions, signalOf } from "./options.js";
 import type { Frame } from "./subscription.js";
 import type { Writes } from "./writes.js";
 
 export type Priority = "low" | "normal" | "high" | "urgent";
 
-export interface SendOptions {
+export interface SendOptions extends CallOptions {
   /** The name of the sender. The default is `anonymous`. */
   from?: string;
   priority?: Priority;
@@ -85,9 +85,10 @@ export class Inbox<B = unknown> {
   }
 
   /** Acknowledges this item or position, and all earlier ones. The client queues this like any write. */
-  async acknowledge(item: Message<B> | Dropped | string): Promise<void> {
+  async acknowledge(item: Message<B> | Dropped | string, options?: CallOptions): Promise<void> {
+    const signal = signalOf("acknowledge", options);
     const body = { position: typeof item === "string" ? item : item.position, task: this.#options.task };
-    await this.#writes.add(request("POST", `${this.#path}/acknowledge`, { body }));
+    await this.#writes.add(request("POST", `${this.#path}/acknowledge`, { body }), "normal", signal);
   }
 }
 

@@ -1,7 +1,8 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
+import { type Lane, type Limits, Places, limitsOfNode } from "./connections.js";
 import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
-import { isCrowded, isLasting, refusal, temporary } from "./errors.js";
+import { abortedTooLate, isCrowded, isLasting, refusal, temporary } from "./errors.js";
 import { Holders, RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { parse, stringify } from "./json.js";
 import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
@@ -21,7 +22,7 @@ const LOOK_MS = 250;
 /** After an abort, the caller waits this long for the withdrawal of its request. The rest happens in the background. */
 export const WITHDRAWAL_WAIT_MS = 200;
 /** A POST to these paths changes nothing. */
-const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign|results)/;
+const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign|results|schemas\/[^/]+\/check)/;
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
@@ -33,13 +34,20 @@ export interface Platform {
   /** True if `socket` cannot send headers. */
   needsLogin: boolean;
   hasUnixSockets: boolean;
+  /** The default suits Node. */
+  limits?: Limits;
   /** Gets the signals that abort when the client is closed, and when its handlers must stop. */
   attach?(closing: AbortSignal, stopping: AbortSignal): void;
   /** Calls `listener` if the program is told to end. The program ends after you have called the result. */
   delayExit?(listener: (isUrgent: boolean) => void): () => void;
 }
 
-export interface RequestOptions {
+export interface CallOptions {
+  /** Makes the call reject with the signal's reason, or with `OutcomeUnknown` if a node may have its write. */
+  signal?: AbortSignal;
+}
+
+export interface RequestOptions extends CallOptions {
   body?: unknown;
   params?: Record<string, string | number | boolean | undefined>;
   headers?: Record<string, string | undefined>;
@@ -50,6 +58,10 @@ export interface Request {
   path: string;
   body?: Uint8Array<ArrayBuffer>;
   headers: Record<string, string>;
+  /** The default is `calls`. With `none`, the sender itself limits how many such requests run at once. */
+  lane?: Lane | "none";
+  /** Gets each error after which `insist` tries again. */
+  onFailure?: (error: FolkmootError) => void;
   /** Releases what the answer grants, after an abort. It gets the body, or nothing if no answer came. */
   undo?: (body?: any) => Promise<void>;
 }
@@ -77,6 +89,11 @@ export function request(method: string, path: string, { body, params, headers }:
   };
 }
 
+/** True if the request changes nothing. */
+export function isRead({ method, path }: Request): boolean {
+  return method === "GET" || SEARCHES.test(path);
+}
+
 /** Encodes a name as one part of a path. */
 export function segment(name: string): string {
   if (typeof name !== "string") throw new TypeError(`a name must be a string, and not of the type ${typeof name}`);
@@ -102,7 +119,10 @@ export class Nodes {
   readonly headers: Record<string, string>;
   readonly closing = new AbortController();
   readonly holders = new Holders();
+  readonly limits: Limits;
   current = 0;
+  /** The places of each lane at each node. A node that hangs fills only its own. */
+  private lanes = new Map<string, Places>();
   /** The last check of each node. All waiting requests share it. */
   private checks = new Map<number, { hangs: Promise<boolean>; endedMs: number }>();
   /** The attempts that end if their node hangs. */
@@ -117,6 +137,7 @@ export class Nodes {
     readonly warn: Warn,
   ) {
     if (!urls.length) throw new TypeError("a client needs the URL of at least one node");
+    this.limits = platform.limits ?? limitsOfNode();
     // A token from a file ends with a line break.
     token = token?.trim();
     // Without a token, a client on the node's host is an admin. So a token that failed to load must not pass.
@@ -152,6 +173,11 @@ export class Nodes {
     const [url, attempt] = [this.urls[node]!, scope([this.closing.signal, signal], timeoutMs)];
     const headers = { ...this.headers, ...request.headers, ...(clock === undefined ? {} : { [CLOCK]: clock }) };
     const init = { method: request.method, body: request.body, headers, signal: attempt.signal };
+    const places = this.placesOf(node, request);
+    const place = places && (places.tryTake() ?? (await places.take(attempt.signal)));
+    if (places && place === undefined) {
+      throw new Unavailable(`all connections to ${url} were busy, so the request was not sent: send fewer at once`);
+    }
     let response: Response, body: any;
     try {
       response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" }, url);
@@ -163,6 +189,7 @@ export class Nodes {
       throw this.platform.unsent(url, cause) ?? new OutcomeUnknown(`${url} did not answer: ${cause}`, { cause });
     } finally {
       attempt.abort();
+      places?.give(place!);
     }
     if (!response.ok) throw refusal(response.status, body, response.headers.get(CLOCK));
     return { body, headers: response.headers } satisfies Answer;
@@ -211,6 +238,7 @@ export class Nodes {
   async ask(request: Request, session: Session, staysIfCrowded = false, signal?: AbortSignal): Promise<Answer> {
     const retry = this.retry(signal, session);
     for (;;) {
+      signal?.throwIfAborted();
       const failures: FolkmootError[] = [];
       // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
       const extraUntil = performance.now() + this.timeoutMs / 2;
@@ -219,11 +247,12 @@ export class Nodes {
         try {
           return await this.sendInSession(node, request, session, signal);
         } catch (error) {
-          signal?.throwIfAborted();
+          const mayBeApplied = error instanceof OutcomeUnknown && !isRead(request);
+          if (signal?.aborted) throw mayBeApplied ? abortedTooLate(signal) : signal.reason;
           if (staysIfCrowded && isCrowded(error)) throw error;
           failures.push(temporary(error));
           node = this.leave(node);
-          if (error instanceof OutcomeUnknown && request.method !== "GET" && !SEARCHES.test(request.path)) throw error;
+          if (mayBeApplied) throw error;
         }
       }
       if (!(await retry.waitForCatchUp(failures))) {
@@ -244,12 +273,18 @@ export class Nodes {
   ) {
     const all = scope([this.closing.signal, signal], totalMs);
     const retry = this.retry(all.signal, undefined, isPatient);
+    const call: Request = { lane: "leases", ...request };
+    let cause = "";
     try {
       for (let node = this.current; !all.signal.aborted; ) {
         try {
-          return (await this.sendWatched(node, request, undefined, timeoutMs, all.signal)).body;
+          return (await this.sendWatched(node, call, undefined, timeoutMs, all.signal)).body;
         } catch (error) {
           const failure = temporary(error);
+          if (!all.signal.aborted) {
+            cause = `: ${failure.message}`;
+            request.onFailure?.(failure);
+          }
           if (!signal?.aborted) node = this.leave(node);
           await retry.after(failure, pauseMsMax);
         }
@@ -257,14 +292,20 @@ export class Nodes {
     } finally {
       all.abort();
     }
-    throw new Unavailable(`no node confirmed ${request.method} ${request.path} in time`);
+    throw new Unavailable(`no node confirmed ${request.method} ${request.path} in time${cause}`);
   }
 
   /**
    * Runs `wait`, which should end by itself after `waitMs`. Then only a node that runs gets more time, to finish one
    * decision. A wait of 0 only forbids waiting for others. It is no time limit, so a slow node gets the usual check.
+   * `lastFailure` tells why no node has decided, if that is known.
    */
-  async within<T>(waitMs: number, signal: AbortSignal | undefined, wait: (signal: AbortSignal) => Promise<T>) {
+  async within<T>(
+    waitMs: number,
+    signal: AbortSignal | undefined,
+    wait: (signal: AbortSignal) => Promise<T>,
+    lastFailure?: () => FolkmootError | undefined,
+  ) {
     const limit = scope([signal], waitMs + DECISION_MS);
     void sleep(waitMs + OVERDUE_MS, limit.signal).then(async () => {
       for (let ms = waitMs ? OVERDUE_TIMEOUT_MS : PROBE_TIMEOUT_MS; !limit.signal.aborted; ms = PROBE_TIMEOUT_MS) {
@@ -281,7 +322,9 @@ export class Nodes {
     } catch (error) {
       signal?.throwIfAborted();
       if (!limit.signal.aborted) throw error;
-      throw new Unavailable(`no node has decided within ${waitMs} ms (\`waitMs\`): check ${this.urls.join(", ")}`);
+      const cause = lastFailure?.();
+      const why = cause?.message ?? `check ${this.urls.join(", ")}`;
+      throw new Unavailable(`no node has decided within ${waitMs} ms (\`waitMs\`): ${why}`, { cause });
     } finally {
       limit.abort();
     }
@@ -306,7 +349,8 @@ export class Nodes {
 
   /** An abort does not close the connection, because a grant may be on its way, and somebody must release it. */
   private async revoke(node: number, id: string, asking: Promise<Answer>, cut: AbortController, undo: Request["undo"]) {
-    const [withdrawal, limit] = [request("DELETE", `/v1/waits/${id}`), scope([], RELEASE_MS_MAX)];
+    const withdrawal: Request = { ...request("DELETE", `/v1/waits/${id}`), lane: "probes" };
+    const limit = scope([], RELEASE_MS_MAX);
     const ended = asking.finally(() => limit.abort()).catch(() => {});
     // The withdrawal asks the node to answer now. It can overtake the request, so it is repeated.
     for (let pauseMs = 20; !limit.signal.aborted; pauseMs *= 2) {
@@ -321,8 +365,15 @@ export class Nodes {
     );
   }
 
+  private placesOf(node: number, { lane = "calls" }: Request): Places | undefined {
+    if (lane === "none") return undefined;
+    const key = `${node} ${lane}`;
+    if (!this.lanes.has(key)) this.lanes.set(key, new Places(this.limits.lanes[lane]));
+    return this.lanes.get(key);
+  }
+
   private answers(node: number, timeoutMs = PROBE_TIMEOUT_MS): Promise<boolean> {
-    return this.send(node, request("GET", "/healthz"), undefined, timeoutMs).then(
+    return this.send(node, { ...request("GET", "/healthz"), lane: "probes" }, undefined, timeoutMs).then(
       () => true,
       (error) => error instanceof Refused && error.status < 500,
     );

@@ -1,3 +1,5 @@
+import { isPromise } from "./json.js";
+
 /** An option has the same type in each method. Each row has the names, the type in words, and its test. */
 const TYPES: [RegExp, string, (value: any) => boolean][] = [
   [/Ms$/, "a number of milliseconds, such as 30_000", (it) => typeof it === "number" && it >= 0],
@@ -9,15 +11,39 @@ const TYPES: [RegExp, string, (value: any) => boolean][] = [
   [/^onWarning$/, "a function", (it) => typeof it === "function"],
 ];
 
-/** Plain JavaScript has no type check. Without this one, a misplaced filter or URL would be ignored silently. */
-export function checkOptions(method: string, options: object, names: string[]): void {
+/**
+ * Plain JavaScript has no type check. Without this one, a misplaced filter or URL would be ignored silently.
+ * Leave out `names` if the node checks them.
+ */
+export function checkOptions(method: string, options: object, names?: string[]): void {
   // The message quotes no value, because it may be a secret.
-  const advice = `\`${method}\` takes its options as an object with these keys: ${names.join(", ")}`;
-  if (typeof options !== "object" || options === null || Array.isArray(options)) throw new TypeError(advice);
-  const unknown = Object.keys(options).find((name) => !names.includes(name));
+  const keys = names ? ` with these keys: ${names.join(", ")}` : ", such as { signal }";
+  const advice = `\`${method}\` takes its options as an object${keys}`;
+  const isObject = typeof options === "object" && options !== null && !Array.isArray(options);
+  if (!isObject || isPromise(options) || "throwIfAborted" in options) throw new TypeError(advice);
+  const unknown = names && Object.keys(options).find((name) => !names.includes(name));
   if (unknown !== undefined) throw new TypeError(`unknown option \`${unknown}\`: ${advice}`);
   for (const [name, value] of Object.entries(options)) {
+    if (!names && name !== "signal") continue;
     const wrong = value !== undefined && TYPES.find(([names, , fits]) => names.test(name) && !fits(value));
     if (wrong) throw new TypeError(`\`${name}\` must be ${wrong[1]}`);
   }
+}
+
+/** Checks options that can have nothing but a signal, and returns that. */
+export function signalOf(method: string, options: { signal?: AbortSignal } = {}): AbortSignal | undefined {
+  checkOptions(method, options, ["signal"]);
+  return options.signal;
+}
+
+/** Separates the signal from options that go to the node as they are. */
+export function splitSignal<T extends object>(method: string, options: T & { signal?: AbortSignal }) {
+  checkOptions(method, options);
+  const { signal, ...rest } = options;
+  return { signal, rest };
+}
+
+/** A method that only returns a handle would ignore a function, so that its caller would believe that it has run. */
+export function checkNoMore(method: string, more: unknown[], example: string): void {
+  if (more.some((it) => it !== undefined)) throw new TypeError(`\`${method}\` takes only a name: write ${example}`);
 }

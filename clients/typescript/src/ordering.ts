@@ -7,7 +7,7 @@
 // The function of an update can call the client, and must not wait for its own update. So the calls inside an update
 // have their own queues.
 
-import { BYTES_MAX } from "./backlog.js";
+import { BYTES_MAX, type Write, documentsOf } from "./backlog.js";
 import { QueueFull, Unavailable } from "./errors.js";
 import { endsWithin } from "./holders.js";
 import type { Request } from "./nodes.js";
@@ -29,18 +29,22 @@ export function nextNumber(): number {
 export class QueuedCall {
   readonly outer: QueuedCall | undefined = enclosingCall();
   readonly number = nextNumber();
+  readonly documents: string[];
   readonly keys: string[];
   readonly ended: Promise<void>;
   end!: () => void;
   hasEnded = false;
-  /** True while an update has a write in the backlog, where it must not be counted again. */
-  isWriting = false;
+  /** The write that the call has added to the backlog, where it must not be counted again. */
+  write?: Write;
+  /** True while the function of an update runs. */
+  isChanging = false;
 
   constructor(
     request: Request,
     readonly bytes = 0,
   ) {
-    this.keys = [...new Set(documentsOf(request))].map((name) => `${this.outer?.number ?? 0} ${name}`);
+    this.documents = [...new Set(documentsOf(request))];
+    this.keys = this.documents.map((name) => `${this.outer?.number ?? 0} ${name}`);
     this.ended = new Promise((resolve) => (this.end = resolve));
   }
 }
@@ -63,8 +67,18 @@ export class DocumentQueues {
     return call.keys.some((key) => this.last.has(key)) ? call : undefined;
   }
 
-  /** Queues the call at once, and runs `work` when the earlier calls of its documents have ended. */
-  async run<T>(call: QueuedCall, work: () => T | Promise<T>): Promise<T> {
+  /**
+   * Queues the call at once, and runs `work` when the earlier calls of its documents have ended. After an abort, the
+   * call keeps its place, because the next one waits only for it. `work` must then write nothing.
+   */
+  async run<T>(call: QueuedCall, work: () => T | Promise<T>, signal?: AbortSignal): Promise<T> {
+    const running = this.runInTurn(call, work);
+    // Only the write itself knows whether it was sent.
+    if (signal && !(await endsWithin(running, undefined, signal)) && !call.write) throw signal.reason;
+    return running;
+  }
+
+  private async runInTurn<T>(call: QueuedCall, work: () => T | Promise<T>): Promise<T> {
     const earlier = this.add(call);
     try {
       await endsWithin(Promise.all(earlier), undefined, this.closing);
@@ -107,19 +121,6 @@ export class DocumentQueues {
     this.bytes -= call.bytes;
     call.hasEnded = true;
     call.end();
-  }
-}
-
-/** The names of the documents that a write changes, as far as the client can tell. */
-function documentsOf({ path, body }: Request): string[] {
-  const route = path.split("?")[0]!;
-  try {
-    if (route.startsWith("/v1/docs/")) return [decodeURIComponent(route.slice("/v1/docs/".length))];
-    const writes = route === "/v1/batch" ? JSON.parse(new TextDecoder().decode(body)).writes : [];
-    return writes.map((write: any) => `${write.collection}/${write.id}`);
-  } catch {
-    // The node refuses such a write.
-    return [];
   }
 }
 

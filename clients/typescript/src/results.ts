@@ -4,16 +4,20 @@
 // each change is followed by a short round that nothing interrupts, and only then by a long one.
 
 import { Refused, Unavailable, temporary } from "./errors.js";
-import { type Nodes, request } from "./nodes.js";
+import { type Nodes, type Request, request } from "./nodes.js";
 import type { ApiObject } from "./resources.js";
 import { type Session, scope } from "./retry.js";
 
 /** One request can wait for this many tasks. */
 const IDS_MAX = 1_000;
-const [SHORT_ROUND_MS, LONG_ROUND_MS] = [50, 30_000];
+const SHORT_ROUND_MS = 50;
+/** Only an answer tells that a task is stalled, so a round is shorter than a node would allow. */
+const LONG_ROUND_MS = 10_000;
 
 interface Waiter {
   id: string;
+  /** The last reason for which the caller was warned that the task is stalled. */
+  reason?: string;
   resolve(task: ApiObject): void;
   reject(error: unknown): void;
 }
@@ -67,7 +71,10 @@ export class Results {
 
   private async settle(waiters: Waiter[], waitMs: number, signal: AbortSignal): Promise<void> {
     try {
-      const { items, refused } = await this.ask({ ids: waiters.map(({ id }) => id), wait_ms: waitMs }, signal);
+      const ids = waiters.map(({ id }) => id);
+      const ask = (wait_ms: number) => this.ask({ ids, wait_ms }, signal);
+      const { items, refused, stalled = {} } = await this.nodes.limits.waits.others.turn(waitMs, signal, ask, hasTasks);
+      this.warnOfStalls(waiters, stalled);
       const tasks = new Map<string, ApiObject>(items.map((task: ApiObject) => [task.id, task]));
       for (const { id, resolve, reject } of waiters) {
         if (tasks.has(id)) resolve(tasks.get(id)!);
@@ -80,8 +87,24 @@ export class Results {
     }
   }
 
+  /** Tells each reason once. Tasks with the same reason share a warning. */
+  private warnOfStalls(waiters: Waiter[], stalled: Record<string, string>): void {
+    const byReason = new Map<string, Set<string>>();
+    for (const waiter of waiters) {
+      const reason = Object.hasOwn(stalled, waiter.id) && stalled[waiter.id];
+      if (!reason || reason === waiter.reason || !this.waiters.has(waiter)) continue;
+      waiter.reason = reason;
+      byReason.set(reason, (byReason.get(reason) ?? new Set<string>()).add(waiter.id));
+    }
+    for (const [reason, [first, ...others]] of byReason) {
+      const more = others.length ? ` and ${others.length} more` : "";
+      this.nodes.warn(`still waiting for the task ${first}${more}: ${reason}`);
+    }
+  }
+
   private async ask(body: object, signal: AbortSignal): Promise<any> {
-    const [call, retry] = [request("POST", "/v1/results", { body }), this.nodes.retry(signal)];
+    const call: Request = { ...request("POST", "/v1/results", { body }), lane: "none" };
+    const retry = this.nodes.retry(signal);
     for (;;) {
       try {
         return (await this.nodes.ask(call, this.session, false, signal)).body;
@@ -90,4 +113,8 @@ export class Results {
       }
     }
   }
+}
+
+function hasTasks(answer: ApiObject): boolean {
+  return answer.items.length > 0;
 }

@@ -1,13 +1,13 @@
 // Task queues, and the loop of a worker.
 
 import { now } from "./clock.js";
-import { FolkmootError, Refused, Unavailable, temporary } from "./errors.js";
+import { FolkmootError, Refused, Unavailable, abortedTooLate, temporary } from "./errors.js";
 import { Handover, WRITES_MAY_BE_MISSING } from "./handover.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { stringify } from "./json.js";
 import { Lease } from "./leases.js";
-import { type Nodes, request, segment } from "./nodes.js";
-import { checkOptions } from "./options.js";
+import { type CallOptions, type Nodes, request, segment } from "./nodes.js";
+import { checkOptions, signalOf } from "./options.js";
 import { scope, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
@@ -28,7 +28,9 @@ const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
 export const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
 export const WORKER_DEFAULT = HOST ? `${HOST}-${process.pid}` : `worker-${Math.random().toString(36).slice(2, 10)}`;
 
-export interface PushOptions {
+export interface PushOptions extends CallOptions {
+  /** The default is random. The push rejects with the code `precondition-failed` if the node has this task already. */
+  id?: string;
   priority?: number;
   maxAttempts?: number;
   backoffMs?: number;
@@ -96,25 +98,28 @@ export class Task<P = unknown> {
   }
 
   /** Reports any JSON value. Drops the report if the task is lost, or if a third of the lease passes first. */
-  async progress(progress: unknown): Promise<void> {
+  async progress(progress: unknown, options?: CallOptions): Promise<void> {
+    const signal = signalOf("progress", options);
     const totalMs = Math.min(this.#lease.untilMs(1), this.#lease.lengthMs / 3);
     try {
-      await this.#call("POST", "progress", { token: this.token, progress }, undefined, totalMs);
+      await this.#call("POST", "progress", { token: this.token, progress }, signal, totalMs);
     } catch (error) {
+      signal?.throwIfAborted();
       const cause = error instanceof Refused && error.code === "not-holder" ? error : temporary(error);
       this.#nodes.warn(`dropped a progress report: ${cause.message}`);
     }
   }
 
   /** Renews the lease. Returns true if somebody has cancelled the task. */
-  renew(signal?: AbortSignal): Promise<boolean> {
-    return this.#lease.renew(signal);
+  async renew(options?: CallOptions): Promise<boolean> {
+    const signal = signalOf("renew", options);
+    return this.#lease.renew(signal).catch((error) => Promise.reject(signal?.aborted ? signal.reason : error));
   }
 
   /** Waits for the queued writes, and reports that the task is done. Tries until a node answers, or `signal` aborts. */
   async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("complete", options, ["signal"]);
-    if (!(await Task.awaitWrites(this, options.signal))) throw new Unavailable("stopped before the writes were sent");
+    await Task.awaitWrites(this, options.signal);
     await Task.reportDone(this, result, options.signal);
   }
 
@@ -135,8 +140,11 @@ export class Task<P = unknown> {
   }
 
   async #report(method: string, action: string, body: object, signal?: AbortSignal): Promise<void> {
-    if (action !== "complete") await this.#lease.keepDuring(this.#lease.handover!.flush(FLUSH_MS));
-    await this.#call(method, action, body, signal);
+    if (action !== "complete") await this.#lease.keepDuring(this.#lease.handover!.flush(FLUSH_MS, signal));
+    signal?.throwIfAborted();
+    await this.#call(method, action, body, signal).catch((error) => {
+      throw signal?.aborted && error instanceof Unavailable ? abortedTooLate(signal, error) : error;
+    });
     this.#isReported = true;
   }
 
@@ -153,36 +161,62 @@ export class Task<P = unknown> {
 export class Queue<P = unknown> {
   #nodes: Nodes;
   #writes: Writes;
+  #name: string;
   #path: string;
   #drained = new Set<string>();
 
   constructor(nodes: Nodes, writes: Writes, name: string) {
     this.#nodes = nodes;
     this.#writes = writes;
+    this.#name = name;
     this.#path = `/v1/queues/${segment(name)}`;
   }
 
   /** Adds a task, and returns its id. The write is queued like any other. */
   async push(payload: P, options: PushOptions = {}): Promise<string> {
-    checkOptions("push", options, ["priority", "maxAttempts", "backoffMs", "delayMs", "after"]);
-    const { priority, maxAttempts, backoffMs, delayMs, after } = options;
+    checkOptions("push", options, ["id", "priority", "maxAttempts", "backoffMs", "delayMs", "after", "signal"]);
+    const { id, priority, maxAttempts, backoffMs, delayMs, after, signal } = options;
     const body = { payload, priority, max_attempts: maxAttempts, backoff_ms: backoffMs, delay_ms: delayMs, after };
-    return (await this.#writes.add(request("POST", this.#path, { body }))).id;
+    const path = id === undefined ? this.#path : `/v1/tasks/${segment(id)}`;
+    const call = request("POST", path, { body: { ...body, queue: this.#name } });
+    const answer = await this.#writes.add(call, "normal", signal);
+    return id ?? answer.id;
   }
 
   /** Waits up to `waitMs` for a task: by default, 30 s once a node has a quorum. You must renew its lease. */
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
     const { worker = WORKER_DEFAULT, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
-    const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: waitMs };
-    const call = request("POST", `${this.#path}/claim`, { body });
-    const asked = now();
-    const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, claim, leaseMs, asked);
-    call.undo = async (claim) => claim?.task && this.#return(taskOf(claim));
     const stop = scope([this.#nodes.holders.stopping.signal, signal]);
-    const ask = (limit: AbortSignal) => this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, limit);
+    const deadline = performance.now() + waitMs;
+    let asked = now();
+    let failure: FolkmootError | undefined;
+    const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, claim, leaseMs, asked);
+    const askOnce = (ms: number, limit: AbortSignal) => {
+      const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: ms };
+      const call = request("POST", `${this.#path}/claim`, { body });
+      call.lane = ms ? "none" : "calls";
+      call.undo = async (claim) => claim?.task && this.#return(taskOf(claim));
+      call.onFailure = (error) => (failure = error);
+      asked = now();
+      return this.#nodes.insist(call, ms + this.#nodes.timeoutMs, limit);
+    };
+    const ask = async (limit: AbortSignal) => {
+      const leftMs = () => Math.max(Math.round(deadline - performance.now()), 0);
+      for (let ms = waitMs; ; ms = leftMs()) {
+        let isLastTurn = ms <= CLAIM_WAIT_MS_MAX;
+        const askInTurn = (allowedMs: number) => {
+          if (allowedMs === 0 && leftMs() > 0) isLastTurn = false;
+          return askOnce(allowedMs, limit);
+        };
+        const { others } = this.#nodes.limits.waits;
+        const claim = await others.turn(Math.min(ms, CLAIM_WAIT_MS_MAX), limit, askInTurn, (it) => Boolean(it.task));
+        if (claim.task || isLastTurn) return claim;
+        failure = undefined;
+      }
+    };
     const claim = await this.#nodes.holders
-      .hold(this.#nodes.within(options.waitMs ?? Infinity, stop.signal, ask))
+      .hold(this.#nodes.within(options.waitMs ?? Infinity, stop.signal, ask, () => failure))
       .catch((error) => Promise.reject(stop.signal.aborted ? new Unavailable("the client is closing") : error))
       .catch((error) => Promise.reject(signal?.aborted ? signal.reason : error))
       .finally(() => stop.abort());
@@ -253,8 +287,8 @@ export class Queue<P = unknown> {
     try {
       if (!Task.stateOf(task).isReported) await this.#report(task, loss, idle.aborted, stop, reporting.signal);
     } catch (error) {
-      if (!(error instanceof FolkmootError)) throw error;
-      this.#nodes.warn(`lost the task ${task.id}, so it may run again: ${error.message}`);
+      if (!(error instanceof FolkmootError) && error !== reporting.signal.reason) throw error;
+      this.#nodes.warn(`lost the task ${task.id}, so it may run again: ${(error as Error).message}`);
     } finally {
       reporting.abort();
       stopped.abort();

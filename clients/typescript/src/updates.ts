@@ -5,7 +5,7 @@
 
 import type { Fields, PatchStep, WriteOptions } from "./documents.js";
 import { Refused, Unavailable } from "./errors.js";
-import { endsWithin } from "./holders.js";
+import { endsWithin, unlessAborted } from "./holders.js";
 import { parse, stringify } from "./json.js";
 import { type Nodes, request } from "./nodes.js";
 import { type QueuedCall, detectsNesting } from "./ordering.js";
@@ -25,12 +25,15 @@ export class Updater<F extends object> {
   ) {}
 
   async run(call: QueuedCall): Promise<F> {
-    await this.writes.flushBacklog();
+    const { signal } = this.options;
+    await unlessAborted(this.writes.flushBacklog(), signal);
     for (let attempt = 1; ; attempt++) {
-      const { body, headers } = await this.nodes.ask(request("GET", this.path), this.writes.session);
+      const { body, headers } = await this.nodes.ask(request("GET", this.path), this.writes.session, false, signal);
       const before = asJson(body.fields);
       const parts = objectsIn(body.fields);
-      const returned = await this.callChange(body.fields);
+      call.isChanging = true;
+      const returned = await unlessAborted(this.callChange(body.fields), signal);
+      call.isChanging = false;
       const { fields, steps } = outcome(before, body.fields, returned, parts);
       try {
         if (steps.length) await this.write(call, steps, headers.get("etag") ?? "");
@@ -38,6 +41,7 @@ export class Updater<F extends object> {
       } catch (error) {
         const hasChanged = error instanceof Refused && error.code === "precondition-failed";
         if (!hasChanged || attempt === ATTEMPTS_MAX) throw error;
+        call.write = undefined;
       }
       await sleep(Math.random() * Math.min(2 ** attempt, 200), this.nodes.closing.signal);
     }
@@ -54,21 +58,19 @@ export class Updater<F extends object> {
   }
 
   private async write(call: QueuedCall, steps: PatchStep[], etag: string): Promise<void> {
-    const { durability, priority } = this.options;
+    const { durability, priority, signal } = this.options;
     const send = (media: string) => {
       const headers = { "content-type": `application/${media}+json`, "if-match": etag };
       const patch = request("PATCH", this.path, { body: steps, params: { durability }, headers });
-      return this.writes.addNow(patch, priority).result;
+      call.write = this.writes.addNow(patch, priority, signal);
+      return call.write.result;
     };
-    call.isWriting = true;
     try {
       await send("vnd.folkmoot.update");
     } catch (error) {
       if (!(error instanceof Refused && error.status === 415)) throw error;
       // A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
       await send("json-patch");
-    } finally {
-      call.isWriting = false;
     }
   }
 }

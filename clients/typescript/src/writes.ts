@@ -3,12 +3,14 @@
 // A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
 // lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
-import { Backlog, Write, rankOf } from "./backlog.js";
-import { OutcomeUnknown, Refused, Unavailable, isFinal, isFull, isLasting, temporary } from "./errors.js";
+import { Backlog, Write, documentsOf, rankOf } from "./backlog.js";
+import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
+import { abortedTooLate, isFinal, isFull, isLasting, temporary } from "./errors.js";
+import { endsWithin } from "./holders.js";
 import type { Priority } from "./messages.js";
-import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
-import { DocumentQueues, QueuedCall } from "./ordering.js";
-import type { Session } from "./retry.js";
+import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, isRead, request } from "./nodes.js";
+import { DocumentQueues, QueuedCall, detectsNesting } from "./ordering.js";
+import { type Session, scope } from "./retry.js";
 import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 
 /**
@@ -18,6 +20,8 @@ import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
 /** One write gets at most this many new tickets. Only a load balancer makes so many stale. */
 const RENEWALS_MAX = 8;
+/** These routes are about the nodes. They must answer at once, because they tell why writes are stuck. */
+const NODE_ROUTES = /^\/(?!v1\/)|^\/v1\/(alerts|chaos|cluster|lag|locks|peers|ticket|voters)\b/;
 
 interface Attempt {
   node: number;
@@ -35,6 +39,8 @@ export class Writes {
   private sharing = new Sharing();
   /** The node that has confirmed the last write at its first attempt, and the time of that answer. */
   private confirmed?: { node: number; atMs: number };
+  /** The calls that wait for earlier writes. They are told when no node has answered. */
+  private followers = new Set<(failure: FolkmootError) => void>();
 
   constructor(
     private nodes: Nodes,
@@ -46,30 +52,66 @@ export class Writes {
   }
 
   get length(): number {
-    return this.backlog.length + [...this.queues.calls].filter((call) => !call.isWriting).length;
+    return this.backlog.length + [...this.queues.calls].filter((call) => !call.write).length;
   }
 
-  async add(request: Request, priority?: Priority): Promise<any> {
+  async add(request: Request, priority?: Priority, signal?: AbortSignal): Promise<any> {
     const call = this.queues.callFor(request);
-    const addNow = () => this.addNow(request, priority);
-    const write = call ? await this.queues.run(call, addNow) : addNow();
+    const addNow = () => {
+      const write = this.addNow(request, priority, signal);
+      if (call) call.write = write;
+      return write;
+    };
+    const write = call ? await this.queues.run(call, addNow, signal) : addNow();
     return await write.result;
   }
 
   /** Adds a write to the backlog, even if an update of its document is under way. */
-  addNow(request: Request, priority: Priority = "normal"): Write {
+  addNow(request: Request, priority: Priority = "normal", signal?: AbortSignal): Write {
+    signal?.throwIfAborted();
     const write = new Write(request);
     this.backlog.add(write, priority);
+    if (signal) this.withdrawOnAbort(write, signal);
     if (!this.isSending) void this.sendAll();
     return write;
   }
 
   /** Runs `update` after the earlier updates of its document. Later writes of the document wait for its end. */
-  addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority: Priority = "normal"): Promise<T> {
+  addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority?: Priority, signal?: AbortSignal) {
     // Report a wrong priority now, because the update may never write.
-    rankOf(priority);
+    rankOf(priority ?? "normal");
     const call = new QueuedCall(request("PATCH", path));
-    return this.queues.run(call, () => update(call));
+    return this.queues.run(call, () => update(call), signal);
+  }
+
+  /**
+   * Waits for the queued writes that can change the answer to a request that is not queued itself. Unlike those writes,
+   * it does not wait through an outage.
+   */
+  async awaitEarlier(request: Request, signal?: AbortSignal): Promise<void> {
+    if (!this.length || NODE_ROUTES.test(request.path)) return;
+    const isAffected = affectedBy(request);
+    const writes = [...this.backlog.all()].filter((write) => isAffected(write.documents));
+    // In a browser, this request may come from the function of an update, which would then wait for itself.
+    const mayBeNested = !detectsNesting && [...this.queues.calls].some((call) => call.isChanging);
+    const calls = mayBeNested ? [] : this.queues.pending(0).filter((call) => isAffected(call.documents));
+    if (!writes.length && !calls.length) return;
+
+    const limit = scope([signal, this.nodes.closing.signal], this.nodes.timeoutMs);
+    let cause = `they have no result after ${this.nodes.timeoutMs} ms (\`timeoutMs\`)`;
+    const onOutage = (failure: FolkmootError) => {
+      cause = failure.message;
+      limit.abort();
+    };
+    this.followers.add(onOutage);
+    const ends = writes.map((write) => write.ended);
+    for (const call of calls) ends.push(call.ended.then(() => call.write?.ended));
+    const haveEnded = await endsWithin(Promise.all(ends), undefined, limit.signal);
+    this.followers.delete(onOutage);
+    limit.abort();
+    signal?.throwIfAborted();
+    if (haveEnded || this.nodes.isClosed) return;
+    throw new Unavailable(`this call must follow earlier writes of the client, which are still queued: ${cause}`);
   }
 
   /** Waits for the queued writes. Of the updates and the writes behind them, it skips those up to `since`. */
@@ -80,7 +122,17 @@ export class Writes {
   }
 
   async flushBacklog(): Promise<void> {
-    await Promise.allSettled([...this.backlog.all()].map((write) => write.result));
+    await Promise.all([...this.backlog.all()].map((write) => write.ended));
+  }
+
+  /** A write that a node may have received stays in the backlog, so that the later ones keep their order. */
+  private withdrawOnAbort(write: Write, signal: AbortSignal): void {
+    const onAbort = () => {
+      if (this.backlog.sent.has(write)) write.reject(abortedTooLate(signal));
+      else if (this.backlog.has(write)) this.backlog.remove(write).reject(signal.reason);
+    };
+    signal.addEventListener("abort", onAbort);
+    void write.ended.then(() => signal.removeEventListener("abort", onAbort));
   }
 
   private async sendAll(): Promise<void> {
@@ -88,6 +140,7 @@ export class Writes {
     while (this.backlog.length) {
       try {
         const answer = await this.deliver();
+        if (!answer) continue;
         if (this.backlog.sent.size > 1) this.finishEach(resultsOf(answer.body));
         else this.finish((write) => write.resolve(answer.body));
       } catch (error) {
@@ -102,6 +155,7 @@ export class Writes {
 
   /** Ends the sent writes, or else the first one. */
   private finish(settle: (write: Write) => void): void {
+    if (!this.backlog.length) return;
     this.sharing.alone = Math.max(this.sharing.alone - 1, 0);
     const writes = this.backlog.sent.size ? [...this.backlog.sent] : [this.backlog.first()];
     for (const write of writes) settle(this.backlog.remove(write));
@@ -119,13 +173,16 @@ export class Writes {
     this.backlog.sent.clear();
   }
 
-  /** Tries the nodes in turn, until one may have received a write. */
-  private async deliver(): Promise<Answer> {
+  /** Tries the nodes in turn, until one may have received a write. Returns nothing if all writes were aborted. */
+  private async deliver(): Promise<Answer | undefined> {
     const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
+    let unanswered = 0;
     for (let node = this.nodes.current, renewals = 0; !this.nodes.isClosed; ) {
+      if (!this.backlog.length) return undefined;
       let attempt: Attempt | undefined;
       try {
         await this.prepare(node);
+        if (!this.backlog.length) return undefined;
         // Choose the write only now, because a more urgent one may have come meanwhile.
         const request = this.backlog.sendNext(this.sharing.isOffered && !this.sharing.alone);
         // The voters do not recognise a repeat, and the later writes must not wait for the end of a partition. So this
@@ -133,7 +190,7 @@ export class Writes {
         if (/[?&]durability=quorum(&|$)/.test(request.path)) return this.nodes.ask(request, this.session);
         const nonce = crypto.getRandomValues(new Uint32Array(2)).join("-");
         const headers = { ...request.headers, "folkmoot-write": `${this.ticket}:${++this.number}:${nonce}` };
-        attempt = { node, request: { ...request, headers }, since: Date.now() };
+        attempt = { node, request: { ...request, headers, lane: "none" }, since: Date.now() };
         const answer = await this.nodes.sendInSession(node, attempt.request, this.session);
         this.confirmed = { node, atMs: performance.now() };
         return answer;
@@ -152,6 +209,9 @@ export class Writes {
             throw new Unavailable(`${this.nodes.urls[node]} ${why}`, { cause: error });
           }
         } else {
+          unanswered = failure instanceof Refused ? 0 : unanswered + 1;
+          // As in a read, one failure does not count, because it may come from an idle connection that was broken.
+          if (unanswered > this.nodes.urls.length) this.followers.forEach((tell) => tell(failure));
           node = this.nodes.leave(node);
           await retry.after(failure);
         }
@@ -166,7 +226,7 @@ export class Writes {
     this.confirmed = undefined;
     if (last?.node === node && performance.now() - last.atMs < SILENCE_MS_MAX) return;
     const params = { previous: this.ticket };
-    const { body } = await this.nodes.sendWatched(node, request("GET", "/v1/ticket", { params }));
+    const { body } = await this.nodes.sendWatched(node, { ...request("GET", "/v1/ticket", { params }), lane: "none" });
     if (!body?.ticket) throw new Unavailable(`${this.nodes.urls[node]} returned no ticket: is it a Folkmoot node?`);
     this.ticket = body.ticket;
     this.sharing.isOffered = body.shared_writes === true;
@@ -188,6 +248,7 @@ export class Writes {
         // Giving up early helps only if the next write has another node to go to.
         const besides = ageMs < this.nodes.timeoutMs ? node : undefined;
         if (ageMs >= this.session.failoverWaitMs && (await this.nodes.anyAnswers(besides))) break;
+        if (this.followers.size && !(await this.nodes.anyAnswers())) this.followers.forEach((tell) => tell(failure));
         await retry.pause(failure);
       }
     }
@@ -198,6 +259,16 @@ export class Writes {
       { cause },
     );
   }
+}
+
+/** Returns a test of the documents of a write. A write without any, such as a push, can affect every request. */
+function affectedBy(request: Request): (documents: string[]) => boolean {
+  const [, collection, id] = /^\/v1\/(?:docs|nearest)\/([^/?]+)(?:\/([^?]+))?/.exec(request.path) ?? [];
+  const [name] = id ? documentsOf(request) : [];
+  // Other reads, such as that of a task, can show any document. Other calls, such as heartbeats, must not be held up.
+  const showsAny = isRead(request) && !request.path.startsWith("/v1/cache/");
+  const matches = (it: string) => (id ? it === name : collection ? it.startsWith(`${collection}/`) : showsAny);
+  return (documents) => !documents.length || documents.some(matches);
 }
 
 function isStale(error: unknown): boolean {

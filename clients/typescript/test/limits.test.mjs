@@ -10,6 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
 
+import { Client as Portable } from "../dist/client.js";
 import { Client, FolkmootError, Unavailable } from "../dist/node.js";
 
 const LIMIT = { timeout: 30_000 };
@@ -54,6 +55,39 @@ test("each wait ends at a frozen node", LIMIT, async (t) => {
     client.cache("c").getOrCompute("k", assert.fail, options),
   ];
   await Promise.all(calls.map((call) => assert.rejects(call, { name: "Unavailable", message: /waitMs/ })));
+});
+
+test("a claim that runs out of time says why", LIMIT, async (t) => {
+  const problem = { type: "urn:folkmoot:problem:no-quorum", detail: "1 of 3 voters" };
+  const fetch = async () => Response.json(problem, { status: 503 });
+  const client = new Portable({ nodes: "http://127.0.0.1:1", onWarning() {} }, { fetch });
+  t.after(() => client.close());
+  await assert.rejects(client.queue("q").claim({ waitMs: 1 }), /no-quorum: 1 of 3 voters/);
+});
+
+test("a flood of reads opens a bounded number of connections, and holds up no release", LIMIT, async (t) => {
+  let answer;
+  const answered = new Promise((resolve) => (answer = resolve));
+  const { client, server } = await fake(t, ({ url }) => (url.startsWith("/v1/docs/") ? answered : { token: 7 }));
+  let connections = 0;
+  server.on("connection", () => connections++);
+  const reads = Array.from({ length: 1_000 }, (_, n) => client.get(`a/${n}`));
+  await client.lock("l").run(() => {});
+  answer({ fields: {} });
+  await Promise.all(reads);
+  // A connection is not free at the very moment at which its answer ends, so each of the 64 reads can have two.
+  assert.ok(connections <= 2 * 64 + 2, `${connections} connections`);
+});
+
+test("idle workers beyond the limit still get their tasks", LIMIT, async (t) => {
+  let waiting = 0;
+  const { client } = await fake(t, ({ url }, { wait_ms } = {}) => {
+    if (url.includes("/last/")) return { token: 7, task: { id: "t" } };
+    return wait_ms ? (waiting++, never()) : { task: null };
+  });
+  for (let n = 0; n < 150; n++) client.queue("idle").claim().catch(() => {});
+  assert.equal((await client.queue("last").claim()).id, "t");
+  assert.ok(waiting <= 128, `${waiting} requests wait`);
 });
 
 test("a read that has used up its timeout is not sent again", LIMIT, async (t) => {

@@ -85,7 +85,7 @@ pub async fn mcp(McpArgs { memory, api, command }: McpArgs, output: Output) -> R
     }
 }
 
-/// Serves until the client closes stdin, or until a signal comes. Then gives back the agent's tasks and locks.
+/// Serves until the client closes stdin, or until a signal comes. Then frees the agent's tasks and locks.
 async fn serve(server: Server, on_close: watch::Sender<bool>, output: Output) -> Result<(), Error> {
     if std::io::stdin().is_terminal() {
         output.say("waiting for an MCP client on stdin. Press Ctrl-C to stop. See `folkmoot mcp --help`");

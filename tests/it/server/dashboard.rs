@@ -51,6 +51,13 @@ async fn the_report_of_a_simulation_works_without_a_network() {
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn the_waits_of_the_typescript_client_leave_connections_for_the_holder_of_a_lock() {
+    let _room = Cluster::start_alone(0).await;
+    run("client.js");
+}
+
+#[tokio::test]
 async fn a_browser_loads_only_the_files_that_have_changed() {
     let cluster = Cluster::start(1).await;
     let get = async |path, tag: &str| cluster[0].http.ask("GET", path, &[("if-none-match", tag)], Value::Null).await;
