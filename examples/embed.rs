@@ -78,8 +78,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     assert_eq!(hall.cluster().status().state_digest, field.cluster().status().state_digest);
     println!("both boards are equal");
 
-    field.shutdown().await;
-    hall.shutdown().await;
+    field.shutdown().await?;
+    hall.shutdown().await?;
     Ok(())
 }
 

@@ -43,7 +43,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("the disk contains {:?}", disk.content);
     assert_eq!(disk.content, ["ada: first", "bob: second"]);
     lock.release(bob.token).await?;
-    node.shutdown().await;
+    node.shutdown().await?;
     Ok(())
 }
 

@@ -53,7 +53,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("{}", outbox.send(&stuck, "ash").unwrap_err());
     let late = tasks.end(&stuck.task.id, stuck.grant.token, &Ended::Done { result: json!("by ash") }).await;
     println!("{}", late.unwrap_err());
-    node.shutdown().await;
+    node.shutdown().await?;
     Ok(())
 }
 

@@ -53,7 +53,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert_eq!(vms.get("web")?.host.as_deref(), Some("oak"));
     vms.stop("web", "oak", oak.grant.token).await?;
     println!("oak learns that its lease is over: {}", kept.lost().await);
-    node.shutdown().await;
+    node.shutdown().await?;
     Ok(())
 }
 

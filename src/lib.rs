@@ -34,7 +34,7 @@
 //!     vms.update("vm-1", |vm| vm.power_state = "stopped".into()).await?;
 //!
 //!     assert_eq!(vms.get("vm-1")?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
-//!     node.shutdown().await;
+//!     node.shutdown().await?;
 //!     Ok(())
 //! }
 //! ```
@@ -401,7 +401,7 @@ pub mod audit {
 /// let node = folkmoot::Node::builder().data_dir(dir.path()).store(StoreKind::Redb).start().await?;
 /// let checkpoint = node.checkpoints().create(true, std::time::Duration::from_secs(5)).await?;
 /// node.checkpoints().verify(&checkpoint.id).await?;
-/// node.shutdown().await;
+/// node.shutdown().await?;
 /// # Ok(()) }
 /// ```
 #[cfg(feature = "node")]
@@ -643,7 +643,7 @@ pub mod cache {
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
 /// let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-/// # node.shutdown().await;
+/// # node.shutdown().await?;
 /// serve(node.clone(), listener, Options::default(), async move { node.stopping().await }).await?;
 /// # Ok(()) }
 /// ```

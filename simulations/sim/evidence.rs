@@ -63,6 +63,7 @@ pub(super) fn describe(write: &Write) -> String {
         Edit::IncrKey { field, key, by } => format!("incr {field}.{key} by {by}"),
         Edit::Siblings { field, .. } => format!("reopen the conflict of {field}"),
         Edit::Splice { field, .. } => format!("edit the text {field}"),
+        Edit::NotJson { field, .. } => format!("give {field} a value that is no JSON"),
     };
     match write {
         Write::Put(fields) => format!("put {}", json!(fields)),

@@ -50,7 +50,7 @@ impl Messages {
             priority: if rng.happens(0.25) { Priority::Urgent } else { Priority::Normal },
             ttl_ms: rng.happens(0.1).then(|| rng.between(300, 1_500)),
             id: rng.happens(0.3).then(|| format!("m{index}")),
-            ..OutgoingMessage::new(&format!("s{client}"), RECIPIENTS[rng.index(RECIPIENTS.len())], index)
+            ..OutgoingMessage::new(&format!("s{client}"), RECIPIENTS[rng.index(RECIPIENTS.len())], index.into())
         }
     }
 

@@ -1,8 +1,14 @@
 //! The changes that a write makes to the fields of a document.
 
+use serde::Serialize;
 use serde_json::Value as Json;
 
+use crate::json::to_json;
+
 /// A change of one field, such as `Edit::incr("restarts", 1)`. A node and a client take the same edits.
+///
+/// A value can be of any type that implements `Serialize`. If JSON cannot hold it, as with NaN or an infinite number,
+/// the write that gets the edit fails. Pass such numbers as they are, because `json!` turns them into `null`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Edit {
     /// Sets a field.
@@ -84,12 +90,20 @@ pub enum Edit {
         /// The text to put in their place.
         insert: String,
     },
+    /// Stands for an edit whose value JSON cannot hold. Every write refuses it.
+    #[doc(hidden)]
+    NotJson {
+        /// The name of the field.
+        field: String,
+        /// What is wrong with the value.
+        cause: String,
+    },
 }
 
 impl Edit {
     /// Sets a field.
-    pub fn set(field: impl Into<String>, value: impl Into<Json>) -> Self {
-        Self::Set { field: field.into(), value: value.into() }
+    pub fn set(field: impl Into<String>, value: impl Serialize) -> Self {
+        Self::with_value(field.into(), &value, |field, value| Self::Set { field, value })
     }
 
     /// Removes a field.
@@ -103,18 +117,18 @@ impl Edit {
     }
 
     /// Adds an element to a set.
-    pub fn add(field: impl Into<String>, value: impl Into<Json>) -> Self {
-        Self::Add { field: field.into(), value: value.into() }
+    pub fn add(field: impl Into<String>, value: impl Serialize) -> Self {
+        Self::with_value(field.into(), &value, |field, value| Self::Add { field, value })
     }
 
     /// Removes an element from a set.
-    pub fn remove(field: impl Into<String>, value: impl Into<Json>) -> Self {
-        Self::Remove { field: field.into(), value: value.into() }
+    pub fn remove(field: impl Into<String>, value: impl Serialize) -> Self {
+        Self::with_value(field.into(), &value, |field, value| Self::Remove { field, value })
     }
 
     /// Sets one key of a map.
-    pub fn set_key(field: impl Into<String>, key: impl Into<String>, value: impl Into<Json>) -> Self {
-        Self::SetKey { field: field.into(), key: key.into(), value: value.into() }
+    pub fn set_key(field: impl Into<String>, key: impl Into<String>, value: impl Serialize) -> Self {
+        Self::with_value(field.into(), &value, |field, value| Self::SetKey { field, key: key.into(), value })
     }
 
     /// Removes one key of a map.
@@ -144,7 +158,8 @@ impl Edit {
             | Edit::UnsetKey { field, .. }
             | Edit::IncrKey { field, .. }
             | Edit::Siblings { field, .. }
-            | Edit::Splice { field, .. } => name.clone_into(field),
+            | Edit::Splice { field, .. }
+            | Edit::NotJson { field, .. } => name.clone_into(field),
         }
         self
     }
@@ -161,7 +176,15 @@ impl Edit {
             | Edit::UnsetKey { field, .. }
             | Edit::IncrKey { field, .. }
             | Edit::Siblings { field, .. }
-            | Edit::Splice { field, .. } => field,
+            | Edit::Splice { field, .. }
+            | Edit::NotJson { field, .. } => field,
+        }
+    }
+
+    fn with_value(field: String, value: &impl Serialize, edit: impl FnOnce(String, Json) -> Self) -> Self {
+        match to_json(value) {
+            Ok(value) => edit(field, value),
+            Err(error) => Self::NotJson { field, cause: error.to_string() },
         }
     }
 }

@@ -21,6 +21,7 @@ pub mod evaluation;
 pub mod fence;
 pub mod finding;
 pub mod instances;
+pub mod json;
 pub mod keeper;
 pub mod knowledge;
 pub mod lease;

@@ -134,10 +134,10 @@ pub enum QuorumError {
          answer: bring a lost voter back, add a member, or evict the lost one. Nothing was changed"
     )]
     Full,
-    /// The node has stopped because of a bug, or because its last `Node` was dropped. The change may have been made.
+    /// The node has stopped, because of a bug or because its program has stopped it. The change may have been made.
     #[error(
-        "this node has stopped because of a bug, or because its last `Node` was dropped: start it again. The change \
-         may have been made"
+        "this node has stopped because of a bug, because it was shut down, or because its last `Node` was dropped: \
+         start it again. The change may have been made"
     )]
     Broken,
 }

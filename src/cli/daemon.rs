@@ -87,6 +87,8 @@ async fn run_once(
     *bound = address;
     let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
     let builder = setup.into_builder()?.faults_file(faults_file).short_retentions(short_retentions);
+    // The API must serve while the node joins: `status` shows the progress, and each read warns of the missing data.
+    let builder = builder.join_wait(Duration::ZERO);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {
@@ -105,7 +107,7 @@ async fn run_once(
     let announced = options.clone();
     node.cluster().announce(move || announced.url(address));
     if let Some(error) = node.cluster().admission(REFUSAL_WAIT).await {
-        node.shutdown().await;
+        let _ = node.shutdown().await;
         return Err(error);
     }
     let (socket_file, unix) = bind_socket(&settings).unzip();
@@ -157,14 +159,9 @@ async fn run_once(
     if !serving.is_finished() {
         let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     }
-    let is_saved = node.shutdown().await;
-    node.data().supervisor().check_intact()?;
-    if !is_saved && outcome.is_ok() {
-        let text = "the disk did not take the last writes: check it before you start the node again. Writes that were \
-                    confirmed as saved are not affected, unless the log of the node says that its store is damaged";
-        return Err(RunError::Failed(text.to_owned()));
-    }
-    outcome
+    let stopped = node.shutdown().await;
+    node.data().supervisor().check_no_bug()?;
+    outcome.and(stopped)
 }
 
 /// `key` is the setting with the address, and `origin` says where it was set.

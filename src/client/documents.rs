@@ -80,7 +80,7 @@ impl DocumentClient<'_> {
     /// Applies edits, such as `Edit::incr("restarts", 1)`, in order. Unlike the collection of an embedded node, this
     /// creates a missing document only with [`WriteOptions::upsert`].
     pub async fn edit(self, address: &Address, edits: Vec<Edit>, options: &WriteOptions) -> Result<Receipt, Error> {
-        self.patch(address, Body::edits(edits), options).await
+        self.patch(address, Body::edits(edits)?, options).await
     }
 
     /// Adds `by` to a counter. The increments of all nodes add up. Creates the document if it is missing.
@@ -93,7 +93,7 @@ impl DocumentClient<'_> {
         self,
         address: &Address,
         field: &str,
-        element: impl Into<Value>,
+        element: impl serde::Serialize,
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
         self.edit(address, vec![Edit::add(field, element)], &options.with_upsert(true)).await
@@ -104,7 +104,7 @@ impl DocumentClient<'_> {
         self,
         address: &Address,
         field: &str,
-        element: impl Into<Value>,
+        element: impl serde::Serialize,
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
         self.edit(address, vec![Edit::remove(field, element)], &options.with_upsert(false)).await

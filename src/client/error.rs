@@ -22,6 +22,9 @@ pub enum Error {
     /// A name cannot be part of a URL. Nothing was sent.
     #[error("{0}")]
     Name(&'static str),
+    /// JSON cannot hold a value, such as a number that is NaN. Nothing was sent.
+    #[error("{0}")]
+    Value(String),
     /// No HTTP client could be set up. Nothing was sent.
     #[error("cannot set up an HTTP client: {0}")]
     Setup(String),
@@ -201,7 +204,7 @@ impl From<Error> for SessionError {
             Error::Refused(_) | Error::Answer { .. } => Self::OutcomeUnknown(error.to_string()),
             Error::Unreachable { .. } => Self::Unavailable(error.to_string()),
             Error::Untrusted { .. } => Self::Untrusted(error.to_string()),
-            Error::Address(_) | Error::Name(_) | Error::Setup(_) | Error::TooLarge(_) => {
+            Error::Address(_) | Error::Name(_) | Error::Value(_) | Error::Setup(_) | Error::TooLarge(_) => {
                 Self::Invalid(error.to_string())
             }
         }

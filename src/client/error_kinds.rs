@@ -8,7 +8,7 @@ use super::{Error, LockRunError, Problem, SessionError, WatchError};
 impl Classified for Error {
     fn error_kind(&self) -> ErrorKind {
         match self {
-            Self::Address(_) | Self::Name(_) | Self::TooLarge(_) => ErrorKind::Invalid,
+            Self::Address(_) | Self::Name(_) | Self::Value(_) | Self::TooLarge(_) => ErrorKind::Invalid,
             Self::Setup(_) => ErrorKind::Other,
             Self::Unreachable { .. } | Self::NoAnswer { is_write: false, .. } => ErrorKind::Unavailable,
             Self::Untrusted { .. } => ErrorKind::Denied,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::base::edit::Edit;
+use folkmoot_contract::base::json::to_json;
 use folkmoot_contract::{ClientString, IdempotencyKey, Op, ProblemKind, WAIT_MS_MAX, WARNING_HEADER};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -93,9 +94,16 @@ impl Body {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
     }
 
-    /// The same edits that a node takes.
-    pub fn edits(edits: Vec<Edit>) -> Self {
-        Self::operations(serde_json::json!(Vec::from_iter(edits.into_iter().map(Op::from))))
+    /// The same edits that a node takes. Fails if JSON cannot hold the value of one.
+    pub fn edits(edits: Vec<Edit>) -> Result<Self, Error> {
+        let to_op = |edit| match edit {
+            Edit::NotJson { field, cause } => {
+                Err(Error::Value(format!("field `{field}` cannot take this value: {cause}")))
+            }
+            edit => Ok(Op::from(edit)),
+        };
+        let ops: Vec<Op> = edits.into_iter().map(to_op).collect::<Result<_, _>>()?;
+        Ok(Self::operations(json!(ops)))
     }
 
     pub(super) fn size(&self) -> usize {
@@ -250,7 +258,8 @@ impl Client {
         path: &str,
         request: &impl Serialize,
     ) -> Result<T, Error> {
-        self.parse(&self.ask(method, path, json!(request)).await?)
+        let request = to_json(request).map_err(|error| Error::Value(error.to_string()))?;
+        self.parse(&self.ask(method, path, request).await?)
     }
 
     /// Boxed for the same reason as [`Client::exchange`].

@@ -174,7 +174,7 @@ impl Session {
         edits: Vec<Edit>,
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
-        self.patch(address, Body::edits(edits), options)
+        self.patch(address, Body::edits(edits)?, options)
     }
 
     /// Adds `by` to a counter. The increments of all nodes add up. Creates the document if it is missing.
@@ -193,7 +193,7 @@ impl Session {
         &self,
         address: &Address,
         field: &str,
-        element: impl Into<Value>,
+        element: impl serde::Serialize,
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
         self.edit(address, vec![Edit::add(field, element)], &options.with_upsert(true))
@@ -204,7 +204,7 @@ impl Session {
         &self,
         address: &Address,
         field: &str,
-        element: impl Into<Value>,
+        element: impl serde::Serialize,
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
         self.edit(address, vec![Edit::remove(field, element)], &options.with_upsert(false))

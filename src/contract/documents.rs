@@ -243,6 +243,8 @@ impl From<Edit> for Op {
             Edit::Splice { field, at, delete, insert } => {
                 Self { field, splice: Some(Splice { at, delete, insert }), ..none }
             }
+            // A node refuses an operation that does nothing.
+            Edit::NotJson { field, .. } => Self { field, ..none },
         }
     }
 }

@@ -31,8 +31,8 @@ pub struct NewMessage {
 
 impl NewMessage {
     /// A message with the default options.
-    pub fn new(to: &str, body: impl Into<Value>) -> Self {
-        Self { to: to.to_owned(), body: body.into(), ..Self::default() }
+    pub fn new(to: &str, body: Value) -> Self {
+        Self { to: to.to_owned(), body, ..Self::default() }
     }
 }
 

@@ -18,7 +18,7 @@ pub struct StorageTrouble {
 }
 
 /// The error of a node that has stopped because of a bug. Its state in memory may be wrong, so it answers nothing until
-/// it is started again. A handle that outlives the last `Node` gets this error too.
+/// it is started again. A handle gets this error too after `Node::shutdown`, or if it outlives the last `Node`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.message())]
 pub struct Broken {
@@ -28,6 +28,22 @@ pub struct Broken {
 
 impl Broken {
     const DROPPED: &str = "its last `Node` was dropped";
+    const SHUT_DOWN: &str = "it was shut down";
+
+    #[doc(hidden)]
+    pub fn shut_down() -> Self {
+        Self { cause: Self::SHUT_DOWN.to_owned() }
+    }
+
+    /// True if the node has stopped because of `Node::shutdown`.
+    pub fn is_shut_down(&self) -> bool {
+        self.cause == Self::SHUT_DOWN
+    }
+
+    /// True if a bug has stopped the node, and not the program that owns it.
+    pub fn is_bug(&self) -> bool {
+        !self.is_shut_down() && !self.is_dropped()
+    }
 
     #[doc(hidden)]
     pub fn dropped() -> Self {
@@ -41,13 +57,11 @@ impl Broken {
 
     fn message(&self) -> String {
         let cause = &self.cause;
-        match self.is_dropped() {
-            true => format!("this node has stopped because {cause}. Keep a `Node` for as long as you use its handles"),
-            false => {
-                format!(
-                    "this node has stopped because of a bug: {cause}. Restart the node, and report the bug with its log"
-                )
-            }
+        let stopped = "this node has stopped because";
+        match cause.as_str() {
+            Self::DROPPED => format!("{stopped} {cause}. Keep a `Node` for as long as you use its handles"),
+            Self::SHUT_DOWN => format!("{stopped} {cause}. Start a new node, and use its handles"),
+            _ => format!("{stopped} of a bug: {cause}. Restart the node, and report the bug with its log"),
         }
     }
 }

@@ -31,6 +31,7 @@ use crate::recovery::checkpoints::{CheckpointWriter, Schedule, Source};
 use crate::recovery::disaster;
 use crate::recovery::disaster::wait_restored;
 use crate::runtime::archive::ArchiveHandle;
+use crate::runtime::callbacks::ResolverFaults;
 use crate::runtime::chaos::ChaosState;
 use crate::runtime::disk_budget::DiskBudget;
 use crate::runtime::driver::{IoHandles, run_network};
@@ -56,6 +57,7 @@ pub struct Builder {
     /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
     join: Vec<Result<JoinSetting, String>>,
+    join_wait: Duration,
     swarm_key: Option<Secret>,
     insecure: bool,
     trust_loopback: bool,
@@ -105,6 +107,7 @@ impl Node {
                 ..net::Config::loopback(Secret::default())
             },
             join: Vec::new(),
+            join_wait: Duration::from_secs(10),
             swarm_key: None,
             insecure: false,
             trust_loopback: true,
@@ -209,6 +212,13 @@ impl Builder {
     /// If all nodes are new and have the same list of addresses, they create one cluster.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
         self.join.push(Zeroizing::new(string_or_address.into()).parse());
+        self
+    }
+
+    /// Sets how long [`Builder::start`] waits for the data of the cluster at a first join. The default is 10 s. Use
+    /// zero if your program starts the other nodes only afterwards.
+    pub fn join_wait(mut self, limit: Duration) -> Self {
+        self.join_wait = limit;
         self
     }
 
@@ -370,6 +380,10 @@ impl Builder {
     /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. The resolver runs at the
     /// first read after a change of the document. Its result must depend only on the [`Case`] that it receives.
     /// Register the resolver on every node. A node without the resolver reports the conflict as unresolved.
+    ///
+    /// The node waits for the resolver, so it must be quick, and must not wait for other threads. If it panics or calls
+    /// a node, it fails as if it had returned an error: the conflict stays open, unless the field has a fallback. The
+    /// alert `resolver_failed` then names it. With `panic = "abort"`, both mistakes end the process.
     pub fn resolver(
         mut self,
         name: impl Into<String>,
@@ -393,6 +407,10 @@ impl Builder {
     }
 
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
+    ///
+    /// A node that joins for the first time then waits for the data of its cluster, and fails if the cluster refuses
+    /// it. After [`Builder::join_wait`], it logs a warning and starts without the data. So await [`Node::ready`] before
+    /// you conclude that a document does not exist. A node whose store has the data starts even while it is cut off.
     pub async fn start(self) -> Result<Node, RunError> {
         match Box::pin(self.clone().start_once()).await {
             Err(RunError::Forgotten) => Box::pin(self.start_once()).await,
@@ -494,13 +512,16 @@ impl Builder {
         let memory = MemoryBudget::new(self.memory_budget);
         self.limits.staged_bytes = memory.staged_bytes_max();
         self.limits.memory_bytes = memory.bytes;
+        let resolver_faults = ResolverFaults::default();
+        self.custom_resolvers = resolver_faults.contain(&self.custom_resolvers);
         let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
         };
         let writer = checkpoints.map(|writer| writer.with_keys(checkpoint_keys));
-        let monitor = self.assemble(replica, effects, (memory, disk_budget), (start, dir.as_ref()), writer.clone());
+        let budgets = (memory, disk_budget);
+        let monitor = self.assemble(replica, effects, budgets, (start, dir.as_ref()), writer.clone(), resolver_faults);
         let data = &monitor.node;
         let members = &monitor.members;
         let inner = &monitor.node.inner;
@@ -582,12 +603,16 @@ impl Builder {
             && self.is_ephemeral()
             && let Some(error) = members.check_forgotten_at_start().await
         {
-            node.shutdown().await;
+            let _ = node.shutdown().await;
             return Err(error);
         }
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
         members.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
         members.announce(String::new);
+        if joins && let Err(error) = members.wait_for_first_join(self.join_wait).await {
+            let _ = node.shutdown().await;
+            return Err(error);
+        }
         inner.supervisor.check_intact()?;
         Ok(node)
     }
@@ -600,6 +625,7 @@ impl Builder {
         (memory, disk): (MemoryBudget, DiskBudget),
         (start, dir): (StartupKeys, Option<&Arc<DataDir>>),
         writer: Option<Arc<CheckpointWriter>>,
+        resolver_faults: ResolverFaults,
     ) -> Arc<Monitor> {
         let extensions = UpperLayerHooks {
             find_checkpoint: CheckpointWriter::checkpoint_finder(writer.clone()),
@@ -607,7 +633,7 @@ impl Builder {
         };
         let state = DataState::new(self.key_retention, extensions, dir.map(Arc::downgrade).unwrap_or_default());
         let keeper = KeyDistributor::new(start, dir);
-        let alerting = Arc::<SharedAlerts>::default();
+        let alerting = Arc::new(SharedAlerts::new(resolver_faults));
         let listeners = vec![state.clone().conflict_listener(), alerting.clone().conflict_listener()];
         let runtime = Runtime::new(replica, effects, listeners, ChaosState::new(self.chaos), memory, disk);
         let node = DataNode::new(Arc::new(runtime), state);
@@ -808,7 +834,7 @@ mod tests {
         ] {
             let node = Box::pin(builder.start()).await.unwrap();
             assert_eq!(traits(&node), expected, "{}", node.name());
-            node.shutdown().await;
+            node.shutdown().await.unwrap();
         }
     }
 

@@ -15,12 +15,14 @@ use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
+use tokio::sync::OnceCell;
 
 use crate::data::DataNode;
 use crate::data::idempotency::{IdempotentRequest, write_once};
 use crate::data::import::import_document;
 use crate::data::requester::Requester;
 use crate::monitoring::Monitor;
+use crate::runtime::startup::RunError;
 use crate::runtime::stop::{RuntimeOwner, STEP_WAIT};
 use crate::{
     AccessTokens, Advisor, Agents, Alerts, Audit, Behind, Broken, Cache, Capacities, Change, Chaos, Checkpoints,
@@ -38,8 +40,8 @@ use crate::{
 /// [`Node::shutdown`]: it does not block, tells you whether everything was saved, and ships the last changes to the
 /// destination of the checkpoints.
 ///
-/// Handles, watches and lock guards do not keep the node running. After the drop, reads, writes and waits fail with
-/// [`Broken`], watches end, and a guard reports its lock as lost before the lease ends.
+/// Handles, watches and lock guards do not keep the node running. After the shutdown or the drop, reads, writes and
+/// waits fail, watches end, and a guard reports its lock as lost before the lease ends.
 #[derive(Clone)]
 pub struct Node {
     parts: Arc<NodeInner>,
@@ -53,11 +55,14 @@ struct NodeInner {
     /// Holds the handles of all layers, and not only the state of monitoring.
     monitor: Arc<Monitor>,
     owner: RuntimeOwner,
+    /// The result of [`Node::shutdown`].
+    stopped: OnceCell<Result<(), RunError>>,
 }
 
 impl Node {
     pub(crate) fn new(monitor: Arc<Monitor>, owner: RuntimeOwner) -> Self {
-        Self { parts: Arc::new(NodeInner { data: monitor.node.clone(), monitor, owner }), request_handle: None }
+        let parts = NodeInner { data: monitor.node.clone(), monitor, owner, stopped: OnceCell::new() };
+        Self { parts: Arc::new(parts), request_handle: None }
     }
 
     /// The node as its inner layers see it. The server and the program pass it to the free functions of this crate,
@@ -114,6 +119,14 @@ impl Node {
         self.data().lacks_data()
     }
 
+    /// Waits until this node has the data of its cluster. A node that has had the data before is ready even while it
+    /// is cut off. [`Builder::start`](crate::Builder::start) waits for the same, but only for a limited time.
+    ///
+    /// Fails if the cluster refuses the node, or if the node stops. You can safely drop the future.
+    pub async fn ready(&self) -> Result<(), RunError> {
+        self.monitor().members.ready().await
+    }
+
     /// The reasons why this node should not get requests yet. Empty if it is ready.
     pub fn readiness(&self) -> Vec<String> {
         self.monitor().members.readiness()
@@ -136,23 +149,31 @@ impl Node {
     }
 
     /// Returns when a bug has stopped this node. Reads, writes, waits and watches then fail. Call [`Node::shutdown`],
-    /// and start a new node on the same data directory.
+    /// and start a new node on the same data directory. Also returns after a shutdown: see [`Broken::is_bug`].
     pub async fn broken(&self) -> Broken {
         self.data().supervisor().until_broken().await
     }
 
     /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
-    /// neighbours. Returns false if the disk may lack some of them, because it has failed or the node is broken. These
-    /// are never writes that the node has confirmed as saved.
-    pub async fn shutdown(&self) -> bool {
+    /// neighbours. Afterwards all watches and waits have ended, and reads and writes fail. Further calls return the
+    /// same result. If you drop the future, the node still refuses writes, and the next call finishes the stop.
+    ///
+    /// Fails if the disk may lack some writes, because it has failed or the node is broken. The node has stopped all
+    /// the same. Writes that it has confirmed as saved are safe, unless the error says that the store is damaged.
+    pub async fn shutdown(&self) -> Result<(), RunError> {
+        self.parts.stopped.get_or_init(|| self.stop()).await.clone()
+    }
+
+    async fn stop(&self) -> Result<(), RunError> {
         let DataNode { inner, state, .. } = self.data();
         let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
         // The flush comes first, so that no note is saved after this wait.
         let notes = tokio::time::timeout(STEP_WAIT, async { drop(state.saving.lock().await) });
-        let (is_saved, _) = tokio::join!(biased; inner.flush_before_stop(), notes);
+        let (saved, _) = tokio::join!(biased; inner.flush_before_stop(), notes);
         let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().wait_for_last_shipment()).await;
         self.parts.owner.close().await;
-        is_saved
+        inner.supervisor.check_no_bug()?;
+        saved
     }
 }
 
@@ -250,8 +271,8 @@ impl Node {
     }
 
     /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
-    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes, or if the node is
-    /// broken. A new watch from the last position then returns the error.
+    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes, or if the node has
+    /// stopped. A new watch from the last position then returns the error.
     ///
     /// In all watches, a star stands for any text, as in `jobs/*/state`. After a leading `=`, it stands for itself.
     pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
@@ -473,5 +494,7 @@ fn with_request(node: &Node, request: IdempotentRequest) -> Node {
     Node { parts: node.parts.clone(), request_handle: Some(node.data().with_request(Some(request))) }
 }
 
+#[cfg(test)]
+mod embedding_tests;
 #[cfg(test)]
 mod tests;

@@ -135,6 +135,7 @@ impl Error {
             Self::Exited(code) => *code,
             Self::Usage(_)
             | Self::Client(folkmoot_client::Error::Address(_) | folkmoot_client::Error::Name(_))
+            | Self::Client(folkmoot_client::Error::Value(_))
             | Self::Node(RunError::Settings(_)) => 2,
             Self::Client(folkmoot_client::Error::Unreachable { .. } | folkmoot_client::Error::NoAnswer { .. }) => 3,
             Self::Client(folkmoot_client::Error::Refused(problem)) => code_of(problem),

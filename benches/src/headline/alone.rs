@@ -29,7 +29,7 @@ pub async fn batched_writes(run: &Run, sizes: HeadlineSizes, turn: &str, ids: Id
 pub async fn cached_reads(run: &Run, sizes: HeadlineSizes) -> Result<f64, Error> {
     let node = Node::builder().data_dir(run.dir().join("embedded")).start().await.map_err(failed)?;
     let rates: Result<Vec<f64>, Error> = (0..sizes.rounds).map(|_| read_hits(&node, sizes)).collect();
-    node.shutdown().await;
+    node.shutdown().await.map_err(failed)?;
     rates.map(median)
 }
 

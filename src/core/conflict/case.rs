@@ -138,6 +138,11 @@ impl CustomResolvers {
     pub fn get(&self, name: &str) -> Option<&CustomResolverFn> {
         self.0.get(name)
     }
+
+    /// All resolvers, in the order of their names.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &CustomResolverFn)> {
+        self.0.iter().map(|(name, custom)| (name.as_str(), custom))
+    }
 }
 
 impl fmt::Debug for CustomResolvers {

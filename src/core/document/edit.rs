@@ -93,6 +93,14 @@ pub enum PlanError {
         /// Describes the refused value.
         got: String,
     },
+    /// JSON cannot hold the value of an edit. For example, it has a number that is NaN.
+    #[error("field `{field}` cannot take this value: {cause}")]
+    NotJson {
+        /// The name of the field.
+        field: String,
+        /// What is wrong with the value.
+        cause: String,
+    },
     /// The type of the field does not have this operation.
     #[error(
         "field `{field}` is of type {kind}, which `{edit}` does not edit: use `{edit}` on {wanted}, or declare another type in the collection's schema"

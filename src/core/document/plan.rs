@@ -501,6 +501,7 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: WriteMode<'_>) -> 
         Edit::SetKey { key, value, .. } => field.write_key(key, Some(value), intent),
         Edit::UnsetKey { key, .. } => field.write_key(key, None, intent),
         Edit::IncrKey { key, by, .. } => field.edit_key(key, "incr key", |key, seen| key.increment(seen, *by)),
+        Edit::NotJson { field, cause } => Err(PlanError::NotJson { field: field.clone(), cause: cause.clone() }),
     }
 }
 

@@ -29,7 +29,7 @@ pub struct BuiltInAlert {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltInAlert; 43] = [
+pub static BUILT_INS: [BuiltInAlert; 44] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -124,6 +124,8 @@ pub static BUILT_INS: [BuiltInAlert; 43] = [
             "`folkmoot conflicts ledger DOCUMENT` shows the fields and the writes. Send these writes to one node, or \
              give the fields a type that merges",
         ),
+    state("resolver_failed", Warning, Conflicts, "A custom resolver of this program has panicked, or called the node")
+        .advise("Correct the resolver, and restart the program. Until then, `folkmoot conflicts` lists what is open"),
     state("vm_unconfirmed", Warning, Work, "A VM has moved, and its silent old worker has not confirmed the stop")
         .after(2)
         .advise("Start that host again, or make sure that it is off and report the stop with `folkmoot vm stop`"),

@@ -239,7 +239,8 @@ impl<H: Host> Cache<H> {
         value: &impl Serialize,
         options: &EntryOptions,
     ) -> Result<Stored, CacheError> {
-        let json = serde_json::to_string(value).map_err(|error| CacheError::NotJson(error.to_string()));
+        let json = folkmoot_base::json::check_finite(value).and_then(|()| serde_json::to_string(value));
+        let json = json.map_err(|error| CacheError::NotJson(error.to_string()));
         let stored = self.with_state(|memory, replica, now| {
             let stored = json.and_then(|json| memory.store(replica, key, lease, &json, options, now));
             match stored {

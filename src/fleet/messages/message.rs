@@ -97,8 +97,8 @@ pub struct OutgoingMessage {
 
 impl OutgoingMessage {
     /// A message of normal priority. `to` is `NAME`, `group:NAME` or `all`.
-    pub fn new(from: &str, to: &str, body: impl Into<Json>) -> Self {
-        Self { from: from.to_owned(), to: to.into(), body: body.into(), ..Self::default() }
+    pub fn new(from: &str, to: &str, body: Json) -> Self {
+        Self { from: from.to_owned(), to: to.into(), body, ..Self::default() }
     }
 
     /// True if a node sends the message by itself.

@@ -7,6 +7,10 @@ use super::*;
 
 const KEPT: usize = 3;
 
+fn draft(from: &str, to: &str, body: impl Into<serde_json::Value>) -> OutgoingMessage {
+    OutgoingMessage::new(from, to, body.into())
+}
+
 fn send(net: &mut TestCluster, node: usize, outgoing: OutgoingMessage) -> SendPlan {
     let now = net.now;
     let replica = &mut net.nodes[node].replica;
@@ -41,15 +45,11 @@ fn acknowledge(net: &mut TestCluster, node: usize, inbox: &Inbox, position: &Pos
 fn an_inbox_has_only_its_own_mailboxes_and_the_highest_priority_comes_first() {
     let mut net = TestCluster::new(1);
     for (from, to) in [("ada", "bob"), ("ada", "bob/1"), ("ada", "group:a"), ("ada", "group:b"), ("bob", "all")] {
-        send(&mut net, 0, OutgoingMessage::new(from, to, to));
+        send(&mut net, 0, draft(from, to, to));
     }
-    send(&mut net, 0, OutgoingMessage { priority: Priority::High, ..OutgoingMessage::new("ada", "all", "high") });
-    send(&mut net, 0, OutgoingMessage { task: Some("7".into()), ..OutgoingMessage::new("ada", "bob", "task") });
-    send(
-        &mut net,
-        0,
-        OutgoingMessage { about: Some("secrets/1".into()), ..OutgoingMessage::new("ada", "bob", "secret") },
-    );
+    send(&mut net, 0, OutgoingMessage { priority: Priority::High, ..draft("ada", "all", "high") });
+    send(&mut net, 0, OutgoingMessage { task: Some("7".into()), ..draft("ada", "bob", "task") });
+    send(&mut net, 0, OutgoingMessage { about: Some("secrets/1".into()), ..draft("ada", "bob", "secret") });
     let bob = Inbox { groups: vec!["a".into(), "a".into()], ..Inbox::of("bob") };
     assert_eq!(unread(&net, 0, &bob), ["high", "bob", "group:a"]);
     assert_eq!(unread(&net, 0, &Inbox { task: Some("7".into()), ..bob }), ["task"]);
@@ -61,9 +61,9 @@ fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
     let mut net = TestCluster::new(2);
     let bob = Inbox::of("bob");
     net.partition(&[0], &[1]);
-    send(&mut net, 1, OutgoingMessage::new("eve", "bob", "early"));
-    send(&mut net, 1, OutgoingMessage::new("eve", "bob", "late"));
-    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "here"));
+    send(&mut net, 1, draft("eve", "bob", "early"));
+    send(&mut net, 1, draft("eve", "bob", "late"));
+    send(&mut net, 0, draft("ada", "bob", "here"));
     let here = read(&net, 0, &bob, &Position::default()).next();
     let (_, early) = read(&net, 1, &bob, &Position::default()).deliveries().next().unwrap();
     acknowledge(&mut net, 0, &bob, &here);
@@ -80,7 +80,7 @@ fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
     let mut net = TestCluster::new(1);
     let bob = Inbox::of("bob");
     let to_bob = |net: &mut TestCluster, id: &str| {
-        send(net, 0, OutgoingMessage { id: Some(id.into()), ..OutgoingMessage::new("ada", "bob", id) }).dropped
+        send(net, 0, OutgoingMessage { id: Some(id.into()), ..draft("ada", "bob", id) }).dropped
     };
     to_bob(&mut net, "1");
     let first = read(&net, 0, &bob, &Position::default()).next();
@@ -96,12 +96,12 @@ fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
     let mut net = TestCluster::new(2);
     let bob = Inbox::of("bob");
     for (to, body) in [("bob", "1"), ("all", "2"), ("bob", "3")] {
-        send(&mut net, 0, OutgoingMessage::new("ada", to, body));
+        send(&mut net, 0, draft("ada", to, body));
     }
     net.settle();
     net.partition(&[0], &[1]);
     for body in ["4", "5", "6"] {
-        send(&mut net, 0, OutgoingMessage::new("ada", "bob", body));
+        send(&mut net, 0, draft("ada", "bob", body));
     }
     let page = read(&net, 0, &bob, &Position::default());
     assert_eq!(bodies(&page), ["dropped in bob", "2", "4", "5", "6"]);
@@ -112,8 +112,8 @@ fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
 #[test]
 fn an_expired_message_is_hidden_and_the_counter_never_expires() {
     let mut net = TestCluster::new(1);
-    send(&mut net, 0, OutgoingMessage { ttl_ms: Some(500), ..OutgoingMessage::new("ada", "bob", "short") });
-    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "long"));
+    send(&mut net, 0, OutgoingMessage { ttl_ms: Some(500), ..draft("ada", "bob", "short") });
+    send(&mut net, 0, draft("ada", "bob", "long"));
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["short", "long"]);
     net.advance_time(600);
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["long"]);
@@ -127,11 +127,8 @@ fn an_expired_message_is_hidden_and_the_counter_never_expires() {
 fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
     let mut net = TestCluster::new(1);
     let bob = Inbox::of("bob");
-    let outgoing = |body: &str| OutgoingMessage {
-        id: Some("x".into()),
-        ttl_ms: Some(500),
-        ..OutgoingMessage::new("ada", "bob", body)
-    };
+    let outgoing =
+        |body: &str| OutgoingMessage { id: Some("x".into()), ttl_ms: Some(500), ..draft("ada", "bob", body) };
     send(&mut net, 0, outgoing("old"));
     let position = read(&net, 0, &bob, &Position::default()).next();
     net.advance_time(600);
@@ -149,7 +146,7 @@ fn numbers_rise_after_the_counter_falls_or_is_forged() {
     let ahead = net.now.wall_ms + 3_600_000;
     for counter in [count(ahead), Write::Delete, count(position::NUMBER_MAX - 1), count(1)] {
         net.write(0, "mailboxes/order", counter);
-        send(&mut net, 0, OutgoingMessage::new("ada", "bob", "new"));
+        send(&mut net, 0, draft("ada", "bob", "new"));
         let page = read(&net, 0, &bob, &position);
         assert_eq!(bodies(&page), ["new"]);
         position = page.next().to_string().parse().unwrap();
@@ -164,11 +161,7 @@ fn a_token_cannot_suppress_the_message_of_another_token() {
     // This id was computed to collide with the one of `ops` in a fast hash, xxh3.
     let colliding = ("e62303", "eve", "xGD8PFrg");
     for (from, token, id) in [same_id, colliding, of_ops, of_ops] {
-        let outgoing = OutgoingMessage {
-            token: Some(token.into()),
-            id: Some(id.into()),
-            ..OutgoingMessage::new(from, "bob", token)
-        };
+        let outgoing = OutgoingMessage { token: Some(token.into()), id: Some(id.into()), ..draft(from, "bob", token) };
         send(&mut net, 0, outgoing);
     }
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["eve", "eve", "ops"]);
@@ -177,9 +170,8 @@ fn a_token_cannot_suppress_the_message_of_another_token() {
 #[test]
 fn reports_displace_only_reports() {
     let mut net = TestCluster::new(1);
-    let report =
-        |body| OutgoingMessage { kind: Some("conflict".into()), ..OutgoingMessage::new("folkmoot", "bob", body) };
-    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "mail"));
+    let report = |body| OutgoingMessage { kind: Some("conflict".into()), ..draft("folkmoot", "bob", body) };
+    send(&mut net, 0, draft("ada", "bob", "mail"));
     let before_ms = net.now.wall_ms;
     let is_full = ["1", "2", "3", "4"].map(|body| {
         send(&mut net, 0, report(body));
@@ -194,11 +186,7 @@ fn reports_displace_only_reports() {
 fn a_reader_of_a_task_with_many_mailboxes_gets_each_message_once() {
     let mut net = TestCluster::new(1);
     for n in 0..300 {
-        send(
-            &mut net,
-            0,
-            OutgoingMessage { task: Some("7".into()), ..OutgoingMessage::new("ada", &format!("r{n}"), "hello") },
-        );
+        send(&mut net, 0, OutgoingMessage { task: Some("7".into()), ..draft("ada", &format!("r{n}"), "hello") });
     }
     let mut position = Position::default();
     let counts = [(); 3].map(|()| {
@@ -217,7 +205,7 @@ fn a_position_with_too_many_streams_must_be_acknowledged() {
     let mailboxes = bob.groups.iter().map(|group| format!("group:{group}")).chain(["all".to_owned()]);
     for (to, node) in mailboxes.flat_map(|to| (0..4).map(move |node| (to.clone(), node))) {
         for priority in Priority::ALL {
-            send(&mut net, node, OutgoingMessage { priority, ..OutgoingMessage::new("eve", &to, "hello") });
+            send(&mut net, node, OutgoingMessage { priority, ..draft("eve", &to, "hello") });
         }
     }
     net.settle();
@@ -235,8 +223,8 @@ fn a_position_with_too_many_streams_must_be_acknowledged() {
 fn skipped_messages_do_not_displace_a_delivered_one_from_the_position() {
     let mut net = TestCluster::new(1);
     let eve = Inbox::of("eve");
-    send(&mut net, 0, OutgoingMessage::new("ada", "eve", "for eve"));
-    send(&mut net, 0, OutgoingMessage::new("eve", "all", "her own"));
+    send(&mut net, 0, draft("ada", "eve", "for eve"));
+    send(&mut net, 0, draft("eve", "all", "her own"));
     let page = read(&net, 0, &eve, &Position::default());
     assert_eq!(bodies(&page), ["for eve"]);
     let mut last = page.next();
@@ -248,29 +236,18 @@ fn skipped_messages_do_not_displace_a_delivered_one_from_the_position() {
 fn an_invalid_message_is_refused_and_the_longest_names_fit() {
     let mut net = TestCluster::new(1);
     let error = |outgoing: OutgoingMessage| plan_send(net.replica(0), &outgoing, KEPT, net.now).unwrap_err();
-    assert!(matches!(error(OutgoingMessage::new("", "bob", 1)), MessageError::Name(_)));
-    assert!(matches!(error(OutgoingMessage::new("ada", "group:", 1)), MessageError::Name(_)));
-    assert!(matches!(error(OutgoingMessage::new("ada", "bob", "x".repeat(BODY_BYTES_MAX))), MessageError::TooLong(_)));
-    assert_eq!(
-        error(OutgoingMessage { ttl_ms: Some(0), ..OutgoingMessage::new("ada", "bob", 1) }),
-        MessageError::Ttl(0)
-    );
-    assert_eq!(
-        error(OutgoingMessage { task: Some("t".repeat(513)), ..OutgoingMessage::new("ada", "bob", 1) }),
-        MessageError::Task
-    );
+    assert!(matches!(error(draft("", "bob", 1)), MessageError::Name(_)));
+    assert!(matches!(error(draft("ada", "group:", 1)), MessageError::Name(_)));
+    assert!(matches!(error(draft("ada", "bob", "x".repeat(BODY_BYTES_MAX))), MessageError::TooLong(_)));
+    assert_eq!(error(OutgoingMessage { ttl_ms: Some(0), ..draft("ada", "bob", 1) }), MessageError::Ttl(0));
+    assert_eq!(error(OutgoingMessage { task: Some("t".repeat(513)), ..draft("ada", "bob", 1) }), MessageError::Task);
     let name = "/".repeat(128);
     let task = Some("t".repeat(512));
     let to = Recipient::Group(name.clone());
     send(
         &mut net,
         0,
-        OutgoingMessage {
-            task: task.clone(),
-            to,
-            id: Some(name.clone()),
-            ..OutgoingMessage::new("ada", "", json!(null))
-        },
+        OutgoingMessage { task: task.clone(), to, id: Some(name.clone()), ..draft("ada", "", json!(null)) },
     );
     let page = read(&net, 0, &Inbox { name: "..".into(), groups: vec![name], task }, &Position::default());
     assert_eq!(page.messages().map(|message| &message.outgoing.body).collect::<Vec<_>>(), [&json!(null)]);
@@ -281,7 +258,7 @@ fn a_wrong_clock_ends_no_message_after_a_restart() {
     const HOUR_MS: u64 = 3_600_000;
     let mut net = TestCluster::new(2);
     let bob = Inbox::of("bob");
-    let message = |body: &str| OutgoingMessage { ttl_ms: Some(60_000), ..OutgoingMessage::new("ada", "bob", body) };
+    let message = |body: &str| OutgoingMessage { ttl_ms: Some(60_000), ..draft("ada", "bob", body) };
     net.now.wall_ms += HOUR_MS;
     send(&mut net, 0, message("right clock"));
     let behind = plan_send(net.replica(0), &message("1970"), KEPT, Now { wall_ms: 0, ..net.now }).unwrap();

@@ -74,8 +74,12 @@ impl<H: Host> Queue<H> {
                 return Ok(Some(claim));
             }
             let now = self.host.monotonic_now();
-            if now >= deadline || self.host.is_stopping() {
+            // `None` would make a worker ask again at once, for ever.
+            if self.host.is_stopping() {
                 self.host.check_intact().map_err(WriteError::from)?;
+                return Err(DecideError::ShuttingDown.into());
+            }
+            if now >= deadline {
                 return Ok(None);
             }
             let look = (now + self.next_due_in().min(POLL_INTERVAL)).min(deadline);

@@ -153,6 +153,7 @@ impl<H: Host> Vms<H> {
             if !is_held
                 || ran_out && self.get(address.id()).is_ok_and(may_follow)
                 || self.host.monotonic_now() >= deadline
+                || self.host.is_stopping()
             {
                 return;
             }

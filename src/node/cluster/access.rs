@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(node.history().restore(&request(too_early)).await.unwrap().deleted, 0);
         assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOCATION, REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]

@@ -59,6 +59,7 @@ impl Lock {
     /// It then waits up to 4 s until this node has what the earlier holders wrote. If that fails, or if the last lease
     /// ran out, the grant has `writes_may_be_missing`. So do the later grants, until the writes have arrived.
     pub async fn acquire(&self, holder: &str, lease: Duration, wait: Duration) -> Result<Grant, LockError> {
+        let wait = self.node.inner.wait_for_first_quorum(wait).await;
         acquire_for_client(self, None, holder, lease, wait, || ready(false), pending()).await
     }
 
@@ -385,7 +386,7 @@ mod tests {
         assert!(matches!(refused, LockError::Held { ref holder, .. } if holder == "ada"), "{refused}");
         lock.release(grant.token).await.unwrap();
         assert!(matches!(kept.lost().await, Lost::Taken(LockError::NotHolder { .. })));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -410,7 +411,7 @@ mod tests {
                 false => lock.release(grant.token).await.unwrap(),
             }
         }
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -429,7 +430,7 @@ mod tests {
         let mut keeper = after_suspend(lease / 2);
         tokio::time::timeout(lease / 10, keeper.renewed()).await.unwrap().unwrap();
         assert!(keeper.ends_at() > grant.expires + lease / 3);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -441,6 +442,6 @@ mod tests {
         drop(lock.keep(&grant, lease));
         let bob = lock.acquire("bob", lease, Duration::from_secs(60)).await.unwrap();
         assert_eq!(bob.token, grant.token + 1);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

@@ -17,7 +17,7 @@ use crate::Cluster;
 use crate::Quorum;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::MembershipHandle;
-
+use crate::runtime::callbacks;
 use crate::runtime::startup::RunError;
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
@@ -160,7 +160,7 @@ impl MembershipHandle {
             error = self.wait_for_version_mismatch() => error,
             error = self.stopped_by_claim() => error,
             error = self.wait_until_forgotten() => error,
-            dropped = self.node.supervisor().until_dropped() => dropped.into(),
+            stopped = self.node.supervisor().until_stopped_by_owner() => stopped.into(),
         }
     }
 
@@ -299,7 +299,10 @@ impl MembershipHandle {
             tracing::warn!("this node was evicted or expired while it could not be reached; it joins again");
         }
         let addresses = self.node.addresses();
-        let api = api.0();
+        let api = callbacks::run_catching(&api.0).unwrap_or_else(|fault| {
+            tracing::error!("this node announces no API, because the function of `announce` {fault}");
+            String::new()
+        });
         let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, &api, now));
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "this node's member document could not be written");

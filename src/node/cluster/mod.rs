@@ -5,6 +5,7 @@ pub(crate) mod error;
 pub(crate) mod forgotten;
 pub(crate) mod gate;
 pub(crate) mod handle;
+mod joining;
 pub mod keys;
 pub(crate) mod lag;
 pub(crate) mod leave;

@@ -205,13 +205,13 @@ mod tests {
         AddressClaim::new(own, "ash").send(socket).await.unwrap();
         lock(&node).await.unwrap();
         assert!(started.elapsed() >= DECISION_DELAY);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
 
         let (node, socket) = new_node().await;
         AddressClaim::new(own, "ash").send(socket).await.unwrap();
         let error = tokio::time::timeout(NEW_CLUSTER_AGE_MAX, node.cluster().refused()).await.unwrap();
         assert_eq!(node.readiness(), [error.to_string()]);
         assert!(lock(&node).await.unwrap_err().to_string().contains("no quorum"));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

@@ -19,6 +19,7 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use folkmoot_contract::Group;
+use folkmoot_contract::base::json::first_not_finite;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_fleet::{Host, broken_as_write_error};
@@ -202,12 +203,12 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Adds an element to a set, which keeps the elements of all nodes. Creates the document if it does not exist.
-    pub async fn add(&self, id: &str, field: &str, element: impl Into<Json>) -> Result<Receipt, CollectionError> {
+    pub async fn add(&self, id: &str, field: &str, element: impl Serialize) -> Result<Receipt, CollectionError> {
         self.edit(id, vec![Edit::add(field, element)]).await
     }
 
     /// Removes an element from a set, unless another node adds it concurrently. Fails if the document does not exist.
-    pub async fn remove(&self, id: &str, field: &str, element: impl Into<Json>) -> Result<Receipt, CollectionError> {
+    pub async fn remove(&self, id: &str, field: &str, element: impl Serialize) -> Result<Receipt, CollectionError> {
         let write = DocumentWrite::edit(self.address(id)?, vec![Edit::remove(field, element)]);
         Ok(self.node.write(vec![write], self.durability).await?)
     }
@@ -271,7 +272,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Streams all future changes. Each item has the id of a document and its new value. The value is `None` if the
-    /// document was deleted. The stream ends only if the reader has missed changes, or if the node is broken.
+    /// document was deleted. The stream ends only if the reader has missed changes, or if the node has stopped.
     pub fn watch(
         &self,
     ) -> Result<impl Stream<Item = (String, Result<Option<T>, CollectionError>)> + Unpin + use<T>, CollectionError>
@@ -348,37 +349,10 @@ fn reencode<T: Serialize + DeserializeOwned>(document: &Json) -> Result<Json, se
 }
 
 fn to_json<T: Serialize>(id: &str, value: &T) -> Result<Json, CollectionError> {
-    let json = serde_json::to_value(value);
-    // serde_json silently writes an infinite number or NaN as null, but CEL keeps such numbers. So convert the value to
-    // CEL to find them.
-    if json.as_ref().map_or(true, has_null)
-        && let Some(field) = cel::to_value(value).ok().and_then(|value| not_finite(&value))
-    {
+    if let Some(field) = first_not_finite(value) {
         return Err(CollectionError::NotFinite { id: id.to_owned(), field });
     }
-    json.map_err(|cause| CollectionError::Shape { id: id.to_owned(), cause })
-}
-
-fn has_null(value: &Json) -> bool {
-    match value {
-        Json::Array(items) => items.iter().any(has_null),
-        Json::Object(members) => members.values().any(has_null),
-        value => value.is_null(),
-    }
-}
-
-/// The path of the first number that is infinite or NaN.
-fn not_finite(value: &cel::Value) -> Option<String> {
-    let within = |name: String, value: &cel::Value| {
-        let rest = not_finite(value)?;
-        Some(if rest.is_empty() { name } else { format!("{name}.{rest}") })
-    };
-    match value {
-        cel::Value::Float(float) => (!float.is_finite()).then(String::new),
-        cel::Value::List(items) => items.iter().enumerate().find_map(|(at, item)| within(at.to_string(), item)),
-        cel::Value::Map(map) => map.map.iter().filter_map(|(key, value)| within(key.to_string(), value)).min(),
-        _ => None,
-    }
+    serde_json::to_value(value).map_err(|cause| CollectionError::Shape { id: id.to_owned(), cause })
 }
 
 #[cfg(test)]
@@ -442,7 +416,7 @@ mod tests {
         assert_eq!(jobs.list().unwrap().len(), 1);
         jobs.delete("1").await.unwrap();
         assert_eq!(jobs.get("1").unwrap(), None);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -462,7 +436,7 @@ mod tests {
         });
         futures::future::join_all(updates).await;
         assert_eq!(totals.get("t").unwrap().unwrap().n, 100);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -476,6 +450,6 @@ mod tests {
         jobs.delete("1").await.unwrap();
         let (_, value) = changes.next().await.unwrap();
         assert_eq!(value.unwrap(), None);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

@@ -129,7 +129,7 @@ async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() 
     assert_eq!(expired(&node, 0, HOUR_MS + 1_000), ["one"]);
     assert_eq!(expired(&node, 0, 99 * HOUR_MS), ["one", "two"]);
     expire(&node, &["c/one"]);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 
     let node = builder().data_dir(dir.path()).start().await.unwrap();
     assert!(expired(&node, 99 * HOUR_MS, 0).is_empty(), "after a restart, old stamps do not count");
@@ -137,7 +137,7 @@ async fn a_document_expires_with_its_last_timed_field_and_ignores_wall_clocks() 
     assert_eq!((fields(&node, "c/one"), node.cluster().status().collections["c"]), (None, 2));
     clean_up(&node).await;
     assert!(!has_marks(&node));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -151,7 +151,7 @@ async fn the_running_time_before_a_restart_counts() {
     ages.record_sample(&node.data().inner.replica.read(), node.data().now());
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
     let mut saved = ages.encode(later(&node, 0, HOUR_MS * 3 / 4));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 
     let node = builder().data_dir(data.path()).start().await.unwrap();
     let expired = |saved: &[u8], ms| {
@@ -160,7 +160,7 @@ async fn the_running_time_before_a_restart_counts() {
     assert_eq!((expired(&saved, HOUR_MS / 8), expired(&saved, HOUR_MS / 2)), (vec![], vec!["old".to_owned()]));
     saved[r#"{"earlier_ms":"#.len()] = b'9';
     assert!(expired(&saved, HOUR_MS / 2).is_empty());
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 /// This test uses the timers of the node. Each run is shorter than the time to live.
@@ -175,10 +175,10 @@ async fn a_document_expires_although_the_node_restarts_again_and_again() {
     let began = std::time::Instant::now();
     while !node.data().inner.wait_until(Duration::from_millis(1_200), || fields(&node, "c/a").is_none()).await {
         assert!(began.elapsed() < 2 * LIMIT, "the document does not expire");
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
         node = start().await;
     }
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
         replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.live_entries().next().is_some()))
     };
     assert!(!has_values(&node.data().inner.replica.read()));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -249,8 +249,8 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     }
     run_rounds_until(&elm, &mut Cleanup::default(), 0, || !has_marks(&elm)).await;
     assert_eq!(names.map(|name| fields(&elm, name)), wanted);
-    oak.shutdown().await;
-    elm.shutdown().await;
+    oak.shutdown().await.unwrap();
+    elm.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -342,8 +342,8 @@ async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion()
     assert_eq!(versions().await, before);
     let (replay, _) = oak.history().replay("c/a", &"2000-01-01T00:00:00Z".parse::<Moment>().unwrap()).await.unwrap();
     assert_eq!(replay.map(|change| change.unwrap().document.is_some()).collect::<Vec<_>>().await, [true, false]);
-    oak.shutdown().await;
-    elm.shutdown().await;
+    oak.shutdown().await.unwrap();
+    elm.shutdown().await.unwrap();
 }
 
 /// Joins a cluster in which an edit of `c/a` has lost against a deletion. Also returns the id of that conflict.
@@ -361,14 +361,14 @@ async fn without_the_history_an_undo_writes_nothing_and_shows_the_edit() {
     // Even without a history, the writers keep their newest ops. A node that has only caught up has none of them.
     let (fir, _) = join_after_the_deletion(listening("fir").history(None), &oak).await;
     for writer in [oak, elm] {
-        writer.shutdown().await;
+        writer.shutdown().await.unwrap();
     }
     let (ash, id) = join_after_the_deletion(listening("ash"), &fir).await;
     let refusal = ash.conflicts().undo(&id, None, "ada", Durability::Local).await.unwrap_err().to_string();
     assert!(refusal.contains("history") && refusal.contains(r#"{"note":"in use"}"#), "{refusal}");
     assert_eq!(fields(&ash, "c/a"), None);
     for node in [fir, ash] {
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }
 
@@ -385,7 +385,7 @@ async fn a_new_node_undoes_a_deletion_with_the_newest_ops_of_writers_without_a_h
     }
     assert_eq!(fields(&ash, "c/a"), Some(json!({ "image": 1, "note": "in use" })));
     for node in [oak, elm, ash] {
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }
 
@@ -426,7 +426,7 @@ async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_si
     put(&oak, "c/b-last", json!({})).await;
     assert_eq!(changes.map(|change| change.address).take(1).collect::<Vec<_>>().await, [address("c/b-last")]);
     for node in [oak, elm] {
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }
 
@@ -448,5 +448,5 @@ async fn reports_stay_for_a_month_and_notes_for_a_year_or_while_their_conflict_i
     wait(&oak, |replica| are_old(replica, 0, 365) == [true, true, false]).await;
     assert_eq!(are_old(&oak.data().inner.replica.read(), 0, 31), [true, false, false]);
     assert_eq!(are_old(&oak.data().inner.replica.read(), 999, 29), [false; 3], "the wall clock does not count");
-    tokio::join!(oak.shutdown(), elm.shutdown());
+    tokio::try_join!(oak.shutdown(), elm.shutdown()).unwrap();
 }

@@ -101,7 +101,7 @@ pub enum WatchError {
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
-    /// A bug has stopped the node.
+    /// The node has stopped.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
@@ -277,7 +277,7 @@ pub fn watch_conflicts(
 }
 
 /// Yields after a document under `prefix` has changed, if `is_wanted` accepts its name. One item stands for all
-/// changes so far. The stream reads no document, and ends only if the node is broken.
+/// changes so far. The stream reads no document, and ends only if the node has stopped.
 pub fn watch_change_signal(
     node: &DataNode,
     prefix: &str,

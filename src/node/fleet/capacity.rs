@@ -155,7 +155,7 @@ mod tests {
         let placed = futures::future::join_all(placing).await.into_iter().filter(|placed| *placed).count();
         let read = node.capacity().read("ash").unwrap();
         assert_eq!((placed, read.used(), read.placements().1.len()), (14, mb(98), 0));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -164,6 +164,6 @@ mod tests {
         node.capacity().place("ash", "x", &mb(1)).await.unwrap();
         let me = node.replica();
         assert_eq!(node.capacity().reclaim("ash", me).await, Err(CapacityError::NotGone(me)));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

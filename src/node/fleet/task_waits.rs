@@ -20,7 +20,7 @@ const UNKNOWN: &str = "the node does not know it. The id may be wrong, or the ta
 
 impl Tasks {
     /// Waits until one of these tasks is done, failed or cancelled, and returns the ids of all that are. It also waits
-    /// for a task that has not reached this node. The result is empty if the node stops.
+    /// for a task that has not reached this node. Fails if the node stops.
     ///
     /// It logs a warning if a task cannot finish, for example because a prerequisite has failed. It is safe to cancel.
     pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
@@ -51,10 +51,10 @@ impl Tasks {
                     }
                 }
             };
-            if !finished.is_empty() || !node.inner.unless_stopping(changed).await {
-                node.check_intact()?;
+            if !finished.is_empty() {
                 return Ok(finished);
             }
+            node.supervisor().while_intact(changed).await?;
         }
     }
 

@@ -271,6 +271,7 @@ impl Queue {
     /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
     /// duration `wait`. For a drained worker, no task is available.
     pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TaskError> {
+        let wait = self.0.host.inner.wait_for_first_quorum(wait).await;
         self.0.claim(worker, lease, wait).await
     }
 

@@ -115,6 +115,7 @@ impl Vms {
     /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
     /// it is stopped.
     pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, VmError> {
+        let wait = self.0.host.inner.wait_for_first_quorum(wait).await;
         self.0.run(id, worker, lease, wait).await
     }
 
@@ -261,7 +262,7 @@ mod tests {
         vms.set_failover("db", FailoverMode::Auto).await.unwrap();
         report(&vms, VmCaller::Supervisor, &supervise(&vms, "oak", LONG).await.unwrap()).await;
         supervise(&vms, "elm", LONG).await.unwrap();
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -314,7 +315,7 @@ mod tests {
         let refused = deletion.await.unwrap().unwrap_err();
         assert!(matches!(refused, WriteError::Runs { .. }), "{refused}");
         assert_eq!(node.vms().get("7").unwrap().host.as_deref(), Some("ash"));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -341,7 +342,7 @@ mod tests {
         vms.stop("7", "ash", again.grant.token).await.unwrap();
         vms.run("8", "ash", LONG, Duration::ZERO).await.unwrap();
         assert_eq!(capacity.read("ash").unwrap().placements().0[0].thing, "vms/8");
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -361,6 +362,6 @@ mod tests {
         assert_eq!(capacity.read("ash").unwrap().escrow.allotted().get("cpus"), 2, "no right covers the old VM");
         vms.stop("old", "ash", old.grant.token).await.unwrap();
         vms.run("large", "ash", lease, Duration::ZERO).await.unwrap();
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

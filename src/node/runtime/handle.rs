@@ -73,6 +73,8 @@ pub(crate) struct Runtime {
     /// A copy of `MembershipView::has_data`. Every request reads this copy, so that it does not need the replica's
     /// lock.
     pub has_data: AtomicBool,
+    /// When this start of the node first had the data, and so knew which voters to dial.
+    pub(super) has_data_since: OnceLock<Instant>,
     pub stopping: watch::Sender<bool>,
     pub started: Instant,
     pub quorum_requests: PendingQuorumRequests,
@@ -107,6 +109,7 @@ impl Runtime {
             first_write: WriteId::new(id, 1),
             name: replica.config().name.clone(),
             has_data: AtomicBool::new(replica.membership().has_data()),
+            has_data_since: OnceLock::new(),
             memory,
             disk_budget,
             pressure: Backpressure::new(replica.config().limits.flush_bytes),
@@ -187,6 +190,10 @@ impl Runtime {
         #[cfg(debug_assertions)]
         super::supervisor::planted::in_step(replica);
         self.has_data.store(replica.membership().has_data(), Ordering::Relaxed);
+        if replica.membership().has_data() && self.has_data_since.get().is_none() {
+            self.has_data_since.get_or_init(Instant::now);
+            self.notify_progress();
+        }
         self.memory.after_step(replica);
         self.pressure.record_backlog(replica.disk().backlog_bytes(replica.state()));
         if let Some(write) = replica.take_disk_write() {

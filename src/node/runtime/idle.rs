@@ -113,7 +113,7 @@ mod tests {
         // The change is older than this call.
         data.wait_for_change_in(start, "own/").await;
         assert!((&mut never).now_or_never().is_none());
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
         never.await;
     }
 }

@@ -6,6 +6,7 @@
 
 pub(crate) mod archive;
 mod bottleneck;
+pub(crate) mod callbacks;
 pub(crate) mod chaos;
 pub mod deadline;
 pub(crate) mod disk;

@@ -13,8 +13,8 @@ use folkmoot_core::engine::{Input, Replica};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use super::front_thread;
 use super::supervisor::{Supervisor, panic_message};
+use super::{callbacks, front_thread};
 use crate::Broken;
 
 /// Log when the lock is held for longer than this.
@@ -97,6 +97,7 @@ impl ReplicaLock {
 
     #[track_caller]
     pub fn read(&self) -> ReplicaReadGuard<'_> {
+        callbacks::refuse_reentry();
         let by = LockHolder::Code(Location::caller());
         let replica =
             self.replica.try_read_for(LONG).unwrap_or_else(|| front_thread::run_blocking_wait(|| self.replica.read()));
@@ -136,6 +137,7 @@ impl ReplicaLock {
     }
 
     fn write(&self, by: LockHolder) -> Result<ReplicaWriteGuard<'_>, Broken> {
+        callbacks::refuse_reentry();
         let replica = self
             .replica
             .try_write_for(LONG)
@@ -169,10 +171,9 @@ impl ReplicaLock {
 
 /// Runs slow work so that it does not block other tasks of the runtime.
 pub fn block_in_place<R>(work: impl FnOnce() -> R) -> R {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
+    let has_workers = Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
+    // Only a worker can pass its tasks on. A `LocalSet` runs on another thread, where tokio would panic.
+    if has_workers && tokio::runtime::worker_index().is_some() { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// A guard of the replica's lock, for reading or writing, that also measures how long the lock is held. Its fields are

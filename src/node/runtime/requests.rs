@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{QuorumError, QuorumRequestId, QuorumResult};
@@ -17,6 +17,10 @@ use crate::runtime::handle::Runtime;
 /// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
 /// overflowed, it asks the voters for the lock again.
 const PASSED_MAX: usize = 256;
+/// The time that a starting node gets for its links to the voters. It dials again each second, so this allows for two
+/// failed attempts.
+const FIRST_LINKS_WAIT: Duration = Duration::from_secs(3);
+const FIRST_LINKS_POLL: Duration = Duration::from_millis(20);
 
 /// This node's open requests for a consensus decision, such as a lock, each with the channel on which its task waits
 /// for the answer. It also tells waiting tasks that they got a lock. In a newly created cluster, it delays requests
@@ -80,6 +84,21 @@ impl Runtime {
             outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
             _ = self.supervisor.until_broken() => Err(QuorumError::Broken),
         }
+    }
+
+    /// Waits for at most `wait` while this node lacks a quorum only because it has just started: until it has the data,
+    /// and has had the time to dial the voters. A caller that is willing to wait must not fail for that reason.
+    /// Returns the rest of `wait`.
+    pub async fn wait_for_first_quorum(&self, wait: Duration) -> Duration {
+        let is_starting = || self.has_data_since.get().is_none_or(|since| since.elapsed() < FIRST_LINKS_WAIT);
+        let began = Instant::now();
+        let has_quorum = || self.replica.read().membership().has_quorum();
+        let mut left = wait;
+        while !left.is_zero() && is_starting() && !self.is_stopping() && !has_quorum() {
+            tokio::time::sleep(left.min(FIRST_LINKS_POLL)).await;
+            left = wait.saturating_sub(began.elapsed());
+        }
+        left
     }
 
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.

@@ -17,8 +17,8 @@ pub struct Ready {
     pub listen: Vec<String>,
 }
 
-/// The reason why a node failed to start, or why it stopped by itself. Each message says how to solve the problem.
-#[derive(Debug, thiserror::Error)]
+/// The reason why a node failed to start, stopped by itself, or did not stop cleanly. Each message says what to do.
+#[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
     /// A setting cannot be used. For example, an address is in use, or it is open to other hosts without `insecure`.

@@ -13,7 +13,9 @@ use folkmoot_core::engine::state::JoinStage;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::Broken;
 use crate::runtime::handle::Runtime;
+use crate::runtime::startup::RunError;
 use crate::store::DataDir;
 
 /// The time limit for each step of a stop.
@@ -35,10 +37,12 @@ impl RuntimeOwner {
         Self { runtime, dir, is_closed: AtomicBool::new(false) }
     }
 
-    /// Closes the network and the store. A later drop does not wait for them again.
+    /// Closes the network and the store, and then ends all watches and waits. A later drop does not wait again.
     pub async fn close(&self) {
         self.runtime.io.stop().await;
         self.is_closed.store(true, Ordering::Relaxed);
+        self.runtime.supervisor.mark_stopped(Broken::shut_down());
+        self.runtime.wake_all();
     }
 }
 
@@ -46,11 +50,12 @@ impl Drop for RuntimeOwner {
     fn drop(&mut self) {
         let runtime = &self.runtime;
         let is_open = !*self.is_closed.get_mut();
-        if is_open && let Some(flush) = LastFlush::begin(runtime) {
+        if is_open && let Ok(flush) = LastFlush::begin(runtime) {
             block_until(|| runtime.supervisor.check_intact().is_err() || flush.is_done());
-            flush.is_saved();
+            // Nobody can get the error, but the log has it.
+            let _ = flush.check_saved();
         }
-        runtime.supervisor.on_dropped();
+        runtime.supervisor.mark_stopped(Broken::dropped());
         runtime.wake_all();
         let _ = runtime.io.signed.try_send(None);
         if !is_open {
@@ -96,14 +101,14 @@ struct LastFlush<'a> {
 }
 
 impl<'a> LastFlush<'a> {
-    /// The node refuses writes from now on. Returns `None` if it is broken.
-    fn begin(runtime: &'a Runtime) -> Option<Self> {
+    /// The node refuses writes from now on. Fails if it is broken.
+    fn begin(runtime: &'a Runtime) -> Result<Self, Broken> {
         runtime.stopping.send_replace(true);
         let begin = |replica: &mut Replica, now| (replica.flush_store(now), replica.state().clock().clone());
         // The node can give up a hidden join. Once readers see it, later writes may build on it.
         let is_revealed = runtime.replica.read().state().join_stage() == Some(JoinStage::Revealed);
         let started = if is_revealed { runtime.with_joined_replica(begin) } else { runtime.with_replica(begin) };
-        started.ok().map(|(commit, clock)| Self { runtime, commit, clock })
+        started.map(|(commit, clock)| Self { runtime, commit, clock })
     }
 
     fn is_done(&self) -> bool {
@@ -113,27 +118,32 @@ impl<'a> LastFlush<'a> {
         replica.disk().is_flushed(self.commit) || cannot_flush && replica.disk().durable().covers_all(&self.clock)
     }
 
-    /// Logs an error if some writes are not even in the log, or if the store below the log is damaged.
-    fn is_saved(&self) -> bool {
+    /// Fails, and logs an error, if some writes are not even in the log, or if the store below the log is damaged.
+    fn check_saved(&self) -> Result<(), RunError> {
         if self.runtime.rewrites.has_damage() {
-            tracing::error!("the node stops, but its store is still damaged: its next start says what to do");
-            return false;
+            let text = "the node stops, but its store is still damaged: its next start says what to do";
+            tracing::error!("{text}");
+            return Err(RunError::Failed(text.to_owned()));
         }
-        let is_saved = self.runtime.replica.read().disk().durable().covers_all(&self.clock);
-        if !is_saved {
-            tracing::error!("the node stops, but some writes are not on the disk");
+        if self.runtime.replica.read().disk().durable().covers_all(&self.clock) {
+            return Ok(());
         }
-        is_saved
+        tracing::error!("the node stops, but some writes are not on the disk");
+        let cause = self.runtime.storage_trouble().map(|trouble| format!(" ({trouble})")).unwrap_or_default();
+        Err(RunError::Failed(format!(
+            "the disk did not take the last writes{cause}: check it before you start the node again. Writes that were \
+             confirmed as saved are not affected"
+        )))
     }
 }
 
 impl Runtime {
-    /// Refuses writes from now on, and waits until the store has all earlier ones. Returns false if some of them are
-    /// not even in the log.
-    pub async fn flush_before_stop(&self) -> bool {
-        let Some(flush) = LastFlush::begin(self) else { return false };
+    /// Refuses writes from now on, and waits until the store has all earlier ones. Fails if some of them are not
+    /// even in the log.
+    pub async fn flush_before_stop(&self) -> Result<(), RunError> {
+        let flush = LastFlush::begin(self)?;
         self.wait_until(STEP_WAIT, || flush.is_done()).await;
-        flush.is_saved()
+        flush.check_saved()
     }
 
     /// Lets all who wait see that the node has stopped.

@@ -2,6 +2,7 @@
 //!
 //! A node is *broken* after such a failure, and after a panic under the replica's lock. It then acts as if it had
 //! crashed: it stores and sends nothing more, and its callers get [`Broken`]. Only a new start repairs it.
+//! A shutdown ends in the same state, so one rule ends all tasks, watches and waits.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::Broken;
+use crate::runtime::callbacks;
 use crate::runtime::handle::Runtime;
 
 /// Starts the background tasks and threads of a node. If one of them panics or ends too early, it marks the node as
@@ -82,9 +84,15 @@ impl Supervisor {
         thread::Builder::new().name(name.to_owned()).spawn(run)
     }
 
-    /// Fails if the node is broken.
+    /// Fails if the node is broken, has been shut down, or was dropped.
     pub fn check_intact(&self) -> Result<(), Broken> {
+        callbacks::refuse_reentry();
         self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Fails if a bug has stopped the node.
+    pub fn check_no_bug(&self) -> Result<(), Broken> {
+        self.failure.get().filter(|failure| failure.is_bug()).cloned().map_or(Ok(()), Err)
     }
 
     /// Breaks the node, and returns its first failure. The caller may hold the replica's lock.
@@ -97,17 +105,26 @@ impl Supervisor {
         broken.clone()
     }
 
-    /// Like [`Supervisor::mark_broken`], for a node that nobody owns any more.
-    pub(super) fn on_dropped(&self) {
-        self.failure.get_or_init(Broken::dropped);
+    /// Like [`Supervisor::mark_broken`], for a node that its owner has shut down or dropped.
+    pub(super) fn mark_stopped(&self, reason: Broken) {
+        self.failure.get_or_init(|| reason);
         self.stopping.send_replace(true);
     }
 
-    /// Returns only if the last owner drops the node while it is intact.
-    pub(crate) async fn until_dropped(&self) -> Broken {
+    /// Returns only if the owner shuts the node down or drops it, while it is intact.
+    pub(crate) async fn until_stopped_by_owner(&self) -> Broken {
         match self.until_broken().await {
-            broken if broken.is_dropped() => broken,
+            stopped if !stopped.is_bug() => stopped,
             _ => std::future::pending().await,
+        }
+    }
+
+    /// Waits for `event`. Fails as soon as the node is broken or has stopped.
+    pub(crate) async fn while_intact<T>(&self, event: impl Future<Output = T>) -> Result<T, Broken> {
+        tokio::select! {
+            biased;
+            broken = self.until_broken() => Err(broken),
+            value = event => Ok(value),
         }
     }
 

@@ -74,6 +74,8 @@ impl TestCluster {
         let mut voting = 0;
         for index in 0..count {
             let builder = Node::builder().name(format!("node-{}", index + 1)).listen("127.0.0.1:0").ephemeral(false);
+            // The nodes join side by side, and the checks below wait for all of them.
+            let builder = builder.join_wait(Duration::ZERO);
             let first = cluster.nodes.first().and_then(|first| first.listen_addresses().into_iter().next());
             let builder = configure(index, first.into_iter().fold(builder, Builder::join));
             voting += usize::from(builder.vote);
@@ -138,9 +140,11 @@ impl TestCluster {
         }
     }
 
-    /// Stops all nodes, and waits for them.
+    /// Stops all nodes, and waits for them. Panics if [`Node::shutdown`] fails for one of them.
     pub async fn shutdown(mut self) {
-        shut_down(std::mem::take(&mut self.nodes)).await;
+        if let Err(error) = shut_down(std::mem::take(&mut self.nodes)).await {
+            panic!("{error}");
+        }
     }
 
     #[track_caller]
@@ -182,7 +186,7 @@ impl TestCluster {
     fn running(&self) -> impl Iterator<Item = &Node> {
         self.nodes
             .iter()
-            .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check_intact().is_err())
+            .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check_no_bug().is_err())
     }
 
     /// Fails until each node knows the final number of voters. With fewer voters than the cluster will have later, the
@@ -250,8 +254,8 @@ impl Drop for PartitionGuard<'_> {
     }
 }
 
-async fn shut_down(nodes: Vec<Node>) {
-    futures::future::join_all(nodes.iter().map(Node::shutdown)).await;
+async fn shut_down(nodes: Vec<Node>) -> Result<(), RunError> {
+    futures::future::join_all(nodes.iter().map(Node::shutdown)).await.into_iter().collect()
 }
 
 /// Repeats `check` until it finds no obstacle.

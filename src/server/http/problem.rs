@@ -300,7 +300,7 @@ fn of_definition(collection: &str, error: &DefinitionError, said: String) -> Pro
 
 impl From<Broken> for Problem {
     fn from(broken: Broken) -> Self {
-        Self::new(Kind::Internal, broken.to_string())
+        Self::new(if broken.is_bug() { Kind::Internal } else { Kind::ShuttingDown }, broken.to_string())
     }
 }
 

@@ -91,7 +91,7 @@ async fn a_node_announces_a_limited_number_of_addresses() {
     let node = (0..64).fold(folkmoot_node::Node::builder(), listen).start().await.unwrap();
     let addresses = async || Some(node.listen_addresses().len()).filter(|count| *count >= 32).ok_or_else(String::new);
     assert_eq!(until("the addresses", LIMIT, addresses).await, 32);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

@@ -250,7 +250,7 @@ async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconn
             run.run().await;
             resumes = run.resumes;
         }
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
         api.await.unwrap().unwrap();
     }
     assert!(resumes > RUNS, "only {resumes} resumes");

@@ -78,7 +78,7 @@ async fn an_embedded_node_takes_such_a_schema_only_by_force() {
     assert!(node.schemas().set("items", &schema).await.unwrap_err().to_string().contains("11 of 11 documents"));
     node.schemas().force("items", &schema).await.unwrap();
     assert_eq!(node.schemas().get("items").0, schema);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

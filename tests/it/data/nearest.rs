@@ -68,7 +68,7 @@ async fn the_results_equal_those_of_brute_force_while_documents_change() {
             }
         }
     }
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

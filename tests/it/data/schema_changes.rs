@@ -383,5 +383,5 @@ async fn a_typed_collection_keeps_working_after_a_rename() {
     let shown = node.collection::<Value>("c").unwrap().get("1").unwrap();
     assert_eq!(shown, Some(json!({ "attempts": 2, "title": "scans", "size": 1 })));
     assert!(set("").await.unwrap_err().to_string().contains("must keep its former names"));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }

@@ -65,7 +65,7 @@ async fn concurrent_calls_compute_once_and_take_over_from_a_cancelled_or_invalid
     let panicking = cache.get_or_compute(&key, &options, async || -> Result<u32, ()> { panic!("planted") });
     assert!(futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(panicking)).await.is_err());
     assert_eq!(tokio::time::timeout(LIMIT, many()).await.unwrap(), [Ok(5); 20]);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
     assert_eq!(cache.statistics().copies, 1_000);
     let copy = folkmoot_core::document::Address::parse(&Key::new("search", "1129").unwrap().document()).unwrap();
     assert!(node.read(&copy).unwrap().document.is_some());
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

@@ -248,7 +248,7 @@ async fn only_real_maps_are_divisible() {
     let expected = ["newtype.a", "transparent.7.b", "tagged", "untagged", "flattened"];
     let expected = expected.iter().map(|path| path.split('.').map(str::to_owned).collect::<Vec<_>>());
     assert_eq!(shape.indivisible(&fields), expected.collect::<Indivisible>());
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -289,7 +289,7 @@ async fn a_document_that_is_an_enum_or_flattens_one_is_refused() {
     assert!(!is_refused::<Flattened<HashMap<String, u32>>>(&node, titled("labels")).await);
     assert!(!is_refused::<BTreeMap<u32, External>>(&node, shapes["by_number"].clone()).await);
     assert!(!is_refused::<AllShapes>(&node, shapes.clone()).await);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[derive(Serialize, Deserialize)]
@@ -364,7 +364,7 @@ async fn an_update_writes_only_the_leaf_that_it_changes() {
         add_at(&mut expected, path, value);
         assert_eq!(stored(&node, &id), expected, "seed {seed}, {path}");
     }
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 /// A schema for a [`Station`]. It always declares `visits` as a counter, and leaves some other fields undeclared.
@@ -477,7 +477,7 @@ async fn a_changed_field_moves_from_its_alias_and_an_unchanged_one_stays() {
     assert_eq!(stored(&node, "1"), json!({ "server": { "spare": 0, "port": 80, "remark": "old", "address": "ash" } }));
     documents::<Site>(&node).update("1", |site| site.server.note = None).await.unwrap();
     assert_eq!(stored(&node, "1"), json!({ "server": { "spare": 0, "port": 80, "address": "ash" } }));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -500,7 +500,7 @@ async fn a_new_variant_gets_the_fields_that_it_needs_and_none_that_it_refuses() 
     assert_eq!(stored(&node, "1"), json!({ "a": { "type": "Running", "tries": 0, "by": "ada" } }));
     attempts.update("1", |all| _ = all.insert("a".into(), Attempt::Sizes(BTreeMap::new()))).await.unwrap();
     assert_eq!(stored(&node, "1"), json!({ "a": { "type": "Sizes" } }));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -512,7 +512,7 @@ async fn a_document_that_does_not_decode_hides_no_others() {
         let read = Vec::from_iter(items.iter().map(|(id, value)| (id.as_str(), value.is_ok())));
         assert_eq!(read, [("1", false), ("2", true)]);
     }
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -525,7 +525,7 @@ async fn an_update_refuses_to_change_a_counter_but_changes_the_fields_beside_it(
     assert!(matches!(error, PlanError::CounterInUpdate { .. }), "{error}");
     positions.update("1", |it| it.y = it.x).await.unwrap();
     assert_eq!(stored(&node, "1"), json!({ "x": 2, "y": 2 }));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -544,5 +544,5 @@ async fn updates_of_one_document_wait_for_each_other_and_run_once() {
     futures::future::try_join_all(updates).await.unwrap();
     assert_eq!(stored(&node, "1")["x"], 100);
     assert_eq!(runs.load(Ordering::Relaxed), 100);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }

@@ -27,19 +27,21 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`. A
-    /// new policy applies to reads at once, but the list is updated step by step.
+    /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`, or
+    /// if the node stops. A new policy applies to reads at once, but the list is updated step by step.
     pub async fn wait_until_current(&self, wait: Duration) -> bool {
         let mut progress = self.node.inner.conflict_progress.subscribe();
-        tokio::time::timeout(wait, progress.wait_for(|now| !now.is_behind)).await.is_ok()
+        let reached = tokio::time::timeout(wait, progress.wait_for(|now| !now.is_behind));
+        matches!(self.node.supervisor().while_intact(reached).await, Ok(Ok(_)))
     }
 
     /// Waits until the list reflects all writes that this node has acknowledged, also for the rules across documents.
-    /// Returns false if that takes longer than `wait`.
+    /// Returns false if that takes longer than `wait`, or if the node stops.
     pub async fn wait_until_checked(&self, wait: Duration) -> bool {
         let mut progress = self.node.inner.conflict_progress.subscribe();
         let start = *progress.borrow();
-        tokio::time::timeout(wait, progress.wait_for(|now| now.covers(&start))).await.is_ok()
+        let reached = tokio::time::timeout(wait, progress.wait_for(|now| now.covers(&start)));
+        matches!(self.node.supervisor().while_intact(reached).await, Ok(Ok(_)))
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.

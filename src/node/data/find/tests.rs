@@ -323,12 +323,12 @@ async fn a_typed_search_reads_the_past_and_indexes_return_after_a_restart() {
     let largest = vms.find(query.limit(1)).await.unwrap();
     assert!(matches!(&largest[..], [(id, Ok(Vm { size: 2 }))] if id == "c"), "{largest:?}");
     assert_eq!(vms.count_by("size", "size < 2").await.unwrap().len(), 2);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     drop((vms, node));
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     let found = first_page(&node, &"size == 2".into()).await;
     assert_eq!((found.items.len(), found.explanation.indexes), (1, vec!["size".to_owned()]));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

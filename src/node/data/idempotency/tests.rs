@@ -54,7 +54,7 @@ async fn a_put_that_is_too_large_says_that_it_was_an_edit_also_to_a_repeat() {
     let repeat = put("large", FIELDS_MAX + 1).await;
     assert!(first.put_as_edit && repeat.put_as_edit && repeat.replayed);
     assert_eq!(repeat.dot, first.dot);
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -156,10 +156,10 @@ async fn after_a_restart_a_single_node_uses_its_wall_clock() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     incr(&node, "a", 1).await.unwrap();
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     assert_eq!((expired(&node, DAY_MS - 60_000, 0), expired(&node, DAY_MS, 0)), (0, 1));
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -174,7 +174,7 @@ async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
     };
     assert!(late.data().inner.wait_until(Duration::from_secs(20), has_record).await);
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "the writer's clock disagrees");
-    writer.shutdown().await;
+    writer.shutdown().await.unwrap();
     assert!(
         late.data()
             .inner
@@ -189,5 +189,5 @@ async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
             .await
     );
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "no other clock agrees");
-    late.shutdown().await;
+    late.shutdown().await.unwrap();
 }

@@ -65,7 +65,7 @@ async fn a_deletion_in_the_future_is_not_undone_and_does_not_spread() {
     put(&node, "c/gone", json!({ "v": 1 })).await;
     jump(&node);
     write(&node, "c/gone", WriteBody::Delete).await;
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     drop(node);
 
     let node = start(dir.path()).await;
@@ -94,7 +94,7 @@ async fn a_forced_restore_does_not_move_other_documents_into_the_future() {
     put(&node, "c/other", json!({ "v": "mistake" })).await;
     jump(&node);
     put(&node, "c/ahead", json!({ "v": 1 })).await;
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     drop(node);
 
     let node = start(dir.path()).await;
@@ -109,7 +109,7 @@ async fn a_gap_after_a_clock_that_was_ahead_blocks_only_the_documents_with_futur
     put(&node, "c/other", json!({ "v": "good" })).await;
     jump(&node);
     put(&node, "c/ahead", json!({ "v": 1 })).await;
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     drop(node);
     std::fs::remove_dir_all(dir.path().join("history")).unwrap();
 
@@ -151,7 +151,8 @@ async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
 
 #[tokio::test]
 async fn a_node_that_has_not_met_its_cluster_gives_no_complete_answer() {
-    let node = Node::builder().ephemeral(false).join("/ip4/127.0.0.1/tcp/1").start().await.unwrap();
+    let builder = Node::builder().ephemeral(false).join("/ip4/127.0.0.1/tcp/1").join_wait(std::time::Duration::ZERO);
+    let node = builder.start().await.unwrap();
     let (_, read) = read_at(&node, "c/x", "-1s").await;
     let (_, replayed) = node.history().replay("c/", &Moment::Ago(1_000)).await.unwrap();
     let listed = node.history().versions(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
@@ -190,7 +191,7 @@ async fn a_replay_shows_every_version_of_a_busy_document() {
     let (mut unwanted, _) = replay_where(node.data(), |_| false, "busy/", &Moment::At(HybridTime(0))).await.unwrap();
     assert!(unwanted.next().now_or_never().is_none(), "the reader can end a replay that has no changes for it");
     assert!(unwanted.next().await.is_none());
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -202,7 +203,7 @@ async fn a_read_of_the_past_warns_of_a_write_whose_clock_was_far_behind() {
         put(&node, name, json!({ "v": 1 })).await;
     }
     let at = Time(HybridTime::end_of_ms(node.history().next_stamp().unwrap().ms())).to_string();
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
     drop(node);
 
     let node = start(dir.path()).await;

@@ -370,7 +370,7 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         let _ = node.write(writes(WriteBody::Put(text(1))), Durability::Memory).now_or_never();
         assert_eq!(stored(&node), Some(text(1)));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -382,7 +382,7 @@ mod tests {
             let refused = write_on_copies(&node, body).await.unwrap_err();
             assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
         }
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -395,7 +395,7 @@ mod tests {
         }
         let fields = stored(&node).unwrap();
         assert!(fields["n"] == 1 && fields["copy"] == fields["text"]);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -406,7 +406,7 @@ mod tests {
         let writes = vec![DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
         let transaction = Transaction::new(WriteOrigin::Client, writes, Durability::Memory);
         assert!(!transaction.is_quick(&node.data().inner.replica.read(), QUICK_BYTES_MAX));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -421,7 +421,7 @@ mod tests {
         });
         let written = futures::future::try_join_all(writes).await.unwrap();
         assert_eq!(written, vec![Ok(()); 64]);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -435,7 +435,7 @@ mod tests {
             let attempt = node.data().try_apply_planned(&transaction, plan).unwrap();
             assert_eq!(matches!(attempt, ApplyOutcome::TooSlow), bytes != stored_bytes, "{bytes} bytes");
             assert!(stored(&node) == Some(text(stored_bytes)), "{bytes} bytes");
-            node.shutdown().await;
+            node.shutdown().await.unwrap();
         }
     }
 }

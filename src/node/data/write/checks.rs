@@ -3,6 +3,7 @@
 //!
 //! | check | refuses a write if | exempt |
 //! |---|---|---|
+//! | `check_values` | JSON cannot hold the value of an edit | |
 //! | `check_request` | its document is reserved, or it is an unusable definition | all but `Client` and `Forced` |
 //! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but `Client` |
 //! | `check_accepts_writes` | the node is stopping or locked out, or its disk has failed | |
@@ -23,6 +24,7 @@
 use std::sync::atomic::Ordering;
 
 use folkmoot_core::document::collections::{self, CollectionProperty};
+use folkmoot_core::document::{Edit, PlanError};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::presence::changes_only_presence;
 use folkmoot_fleet::vms::Vms;
@@ -86,10 +88,27 @@ impl DataNode {
     /// Fails if the node is stopping, leaving or broken. This check must run again under the replica's lock. Otherwise
     /// a write could come after the last flush.
     pub(in crate::data) fn check_not_stopping(&self) -> Result<(), WriteError> {
-        self.inner.supervisor.check_intact()?;
+        match self.inner.supervisor.check_intact() {
+            Err(stopped) if stopped.is_shut_down() => return Err(WriteError::ShuttingDown),
+            intact => intact?,
+        }
         let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
+}
+
+/// The planner would refuse such an edit too, but it does not see every edit, such as those that a quorum decides.
+pub(super) fn check_values(writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    for (index, write) in writes.iter().enumerate() {
+        let WriteBody::Edits(edits) = &write.body else { continue };
+        for edit in edits {
+            if let Edit::NotJson { field, cause } = edit {
+                let error = PlanError::NotJson { field: field.clone(), cause: cause.clone() };
+                return Err(WriteError::Plan { index, error });
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Reads the replica, so the caller must not hold its lock.

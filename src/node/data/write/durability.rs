@@ -51,7 +51,8 @@ async fn await_storage(
     wait: impl Future<Output = Result<(), StorageTrouble>>,
 ) -> Result<(), WriteError> {
     let stored = wait.await;
-    node.inner.supervisor.check_intact()?;
+    // A write that the last flush has saved succeeds, even if its writer sees that only after the shutdown.
+    if stored.is_ok() { node.inner.supervisor.check_no_bug()? } else { node.inner.supervisor.check_intact()? }
     stored.map_err(WriteError::NotDurable)
 }
 

@@ -156,7 +156,7 @@ mod tests {
         let front = front.worker_threads(1).on_thread_start(front_thread::mark_current).enable_all().build().unwrap();
         let outcome = front.spawn(test(node.clone())).await;
         front.shutdown_background();
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
         outcome.unwrap();
     }
 

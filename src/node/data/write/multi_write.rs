@@ -256,7 +256,7 @@ mod tests {
                 assert!(id.iter().all(|id| node.data().inner.is_durable(id.seq())), "{place:?}");
             }
         }
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -271,7 +271,7 @@ mod tests {
         assert!((2..=QUICK_BYTES_MAX / bytes).contains(&each.len()), "{each:?}");
         let has_id = |outcome: &WriteOutcome| matches!(outcome, WriteOutcome::Applied(write) if write.id.is_some());
         assert!(each.iter().all(has_id), "{each:?}");
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 
     #[tokio::test]
@@ -283,6 +283,6 @@ mod tests {
             .map(|(seq, put_as_edit)| AppliedWrite { id: id(seq), put_as_edit });
         let created_id = ids_text(&writes.clone().map(WriteOutcome::Applied));
         assert_eq!(replayed_writes(&ReplayedAnswer { receipt, created_id }).unwrap(), writes);
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

@@ -185,5 +185,6 @@ fn edit_bytes(edit: &Edit) -> usize {
         Edit::Siblings { values, .. } => values.iter().map(text_bytes).sum(),
         Edit::Splice { insert, .. } => insert.len(),
         Edit::Unset { .. } | Edit::UnsetKey { .. } | Edit::Incr { .. } | Edit::IncrKey { .. } => 0,
+        Edit::NotJson { .. } => 0,
     }
 }

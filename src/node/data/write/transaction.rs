@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json};
 use tokio::sync::OwnedMutexGuard;
 
 use super::apply::{AppliedTransaction, Transaction};
-use super::checks::{check_effects, check_request};
+use super::checks::{check_effects, check_request, check_values};
 use super::decision::Decision;
 use super::durability::{wait_clock_durable, wait_for_durability, wait_seq_on_disk};
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId, WriteOrigin};
@@ -78,6 +78,7 @@ impl DataNode {
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
+        check_values(&writes)?;
         check_request(self, origin, &writes)?;
         if origin == WriteOrigin::Client
             && writes.iter().any(|write| impact::needs_effect_check(write.address.collection()))
@@ -93,9 +94,12 @@ impl DataNode {
             return Ok(decided_receipt(self, &decided));
         }
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
-        let applied = self.apply(Transaction::new(origin, writes, durability)).await?;
+        let transaction = Transaction::new(origin, writes, durability);
+        let bytes = transaction.bytes;
+        let applied = self.apply(transaction).await;
         drop(update_lock);
-        self.finish_write(applied, durability).await
+        share_thread(bytes).await;
+        self.finish_write(applied?, durability).await
     }
 
     /// Like [`Node::write`], for the edits of applications. They write only differences.
@@ -136,8 +140,9 @@ impl DataNode {
             let mut writes = plan(replica, now)?;
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(now.wall_ms)));
             Ok::<_, E>(writes)
-        })?;
-        Ok(self.finish_write(applied, durability).await?)
+        });
+        share_thread(0).await;
+        Ok(self.finish_write(applied?, durability).await?)
     }
 
     /// Waits until an applied transaction has reached `durability`.
@@ -215,6 +220,16 @@ impl DataNode {
         }
         deciding::decide(self, self.new_request_id(), address, decision).await
     }
+}
+
+/// Lets other tasks run after a write of this size. A write to memory waits for nothing, so a loop of such writes would
+/// keep its thread for ever. The node's own tasks may need that thread to renew leases and to answer peers.
+///
+/// Call this after the write is applied, so that concurrent writes keep the order in which they were first polled.
+async fn share_thread(bytes: usize) {
+    // Tokio lets a task make 128 small writes in a row. That many of this size could take over 100 ms.
+    const LARGE_BYTES: usize = 16 << 10;
+    if bytes < LARGE_BYTES { tokio::task::coop::consume_budget().await } else { tokio::task::yield_now().await }
 }
 
 /// The receipt of a decision. This node has already written the decision into the document. So a session that uses

@@ -157,10 +157,11 @@ impl Instances {
         self.catalog().index(part)
     }
 
-    /// Waits until the index of this part differs from `index`.
-    pub async fn changed(&self, part: CatalogPart<'_>, index: u64) {
+    /// Waits until the index of this part differs from `index`. Fails if the node stops.
+    pub async fn changed(&self, part: CatalogPart<'_>, index: u64) -> Result<(), crate::Broken> {
         let mut changes = self.state().index.subscribe();
-        while self.index(part) == index && changes.changed().await.is_ok() {}
+        let changed = async { while self.index(part) == index && changes.changed().await.is_ok() {} };
+        self.node.supervisor().while_intact(changed).await
     }
 
     /// Fails until this node has its data, and knows which members it reaches. A short list would make each restart
@@ -372,7 +373,7 @@ mod tests {
         node.instances().register("web", "a", spec).await.unwrap();
         let before_ms = node.data().wall_ms();
         node.instances().heartbeat("a", None, true).unwrap();
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
         drop(node);
 
         let node = start().await.unwrap();
@@ -391,7 +392,7 @@ mod tests {
         let mut changed = pin!(instances.changed(WEB, instances.index(WEB)));
         assert!(changed.as_mut().now_or_never().is_none());
         assert!(instances.heartbeat("a", None, false).is_err());
-        timeout(WAIT, changed).await.unwrap();
+        timeout(WAIT, changed).await.unwrap().unwrap();
         assert!(!is_offered(&node) && is_stored_as_passing(&node));
         assert!(instances.own("a").unwrap().checks.iter().all(|check| !check.is_passing()));
 

@@ -307,6 +307,6 @@ mod tests {
         let status = node.knowledge().index_status().await;
         let listed = node.knowledge().list(Default::default(), 9).await.unwrap();
         assert_eq!((status.items, status.left_out, listed.items.len()), (1, 1, 2));
-        node.shutdown().await;
+        node.shutdown().await.unwrap();
     }
 }

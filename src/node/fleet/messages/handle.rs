@@ -17,6 +17,7 @@ use crate::data::DataNode;
 use crate::data::idempotency::ReplayedAnswer;
 use crate::data::watch::WatchRegistration;
 use crate::fleet::agents::Agents;
+use crate::runtime::callbacks;
 use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::WatchInterest;
 use crate::{DataSources, DocumentWrite, Receipt, WatchError};
@@ -57,8 +58,15 @@ impl Messages {
     }
 
     /// Returns a handle that skips a message if `may_read` returns false for the sources of the data that it quotes.
+    /// It also skips the message, and logs an error, if `may_read` panics or calls the node.
     pub fn limited_to(self, may_read: impl Fn(&DataSources) -> bool + Send + Sync + 'static) -> Self {
-        Self { may_read: Arc::new(move |about: &str| may_read(&DataSources::from(about))), ..self }
+        let may_read = move |about: &str| {
+            callbacks::run_isolated(|| may_read(&DataSources::from(about))).unwrap_or_else(|fault| {
+                tracing::error!("a message about {about} is skipped, because the function of `limited_to` {fault}");
+                false
+            })
+        };
+        Self { may_read: Arc::new(may_read), ..self }
     }
 
     /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`OutgoingMessage::id`].
@@ -130,7 +138,7 @@ impl Messages {
         written.await
     }
 
-    /// Yields the messages after `since`, and then waits for new ones. The stream ends only if the node is broken.
+    /// Yields the messages after `since`, and then waits for new ones. The stream ends only if the node has stopped.
     ///
     /// It reads a message only when you ask for it. So a slow reader needs no queue, and an urgent message overtakes
     /// all waiting ones.
@@ -154,7 +162,7 @@ impl Messages {
                         *count = messages.node.inner.ring.newest_position();
                     }
                 }
-                // `prefixes` has accepted the inbox, so the read fails only on a broken node.
+                // `prefixes` has accepted the inbox, so the read fails only on a node that has stopped.
                 let Ok(page) = messages.read(&inbox, &position, 1).await else { return };
                 position = page.next();
                 let event = page.deliveries().next().map(|(it, after)| InboxEvent::Delivery(it.clone(), after));

@@ -26,6 +26,7 @@ use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
 use crate::monitoring::measurements::{WORKER_METRIC, without_worker_metrics};
 use crate::monitoring::scrape::Scrape;
+use crate::runtime::callbacks::{self, ResolverFaults};
 use crate::runtime::driver::{ConflictEvent, ConflictListener};
 use crate::runtime::log_limiter::LogRateLimiter;
 use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
@@ -53,6 +54,7 @@ pub(crate) struct SharedAlerts {
     pub(super) limits: LimitGauges,
     /// How often somebody has listed the alerts or changed the rules. The inspections do not slow down meanwhile.
     pub(super) requests: AtomicU64,
+    resolver_faults: ResolverFaults,
 }
 
 #[derive(Debug, Default)]
@@ -71,6 +73,10 @@ struct EvaluationState {
 }
 
 impl SharedAlerts {
+    pub fn new(resolver_faults: ResolverFaults) -> Self {
+        Self { resolver_faults, ..Self::default() }
+    }
+
     /// Calls the webhook if the conflict's policy asks for it. Does not block, so the replica may be locked.
     pub fn conflict_listener(self: Arc<Self>) -> ConflictListener {
         Box::new(move |runtime, event, conflict, replica| {
@@ -198,6 +204,7 @@ impl Alerts {
     }
 
     pub(super) fn alerting(&self) -> &SharedAlerts {
+        callbacks::refuse_reentry();
         &self.monitor.alerting
     }
 
@@ -264,6 +271,7 @@ impl Alerts {
         }
         sample.conditions.extend(inner.io.history.alert_conditions(&inner.watchdog));
         sample.conditions.extend(inner.rewrites.alert_condition());
+        sample.conditions.extend(self.alerting().resolver_faults.alert_conditions());
         (sample, replica.cluster())
     }
 

@@ -60,12 +60,12 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     assert_broken(node.vms().get("a"));
     assert_broken(node.tasks().list(Default::default(), None, 1));
     assert_broken(capture(node.data(), None, Duration::ZERO).await);
-    node.shutdown().await;
+    assert_broken(node.shutdown().await);
 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
     let listed = node.collection::<Json>("notes").unwrap().list().unwrap();
     assert!(matches!(&listed[..], [(id, Ok(note))] if id == "kept" && *note == json!({ "v": 1 })), "{listed:?}");
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -111,9 +111,9 @@ async fn the_end_of_the_transport_breaks_the_node_but_a_shutdown_does_not() {
     let stopped = start().await.unwrap();
     let node = start().await.unwrap();
     put(&stopped, "notes/a", json!({})).await;
-    stopped.shutdown().await;
+    stopped.shutdown().await.unwrap();
     node.data().inner.io.net.clone().unwrap().shutdown().await;
     let broken = tokio::time::timeout(Duration::from_secs(20), node.broken()).await.unwrap();
     assert_eq!(broken.cause, "the task `network` ended too early");
-    assert_eq!(stopped.data().supervisor().check_intact(), Ok(()));
+    assert_eq!(stopped.data().supervisor().check_no_bug(), Ok(()));
 }

@@ -199,7 +199,7 @@ async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     let dir = tempfile::tempdir().unwrap();
     let alone = Embedded::builder().name("a").data_dir(dir.path()).start().await.unwrap();
     let seed = ca_seed(&alone.keys());
-    alone.shutdown().await;
+    alone.shutdown().await.unwrap();
     let listen = format!("/ip4/0.0.0.0/tcp/{}", free_port());
     let first = Embedded::builder().name("a").data_dir(dir.path()).listen(listen).start().await.unwrap();
     let string = first.keys().invite().unwrap().reveal();
@@ -212,5 +212,5 @@ async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     assert_eq!((ca_seed(&first.keys()), ca_seed(&second.keys())), (seed.clone(), seed.clone()));
     first.keys().rotate(Rotate::KeyAndCa).await.unwrap();
     assert!(ca_seed(&first.keys()) != seed && ca_seed(&first.keys()) == ca_seed(&second.keys()));
-    tokio::join!(first.shutdown(), second.shutdown());
+    tokio::try_join!(first.shutdown(), second.shutdown()).unwrap();
 }

@@ -242,5 +242,5 @@ async fn a_slow_request_that_gives_up_does_not_release_the_grant_of_its_repetiti
     let grant = ask().await.unwrap();
     assert!(matches!(slow.await, Err(LockError::Held { .. })));
     lock.renew(grant.token).await.expect("bob still has the lock");
-    node.shutdown().await;
+    node.shutdown().await.unwrap();
 }
