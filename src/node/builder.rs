@@ -546,6 +546,10 @@ impl Builder {
                 ..MemberAttributes::default()
             })
         })?;
+        // A restore must be on the disk before the first write.
+        if !restores {
+            monitor.fleet.instances.load().await;
+        }
         // Dial the members that were loaded from the store.
         inner.update_address_book(&inner.replica.read());
         if let Some(events) = events {
@@ -640,7 +644,7 @@ impl Builder {
         let services = Services::new(&node, self.checks.clone());
         let fleet = Fleet {
             cache: Cache::new(&node, self.cache),
-            instances: Instances::new(&services),
+            instances: Instances::new(&services, dir.map(|dir| dir.path())),
             knowledge: Knowledge::new(&node, self.embeddings.clone()),
             services,
         };

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceHealth, InstanceSpec};
-use folkmoot_core::clock::NodeId;
+use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::document::{Address, Document, Edit, Write};
 use folkmoot_core::engine::Replica;
 use serde::{Deserialize, Serialize};
@@ -135,6 +135,14 @@ pub fn take_ownership(replica: &Replica, mut writes: Vec<(Address, Write)>) -> V
 fn owners(replica: &Replica, document: &Document) -> impl Iterator<Item = NodeId> {
     let entries = document.cells_of("spec").flat_map(|cell| cell.live_entries());
     entries.map(|entry| replica.state().replica_table().id(entry.dot.slot()).node)
+}
+
+/// Who has written the results of the checks in this document, and when, in ms since 1970. Concurrent writes give
+/// several items.
+pub fn result_writes<'a>(replica: &'a Replica, document: &str) -> impl Iterator<Item = (ReplicaId, u64)> + use<'a> {
+    let state = replica.state();
+    let cells = state.document(document).into_iter().flat_map(|document| document.cells_of("checks"));
+    cells.flat_map(|cell| cell.live_entries()).map(|entry| (*state.replica_table().id(entry.dot.slot()), entry.at.ms()))
 }
 
 /// The address of its document.

@@ -41,7 +41,7 @@ pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
 pub use folkmoot_base::check_answer::{Answer, CheckOutcome};
 pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceCheck, InstanceHealth, InstanceSpec};
 pub use monitor::monitor;
-pub use own_instances::{OwnInstance, OwnInstances};
+pub use own_instances::{Downtime, OwnInstance, OwnInstances};
 pub use scheduler::{CHECKS_AT_ONCE_MAX, Prober};
 pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, precedence, split_host};
 pub use status::{

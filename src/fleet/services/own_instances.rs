@@ -3,6 +3,9 @@
 //!
 //! If the node cannot write a result to the instance's document, the result stays in memory here. The node answers with
 //! it, and writes it as soon as it can.
+//!
+//! A result outlasts the process that wrote it, so that a restart of the node does not disturb any proxy. But the
+//! program may have ended while nobody checked it. [`Downtime`] decides which results the next process withdraws.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -36,6 +39,16 @@ pub struct OwnInstances {
     definitions: u64,
     registrations: Arc<RegistrationQueue>,
     changes: Arc<UnwrittenChanges>,
+    passes: Arc<Signal>,
+}
+
+/// What a node knows about the time before its start, in which it checked no instance.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Downtime {
+    /// The time at which the host booted, in ms since 1970.
+    pub boot_ms: u64,
+    /// The time from the last passed check of any instance to this start, in ms. 0 if the node has no record of one.
+    pub unchecked_ms: u64,
 }
 
 /// The dirty set of the service instances whose health has changed only in memory, as when the node could not write the
@@ -69,6 +82,7 @@ pub struct OwnInstance {
     /// The newer results that the node could not write, by the index of their check.
     unwritten: Mutex<BTreeMap<usize, InstanceHealth>>,
     changes: Arc<UnwrittenChanges>,
+    passes: Arc<Signal>,
     /// Locked until a result is written, so that an older result cannot replace a newer one.
     results: Mutex<InstanceState>,
     has_ended: AtomicBool,
@@ -86,6 +100,17 @@ struct InstanceState {
 struct CheckState {
     breaker: InstanceBreaker,
     failing_since_ms: Option<u64>,
+    origin: ResultOrigin,
+}
+
+/// Where the current result of a check comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ResultOrigin {
+    /// This process has no result yet, so the one in the document counts.
+    Document,
+    /// This process has no result yet, and the one in the document was outdated.
+    Withdrawn,
+    ThisProcess,
 }
 
 /// Whether the command that tries to recover a failing service instance is idle, is requested, or has begun.
@@ -171,15 +196,35 @@ impl OwnInstances {
         }
         let Some(new) = new else { return };
         self.definitions += 1;
-        let own = Arc::new(OwnInstance::new(new.clone(), self.definitions, self.changes.clone()));
+        let own = Arc::new(OwnInstance::new(new.clone(), self.definitions, self.changes.clone(), self.passes.clone()));
         self.by_id.insert(id(new), own.clone());
         self.by_check.extend(checks(new).into_iter().map(|check| (check, own.clone())));
         self.registrations.add(own);
     }
 
-    /// The instances with checks.
-    pub fn with_checks(&self) -> Vec<Arc<OwnInstance>> {
-        self.by_id.values().filter(|own| own.instance.spec.is_checked()).cloned().collect()
+    /// Withdraws the outdated results in this document. If it had any, returns the instance without them.
+    ///
+    /// Pass `stored` to [`Self::on_document_changed`] first. Call this after each change, because a catch-up can bring
+    /// the results of an earlier process too.
+    pub fn withdraw_outdated_results(&self, host: &impl Host, stored: &Instance, down: Downtime) -> Option<Instance> {
+        let own = self.by_id.get(&(stored.id.clone(), stored.service.clone()))?;
+        own.withdraw_outdated_results(host, down).then(|| own.current())
+    }
+
+    /// True if a probe whose result was withdrawn has not answered yet.
+    pub fn awaits_probes(&self) -> bool {
+        self.by_id.values().any(|own| own.awaits_probe())
+    }
+
+    /// Completes when a check has passed since the last such call. Only one caller can wait.
+    pub fn until_pass(&self) -> impl Future<Output = ()> + Send + use<> {
+        let passes = self.passes.clone();
+        async move { passes.wait().await }
+    }
+
+    /// Counts a registration as a pass for [`Self::until_pass`], because a check can start as healthy.
+    pub fn on_registered(&self) {
+        self.passes.send();
     }
 
     /// The workflow that checks these instances until the node stops. Run it once.
@@ -200,11 +245,12 @@ impl RegistrationQueue {
 }
 
 impl OwnInstance {
-    fn new(instance: Arc<Instance>, number: u64, changes: Arc<UnwrittenChanges>) -> Self {
+    fn new(instance: Arc<Instance>, number: u64, changes: Arc<UnwrittenChanges>, passes: Arc<Signal>) -> Self {
         let Instance { spec, checks: published, .. } = &*instance;
         let checks = spec.checks.iter().zip(published).map(|(check, last)| CheckState {
             breaker: InstanceBreaker::new(spec, check, last.breaker),
             failing_since_ms: None,
+            origin: ResultOrigin::Document,
         });
         Self {
             number,
@@ -212,6 +258,7 @@ impl OwnInstance {
             heartbeats: published.iter().map(|_| Signal::default()).collect(),
             unwritten: Mutex::default(),
             changes,
+            passes,
             results: Mutex::new(InstanceState { checks: checks.collect(), recovery: RecoveryState::Off }),
             has_ended: AtomicBool::new(false),
             instance,
@@ -227,27 +274,48 @@ impl OwnInstance {
         Instance::clone(&self.instance).with_results(results)
     }
 
-    /// Withdraws the passed checks of an earlier process if they are from before the boot of the host at `boot_ms`. The
-    /// program has ended since, and may not have started again. A restart of the node alone changes nothing.
-    pub fn withdraw_results_before(&self, host: &impl Host, boot_ms: u64) -> Result<(), WriteError> {
-        let _results = locked(&self.results);
-        let now_ms = host.now().wall_ms;
-        let is_outdated = host.read_replica(|replica| {
-            // A time in the future means that the clock was set back, as by a boot without a battery.
-            let since_boot = boot_ms..=now_ms.saturating_add(replica.config().max_clock_skew_ms);
-            let state = replica.state();
-            let name = format!("{INSTANCES}/{}", self.instance);
-            let cells = state.document(&name).into_iter().flat_map(|document| document.cells_of("checks"));
-            cells.flat_map(|cell| cell.live_entries()).any(|entry| {
-                *state.replica_table().id(entry.dot.slot()) != replica.id() && !since_boot.contains(&entry.at.ms())
-            })
-        });
+    fn withdraw_outdated_results(&self, host: &impl Host, downtime: Downtime) -> bool {
+        let mut results = locked(&self.results);
         let published = locked(&self.published).clone();
-        let passed = published.iter().enumerate().filter(|(_, result)| is_outdated && result.is_passing());
-        // A failed write must not leave the other checks passing.
-        let written =
-            Vec::from_iter(passed.map(|(index, _)| self.write_result(host, index, InstanceHealth::initial(false))));
-        written.into_iter().collect()
+        let mut has_withdrawn = false;
+        for (index, check) in results.checks.iter_mut().enumerate() {
+            let is_unconfirmed = check.origin != ResultOrigin::ThisProcess && published[index].is_passing();
+            if is_unconfirmed && (check.origin == ResultOrigin::Withdrawn || self.is_outdated(host, index, downtime)) {
+                check.origin = ResultOrigin::Withdrawn;
+                has_withdrawn = true;
+            }
+        }
+        // Write only now, because a write for one check repeats the results of the others, which makes them look new.
+        let withdrawn = results.checks.iter().enumerate().filter(|(_, check)| check.origin == ResultOrigin::Withdrawn);
+        for (index, _) in withdrawn.filter(|(index, _)| published[*index].is_passing()) {
+            let is_retried = locked(&self.unwritten).contains_key(&index);
+            if !is_retried && let Err(error) = self.write_result(host, index, InstanceHealth::initial(false)) {
+                tracing::warn!(instance = %self.instance, %error, "cannot withdraw an outdated result");
+            }
+        }
+        has_withdrawn
+    }
+
+    /// True if an earlier process wrote the result of this check, and the program may have ended since.
+    fn is_outdated(&self, host: &impl Host, index: usize, downtime: Downtime) -> bool {
+        let check = &self.instance.spec.checks[index];
+        let valid_ms = check.ttl_ms.unwrap_or(check.interval_ms + check.timeout_ms());
+        let now_ms = host.now().wall_ms;
+        host.read_replica(|replica| {
+            // A time in the future means that the clock was set back, as by a boot without a battery.
+            let since_boot = downtime.boot_ms..=now_ms.saturating_add(replica.config().max_clock_skew_ms);
+            let own = replica.id();
+            let name = format!("{INSTANCES}/{}", self.instance);
+            instance::result_writes(replica, &name).filter(|(writer, _)| *writer != own).any(|(writer, at_ms)| {
+                writer.node != own.node || !since_boot.contains(&at_ms) || downtime.unchecked_ms > valid_ms
+            })
+        })
+    }
+
+    fn awaits_probe(&self) -> bool {
+        let results = locked(&self.results);
+        let mut checks = self.instance.spec.checks.iter().zip(&results.checks);
+        checks.any(|(check, state)| check.probe.is_some() && state.origin == ResultOrigin::Withdrawn)
     }
 
     /// Takes a heartbeat for the check with this index. Writes only if the health changes. If that write fails, the
@@ -279,6 +347,10 @@ impl OwnInstance {
         let check = &mut results.checks[index];
         let Instance { service, spec, .. } = &*self.instance;
         let (mut status, must_recover) = check.breaker.on_answer(answer, was_recovering);
+        check.origin = ResultOrigin::ThisProcess;
+        if status.is_passing() {
+            self.passes.send();
+        }
         status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !prober.has_recovery(service, command));
         if must_recover && results.recovery == RecoveryState::Off {
             results.recovery = RecoveryState::Wanted;
@@ -398,6 +470,9 @@ impl<H: Host, P: Prober> InstanceChecker<H, P> {
                 self.scheduler.schedule((own.number, index), timing);
             }
             self.expect_heartbeat(&own, index);
+        }
+        if own.has_unwritten() {
+            self.unwritten.insert(own.number);
         }
         self.instances.insert(own.number, own);
     }

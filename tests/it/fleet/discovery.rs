@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde_json::{Value, json};
 
@@ -53,6 +53,81 @@ async fn each_side_of_a_partition_uses_its_passing_instances_or_the_fallback() {
     assert_eq!(cli(&cluster[1], "service ls web --available --tag eu --json").await.json()["node"], "node-0");
     cli(&cluster[1], "service rm web --node node-0").await.ok();
     has(&cluster[0], &["node-2"]).await;
+}
+
+/// The instances that this node offers, each as `node/id`. Empty while the node refuses to answer after its start.
+async fn offered(node: &Node) -> Vec<String> {
+    let page = node.http.get("/v1/instances?service=web&available=true").await.json();
+    let items = page["items"].as_array().into_iter().flatten();
+    items.map(|item| format!("{}/{}", item["node"].as_str().unwrap(), item["id"].as_str().unwrap())).collect()
+}
+
+/// Waits until each running node offers exactly these instances. None may offer a `dead` one, before or after.
+async fn all_offer(cluster: &Cluster, wanted: &[&str], dead: &[&str]) {
+    let ask = async || {
+        let mut lists = Vec::new();
+        for node in cluster.running() {
+            let list = offered(node).await;
+            assert!(!list.iter().any(|it| dead.contains(&it.as_str())), "{} offers {list:?}", node.launch.name);
+            lists.push(list);
+        }
+        lists
+    };
+    eventually("the instances", &ask, |lists| lists.iter().all(|list| list == wanted)).await;
+    if !dead.is_empty() {
+        stays(Duration::from_secs(1), async || drop(ask().await)).await;
+    }
+}
+
+#[tokio::test]
+async fn a_result_that_ran_out_while_its_node_was_down_is_offered_nowhere_until_the_check_passes_again() {
+    let mut cluster = Cluster::start(1).await;
+    let gate = cluster.dir().join("gate");
+    let check = format!("--check-commands=gate=until test -e {}; do sleep 0.1; done", gate.display());
+    cluster.launch(cluster.next("sled").with("--vote=off").with(check)).await;
+    cluster.all_joined().await;
+    fs::write(&gate, "").unwrap();
+    cli(&cluster[0], "service add web --port 80").await.ok();
+    cli(&cluster[1], "service add web --port 1 --id brief --ttl 10m").await.ok();
+    cli(&cluster[1], "service add web --port 2 --id long --ttl 1h").await.ok();
+    cli(&cluster[1], "service add web --port 3 --id probed --command gate --every 10m --timeout 2s").await.ok();
+    cli(&cluster[1], "service heartbeat web --id brief").await.ok();
+    cli(&cluster[1], "service heartbeat web --id long").await.ok();
+    all_offer(&cluster, &["node-0/web", "node-1/brief", "node-1/long", "node-1/probed"], &[]).await;
+    let record = cluster[1].launch.data_dir.join("checked");
+    eventually("the record of a pass", async || record.exists(), |exists| *exists).await;
+
+    cluster[1].kill();
+    all_offer(&cluster, &["node-0/web"], &[]).await;
+    // The node has been down for half an hour. The probe hangs, so that its result comes late.
+    fs::File::open(record).unwrap().set_modified(SystemTime::now() - Duration::from_secs(1_800)).unwrap();
+    fs::remove_file(gate).unwrap();
+    cluster.restart(1).await;
+    all_offer(&cluster, &["node-0/web", "node-1/long"], &["node-1/brief", "node-1/probed"]).await;
+
+    cli(&cluster[1], "service heartbeat web --id brief").await.ok();
+    all_offer(&cluster, &["node-0/web", "node-1/brief", "node-1/long"], &[]).await;
+}
+
+#[tokio::test]
+async fn a_host_that_replaces_a_lost_one_does_not_inherit_its_passed_checks() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--vote=off")).await;
+    cluster.all_joined().await;
+    cli(&cluster[0], "service add web --port 80").await.ok();
+    cli(&cluster[1], "service add web --port 1 --id checked --ttl 1h").await.ok();
+    cli(&cluster[1], "service add web --port 2 --id plain").await.ok();
+    cli(&cluster[1], "service heartbeat web --id checked").await.ok();
+    all_offer(&cluster, &["node-0/web", "node-1/checked", "node-1/plain"], &[]).await;
+
+    cluster[1].kill();
+    all_offer(&cluster, &["node-0/web"], &[]).await;
+    fs::remove_dir_all(&cluster[1].launch.data_dir).unwrap();
+    cluster.nodes[1] = cluster[1].launch.clone().start().await;
+    all_offer(&cluster, &["node-0/web", "node-1/plain"], &["node-1/checked"]).await;
+
+    cli(&cluster[1], "service heartbeat web --id checked").await.ok();
+    all_offer(&cluster, &["node-0/web", "node-1/checked", "node-1/plain"], &[]).await;
 }
 
 #[tokio::test]

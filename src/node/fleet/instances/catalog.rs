@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use folkmoot_contract::InstanceStatus;
+use folkmoot_core::clock::NodeId;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::services::{Instance, OwnInstances, instance};
+use folkmoot_fleet::services::{Downtime, Instance, InstanceHealth, OwnInstances, instance};
 
 use super::hosts::{MemberHost, MemberHosts};
 use crate::data::DataNode;
@@ -44,6 +45,7 @@ pub enum CatalogPart<'a> {
 pub(super) struct InstanceCatalog {
     pub hosts: MemberHosts,
     pub own: OwnInstances,
+    downtime: Downtime,
     /// The services, by their names in lower case.
     services: BTreeMap<String, ServiceInstances>,
     /// The positions in the ring for instances and for members. `None` before the first read.
@@ -64,7 +66,27 @@ pub(super) struct InstanceCatalog {
 struct ServiceInstances {
     index: u64,
     /// By the names of their documents.
-    instances: BTreeMap<Arc<str>, Arc<Instance>>,
+    instances: BTreeMap<Arc<str>, StoredInstance>,
+}
+
+/// An instance, with the nodes that have written the results of its checks.
+#[derive(Debug, PartialEq, Eq)]
+struct StoredInstance {
+    instance: Arc<Instance>,
+    checked_by: Vec<NodeId>,
+}
+
+impl StoredInstance {
+    /// The instance on `host`, without the results of a lost host that `host` has replaced. The new host withdraws them
+    /// itself, but only once it has downloaded the data.
+    fn on_host(&self, host: &MemberHost) -> Arc<Instance> {
+        if !self.instance.spec.is_checked() || self.checked_by.contains(&host.id) || !host.withdraws_inherited_results {
+            return self.instance.clone();
+        }
+        let withdrawn = |it: &InstanceHealth| if it.is_passing() { InstanceHealth::initial(false) } else { *it };
+        let results = self.instance.checks.iter().map(withdrawn).collect();
+        Arc::new(Instance::clone(&self.instance).with_results(results))
+    }
 }
 
 impl ListedInstance {
@@ -94,6 +116,10 @@ impl From<&ListedInstance> for InstanceStatus {
 }
 
 impl InstanceCatalog {
+    pub fn new(downtime: Downtime) -> Self {
+        Self { downtime, ..Self::default() }
+    }
+
     pub fn index(&self, part: CatalogPart<'_>) -> u64 {
         match part {
             CatalogPart::All => self.index,
@@ -111,7 +137,7 @@ impl InstanceCatalog {
 
     pub fn spellings(&self, service: &str) -> BTreeSet<String> {
         let instances = self.group(service).into_iter().flat_map(|group| group.instances.values());
-        BTreeSet::from_iter(instances.map(|instance| &instance.service)).into_iter().cloned().collect()
+        BTreeSet::from_iter(instances.map(|stored| &stored.instance.service)).into_iter().cloned().collect()
     }
 
     /// Reads the documents that have changed.
@@ -154,7 +180,7 @@ impl InstanceCatalog {
         self.index += 1;
         self.definitions_index = self.index;
         for group in self.services.values_mut() {
-            if group.instances.values().any(|instance| changed.binary_search(&instance.node).is_ok()) {
+            if group.instances.values().any(|stored| changed.binary_search(&stored.instance.node).is_ok()) {
                 group.index = self.index;
             }
         }
@@ -174,8 +200,10 @@ impl InstanceCatalog {
     }
 
     fn read(&mut self, node: &DataNode, name: Arc<str>) {
-        let (is_visible, mut new) =
-            node.read_replica(|it| (it.state().is_visible(&name), instance::read(it, &name).map(Arc::new)));
+        let (is_visible, mut new, checked_by) = node.read_replica(|replica| {
+            let checked_by = Vec::from_iter(instance::result_writes(replica, &name).map(|(writer, _)| writer.node));
+            (replica.state().is_visible(&name), instance::read(replica, &name).map(Arc::new), checked_by)
+        });
         // The catch-up that has removed this document may have come during this update.
         if new.is_none() && self.register_again(node) {
             return self.read(node, name);
@@ -186,15 +214,17 @@ impl InstanceCatalog {
         };
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
-        if old.or(new.as_ref()).is_some_and(|instance| instance.node == node.name()) {
-            self.own.on_document_changed(old, new.as_ref());
-            new = new.map(|stored| self.own.with_latest_results(stored));
+        let old_instance = old.map(|old| &old.instance);
+        if old_instance.or(new.as_ref()).is_some_and(|instance| instance.node == node.name()) {
+            self.own.on_document_changed(old_instance, new.as_ref());
+            new = new.map(|stored| self.current_own_instance(node, stored));
         }
+        let new = new.map(|instance| StoredInstance { instance, checked_by });
         if old == new.as_ref() {
             return;
         }
         self.index += 1;
-        if old.map(|old| &old.spec) != new.as_ref().map(|new| &new.spec) {
+        if old_instance.map(|old| &old.spec) != new.as_ref().map(|new| &new.instance.spec) {
             self.definitions_index = self.index;
         }
         let group = self.services.entry(service.clone()).or_default();
@@ -209,24 +239,32 @@ impl InstanceCatalog {
         }
     }
 
+    /// An instance of this node without its outdated results, and with those that the node could not write.
+    fn current_own_instance(&self, node: &DataNode, stored: Arc<Instance>) -> Arc<Instance> {
+        match self.own.withdraw_outdated_results(node, &stored, self.downtime) {
+            Some(current) => Arc::new(current),
+            None => self.own.with_latest_results(stored),
+        }
+    }
+
     fn group(&self, service: &str) -> Option<&ServiceInstances> {
         self.services.get(&service.to_ascii_lowercase())
     }
 
     /// Leaves out the instances of nodes that are no longer members.
     fn select(&self, group: &ServiceInstances, tags: &[&str]) -> Vec<ListedInstance> {
+        let with_host = |stored: &StoredInstance| {
+            let host = self.hosts.by_name.get(&stored.instance.node)?.clone();
+            let instance = stored.on_host(&host);
+            let available = instance.status.is_passing() && !host.is_lost;
+            Some(ListedInstance { available, instance, host })
+        };
+        let mut listed: Vec<_> = group.instances.values().filter_map(with_host).collect();
         // A service may need no ports. But if it does, an instance without one cannot work.
-        let works = |it: &Instance| {
-            it.status.is_passing() && self.hosts.by_name.get(&it.node).is_some_and(|host| !host.is_lost)
-        };
-        let needs_port = group.instances.values().any(|instance| instance.spec.port != 0 && works(instance));
-        let with_host = |instance: &Arc<Instance>| {
-            let host = self.hosts.by_name.get(&instance.node)?.clone();
-            let available = works(instance) && (instance.spec.port != 0 || !needs_port);
-            Some(ListedInstance { available, instance: instance.clone(), host })
-        };
-        let tagged = group.instances.values().filter(|instance| tags.iter().all(|tag| instance.spec.has_tag(tag)));
-        let mut listed: Vec<_> = tagged.filter_map(with_host).collect();
+        if listed.iter().any(|it| it.available && it.instance.spec.port != 0) {
+            listed.iter_mut().for_each(|it| it.available &= it.instance.spec.port != 0);
+        }
+        listed.retain(|it| tags.iter().all(|tag| it.instance.spec.has_tag(tag)));
         // Prefer hosts that are reachable, and then hosts that can write. A host that cannot write cannot tell the
         // others that an instance fails.
         let tests: [fn(&MemberHost) -> bool; 2] = [|host| host.reachable, |host| !host.cannot_write];

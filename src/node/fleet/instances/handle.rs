@@ -2,6 +2,7 @@
 //! that keeps their catalog up to date.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::name::shortened;
 use folkmoot_fleet::services::{
-    INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events, instance,
+    Downtime, INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events, instance,
 };
 use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +22,8 @@ use tokio::task::unconstrained;
 
 use super::catalog::{CatalogPart, InstanceCatalog, ListedInstance, PREFIX};
 use super::hosts::MemberHost;
+use super::last_pass::LastPass;
+use crate::Error;
 use crate::data::DataNode;
 use crate::data::watch::watch_change_signal;
 use crate::fleet::services::{NodeProber, Services};
@@ -33,6 +36,8 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_LIVENESS_INTERVAL: Duration = Duration::from_secs(30);
 /// After a start, the node answers after this time at the latest, if it has the data of its cluster.
 const START_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The shortest time between two records of a passed check.
+const RECORD_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state of service discovery that all [`Instances`] handles of a node share, above all the catalog of instances.
 /// Take the locks in this order: `registering`, `catalog`, the replica.
@@ -44,16 +49,23 @@ struct Discovery {
     index: watch::Sender<u64>,
     started: Instant,
     is_ready: AtomicBool,
+    last_pass: LastPass,
 }
 
-impl Default for Discovery {
-    fn default() -> Self {
+impl Discovery {
+    fn new(node: &DataNode, data_dir: Option<&Path>) -> Self {
+        let last_pass = LastPass::new(data_dir);
+        let downtime = Downtime {
+            boot_ms: node.wall_ms().saturating_sub(boot_time().as_millis() as u64),
+            unchecked_ms: last_pass.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX),
+        };
         Self {
             registering: Mutex::default(),
-            catalog: Mutex::default(),
+            catalog: Mutex::new(InstanceCatalog::new(downtime)),
             index: watch::Sender::new(0),
             started: Instant::now(),
             is_ready: AtomicBool::new(false),
+            last_pass,
         }
     }
 }
@@ -68,13 +80,18 @@ pub struct Instances {
 }
 
 impl Instances {
-    pub(crate) fn new(services: &Services) -> Self {
-        let new = Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() };
-        // An ephemeral node must know its instances before a catch-up removes them, so that it can register them again.
-        if new.node.read_replica(|replica| replica.config().expiry.is_ephemeral) {
-            drop(new.catalog());
-        }
-        new
+    pub(crate) fn new(services: &Services, data_dir: Option<&Path>) -> Self {
+        let discovery = Arc::new(Discovery::new(&services.node, data_dir));
+        Self { node: services.node.clone(), prober: NodeProber::new(services), discovery }
+    }
+
+    /// Reads the stored instances, and withdraws the outdated results of this node.
+    ///
+    /// Call this before the node announces itself, because the others then trust its results again. An ephemeral node
+    /// must also know its instances before a catch-up removes them, so that it can register them again.
+    pub(crate) async fn load(&self) {
+        let instances = self.clone();
+        run_blocking(move || drop(instances.catalog())).await;
     }
 
     /// Registers an instance on this node, or replaces its instance with this id.
@@ -82,6 +99,9 @@ impl Instances {
         let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
+        if registered.spec.is_checked() {
+            self.catalog().own.on_registered();
+        }
         self.node.wait_durable().await?;
         Ok(registered)
     }
@@ -164,8 +184,9 @@ impl Instances {
         self.node.supervisor().while_intact(changed).await
     }
 
-    /// Fails until this node has its data, and knows which members it reaches. A short list would make each restart
-    /// of a node reload its proxies. After an error, they keep their lists.
+    /// Fails until this node has its data, knows which members it reaches, and has repeated its outdated probes. A
+    /// short list would make each restart of a node reload its proxies. After an error, they keep their lists.
+    #[doc(hidden)]
     pub fn check_ready(&self) -> Result<(), ServiceError> {
         self.node.check_intact()?;
         let state = self.state();
@@ -174,9 +195,11 @@ impl Instances {
         }
         let catalog = self.catalog();
         let now = self.node.now();
+        let knows_results = !catalog.own.awaits_probes();
+        let is_overdue = state.started.elapsed() >= START_WAIT_MAX;
         let is_ready = self.node.read_replica(|replica| {
             let knows_members = replica.membership().synced_until(now).is_some() && catalog.hosts.is_settled(replica);
-            replica.membership().has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
+            replica.membership().has_data() && (knows_members && knows_results || is_overdue)
         });
         state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
         if is_ready { Ok(()) } else { Err(ServiceError::Starting) }
@@ -227,15 +250,6 @@ impl Instances {
         Ok((address, instance))
     }
 
-    fn withdraw_results_before(&self, boot_ms: u64) {
-        let checked = self.catalog().own.with_checks();
-        for own in checked {
-            if let Err(error) = own.withdraw_results_before(&self.node, boot_ms) {
-                tracing::warn!(instance = %own.instance, %error, "cannot withdraw a result from before the boot");
-            }
-        }
-    }
-
     fn state(&self) -> &Discovery {
         &self.discovery
     }
@@ -266,13 +280,28 @@ impl Instances {
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
 pub(crate) async fn run_discovery(instances: Instances) {
-    let own = instances.clone();
-    let boot_ms = instances.node.wall_ms().saturating_sub(boot_time().as_millis() as u64);
-    run_blocking(move || own.withdraw_results_before(boot_ms)).await;
+    instances.load().await;
     let checks = instances.discovery.catalog.lock().own.run_checks(instances.node.clone(), instances.prober.clone());
     let changes = either(follow_documents(&instances), follow_unwritten(&instances));
+    let changes = either(changes, record_passes(&instances));
     // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
     let _ = either(either(changes, follow_hosts(&instances)), unconstrained(checks)).await;
+}
+
+async fn record_passes(instances: &Instances) {
+    let mut has_failed = false;
+    loop {
+        let shared = instances.clone();
+        let pass = run_blocking(move || shared.state().catalog.lock().own.until_pass()).await;
+        pass.await;
+        let last_pass = instances.state().last_pass.clone();
+        let recorded = run_blocking(move || last_pass.record()).await;
+        if let (Err(error), false) = (&recorded, has_failed) {
+            tracing::warn!(%error, "cannot record that a check has passed, so the next start may misjudge its age");
+        }
+        has_failed = recorded.is_err();
+        tokio::time::sleep(RECORD_PAUSE).await;
+    }
 }
 
 async fn follow_documents(instances: &Instances) {
@@ -377,10 +406,13 @@ mod tests {
         drop(node);
 
         let node = start().await.unwrap();
-        node.instances().withdraw_results_before(before_ms);
-        assert!(is_stored_as_passing(&node));
-        node.instances().withdraw_results_before(node.data().wall_ms());
-        assert!(!is_stored_as_passing(&node));
+        let withdraw = |boot_ms| {
+            let stored = node.instances().own("a").unwrap();
+            let downtime = Downtime { boot_ms, unchecked_ms: 0 };
+            node.instances().catalog().own.withdraw_outdated_results(node.data(), &stored, downtime).is_some()
+        };
+        assert!(!withdraw(before_ms) && is_stored_as_passing(&node));
+        assert!(withdraw(node.data().wall_ms()) && !is_stored_as_passing(&node));
         node.instances().heartbeat("a", None, true).unwrap();
         assert!(is_stored_as_passing(&node));
     }

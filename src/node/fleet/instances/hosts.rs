@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 /// A member is unreachable after it was down at this many checks in a row. A short stall must not reload every proxy.
@@ -32,6 +33,8 @@ pub struct MemberHost {
     pub reachable: bool,
     pub(super) is_lost: bool,
     pub(super) cannot_write: bool,
+    /// False for version 0.4, which keeps the results of the host that it has replaced while its checks agree.
+    pub(super) withdraws_inherited_results: bool,
 }
 
 /// Service discovery's view of the cluster's members, on which service instances run: the address of each, and whether
@@ -53,7 +56,7 @@ impl MemberHosts {
         let members = replica.members();
         let membership = replica.membership();
         let now_ms = now.mono_ms();
-        let down = members.present().filter(|node| membership.liveness(node) == Liveness::Down);
+        let down = members.present().filter(|node| is_down(replica, node));
         let down =
             down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_CHECKS.min(looks + 1)))).collect();
         let before = std::mem::replace(&mut self.down, down);
@@ -81,10 +84,7 @@ impl MemberHosts {
 
     /// True if no member is down and still counts as reachable.
     pub fn is_settled(&self, replica: &Replica) -> bool {
-        replica
-            .members()
-            .present()
-            .all(|node| self.reaches(&node) == (replica.membership().liveness(&node) != Liveness::Down))
+        replica.members().present().all(|node| self.reaches(&node) != is_down(replica, &node))
     }
 
     /// Reads the members again. Returns the names of those that have changed, in order.
@@ -107,7 +107,18 @@ impl MemberHosts {
                 let reachable = self.reaches(&id);
                 let is_lost = self.lost.contains(&id);
                 let cannot_write = self.unwritable.contains(&id);
-                let host = MemberHost { id, name, address, api, region, reachable, is_lost, cannot_write };
+                let withdraws_inherited_results = member.feature_level >= LEVEL_OF_0_5;
+                let host = MemberHost {
+                    id,
+                    name,
+                    address,
+                    api,
+                    region,
+                    reachable,
+                    is_lost,
+                    cannot_write,
+                    withdraws_inherited_results,
+                };
                 self.by_name.insert(host.name.clone(), Arc::new(host));
             }
         }
@@ -120,6 +131,18 @@ impl MemberHosts {
     fn reaches(&self, node: &NodeId) -> bool {
         self.down.get(node) != Some(&DOWN_CHECKS)
     }
+}
+
+fn is_down(replica: &Replica, node: &NodeId) -> bool {
+    replica.membership().liveness(node) == Liveness::Down || is_unannounced(replica, node)
+}
+
+/// True if the member has restarted, and its new member document has not arrived here. A node withdraws its outdated
+/// results before it writes that document, so until then, this node may still have the results from before a reboot.
+fn is_unannounced(replica: &Replica, node: &NodeId) -> bool {
+    let linked = replica.peers().get(node).filter(|_| replica.membership().link_liveness(node) != Liveness::Down);
+    let announced = replica.members().get(node).and_then(|member| member.replica);
+    linked.and_then(|peer| peer.replica).zip(announced).is_some_and(|(linked, announced)| linked != announced)
 }
 
 /// The hosts in these multiaddresses. The address of a circuit names the relay, and not the member.
