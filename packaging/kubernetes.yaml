@@ -32,6 +32,9 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       nodeSelector: { kubernetes.io/os: linux }
+      # A pod reaches only the node on its own host, so a host needs one whatever its taints are.
+      tolerations:
+        - operator: Exists
       containers:
         - name: folkmoot
           # Replace this with the name of the image in your registry.
@@ -40,6 +43,9 @@ spec:
             - run
             - --api=0.0.0.0:7117
             - --api-names=folkmoot.folkmoot.svc
+            - --api-names=folkmoot.folkmoot
+            # Change this name if the domain of your cluster is not cluster.local.
+            - --api-names=folkmoot.folkmoot.svc.cluster.local
             # The host can also have an address for each service. Other hosts cannot reach the node there.
             - --listen=/ip4/$(HOST_IP)/tcp/7118
             - --mdns=off
@@ -52,9 +58,11 @@ spec:
             - name: FOLKMOOT_NAME
               valueFrom:
                 fieldRef: { fieldPath: spec.nodeName }
+            - name: FOLKMOOT_JOIN_FILE
+              value: /run/secrets/folkmoot/join
+            # The join string names only the first hosts. Through this name, a new host finds the present ones.
             - name: FOLKMOOT_JOIN
-              valueFrom:
-                secretKeyRef: { name: folkmoot, key: join }
+              value: folkmoot-peers.folkmoot.svc:7118
           ports:
             - { name: api, containerPort: 7117 }
             - { name: peers, containerPort: 7118 }
@@ -83,10 +91,13 @@ spec:
             seccompProfile: { type: RuntimeDefault }
           volumeMounts:
             - { name: data, mountPath: /var/lib/folkmoot }
+            - { name: join, mountPath: /run/secrets/folkmoot, readOnly: true }
       volumes:
         # The key of the node is in this directory, so a new pod continues as the same member.
         - name: data
           hostPath: { path: /var/lib/folkmoot-kubernetes, type: DirectoryOrCreate }
+        - name: join
+          secret: { secretName: folkmoot, defaultMode: 256 }  # 0400
 ---
 # Connects each pod to the Folkmoot node on its own host.
 apiVersion: v1
@@ -99,3 +110,15 @@ spec:
   internalTrafficPolicy: Local
   ports:
     - { name: api, port: 7117, targetPort: api }
+---
+# Resolves to the hosts whose nodes are ready. Do not publish the others, or two new hosts might find only each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: folkmoot-peers
+  namespace: folkmoot
+spec:
+  selector: { app.kubernetes.io/name: folkmoot }
+  clusterIP: None
+  ports:
+    - { name: peers, port: 7118, targetPort: peers }

@@ -37,6 +37,9 @@ impl std::fmt::Debug for ApiUrl {
 /// Creates a cluster when several new hosts start with the same `--join` list. A node does so only if every host in the
 /// list has answered that it has no cluster. So a host that lost its disk never creates a second cluster while the
 /// others are unreachable.
+///
+/// A name that was added to a join string need not resolve. It can stand for the members that are ready, as a service
+/// of Kubernetes does, and then has no address until the cluster exists.
 pub(crate) async fn bootstrap_with_seeds(members: MembershipHandle) {
     const EVERY: Duration = Duration::from_millis(200);
     // Wait for 2 s first, because a cluster may exist on hosts that are not in the list. Its members dial lost peers
@@ -49,12 +52,13 @@ pub(crate) async fn bootstrap_with_seeds(members: MembershipHandle) {
         // The join string names a cluster that exists.
         return;
     }
+    let is_added = |address: &str| target.is_some_and(|target| target.addresses.iter().all(|named| named != address));
     let mut due = tokio::time::interval(EVERY);
     let mut looks = 0;
     while node.tick(&mut due).await && node.inner.replica.read().cluster().is_none() {
         members.yield_name();
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
-        let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
+        let listed = net.seed_peers(is_added).filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         let _ = node.inner.with_replica(|replica, now| {
             looks = if replica.should_found_cluster(listed.as_deref(), now) { looks + 1 } else { 0 };
             if looks == LOOKS {

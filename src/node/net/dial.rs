@@ -21,6 +21,7 @@ use libp2p::multiaddr::Protocol;
 use super::address::{ADDRESSES_MAX, with_peer};
 use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX, Urgency};
 use super::config::{PEERS_KNOWN_MAX, TransportLimits};
+use super::dns::LOOKUP_FAILED;
 use super::event::{PeerInfo, PeerState};
 use super::protocol::ProtocolMismatch;
 
@@ -123,6 +124,11 @@ struct Seed {
 impl Seed {
     fn peer(&self) -> Option<NodeId> {
         self.configured.or(self.learned)
+    }
+
+    /// True if the address has a host name that the last attempt could not look up.
+    fn is_unresolved(&self) -> bool {
+        self.peer().is_none() && self.attempts.last_error.as_ref().is_some_and(|error| error.contains(LOOKUP_FAILED))
     }
 
     /// True if this node dials the address without knowing which peer is there. A node without links (`alone`) also
@@ -520,8 +526,10 @@ impl DialPlanner {
     }
 
     /// The ids of all seeds except this node. Returns `None` until this node has a link to each of them.
-    pub fn seed_peers(&self) -> Option<Vec<NodeId>> {
-        let others = self.seeds.iter().filter(|seed| !seed.is_self);
+    /// An optional seed is left out while its name has no address.
+    pub fn seed_peers(&self, is_optional: impl Fn(&Multiaddr) -> bool) -> Option<Vec<NodeId>> {
+        let is_absent = |seed: &Seed| seed.is_unresolved() && is_optional(&seed.address);
+        let others = self.seeds.iter().filter(|seed| !seed.is_self && !is_absent(seed));
         others.map(|seed| seed.peer().filter(|peer| self.peers.get(peer).is_some_and(Peer::is_linked))).collect()
     }
 

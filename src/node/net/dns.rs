@@ -12,8 +12,12 @@ use futures::future::BoxFuture;
 use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use libp2p::multiaddr::{Multiaddr, Protocol};
 use parking_lot::Mutex;
+use rand::seq::SliceRandom;
 
 use super::address::ADDRESSES_MAX;
+
+/// The error of a failed look-up begins with these words.
+pub(super) const LOOKUP_FAILED: &str = "cannot look up the name";
 
 /// A wrapper around a libp2p transport that resolves the host name in an address at each dial. It passes everything
 /// else on to `inner`.
@@ -48,7 +52,11 @@ impl<O: Send + 'static> Transport for DnsTransport<O> {
         let inner = self.inner.clone();
         Ok(async move {
             let mut last = io::Error::new(io::ErrorKind::NotFound, format!("the name {name} has no {family} address"));
-            for ip in resolve_host(&name).await?.into_iter().filter(is_in_family).take(ADDRESSES_MAX) {
+            let mut ips = resolve_host(&name).await?;
+            // A name can stand for many members. The system sorts their addresses the same way each time, often with
+            // this host first, so every attempt would end there.
+            ips.shuffle(&mut rand::rng());
+            for ip in ips.into_iter().filter(is_in_family).take(ADDRESSES_MAX) {
                 let found = address.replace(0, |_| Some(ip.into())).unwrap_or_else(|| address.clone());
                 let dial = inner.lock().dial(found, options);
                 let dialled = match dial {
@@ -99,7 +107,7 @@ pub(super) async fn resolve_host(name: &str) -> io::Result<Vec<IpAddr>> {
         let _ = answer.send(found);
     })?;
     let found = answered.await.unwrap_or_else(|_| Err(io::Error::other("the system's resolver failed")));
-    found.map_err(|error| io::Error::new(error.kind(), format!("cannot look up the name {name}: {error}")))
+    found.map_err(|error| io::Error::new(error.kind(), format!("{LOOKUP_FAILED} {name}: {error}")))
 }
 
 #[cfg(test)]

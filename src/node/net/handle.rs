@@ -290,8 +290,9 @@ impl TransportHandle {
     }
 
     /// The nodes at the `--join` addresses, except this node. Returns `None` until all of them are linked.
-    pub fn seed_peers(&self) -> Option<Vec<NodeId>> {
-        self.shared.planner.lock().seed_peers()
+    /// An optional address is left out while its host name cannot be looked up.
+    pub fn seed_peers(&self, is_optional: impl Fn(&str) -> bool) -> Option<Vec<NodeId>> {
+        self.shared.planner.lock().seed_peers(|address| is_optional(&address.to_string()))
     }
 
     /// The addresses where this node tries to join. If the last attempt at an address failed, its error is included.

@@ -100,6 +100,8 @@ impl Hosts {
     }
 
     fn is_configured(&self, name: &str) -> bool {
+        // A final dot only keeps the client's resolver from trying its search domains.
+        let name = name.strip_suffix('.').unwrap_or(name);
         self.configured.iter().any(|configured| configured.eq_ignore_ascii_case(name))
     }
 }
@@ -212,6 +214,8 @@ mod tests {
     #[test]
     fn configured_names_always_pass_and_the_host_name_passes_with_tls() {
         assert_eq!((ask(false, "DB.example.com:443", None), ask(false, "203.0.113.7", None)), (None, None));
+        assert_eq!(ask_with_tls("db.example.com.:7117", None), None);
+        assert_eq!(ask_with_tls("db.example.com.evil.example", None), Some(Kind::ForeignHost));
         assert_eq!(ask_with_tls("worker-1:7117", None), None);
         assert_eq!(ask(true, "worker-1:7117", None), Some(Kind::ForeignHost));
         assert_eq!(ask_with_tls("evil.example", None), Some(Kind::ForeignHost));

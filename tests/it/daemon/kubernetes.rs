@@ -1,4 +1,4 @@
-//! Files with secrets, as Kubernetes mounts them by default.
+//! The manifest for Kubernetes, and files with secrets as Kubernetes mounts them by default.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -111,4 +111,16 @@ async fn a_container_without_root_reads_a_mounted_secret_but_no_other_open_file(
         let output = pod.output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{file}: {output:?}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root, `ip`, `curl`, and PyYAML from .ci/install"]
+async fn the_pods_of_the_manifest_answer_under_each_name_and_join_when_the_first_hosts_are_gone() {
+    let _room = Cluster::busy().await;
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/kubernetes/pods.py");
+    let mut command = Command::new("unshare");
+    command.args(["--net", "--mount", "python3", "-B", script]).arg(program().get_program());
+    let output = command.output().unwrap();
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -215,11 +215,24 @@ fn a_host_name_that_led_to_this_node_is_retried_until_there_is_a_link() {
     assert_eq!(targets(planner.start_due_dials(0)), [DialTarget::Seed(0)]);
     planner.on_dialled_self(&name);
     planner.on_dial_failed(&DialTarget::Seed(0), "self", 0);
-    assert_eq!(planner.seed_peers(), Some(Vec::new()));
+    assert_eq!(planner.seed_peers(|_| false), Some(Vec::new()));
     assert_eq!(targets(planner.start_due_dials(60_000)), [DialTarget::Seed(0)]);
     planner.on_connected(node(1), Some(&DialTarget::Seed(0)), 60_001);
     planner.on_link_up(node(1), 60_001);
-    assert_eq!(planner.seed_peers(), Some(vec![node(1)]));
+    assert_eq!(planner.seed_peers(|_| false), Some(vec![node(1)]));
+}
+
+#[test]
+fn an_optional_seed_is_left_out_only_while_its_name_has_no_address() {
+    let mut planner = planner(vec![("/dns/members/tcp/7".parse().unwrap(), None)]);
+    assert_eq!(planner.seed_peers(|_| true), None);
+    planner.start_due_dials(0);
+    planner.on_dial_failed(&DialTarget::Seed(0), &format!("{LOOKUP_FAILED} members"), 0);
+    assert_eq!(planner.seed_peers(|_| true), Some(Vec::new()));
+    assert_eq!(planner.seed_peers(|_| false), None);
+    planner.start_due_dials(60_000);
+    planner.on_dial_failed(&DialTarget::Seed(0), "no answer to the attempt to connect", 60_000);
+    assert_eq!(planner.seed_peers(|_| true), None);
 }
 
 #[test]
