@@ -10,7 +10,8 @@
 
 use std::error::Error;
 
-use folkmoot::conflicts::{Case, ConflictFilter, Resolution};
+use folkmoot::conflicts::{Case, Resolution};
+use folkmoot::contract::ConflictFilter;
 use folkmoot::document::Edit;
 use folkmoot::schemas::Schema;
 use folkmoot::testing::TestCluster;
@@ -52,13 +53,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let sold = |left: i64| vec![Edit::set("left", left)];
     here.edit("apples", sold(7)).await?;
     there.edit("apples", sold(6)).await?;
-    println!("front has {:?}, back has {:?}", here.get("apples")?, there.get("apples")?);
+    println!("front has {:?}, back has {:?}", here.get("apples").await?, there.get("apples").await?);
 
     drop(cut);
     cluster.settle().await?;
     // This side sold 3 of 10, and the other side sold 4.
-    assert_eq!(here.get("apples")?, Some(Shelf { left: 3 }));
-    assert_eq!(there.get("apples")?, Some(Shelf { left: 3 }));
+    assert_eq!(here.get("apples").await?, Some(Shelf { left: 3 }));
+    assert_eq!(there.get("apples").await?, Some(Shelf { left: 3 }));
 
     let (conflicts, _) = front.conflicts().list(&ConflictFilter::default(), 10)?;
     let [conflict] = &conflicts[..] else { return Err(format!("one conflict, not {conflicts:?}").into()) };
@@ -70,7 +71,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let counted = Resolution::Value(json!(2));
     front.conflicts().resolve(&conflict.id, &counted, "ada", false, Durability::Local).await?;
     cluster.settle().await?;
-    assert_eq!(there.get("apples")?, Some(Shelf { left: 2 }));
+    assert_eq!(there.get("apples").await?, Some(Shelf { left: 2 }));
     assert!(back.conflicts().get(&conflict.id)?.is_none());
     println!("ada counted 2, and both nodes say so");
 

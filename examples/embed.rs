@@ -12,8 +12,8 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
-use folkmoot::{Collection, CollectionError, Node, SessionToken};
-use futures::StreamExt;
+use folkmoot::{Collection, CollectionEvent, Node, SessionToken};
+use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 
 /// An item of the board. Fields get their types from the collection's schema, or from the way they are written: an
@@ -49,18 +49,19 @@ async fn main() -> Result<(), Box<dyn Error>> {
         written.merge(&board.put(&format!("c-{n}"), &chore).await?.token);
     }
     field.wait_for(&written, PATIENCE).await?;
-    println!("the board of {} has {} chores at {}", hall.name(), remote_board.list()?.len(), field.name());
+    println!("the board of {} has {} chores at {}", hall.name(), remote_board.list().await?.len(), field.name());
 
     // A watch on one node sees the changes of all agents.
-    let changes = remote_board.watch()?;
     let (first, second) = AGENTS.split_at(AGENTS.len() / 2);
-    let (here, there, ()) = tokio::join!(work(&board, first), work(&remote_board, second), until_all_are_done(changes));
+    let (here, there, watched) =
+        tokio::join!(work(&board, first), work(&remote_board, second), until_all_are_done(&remote_board));
+    watched?;
     let here = here?;
     let there = there?;
     hall.wait_for(&there, PATIENCE).await?;
     field.wait_for(&here, PATIENCE).await?;
 
-    let chores = all_chores(&board)?;
+    let chores = all_chores(&board).await?;
     for (id, chore) in &chores {
         println!(
             "{id}  {}  {} attempts  {}",
@@ -74,7 +75,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         assert_eq!(chore.state, "done");
     }
     assert_eq!(chores.len(), CHORES);
-    assert_eq!(chores, all_chores(&remote_board)?);
+    assert_eq!(chores, all_chores(&remote_board).await?);
     assert_eq!(hall.cluster().status().state_digest, field.cluster().status().state_digest);
     println!("both boards are equal");
 
@@ -84,15 +85,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// A list has a result for each document. This program gives up if one of them is no chore.
-fn all_chores(board: &Collection<Chore>) -> Result<Vec<(String, Chore)>, CollectionError> {
-    board.list()?.into_iter().map(|(id, chore)| chore.map(|chore| (id, chore))).collect()
+async fn all_chores(board: &Collection<Chore>) -> Result<Vec<(String, Chore)>, folkmoot::Error> {
+    board.list().await?.into_iter().map(|(id, chore)| chore.map(|chore| (id, chore))).collect()
 }
 
 /// Each agent of `names` does every chore once. Returns a token, so that another node can wait for these writes.
 async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<SessionToken, Box<dyn Error>> {
     let mut written = SessionToken::default();
     for name in names {
-        for (id, _) in board.list()? {
+        for (id, _) in board.list().await? {
             // Concurrent edits are merged, so no increment and no mark is lost.
             written.merge(&board.incr(&id, "attempts", 1).await?.token);
             written.merge(&board.add(&id, "marks", *name).await?.token);
@@ -105,15 +106,20 @@ async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<SessionToken,
 }
 
 /// Watches the board until every chore is done.
-async fn until_all_are_done<E>(mut changes: impl StreamExt<Item = (String, Result<Option<Chore>, E>)> + Unpin) {
+async fn until_all_are_done(board: &Collection<Chore>) -> Result<(), folkmoot::Error> {
+    let mut events = board.watch();
     let mut done = BTreeSet::new();
     while done.len() < CHORES
-        && let Some((id, chore)) = changes.next().await
+        && let Some(event) = events.try_next().await?
     {
-        if chore.is_ok_and(|chore| chore.is_some_and(|chore| chore.state == "done")) && done.insert(id.clone()) {
+        if let CollectionEvent::Enter { id, document } | CollectionEvent::Update { id, document } = event
+            && document?.state == "done"
+            && done.insert(id.clone())
+        {
             println!("{id} is done");
         }
     }
+    Ok(())
 }
 
 /// A free port. Real hosts use fixed ports.

@@ -4,45 +4,47 @@
 
 use std::time::Duration;
 
-use folkmoot::Node;
-use folkmoot::quorum::Grant;
+use folkmoot::quorum::LockOptions;
+use folkmoot::{FencingToken, Node};
 
 /// The resource that the lock protects. It remembers the highest token that it has seen, and refuses lower ones.
 #[derive(Debug, Default)]
 struct Disk {
-    highest: u64,
+    highest: Option<FencingToken>,
     content: Vec<String>,
 }
 
 impl Disk {
-    fn write(&mut self, grant: &Grant, line: &str) -> Result<(), String> {
-        if grant.token < self.highest {
-            return Err(format!("token {} is stale: the resource has seen token {}", grant.token, self.highest));
+    fn write(&mut self, token: FencingToken, line: &str) -> Result<(), String> {
+        if let Some(highest) = self.highest.filter(|highest| token < *highest) {
+            return Err(format!("token {token} is stale: the resource has seen token {highest}"));
         }
-        self.highest = grant.token;
-        self.content.push(format!("{}: {line}", grant.holder));
+        self.highest = Some(token);
+        self.content.push(line.to_owned());
         Ok(())
     }
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().start().await?;
     let lock = node.lock("disk");
-    let lease = Duration::from_millis(300);
+    let lease = Duration::from_millis(500);
     let mut disk = Disk::default();
 
-    let ada = lock.acquire("ada", lease, Duration::ZERO).await?;
-    disk.write(&ada, "first")?;
-    // Ada is paused. Bob waits for the lock, and gets it after her lease has run out.
-    let bob = lock.acquire("bob", lease, Duration::from_secs(5)).await?;
-    disk.write(&bob, "second")?;
-    // Ada continues, and does not know that she has lost the lock.
-    let refused = disk.write(&ada, "third").expect_err("the disk has seen a later token");
+    let ada = lock.acquire(&LockOptions { lease, ..LockOptions::of("ada") }).await?;
+    disk.write(ada.token(), "ada: first")?;
+    // This blocks the only thread, so that Ada's guard cannot renew, just as if her process were paused.
+    std::thread::sleep(2 * lease);
+    let bob = lock.acquire(&LockOptions::of("bob")).await?;
+    disk.write(bob.token(), "bob: second")?;
+    // Ada continues with a write that she had prepared before the pause.
+    let refused = disk.write(ada.token(), "ada: third").expect_err("the disk has seen a later token");
     println!("ada is refused: {refused}");
+    println!("her guard says: {}", ada.lost().await);
     println!("the disk contains {:?}", disk.content);
     assert_eq!(disk.content, ["ada: first", "bob: second"]);
-    lock.release(bob.token).await?;
+    bob.release().await?;
     node.shutdown().await?;
     Ok(())
 }

@@ -2,85 +2,73 @@
 //!
 //! `cargo run --example task_queue`
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use folkmoot::Node;
-use folkmoot::tasks::{Claim, Ended, Queue, TaskSpec, TaskState, Tasks};
+use folkmoot::tasks::{AttemptFailed, Claim, Queue, TaskSpec, TaskState, WorkOptions};
+use folkmoot::{FencingToken, Node};
 use serde_json::json;
+
+/// Much longer than any step of this example takes.
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The system that the work writes to. It remembers the highest token of each task, and refuses lower ones.
 #[derive(Debug, Default)]
 struct Outbox {
-    sent: std::collections::BTreeMap<String, (u64, String)>,
+    sent: BTreeMap<String, FencingToken>,
 }
 
 impl Outbox {
-    fn send(&mut self, claim: &Claim, by: &str) -> Result<(), String> {
-        let token = claim.grant.token;
-        match self.sent.get(&claim.task.id) {
-            Some((highest, _)) if token < *highest => {
-                Err(format!("{by} is too late: the outbox has seen token {highest}"))
-            }
-            _ => {
-                self.sent.insert(claim.task.id.clone(), (token, by.to_owned()));
-                Ok(())
-            }
+    fn send(&mut self, claim: &Claim) -> Result<(), String> {
+        let highest = self.sent.entry(claim.task().id.clone()).or_insert(claim.token());
+        if claim.token() < *highest {
+            return Err(format!("token {} is too late: the outbox has seen token {highest}", claim.token()));
         }
+        *highest = claim.token();
+        Ok(())
     }
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let node = Node::builder().start().await?;
     let queue = node.queue("mail");
-    let tasks = node.tasks();
-    let lease = Duration::from_millis(400);
     for to in ["ada", "bob", "cleo"] {
         let spec = TaskSpec { payload: json!({ "to": to }), backoff_ms: 10, ..TaskSpec::default() };
         queue.push(&spec).await?;
     }
 
-    // Ash claims the first task, and is paused. Its lease runs out, so the voters hand the task out again.
-    let mut outbox = Outbox::default();
-    let stuck = queue.claim("ash", lease, Duration::ZERO).await?.ok_or("there is a task")?;
-    println!("ash has {} with the token {}, and is paused", stuck.task.payload, stuck.grant.token);
+    let lease = Duration::from_millis(500);
+    let ash = WorkOptions { lease, ..WorkOptions::of("ash") };
+    let stuck = queue.claim(&ash, PATIENCE).await?.ok_or("there is a task")?;
+    println!("ash has {} with the token {}, and is paused", stuck.task().payload, stuck.token());
+    // This blocks the only thread, so that the claim cannot renew. The voters then hand the task out again.
+    std::thread::sleep(2 * lease);
 
-    let done = work(&queue, &tasks, &mut outbox).await?;
-    println!("oak did {done}");
-    assert_eq!(queue.depth()?, [(TaskState::Done, 3)].into());
+    let mut outbox = Outbox::default();
+    work(&queue, &mut outbox).await?;
 
     // Ash continues. Its message is refused, and so is its report on the task.
-    println!("{}", outbox.send(&stuck, "ash").unwrap_err());
-    let late = tasks.end(&stuck.task.id, stuck.grant.token, &Ended::Done { result: json!("by ash") }).await;
-    println!("{}", late.unwrap_err());
+    println!("{}", outbox.send(&stuck).unwrap_err());
+    println!("{}", stuck.complete(json!("by ash")).await.unwrap_err());
     node.shutdown().await?;
     Ok(())
 }
 
 /// Does all tasks of the queue. The second attempt of the first task fails, and the third one succeeds.
-async fn work(queue: &Queue, tasks: &Tasks, outbox: &mut Outbox) -> Result<usize, Box<dyn std::error::Error>> {
-    let mut done = 0;
-    while let Some(claim) = queue.claim("oak", Duration::from_secs(30), Duration::from_secs(30)).await? {
-        let id = claim.task.id.clone();
-        let token = claim.grant.token;
-        // `keep` renews the lease during long work, and reports when the work has to stop.
-        let kept = tasks.keep(&claim);
-        let ended = match claim.task.attempt {
-            2 => Ended::Failed { error: "no route".to_owned(), retry: true },
-            _ => {
-                outbox.send(&claim, "oak")?;
-                Ended::Done { result: json!("sent") }
-            }
-        };
-        drop(kept);
-        let task = tasks.end(&id, token, &ended).await?;
-        println!("{} is {} after {} attempts", task.payload, task.state, task.attempt);
-        done += usize::from(task.state == TaskState::Done);
-        if queue.depth()?.keys().all(|state| *state == TaskState::Done) {
-            break;
+async fn work(queue: &Queue, outbox: &mut Outbox) -> Result<(), Box<dyn std::error::Error>> {
+    while queue.depth().await? != [(TaskState::Done, 3)].into() {
+        // The claim renews its lease for as long as we have it.
+        let claim = queue.claim(&WorkOptions::of("oak"), PATIENCE).await?.ok_or("a task is left")?;
+        println!("oak makes attempt {} of {}", claim.task().attempt, claim.task().payload);
+        if claim.task().attempt == 2 {
+            claim.fail(AttemptFailed { error: "no route".to_owned(), retry: true }).await?;
+        } else {
+            outbox.send(&claim)?;
+            claim.complete(json!("sent")).await?;
         }
     }
-    Ok(done)
+    Ok(())
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! The grant of a lock, and the reasons why the voters refuse a request.
 
 use std::cmp::Ordering;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
+
+use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
 use crate::session::SessionToken;
@@ -9,6 +11,32 @@ use crate::session::SessionToken;
 /// The warning for a holder whose grant has `writes_may_be_missing`.
 pub const WRITES_MAY_BE_MISSING: &str =
     "earlier writes may be missing, because a holder has died or its node is cut off: check what you read";
+
+/// The fencing token of a grant. A later holder of the same lock, task or VM always has a greater one.
+///
+/// Send it with each request to the resource that the lease protects. That resource must remember the greatest token
+/// that it has seen, and refuse lower ones. In JSON and as text, it is a plain number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FencingToken(u64);
+
+impl FencingToken {
+    /// The token with this number, which you have stored or got from the HTTP API.
+    pub const fn new(number: u64) -> Self {
+        Self(number)
+    }
+
+    /// The number of the token.
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+}
+
+impl fmt::Display for FencingToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
 
 /// A lock that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,6 +63,11 @@ impl<T> Grant<T> {
         let name = name.to_owned();
         let holder = holder.to_owned();
         Self { name, holder, token, expires, clock: SessionToken::default(), writes_may_be_missing: true }
+    }
+
+    /// The token, in the type that the handles take.
+    pub fn fencing_token(&self) -> FencingToken {
+        FencingToken::new(self.token)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use folkmoot_client::{Client, RequestOptions};
+use folkmoot_contract::Consistency;
 use folkmoot_contract::{Document, ProblemKind, Sibling};
 use folkmoot_core::document::Address;
 use folkmoot_terminal::api::ApiArg;
@@ -32,7 +33,7 @@ pub struct GetArgs {
     /// The consistency level. `local` reads this node's state. `session` waits until the node has caught up with
     /// --clock. `quorum` reads the quorum fields from a majority of the voters
     #[arg(long, value_name = "LEVEL")]
-    consistency: Option<String>,
+    consistency: Option<Consistency>,
     /// The Folkmoot-Clock of an earlier answer. The node waits up to 2 s to catch up with this clock
     #[arg(long, value_name = "CLOCK")]
     clock: Option<String>,
@@ -58,7 +59,7 @@ pub async fn get(args: GetArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let document = match &args.at {
         Some(at) => client.history().get(&args.address, at).await?,
-        None => client.documents().get(&args.address, args.consistency, &options).await?,
+        None => client.documents().get(&args.address, args.consistency.unwrap_or_default(), &options).await?,
     };
     if let Some(coverage) = &document.coverage {
         Warnings::new(output).say(coverage);

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, RequestOptions, WriteOptions};
+use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::{Durability, Receipt};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_terminal::api::ApiArg;
@@ -127,7 +128,8 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
         _ => Body::merge_patch(Value::Object(input::fields(&args.patch)?)),
     };
     let (client, address, options) = args.write.open()?;
-    let options = WriteOptions { upsert: args.upsert, diff: args.diff, token: args.token, ..options };
+    let token = args.token.map(FencingToken::new);
+    let options = WriteOptions { upsert: args.upsert, diff: args.diff, token, ..options };
     output.answer(client.documents().patch(&address, patch, &options).await?, describe)
 }
 

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use folkmoot_contract::base::edit::Edit;
-use folkmoot_contract::{Coverage, Document, Durability, Findings, Listing, Receipt, Search};
+use folkmoot_contract::base::lock::FencingToken;
+use folkmoot_contract::{Consistency, Coverage, Document, Durability, Findings, Listing, Receipt, Search};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path, query};
+use super::handles::DirectWrite;
 use super::nodes::Request;
 use super::{Body, Client, DocumentClient, Error, RequestOptions, lanes};
 
@@ -26,7 +28,7 @@ pub struct WriteOptions {
     /// If true, a put or a patch writes only the values that differ from those that the node shows.
     pub diff: bool,
     /// The token of the document's lock. It is used with the durability `quorum`.
-    pub token: Option<u64>,
+    pub token: Option<FencingToken>,
     /// The conditions of the write, and its idempotency key.
     pub request: RequestOptions,
 }
@@ -50,13 +52,14 @@ impl WriteOptions {
 }
 
 impl DocumentClient<'_> {
-    /// Reads a document with its ETag. `consistency` is `session`, `local` or `quorum`.
+    /// Reads a document with its ETag.
     pub async fn get(
         self,
         address: &Address,
-        consistency: Option<String>,
+        consistency: Consistency,
         options: &RequestOptions,
     ) -> Result<Document, Error> {
+        let consistency = (consistency != Consistency::default()).then(|| consistency.to_string());
         let query = query(&json!({ "consistency": consistency }));
         let answer = self.0.send(Method::GET, &format!("{}{query}", path(address)), None, options).await?;
         Ok(Document { etag: answer.etag.clone(), ..self.0.parse(&answer)? })
@@ -139,7 +142,10 @@ impl DocumentClient<'_> {
         options: &WriteOptions,
     ) -> Result<Receipt, Error> {
         let request = Request { method, path: options.path(address), body, options: options.request.clone() };
-        lanes::write(self.0, request).await
+        let direct = DirectWrite::begin(&self.0.handles);
+        let outcome = lanes::write(self.0, request).await;
+        direct.end(outcome.as_ref().map(|receipt| Some(receipt.clock.as_str())));
+        outcome
     }
 }
 

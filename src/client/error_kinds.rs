@@ -3,7 +3,7 @@
 use folkmoot_contract::ProblemKind;
 use folkmoot_contract::base::error::{Classified, ErrorKind};
 
-use super::{Error, LockRunError, Problem, SessionError, WatchError};
+use super::{Error, Problem, SessionError, WatchError};
 
 impl Classified for Error {
     fn error_kind(&self) -> ErrorKind {
@@ -37,16 +37,6 @@ impl Classified for WatchError {
             Self::Gap(_) => ErrorKind::PositionExpired,
             Self::TooLarge { .. } => ErrorKind::Other,
             Self::Client(error) => error.error_kind(),
-        }
-    }
-}
-
-impl Classified for LockRunError {
-    fn error_kind(&self) -> ErrorKind {
-        match self {
-            Self::NotAcquired(error) => error.error_kind(),
-            Self::Lost(lost) => lost.error_kind(),
-            Self::Nested(_) => ErrorKind::Invalid,
         }
     }
 }

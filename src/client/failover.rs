@@ -14,15 +14,11 @@ use super::{Client, Error, Session, SessionOptions};
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
-/// The longest pause after all nodes have failed. It is short, because a lease may be running out.
-const PAUSE_MAX: Duration = Duration::from_millis(400);
 /// This long after a deadline, a node gets a first check, with this time limit.
 const OVERDUE: Duration = Duration::from_millis(100);
 const OVERDUE_TIMEOUT: Duration = Duration::from_millis(400);
 /// The pause before each further check.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
-/// A holder waits this long for its queued writes before it gives up a lease without them.
-const FLUSH_TIME: Duration = Duration::from_secs(5);
 
 /// The end of a caller's wait. After it, only a node that runs gets more time, to finish one decision. A frozen node
 /// is left after half a second.
@@ -81,7 +77,8 @@ struct Turn {
 
 impl Session {
     /// Like [`Client::failover`], for a holder that reads and writes through this session. The session then sees the
-    /// writes of earlier holders at any node, and sends its queued writes before a release.
+    /// writes of earlier holders at any node. Call [`Session::flush`] before a release.
+    #[doc(hidden)]
     pub fn failover(&self) -> Failover {
         // A release goes to the node that has the session's writes.
         Failover::new(self.nodes.clone(), Holder::Session(self.clone()))
@@ -91,6 +88,7 @@ impl Session {
 impl Client {
     /// The nodes of this client, for requests about leases. A grant moves this client to the node that made it, which
     /// has the writes of the earlier holders. Only [`Session::failover`] also finds them after a later move.
+    #[doc(hidden)]
     pub fn failover(&self) -> Failover {
         let nodes = Nodes::new(self.for_each_node(), SessionOptions::default());
         Failover::new(Arc::new(nodes), Holder::Client(self.connection.current.clone()))
@@ -117,8 +115,7 @@ impl Failover {
     /// [address](Client::api) of the node that made the grant.
     #[must_use]
     pub fn with_grant_from(&self, api: &str, clock: &str) -> Self {
-        let node = self.nodes.clients.iter().position(|client| client.api() == api);
-        let node = node.unwrap_or_else(|| self.nodes.current());
+        let node = self.index_of(api);
         match &self.holder {
             Holder::Session(session) => locked(&session.nodes.session_clock).advance(None, Some(clock)),
             Holder::Client(current) => current.store(node, Ordering::Relaxed),
@@ -136,16 +133,10 @@ impl Failover {
         self.turn.iter().for_each(|turn| turn.warns.store(warns, Ordering::Relaxed));
     }
 
-    pub(super) async fn flush(&self) {
-        if let Some(session) = self.session() {
-            session.flush().await;
-        }
-    }
-
-    pub(super) async fn flush_or_warn(&self) {
-        if tokio::time::timeout(FLUSH_TIME, self.flush()).await.is_err() {
-            self.warn_next_holder(true);
-        }
+    /// The position of the node with this address, or else of the current node.
+    pub(super) fn index_of(&self, api: &str) -> usize {
+        let node = self.nodes.clients.iter().position(|client| client.api() == api);
+        node.unwrap_or_else(|| self.nodes.current())
     }
 
     /// The clock that a holder sends to `node`.
@@ -227,10 +218,6 @@ impl Failover {
         }
     }
 
-    pub(super) fn first_address(&self) -> &str {
-        self.nodes.clients[0].api()
-    }
-
     /// Repeats [`Failover::each`] after temporary errors, until [`boot_time`] reaches `end`.
     pub async fn until<T, F>(&self, end: Duration, limit: Duration, ask: impl Fn(Client) -> F) -> Result<T, Error>
     where
@@ -246,8 +233,7 @@ impl Failover {
 
     /// Waits before the next attempt. The jitter keeps clients from returning to a restarted node all at once.
     pub async fn pause(&self) {
-        let pause = PAUSE_MAX.mul_f64(rand::random_range(0.5..=1.0));
-        tokio::time::sleep(pause).await;
+        folkmoot_handles::background::pause().await;
     }
 }
 

@@ -19,8 +19,10 @@ use super::address::query;
 use super::connection::{Connection, failure, read_body, unless_silent};
 use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
+use super::handles::DirectWrite;
 use super::lanes::Lanes;
 use super::retry::{SessionClock, locked};
+use super::session::Session;
 use super::target::Target;
 
 /// The default address of a node's API.
@@ -46,6 +48,8 @@ pub struct Client {
     pub(super) connection: Connection,
     /// Only clients with the same addresses and the same token may have the same lanes.
     pub(super) lanes: Arc<Lanes>,
+    /// The session of [`Client::handle`], once it is used. The same clients share it as share the lanes.
+    pub(super) handles: Arc<OnceLock<Session>>,
     idempotency_key: Option<IdempotencyKey>,
     wait_id: Option<String>,
     /// The clock for requests whose options have none.
@@ -106,6 +110,11 @@ impl Body {
         Ok(Self::operations(json!(ops)))
     }
 
+    /// A put or an update of a typed collection, with the objects that must stay whole.
+    pub(super) fn typed(value: &Value) -> Self {
+        Self::of("application/vnd.folkmoot.typed+json", value.to_string())
+    }
+
     pub(super) fn size(&self) -> usize {
         self.text.len()
     }
@@ -131,6 +140,7 @@ pub struct RequestOptions {
 
 /// A successful answer.
 #[derive(Debug)]
+#[non_exhaustive]
 pub struct Answer {
     /// Send it as [`RequestOptions::clock`] to get an answer from another node that is at least as new.
     pub clock: Option<String>,
@@ -190,6 +200,7 @@ impl Client {
         Ok(Self {
             connection,
             lanes: Arc::default(),
+            handles: Arc::default(),
             idempotency_key: None,
             wait_id: None,
             clock: None,
@@ -205,6 +216,7 @@ impl Client {
         let only = |connection| Self {
             connection,
             lanes: Arc::default(),
+            handles: Arc::default(),
             idempotency_key: None,
             rate_wait: Duration::ZERO,
             ..self.clone()
@@ -232,6 +244,7 @@ impl Client {
     pub fn with_token(mut self, token: &str) -> Result<Self, Error> {
         self.connection = self.connection.with_token(token)?;
         self.lanes = Arc::default();
+        self.handles = Arc::default();
         Ok(self)
     }
 
@@ -299,7 +312,12 @@ impl Client {
             Some(seen) if reads && options.clock.is_none() => self.read_in_order(seen, method, path, body, options),
             _ => self.exchange(method, path, body, options, None),
         };
-        outcome.await.map_err(|mut error| {
+        let direct = (!reads).then(|| DirectWrite::begin(&self.handles));
+        let outcome = outcome.await;
+        if let Some(direct) = direct {
+            direct.end(outcome.as_ref().map(|answer| answer.clock.as_deref()));
+        }
+        outcome.map_err(|mut error| {
             if let Error::NoAnswer { is_write, .. } = &mut error {
                 *is_write = !reads;
             }

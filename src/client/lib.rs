@@ -1,45 +1,11 @@
 //! A client of Folkmoot's HTTP API, for programs that use a node in another process instead of embedding one.
 //!
-//! ```toml
-//! [dependencies]
-//! folkmoot = { path = "../folkmoot", default-features = false, features = ["client"] }
-//! tokio = { version = "1", features = ["full"] }
-//! ```
+//! A [`Client`] sends single requests over HTTP, and a [`Session`] adds a queue of writes, retries, and subscriptions
+//! over the WebSocket. Before you repeat a failed write, look at its [`Error`] or [`SessionError`]: each variant says
+//! whether the write may have been applied.
 //!
-//! ```no_run
-//! # mod folkmoot {
-//! #     pub use folkmoot_client::{self as client, Client};
-//! #     pub use folkmoot_contract::base::edit as document;
-//! # }
-//! use folkmoot::Client;
-//! use folkmoot::client::{RequestOptions, WriteOptions};
-//! use folkmoot::document::Edit;
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let client = Client::new("127.0.0.1:7117")?;
-//!     let documents = client.documents();
-//!     let vm = "vms/vm-1".parse()?;
-//!
-//!     let edits = vec![Edit::set("power_state", "running"), Edit::incr("restarts", 1)];
-//!     documents.edit(&vm, edits, &WriteOptions { upsert: true, ..WriteOptions::default() }).await?;
-//!
-//!     println!("{:?}", documents.get(&vm, None, &RequestOptions::default()).await?.fields);
-//!     Ok(())
-//! }
-//! ```
-//!
-//! | to | use |
-//! |---|---|
-//! | send single requests | a handle of [`Client`], such as [`Client::documents`] or [`Client::tasks`] |
-//! | connect to several nodes, with a token and TLS | [`Client::new`] with a client string, or a [`Target`] |
-//! | follow changes | [`Client::watch`] |
-//! | keep running while nodes fail | a [`Session`]: it queues writes, and resumes subscriptions at any node |
-//! | run under a lock, or work on a queue | [`Failover::lock`], [`Failover::work`]; for a loop of your own, [`Holding`] |
-//!
-//! Requests use HTTP, while watches and subscriptions use the WebSocket. Before you repeat a failed write, look at its
-//! [`Error`] or [`SessionError`]: each variant says whether the write may have been applied. The types of the requests
-//! and answers are in `folkmoot::contract`.
+//! The module `client` of the crate `folkmoot` exports the part that users need, and has the examples. The rest, such
+//! as [`Failover`] and [`Holding`], serves the command line.
 
 #![warn(missing_docs, unreachable_pub)]
 
@@ -52,12 +18,13 @@ mod documents;
 mod error;
 mod error_kinds;
 mod failover;
+mod handles;
 mod history;
 mod holding;
 mod http;
 mod inbox;
 mod lanes;
-mod locks;
+mod leases;
 mod nodes;
 mod resources;
 mod results;
@@ -74,7 +41,6 @@ mod updates;
 pub mod view;
 mod waits;
 mod watch;
-mod worker;
 mod writes;
 
 pub use documents::{Pages, WriteOptions};
@@ -87,7 +53,6 @@ pub use folkmoot_contract::{Document, Event, ProblemKind};
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, RequestOptions};
 pub use inbox::Inbox;
-pub use locks::{LockOptions, LockRunError};
 #[doc(no_inline)]
 pub use reqwest::Method;
 pub use resources::{
@@ -102,5 +67,4 @@ pub use subscription::{Change, Subscription};
 pub use target::Target;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
-pub use worker::{AttemptFailed, WorkOptions};
 pub use writes::Pending;

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use folkmoot_handles::background::InFlight;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
@@ -46,6 +47,8 @@ pub(super) struct Nodes {
     /// The clock of all that the session has read or written.
     pub session_clock: Mutex<SessionClock>,
     pub is_closed: watch::Sender<bool>,
+    /// The releases and withdrawals that dropped guards and futures have left.
+    pub cleanups: InFlight,
     current: AtomicUsize,
     /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
     checks: Vec<tokio::sync::Mutex<Option<(Instant, bool)>>>,
@@ -55,7 +58,15 @@ impl Nodes {
     pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
         let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
-        Self { clients, options, checks, session_clock: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
+        Self {
+            clients,
+            options,
+            checks,
+            session_clock: Mutex::default(),
+            is_closed,
+            cleanups: InFlight::default(),
+            current: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn current(&self) -> usize {

@@ -25,9 +25,9 @@ use super::{Body, Client, Error, RequestOptions};
 /// ```
 ///
 /// The names in the path are the first arguments of the method. They are percent-encoded, and must not be empty.
-/// [`Client::call`] sends the request.
+/// [`Client::call`] sends the request. The resources that only the command line needs have `#[doc(hidden)]`.
 macro_rules! resources {
-    ($($(#[$about:meta])* $resource:ident = $getter:ident {$(
+    ($($(#[$about:meta])* $resource:ident = $(#[$hidden:meta])? $getter:ident {$(
         $(#[$doc:meta])+
         $method:ident $([$($name:ident),+])? $(($($argument:ident: $type:ty),+))? -> $answer:ty
             = $verb:ident $path:literal $($request:expr)?;
@@ -38,6 +38,7 @@ macro_rules! resources {
 
         impl Client {
             #[doc = concat!("The operations of a [`", stringify!($resource), "`].")]
+            $(#[$hidden])?
             pub fn $getter(&self) -> $resource<'_> {
                 $resource(self)
             }
@@ -74,7 +75,7 @@ resources! {
     }
 
     /// The checkpoints in the node's destination. See `docs/cluster/checkpoints.md`.
-    CheckpointClient = checkpoints {
+    CheckpointClient = #[doc(hidden)] checkpoints {
         /// Writes a checkpoint of the current state.
         create(request: &NewCheckpoint) -> CheckpointView = POST "/v1/checkpoints" request;
         /// Returns a page of checkpoints, the newest first. The page starts after the given id.
@@ -94,11 +95,11 @@ resources! {
         /// Reads a VM.
         get[id] -> Vm = GET "/v1/vms/{id}";
         /// Returns a page of VMs. The page starts after the given id.
-        list(after: Option<String>) -> Vms = GET "/v1/vms" json!({ "after": after });
+        list(after: Option<String>) -> VmPage = GET "/v1/vms" json!({ "after": after });
         /// Gets the lease to run a VM.
         run[id](request: &VmRunRequest) -> VmRun = POST "/v1/vms/{id}/run" request;
         /// Extends the lease of a running VM.
-        renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" FencingToken { token };
+        renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" LockToken { token };
         /// Extends the lease for a supervisor, which follows the failover of the VM.
         renew_following[id](request: &VmRenewal) -> VmRun = PUT "/v1/vms/{id}/run" request;
         /// Chooses automatic or manual failover.
@@ -106,8 +107,9 @@ resources! {
         /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
         /// Reads a VM for its supervisor or a standby, and shows that this worker is alive.
-        heartbeat[id](worker: &str, host: &str) -> Vm
-            = POST "/v1/vms/{id}/heartbeat" json!({ "worker": worker, "host": host });
+        heartbeat[id](request: &VmHeartbeat) -> SupervisedVm = POST "/v1/vms/{id}/heartbeat" request;
+        /// Lists the standbys that could take a VM, the one with the most room first.
+        standbys[id] -> VmStandbys = GET "/v1/vms/{id}/standbys";
         /// Orders the supervisor to stop a VM, and lets no worker run it.
         keep_stopped[id] -> Vm = POST "/v1/vms/{id}/stop";
         /// Ends the order to stop a VM.
@@ -134,13 +136,15 @@ resources! {
         undrain[id] -> Receipt = DELETE "/v1/workers/{id}/drain";
         /// Records that a worker has left.
         leave[id] -> Receipt = DELETE "/v1/workers/{id}";
+        /// Names the worker that stands for this host, if the node runs here.
+        own -> OwnWorker = GET "/v1/own-worker";
         /// Reads a worker.
         get[id] -> Worker = GET "/v1/workers/{id}";
         /// Counts the tasks and VMs that a worker has.
         work[id] -> WorkerWork = GET "/v1/workers/{id}/work";
         /// Returns a page of workers. The page starts after the given id. `labels` is a filter, such as
         /// `zone=eu,disk=ssd`.
-        list(active: bool, status: Option<String>, labels: Option<String>, after: Option<String>) -> Workers
+        list(active: bool, status: Option<String>, labels: Option<String>, after: Option<String>) -> WorkerPage
             = GET "/v1/workers" json!({ "active": active, "status": status, "labels": labels, "after": after });
         /// Publishes the metrics of a worker.
         publish[id](request: &PublishedMetrics) -> Receipt = POST "/v1/workers/{id}/metrics" request;
@@ -178,7 +182,7 @@ resources! {
         /// Reads a service with its health.
         get[name] -> ServiceStatus = GET "/v1/services/{name}";
         /// Returns a page of services. The page starts after the given name.
-        list(after: Option<String>) -> Services = GET "/v1/services" json!({ "after": after });
+        list(after: Option<String>) -> ServicePage = GET "/v1/services" json!({ "after": after });
         /// Lists the changes of the health of a service.
         events[name] -> ServiceEvents = GET "/v1/services/{name}/events";
         /// Deletes a service.
@@ -208,14 +212,14 @@ resources! {
         /// Waits until one of several tasks has finished.
         finished(awaited: &AwaitedTasks) -> FinishedTasks = POST "/v1/results" awaited;
         /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
-        list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
+        list(queue: Option<String>, state: Option<String>, after: Option<String>) -> TaskPage
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
         /// Extends a claim. The answer says whether the task must be cancelled.
-        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" FencingToken { token };
+        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" LockToken { token };
         /// Ends a claim, so that another worker can take the task.
         give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
         /// Reports that the work has begun.
-        start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" FencingToken { token };
+        start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" LockToken { token };
         /// Ends a task with its result.
         complete[id](request: &TaskResult) -> Task = POST "/v1/tasks/{id}/complete" request;
         /// Reports that an attempt has failed.
@@ -227,7 +231,7 @@ resources! {
     }
 
     /// The queues of a cluster.
-    QueueClient = queues {
+    QueueClient = #[doc(hidden)] queues {
         /// Adds a task to a queue.
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
         /// Sets how long a queue keeps finished tasks.
@@ -236,7 +240,7 @@ resources! {
         retry_failed[queue](after: Option<String>) -> QueueRetried
             = POST "/v1/queues/{queue}/retry" QueueRetry { after };
         /// Counts the tasks of a queue.
-        get[queue] -> Queue = GET "/v1/queues/{queue}";
+        get[queue] -> QueueView = GET "/v1/queues/{queue}";
         /// Lists the queues.
         list -> Queues = GET "/v1/queues";
     }
@@ -254,7 +258,7 @@ resources! {
         /// Reads an agent.
         get[task, agent] -> Agent = GET "/v1/tasks/{task}/agents/{agent}";
         /// Lists the agents of a task, including those that have left.
-        list[task] -> Agents = GET "/v1/tasks/{task}/agents";
+        list[task] -> AgentList = GET "/v1/tasks/{task}/agents";
     }
 
     /// Messages between workers and agents. A [`Session`](super::Session) can also subscribe to them.
@@ -272,16 +276,16 @@ resources! {
     }
 
     /// The locks of a cluster.
-    LockClient = locks {
+    LockClient = #[doc(hidden)] locks {
         /// Extends the lease of a lock.
-        renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" FencingToken { token };
+        renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" LockToken { token };
         /// Frees a lock.
-        release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" FencingToken { token };
+        release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" LockToken { token };
         /// Releases a lock, and stops warning later holders of the writes that may be missing now.
         release_and_dismiss_warning[name](token: u64) -> LockReleased
             = DELETE "/v1/locks/{name}" LockRelease { token, dismiss_warning: true };
         /// Reads the state of a lock.
-        get[name] -> Lock = GET "/v1/locks/{name}";
+        get[name] -> LockView = GET "/v1/locks/{name}";
         /// Returns a page of the locks that are held. The page starts after the given name.
         list(after: Option<String>) -> Locks = GET "/v1/locks" json!({ "after": after });
     }
@@ -293,7 +297,7 @@ resources! {
         /// Reads the limits of a worker, and their use.
         get[worker] -> Capacity = GET "/v1/capacity/{worker}";
         /// Returns a page of worker capacities. The page starts after the given worker.
-        list(after: Option<String>) -> Capacities = GET "/v1/capacity" json!({ "after": after });
+        list(after: Option<String>) -> CapacityPage = GET "/v1/capacity" json!({ "after": after });
         /// Reserves capacity for a VM, a task or anything else.
         place[worker, thing](amounts: &Amounts) -> Placed = PUT "/v1/capacity/{worker}/placements/{thing}" amounts;
         /// Frees the capacity of a placement.
@@ -308,12 +312,12 @@ resources! {
     /// The conflicts of a cluster, and decisions on them.
     ConflictClient = conflicts {
         /// A page of conflicts.
-        list(filter: &ConflictFilter, limit: usize) -> Conflicts = GET "/v1/conflicts" json!({
+        list(filter: &ConflictFilter, limit: usize) -> ConflictPage = GET "/v1/conflicts" json!({
             "status": filter.status, "severity": filter.severity, "collection": filter.collection,
             "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit, "document": filter.document,
         });
         /// Waits until the node has checked all writes that it has acknowledged. `behind` is true if it gave up.
-        check -> Conflicts = GET "/v1/conflicts" json!({ "check": true, "limit": 1 });
+        check -> ConflictPage = GET "/v1/conflicts" json!({ "check": true, "limit": 1 });
         /// Reads a conflict with its values.
         get[id] -> Conflict = GET "/v1/conflicts/{id}";
         /// Resolves a conflict. With `dry_run`, nothing is written.
@@ -345,7 +349,7 @@ resources! {
     }
 
     /// The active policies.
-    PolicyClient = policies {
+    PolicyClient = #[doc(hidden)] policies {
         /// Lists the policies.
         list -> Policies = GET "/v1/policies";
         /// Reads a policy.
@@ -357,9 +361,9 @@ resources! {
     }
 
     /// The network partitions that have ended.
-    PartitionClient = partitions {
+    PartitionClient = #[doc(hidden)] partitions {
         /// Returns a page of partitions, the newest first. With `before`, returns only partitions older than that id.
-        list(before: Option<String>, limit: Option<usize>) -> Partitions
+        list(before: Option<String>, limit: Option<usize>) -> PartitionPage
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
         /// Reads the report of a partition.
         get[id] -> Partition = GET "/v1/partitions/{id}";
@@ -368,7 +372,7 @@ resources! {
     }
 
     /// The advisor of a node.
-    AdvisorClient = advisor {
+    AdvisorClient = #[doc(hidden)] advisor {
         /// Reads the state of the advisor.
         status -> Advisor = GET "/v1/advisor";
         /// Trains the advisor on past decisions.
@@ -391,7 +395,7 @@ resources! {
 
     /// The replicas of a cluster. An id may be shortened to its first digits. `by` is recorded as the author of a
     /// change.
-    ReplicaClient = replicas {
+    ReplicaClient = #[doc(hidden)] replicas {
         /// Reads a replica.
         get[id] -> Replica = GET "/v1/replicas/{id}";
         /// Returns a page of replicas. The page starts after the given id. `of` selects the replicas of one node.
@@ -406,7 +410,7 @@ resources! {
     }
 
     /// The audit chain of a node, and the chains that it imported. See `docs/cluster/audit.md` for what a chain proves.
-    AuditClient = audit {
+    AuditClient = #[doc(hidden)] audit {
         /// Returns a page of the records that match.
         list(query: &AuditQuery) -> AuditPage = GET "/v1/audit" query;
         /// Verifies the node's own chain, or one that it imported.
@@ -420,7 +424,7 @@ resources! {
     }
 
     /// The access tokens of a cluster. See `docs/cluster/tokens.md`.
-    TokenClient = access_tokens {
+    TokenClient = #[doc(hidden)] access_tokens {
         /// Creates a token. Only this answer has its secret. The audit names `by` as its creator.
         create[by](request: &NewToken) -> CreatedToken = POST "/v1/tokens?by={by}" request;
         /// Returns a page of tokens. The page starts after the given id.
@@ -430,7 +434,7 @@ resources! {
     }
 
     /// The join string and the cluster key.
-    KeyClient = keys {
+    KeyClient = #[doc(hidden)] keys {
         /// Returns the string with which a new node joins.
         invite -> Invitation = GET "/v1/invite";
         /// Describes the cluster key.
@@ -440,7 +444,7 @@ resources! {
     }
 
     /// The alerts of one node.
-    AlertClient = alerts {
+    AlertClient = #[doc(hidden)] alerts {
         /// Lists the alerts.
         list -> AlertList = GET "/v1/alerts";
         /// Lists the rules that raise alerts.
@@ -448,7 +452,7 @@ resources! {
     }
 
     /// The members of a cluster, as one node sees them.
-    MemberClient = members {
+    MemberClient = #[doc(hidden)] members {
         /// Lists the members.
         peers -> Peers = GET "/v1/peers";
         /// Lists the voters.

@@ -57,7 +57,7 @@ impl Default for SessionOptions {
 #[derive(Debug, Clone)]
 pub struct Session {
     pub(super) nodes: Arc<Nodes>,
-    writes: Writes,
+    pub(super) writes: Writes,
     results: Results,
     pub(super) priority: Priority,
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::{Document, ProblemKind, Receipt};
+use folkmoot_handles::backend::Indivisible;
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
@@ -21,23 +22,39 @@ pub(super) async fn run(
     place: UpdatePlace,
     address: &Address,
     mut change: impl FnMut(&mut Map<String, Value>),
-    mut options: WriteOptions,
+    options: WriteOptions,
 ) -> Result<Map<String, Value>, SessionError> {
+    let mut fields = Map::new();
+    let plan = |before: &Map<String, Value>| {
+        fields = before.clone();
+        change(&mut fields);
+        Ok::<_, SessionError>((steps_between(before, &fields, ""), Indivisible::new()))
+    };
+    apply(nodes, place, address, plan, options).await?;
+    Ok(fields)
+}
+
+/// Reads the document, and writes the steps that `plan` returns for its fields. Returns `None` if there are none.
+pub(super) async fn apply<E: From<SessionError>>(
+    nodes: &Nodes,
+    place: UpdatePlace,
+    address: &Address,
+    mut plan: impl FnMut(&Map<String, Value>) -> Result<(Vec<Value>, Indivisible), E>,
+    mut options: WriteOptions,
+) -> Result<Option<Receipt>, E> {
     place.wait_for_earlier().await;
     let mut attempt = 1;
     loop {
         let answer = nodes.ask(&Request::get(path(address))).await?;
         let before: Document = parse(&answer)?;
-        let mut fields = before.fields.clone();
-        change(&mut fields);
-        let steps = steps_between(&before.fields, &fields, "");
+        let (steps, indivisible) = plan(&before.fields)?;
         if steps.is_empty() {
-            return Ok(fields);
+            return Ok(None);
         }
         options.request.if_match = answer.etag.or(before.etag);
-        match write(&place, address, steps, &options).await {
+        match write(&place, address, steps, indivisible, &options).await {
             Err(error) if error.kind() == Some(ProblemKind::PreconditionFailed) && attempt < ATTEMPTS_MAX => {}
-            written => return written.map(|_| fields),
+            written => return Ok(Some(written?)),
         }
         let pause_ms = rand::random_range(0..=1_u64 << attempt.min(8));
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
@@ -49,6 +66,7 @@ async fn write(
     place: &UpdatePlace,
     address: &Address,
     steps: Vec<Value>,
+    indivisible: Indivisible,
     options: &WriteOptions,
 ) -> Result<Receipt, SessionError> {
     let request = |body| Request {
@@ -57,8 +75,10 @@ async fn write(
         body: Some(body),
         options: options.request.clone(),
     };
+    let typed = (!indivisible.is_empty()).then(|| Body::typed(&json!({ "steps": steps, "indivisible": indivisible })));
     let patch = Body::json_patch(Value::Array(steps));
-    match place.write(request(Body { media: MEDIA, ..patch.clone() })).await {
+    let body = typed.unwrap_or_else(|| Body { media: MEDIA, ..patch.clone() });
+    match place.write(request(body)).await {
         // A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
         Err(SessionError::Refused(problem)) if problem.status == 415 => place.write(request(patch)).await,
         written => written,

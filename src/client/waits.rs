@@ -2,20 +2,22 @@
 //!
 //! Closing the connection is not enough, because the grant may be on its way. So a task of its own reads the answer.
 
+use std::future::pending;
 use std::time::Duration;
 
+use folkmoot_contract::base::keeper::either;
 use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::{
     CacheAnswer, CacheLease, CacheLookup, LockGrant, LockRequest, QueueClaim, QueueClaimRequest, TaskClaim,
     TaskClaimRequest, TaskGivenBack,
 };
+use folkmoot_handles::background::Caller;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::address::segment;
@@ -35,13 +37,6 @@ impl Undo {
     pub(super) fn forget(mut self) {
         self.0 = None;
     }
-
-    /// Waits for the release. It continues if this future is dropped.
-    pub(super) async fn run(mut self) {
-        if let Some(release) = self.0.take() {
-            let _ = tokio::spawn(release).await;
-        }
-    }
 }
 
 impl Drop for Undo {
@@ -52,42 +47,33 @@ impl Drop for Undo {
     }
 }
 
-/// The caller of [`detached`].
-#[derive(Clone)]
-pub(super) struct Caller(watch::Receiver<()>);
-
-impl Caller {
-    pub(super) fn has_left(&self) -> bool {
-        self.0.has_changed().is_err()
-    }
-
-    async fn left(mut self) {
-        let _ = self.0.changed().await;
-    }
-}
-
 /// Runs `work` to its end, also if this future is dropped. Its result is then dropped too.
 pub(super) async fn detached<T, F>(work: impl FnOnce(Caller) -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>> + Send + 'static,
     T: Send + 'static,
 {
-    let (_present, caller) = watch::channel(());
-    tokio::spawn(work(Caller(caller))).await.unwrap_or_else(|error| {
+    let (_presence, caller) = Caller::present();
+    tokio::spawn(work(caller)).await.unwrap_or_else(|error| {
         Err(Error::NoAnswer { api: "the node".to_owned(), cause: error.to_string(), is_write: true })
     })
 }
 
 impl Client {
-    /// Sends a request that waits at the node. When `caller` leaves, asks the node to answer now.
-    pub(super) async fn wait_for<T>(&self, path: &str, request: &Value, caller: Caller) -> Result<T, Error>
+    /// Sends a request that waits at the node. When `stop` completes, asks the node to answer now.
+    pub(super) async fn wait_for<T>(
+        &self,
+        path: &str,
+        request: &Value,
+        stop: impl Future<Output = ()>,
+    ) -> Result<T, Error>
     where
         T: DeserializeOwned,
     {
         let id = format!("{:032x}", rand::random::<u128>());
         let named = self.with_wait_id(&id);
         let withdrawn = async {
-            caller.left().await;
+            stop.await;
             let _ = timeout(DECISION_TIME, self.withdraw(&id)).await;
         };
         tokio::select! {
@@ -115,6 +101,7 @@ impl Client {
         &self,
         path: String,
         request: Value,
+        stop: impl Future<Output = ()> + Send + 'static,
         undo: impl FnOnce(Client, &T) -> Undo + Send + 'static,
     ) -> Result<T, Error>
     where
@@ -122,7 +109,7 @@ impl Client {
     {
         let client = self.clone();
         let asking = detached(|caller| async move {
-            let answer = client.wait_for(&path, &request, caller).await?;
+            let answer = client.wait_for(&path, &request, either(caller.left(), stop).map(drop)).await?;
             Ok((undo(client, &answer), answer))
         });
         let (undo, answer) = asking.await?;
@@ -135,7 +122,7 @@ impl LockClient<'_> {
     /// Takes a lock. The grant has the fencing token.
     ///
     /// If you drop the future, the request is withdrawn, unless it has an id. Then you may repeat it, so it keeps its
-    /// place for 5 s, and its grant for the lease. [`Failover::lock`](super::Failover::lock) repeats and withdraws.
+    /// place for 5 s, and its grant for the lease. [`Client::lock`] repeats and withdraws.
     pub async fn acquire(self, name: &str, request: &LockRequest) -> Result<LockGrant, Error> {
         let path = format!("/v1/locks/{}", segment(name)?);
         if request.request.is_some() {
@@ -147,25 +134,35 @@ impl LockClient<'_> {
             let token = grant.token;
             Undo::of(async move { client.locks().release(&name, token).await })
         };
-        self.0.revocably(path, json!(request), release).await
+        self.0.revocably(path, json!(request), pending(), release).await
     }
 }
 
 impl TaskClient<'_> {
     /// Gets the lease to work on a task. If you drop the future, the task is given back.
     pub async fn claim(self, id: &str, request: &TaskClaimRequest) -> Result<TaskClaim, Error> {
-        self.0.revocably(format!("/v1/tasks/{}/claim", segment(id)?), json!(request), give_back).await
+        self.0.revocably(format!("/v1/tasks/{}/claim", segment(id)?), json!(request), pending(), give_back).await
     }
 }
 
 impl QueueClient<'_> {
     /// Claims the next task of a queue. If you drop the future, the request is withdrawn.
     pub async fn claim(self, queue: &str, request: &QueueClaimRequest) -> Result<QueueClaim, Error> {
+        self.claim_unless(queue, request, pending()).await
+    }
+
+    /// Like [`QueueClient::claim`], but asks the node to answer at once when `stop` completes.
+    pub(super) async fn claim_unless(
+        self,
+        queue: &str,
+        request: &QueueClaimRequest,
+        stop: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<QueueClaim, Error> {
         let undo = |client: Client, claimed: &QueueClaim| match claimed {
             QueueClaim::Claimed(claim) => give_back(client, claim),
             QueueClaim::Nothing { .. } => Undo::NOTHING,
         };
-        self.0.revocably(format!("/v1/queues/{}/claim", segment(queue)?), json!(request), undo).await
+        self.0.revocably(format!("/v1/queues/{}/claim", segment(queue)?), json!(request), stop, undo).await
     }
 }
 
@@ -181,7 +178,7 @@ impl CacheClient<'_> {
             let lease = CacheLease { key, lease: lease.clone() };
             Undo::of(async move { client.cache().release(&tool, &lease).await })
         };
-        self.0.revocably(path, json!(request), undo).await
+        self.0.revocably(path, json!(request), pending(), undo).await
     }
 }
 

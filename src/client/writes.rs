@@ -34,12 +34,25 @@ impl<T: DeserializeOwned> Future for Pending<T> {
     type Output = Result<T, SessionError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|outcome| {
-            let answer = outcome.map_err(|_| SessionError::OutcomeUnknown("the runtime has stopped".to_owned()))??;
-            let malformed = |error| SessionError::OutcomeUnknown(format!("cannot understand the answer: {error}"));
-            serde_json::from_slice(&answer.body).map_err(malformed)
-        })
+        Pin::new(&mut self.0).poll(context).map(|outcome| parse_result(&answer_of(outcome)?))
     }
+}
+
+impl Pending<Receipt> {
+    /// Like awaiting this value, but also sets [`Receipt::replayed`], which comes in a header.
+    pub(super) async fn receipt(self) -> Result<Receipt, SessionError> {
+        let answer = answer_of(self.0.await)?;
+        Ok(Receipt { replayed: answer.replayed, ..parse_result(&answer)? })
+    }
+}
+
+fn answer_of(outcome: Result<WriteResult, oneshot::error::RecvError>) -> WriteResult {
+    outcome.map_err(|_| SessionError::OutcomeUnknown("the runtime has stopped".to_owned()))?
+}
+
+fn parse_result<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
+    let malformed = |error| SessionError::OutcomeUnknown(format!("cannot understand the answer: {error}"));
+    serde_json::from_slice(&answer.body).map_err(malformed)
 }
 
 #[derive(Debug, Clone)]

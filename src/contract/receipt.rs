@@ -35,8 +35,7 @@ pub struct Receipt {
 /// The fencing token that a holder got with its lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "LockToken")]
-pub struct FencingToken {
+pub struct LockToken {
     /// The fencing token that the holder got with its lease.
     pub token: u64,
 }

@@ -6,31 +6,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::NearestQuery;
+use folkmoot_contract::base::error::Error;
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::query::Filter;
 use folkmoot_fleet::capacity;
 use folkmoot_fleet::repeats::Ticket;
+use folkmoot_handles::Handle;
 use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value as Json};
 use tokio::sync::OnceCell;
 
+use crate::cluster::leave::hand_over_vote;
 use crate::data::DataNode;
 use crate::data::idempotency::{IdempotentRequest, write_once};
 use crate::data::import::import_document;
 use crate::data::requester::Requester;
+use crate::fleet::embedded;
 use crate::monitoring::Monitor;
 use crate::runtime::startup::RunError;
 use crate::runtime::stop::{RuntimeOwner, STEP_WAIT};
 use crate::{
     AccessTokens, Advisor, Agents, Alerts, Audit, Behind, Broken, Cache, Capacities, Change, Chaos, Checkpoints,
-    Cluster, Collection, Conflicts, DocumentWrite, Durability, FilterEvents, FindError, Found, History,
-    IdempotencyError, IdempotencyKey, ImportError, Instances, Keys, Knowledge, Listed, Lock, Messages, Metric, Nearest,
-    Paging, Partitions, Position, Query, Queue, Quorum, Read, Receipt, Replicas, Schemas, Services, SessionToken,
-    Tasks, Vms, WatchError, WatchEvent, Workers, WriteError, net,
+    Cluster, Collection, Conflicts, DocumentWrite, Durability, FilterEvents, FindError, Found, History, IdempotencyKey,
+    ImportError, Instances, Keys, Knowledge, Listed, Lock, Messages, Metric, Nearest, Paging, Partitions, Position,
+    Query, Queue, Quorum, Read, Receipt, Replicas, Schemas, Services, SessionToken, Tasks, Vms, WatchError, WatchEvent,
+    Workers, WriteError, net,
 };
+
+/// A shutdown waits this long for the releases of dropped guards. Without a quorum, they would take much longer.
+const CLEANUP_WAIT: Duration = Duration::from_secs(1);
 
 /// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until its last clone is dropped.
 ///
@@ -103,6 +110,7 @@ impl Node {
     }
 
     /// The time of this node's clock, in milliseconds since 1970. It includes the offset that a test has set.
+    #[doc(hidden)]
     pub fn wall_ms(&self) -> u64 {
         self.data().wall_ms()
     }
@@ -133,6 +141,7 @@ impl Node {
     }
 
     /// True if this node is ready, or if only its disk keeps it from being ready.
+    #[doc(hidden)]
     pub fn serves_reads(&self) -> bool {
         let trouble = self.data().inner.storage_trouble().map(|trouble| trouble.to_string());
         self.readiness().into_iter().all(|reason| Some(reason) == trouble)
@@ -158,6 +167,9 @@ impl Node {
     /// neighbours. Afterwards all watches and waits have ended, and reads and writes fail. Further calls return the
     /// same result. If you drop the future, the node still refuses writes, and the next call finishes the stop.
     ///
+    /// A voter first hands its vote to another member, if one can take it. That takes a second or two, and at most 5 s.
+    /// A node that is only dropped keeps its vote.
+    ///
     /// Fails if the disk may lack some writes, because it has failed or the node is broken. The node has stopped all
     /// the same. Writes that it has confirmed as saved are safe, unless the error says that the store is damaged.
     pub async fn shutdown(&self) -> Result<(), RunError> {
@@ -167,9 +179,11 @@ impl Node {
     async fn stop(&self) -> Result<(), RunError> {
         let DataNode { inner, state, .. } = self.data();
         let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
+        // A guard that was dropped just now still needs the node for its release.
+        let _ = tokio::time::timeout(CLEANUP_WAIT, state.cleanups.clone().wait_with_successors()).await;
         // The flush comes first, so that no note is saved after this wait.
         let notes = tokio::time::timeout(STEP_WAIT, async { drop(state.saving.lock().await) });
-        let (saved, _) = tokio::join!(biased; inner.flush_before_stop(), notes);
+        let (saved, _, ()) = tokio::join!(biased; inner.flush_before_stop(), notes, hand_over_vote(self.data()));
         let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().wait_for_last_shipment()).await;
         self.parts.owner.close().await;
         inner.supervisor.check_no_bug()?;
@@ -179,9 +193,14 @@ impl Node {
 
 /// Documents.
 impl Node {
-    /// The documents of a collection as values of the type `T`.
-    pub fn collection<T: Serialize + DeserializeOwned>(&self, name: &str) -> Result<Collection<T>, AddressError> {
-        self.data().collection(name)
+    /// The collections, locks and queues of this node, for code that also runs with a client.
+    pub fn handle(&self) -> Handle {
+        embedded::handle(self.data())
+    }
+
+    /// The documents of a collection as values of the type `T`. Fails if the name is not valid.
+    pub fn collection<T: Serialize + DeserializeOwned>(&self, name: &str) -> Result<Collection<T>, Error> {
+        self.handle().collection(name)
     }
 
     /// Reads a document as this node knows it. No other node is asked.
@@ -217,11 +236,12 @@ impl Node {
 
     /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
     /// built-in collections do not allow.
-    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
-        self.data().write(writes, durability).await
+    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, Error> {
+        Ok(self.data().write(writes, durability).await?)
     }
 
     /// Like [`Node::write`], but accepts a schema or a policy that deletes documents, or affects many of them.
+    #[doc(hidden)]
     pub async fn write_forced(
         &self,
         writes: Vec<DocumentWrite>,
@@ -240,12 +260,13 @@ impl Node {
         key: &IdempotencyKey,
         writes: Vec<DocumentWrite>,
         durability: Durability,
-    ) -> Result<Receipt, IdempotencyError> {
-        write_once(self.data(), key, writes, durability).await
+    ) -> Result<Receipt, Error> {
+        Ok(write_once(self.data(), key, writes, durability).await?)
     }
 
     /// Imports one exported document, and returns the names of the fields that differ from the backup. The document is
     /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
+    #[doc(hidden)]
     pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
         match address.collection() {
             capacity::COLLECTION => self.capacity().import(address.id(), &exported).await.map(|()| Vec::new()),
@@ -257,6 +278,7 @@ impl Node {
     ///
     /// No document is on two pages. A document that matches from the first page to the last is on exactly one page.
     /// The returned values of each document match the filter.
+    #[doc(hidden)]
     pub async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         self.data().find(collection, query, paging).await
     }
@@ -266,8 +288,8 @@ impl Node {
     ///
     /// The result is the same as that of a comparison with every document. It includes all writes that this node had
     /// before the call. Each score belongs to the returned state of its document.
-    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
-        self.knowledge().nearest(collection, query).await
+    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, Error> {
+        Ok(self.knowledge().nearest(collection, query).await?)
     }
 
     /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
@@ -275,8 +297,8 @@ impl Node {
     /// stopped. A new watch from the last position then returns the error.
     ///
     /// In all watches, a star stands for any text, as in `jobs/*/state`. After a leading `=`, it stands for itself.
-    pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
-        self.data().watch(prefix, since)
+    pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, Error> {
+        Ok(self.data().watch(prefix, since)?)
     }
 
     /// Like [`Node::watch`]. If `conflicts` is true, the stream also reports conflicts that begin or end in these
@@ -286,12 +308,13 @@ impl Node {
         prefix: &str,
         since: Option<Position>,
         conflicts: bool,
-    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
-        self.data().watch_all(prefix, since, conflicts)
+    ) -> Result<BoxStream<'static, WatchEvent>, Error> {
+        Ok(self.data().watch_all(prefix, since, conflicts)?)
     }
 
     /// Watches the documents that match a filter. `prefix` is a collection such as `vms`, or the start of names such as
     /// `vms/eu-`. With `since`, the watch continues after this event of an earlier watch with the same arguments.
+    #[doc(hidden)]
     pub fn watch_where(
         &self,
         prefix: &str,
@@ -303,6 +326,7 @@ impl Node {
 
     /// Like [`Node::watch_where`], but the event `Synced` comes again after each group of changes. Only at that event
     /// do your documents show one state of the node, with whole transactions.
+    #[doc(hidden)]
     pub fn watch_with_marks(
         &self,
         prefix: &str,
@@ -331,6 +355,7 @@ impl Node {
     }
 
     /// The advisor, which recommends resolvers for conflicts.
+    #[doc(hidden)]
     pub fn advisor(&self) -> Advisor {
         self.data().advisor()
     }
@@ -357,10 +382,11 @@ impl Node {
 
     /// The cluster-wide lock with this name. This call does not acquire it.
     pub fn lock(&self, name: &str) -> Lock {
-        Lock::of(self.data(), name)
+        self.handle().lock(name)
     }
 
     /// Lists and fences replicas.
+    #[doc(hidden)]
     pub fn replicas(&self) -> Replicas {
         Replicas::of(self.data())
     }
@@ -382,7 +408,7 @@ impl Node {
 
     /// The task queue with this name. You do not have to create it.
     pub fn queue(&self, name: &str) -> Queue {
-        Queue::of(self.data(), name)
+        self.handle().queue(name)
     }
 
     /// Virtual machines, and the hosts that run them.
@@ -436,6 +462,7 @@ impl Node {
     }
 
     /// The signed log of conflicts and decisions.
+    #[doc(hidden)]
     pub fn audit(&self) -> Audit {
         Audit::of(self.data())
     }
@@ -495,6 +522,10 @@ fn with_request(node: &Node, request: IdempotentRequest) -> Node {
 }
 
 #[cfg(test)]
+mod collection_tests;
+#[cfg(test)]
 mod embedding_tests;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod typed_write_tests;

@@ -17,8 +17,9 @@
 //! | [`runtime`] | the replica's lock, the driver, threads, supervision | [`Chaos`] |
 //! | [`store`], [`net`] | disks and links | |
 //!
-//! The crate `folkmoot` exports these types with all their public methods, and has their examples. So an operation
-//! that only the server or the program needs is a free function, which that crate does not export.
+//! The crate `folkmoot` exports most of these types with their public methods, and has their examples. So an operation
+//! that only the server or the program needs is a free function, or has `#[doc(hidden)]`. A documented method returns
+//! an [`Error`], which wraps the error of its layer.
 //!
 //! All threads share the replica through one lock, which a write holds for about a microsecond and reads hold together.
 //! Never wait for a disk, a peer or a client while you hold it, because the whole node would wait with you.
@@ -44,11 +45,10 @@ pub use cluster::error::ClusterError;
 pub use cluster::keys::{
     JoinSetting, JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
 };
-pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
+pub use cluster::lock::{Grant, LockError, LockStatus, Lost, VmGuard};
 pub use cluster::quorum::Quorum;
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
-pub use data::collection::{Collection, CollectionError, TypedEvents, TypedItems};
 pub use data::conflicts::{
     ConflictFilter, Conflicts, DataSources, PartitionError, Partitions, Resolution, ResolveError, Resolved,
 };
@@ -70,9 +70,11 @@ pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
 pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services};
-pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks};
+pub use fleet::tasks::{Depth, Tasks};
 pub use fleet::vms::{VmRun, VmStop, Vms};
 pub use fleet::workers::{WorkerFilter, Workers, record_implicit_heartbeat};
+pub use folkmoot_contract::base::error::{Error, ErrorKind};
+pub use folkmoot_contract::base::lock::FencingToken;
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, SessionToken};
 pub use folkmoot_fleet::agents::AgentError;
@@ -83,6 +85,10 @@ pub use folkmoot_fleet::tasks::TaskError;
 pub use folkmoot_fleet::vms::VmError;
 pub use folkmoot_fleet::workers::WorkerError;
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
+pub use folkmoot_handles::{
+    AttemptFailed, Claim, Collection, CollectionEvent, Handle, Lock, LockGuard, LockOptions, Queue, WorkOptions,
+    Written,
+};
 pub use handle::Node;
 pub use monitoring::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
 pub use monitoring::cluster::Cluster;

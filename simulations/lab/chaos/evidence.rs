@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use folkmoot_client::RequestOptions;
+use folkmoot_contract::Consistency;
 use folkmoot_contract::{Conflict, DiffKind, DocumentVersion, RecentChanges, Time};
 use folkmoot_core::document::Address;
 use folkmoot_sim::invariant::Documents;
@@ -67,7 +68,8 @@ impl Evidence {
             let fields = self.documents.entry(name.clone()).or_default();
             let (Some(node), Ok(address), ..DOCUMENTS_MAX) = (asked, Address::parse(&name), index) else { continue };
             if (self.conflict.is_some() || fields.is_empty())
-                && let Ok(document) = node.client.documents().get(&address, None, &RequestOptions::default()).await
+                && let Ok(document) =
+                    node.client.documents().get(&address, Consistency::Session, &RequestOptions::default()).await
             {
                 *fields = document.fields;
             }

@@ -86,7 +86,7 @@ async fn work(args: WorkerArgs) -> Result<(), folkmoot_client::Error> {
 
 /// The common part of a lock grant and a VM grant.
 #[derive(Deserialize)]
-struct FencingToken {
+struct LockToken {
     token: u64,
 }
 
@@ -125,7 +125,7 @@ impl Claim {
         let asked = Instant::now();
         loop {
             match self.ask(Method::POST, body.clone()).await {
-                Ok(FencingToken { token }) => {
+                Ok(LockToken { token }) => {
                     let at_us = self.us(Instant::now());
                     let until_us = self.us(asked + self.lease());
                     self.say(Message::Granted { token, at_us, until_us }).await?;
@@ -156,7 +156,7 @@ impl Claim {
     /// Renews the lease. The new lease starts at `asked`, the time just before the request.
     async fn renew_from(&self, token: u64, asked: Instant) -> Result<(), folkmoot_client::Error> {
         self.say(Message::Renews { token, at_us: self.us(asked) }).await?;
-        let _: FencingToken = self.ask(Method::PUT, json!({ "token": token })).await?;
+        let _: LockToken = self.ask(Method::PUT, json!({ "token": token })).await?;
         self.say(Message::Renewed { token, until_us: self.us(asked + self.lease()) }).await.map(drop)
     }
 

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use folkmoot_client::{Body, Client, DECISION_TIME, Failover, Holding, RequestOptions, WriteOptions};
+use folkmoot_contract::Consistency;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Durability, ProblemKind};
 use folkmoot_core::document::Address;
@@ -222,7 +223,7 @@ fn now_ms() -> u64 {
 
 /// Asks a quorum for the record. Also returns the value of its field, or `None` if this node lacks the document.
 async fn read(client: &Client, address: &Address) -> Result<(RunHistory, Option<Value>), folkmoot_client::Error> {
-    let value = match client.documents().get(address, Some("quorum".to_owned()), &RequestOptions::default()).await {
+    let value = match client.documents().get(address, Consistency::Quorum, &RequestOptions::default()).await {
         Ok(mut document) => document.fields.remove(FIELD).unwrap_or_default(),
         Err(error) if error.status() == Some(404) => return Ok((RunHistory::default(), None)),
         // A job need not wait for a document that is on its way, because `change` creates it and tests the record.

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use folkmoot_client::{Address, Client, Pages, RequestOptions};
+use folkmoot_contract::Consistency;
 use folkmoot_contract::{InstanceQuery, InstanceStatus, Search};
 use folkmoot_terminal::exit::Error;
 use minijinja::syntax::SyntaxConfig;
@@ -81,8 +82,14 @@ impl Reader {
         let default = options.has("default").then(|| options.get::<Value>("default")).transpose()?;
         let address = Address::parse(&name).map_err(invalid)?;
         self.used.lock().insert(Source::Document(address.collection().to_owned(), name));
-        match (self.runtime.block_on(self.client.documents().get(&address, None, &RequestOptions::default())), default)
-        {
+        match (
+            self.runtime.block_on(self.client.documents().get(
+                &address,
+                Consistency::Session,
+                &RequestOptions::default(),
+            )),
+            default,
+        ) {
             (Ok(document), _) => Ok(Serde(document.fields).into()),
             (Err(error), Some(default)) if error.status() == Some(404) => Ok(default),
             (Err(error), _) => Err(invalid(error)),

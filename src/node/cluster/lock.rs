@@ -1,11 +1,10 @@
-//! The Rust API for locks. The fencing token makes a lock safe. The lease only frees the lock of a dead holder. See
-//! [`Lock`].
+//! The single requests about a lock, on which the server and the guards of the Rust API build.
 
 use std::future::{pending, ready};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-pub use folkmoot_contract::Lock as LockStatus;
+pub use folkmoot_contract::LockView as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::engine::paxos::decision::{check_holder, check_lease, check_lock};
@@ -13,7 +12,7 @@ use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Wai
 use folkmoot_core::engine::paxos::{LeaseState, QuorumError};
 use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
-use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held_error};
+use folkmoot_fleet::leases::{LeaseKeeper, NotRenewed, Renewer, held_error};
 pub use folkmoot_fleet::leases::{LockError, Lost};
 use folkmoot_fleet::{Host, handover, leases};
 use tokio::sync::watch;
@@ -26,17 +25,12 @@ use crate::data::{DataNode, reserved};
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A waiting request checks the lock at least this often, in case the notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// After a call of [`Lock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
+/// After a call of [`RawLock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
 const RETRY_GRACE: Duration = Duration::from_secs(5);
 
-/// A named, cluster-wide lock.
-///
-/// A majority of the voters grants the lock to one holder at a time. **Check the token.** A holder that was paused for
-/// longer than its lease does not know that somebody else may have the lock. No lock service can prevent this. So pass
-/// the *token* to the protected resource. The resource must refuse any token below the highest one that it has seen.
-/// Without this check, two holders can still write at the same time, although rarely.
+/// A lock whose caller keeps the token, and renews the lease itself. Programs use [`crate::Lock`].
 #[derive(Clone, Debug)]
-pub struct Lock {
+pub struct RawLock {
     node: DataNode,
     name: String,
 }
@@ -44,8 +38,9 @@ pub struct Lock {
 /// A granted lock: its fencing token, and the end of its lease.
 pub type Grant = leases::Grant<Instant>;
 
-impl Lock {
-    pub(crate) fn of(node: &DataNode, name: &str) -> Self {
+impl RawLock {
+    /// The lock with this name.
+    pub fn of(node: &DataNode, name: &str) -> Self {
         Self { node: node.clone(), name: name.to_owned() }
     }
 
@@ -59,11 +54,10 @@ impl Lock {
     /// It then waits up to 4 s until this node has what the earlier holders wrote. If that fails, or if the last lease
     /// ran out, the grant has `writes_may_be_missing`. So do the later grants, until the writes have arrived.
     pub async fn acquire(&self, holder: &str, lease: Duration, wait: Duration) -> Result<Grant, LockError> {
-        let wait = self.node.inner.wait_for_first_quorum(wait).await;
         acquire_for_client(self, None, holder, lease, wait, || ready(false), pending()).await
     }
 
-    /// Like [`Lock::acquire`], with the caller's own request id. A repeated request with the same id gets the same
+    /// Like [`RawLock::acquire`], with the caller's own request id. A repeated request with the same id gets the same
     /// grant, even if the first answer was lost. A caller that stops waiting keeps its place in the queue for a few
     /// seconds, because it may repeat the request at another node.
     pub async fn acquire_as(
@@ -144,11 +138,6 @@ impl Lock {
         leases::renew(&self.node, &self.name, token).await
     }
 
-    /// Renews the lock until you drop the returned guard. `lease` is the duration that you requested for the grant.
-    pub fn keep(&self, grant: &Grant, lease: Duration) -> LockGuard {
-        spawn_renewal(&self.node, grant, lease)
-    }
-
     /// Releases the lock. The next holder will see what this node has now. A second release changes nothing.
     pub async fn release(&self, token: u64) -> Result<(), LockError> {
         check_lock(&self.name)?;
@@ -156,7 +145,7 @@ impl Lock {
         check_released(self.propose(LockChange::Release { token }).await?, token)
     }
 
-    /// Like [`Lock::release`], and later holders are no longer warned of the writes that are missing now. Check the
+    /// Like [`RawLock::release`], and later holders are no longer warned of the writes that are missing now. Check the
     /// data before you call this.
     pub async fn release_and_dismiss_warning(&self, token: u64) -> Result<(), LockError> {
         check_lock(&self.name)?;
@@ -190,12 +179,12 @@ fn check_released(verdict: LockVerdict, token: u64) -> Result<(), LockError> {
     }
 }
 
-/// Like [`Lock::acquire_as`], on behalf of a remote client. Stops asking for the lock once `has_left` says that the
+/// Like [`RawLock::acquire_as`], on behalf of a remote client. Stops asking for the lock once `has_left` says that the
 /// client has gone. A grant for such a client would block others for a whole lease: the node must not release it,
 /// because the client may have got the same grant at another node. When `withdrawn` completes, the request leaves the
 /// queue at once.
 pub async fn acquire_for_client<F: Future<Output = bool>>(
-    lock: &Lock,
+    lock: &RawLock,
     request: Option<RequestId>,
     holder: &str,
     lease: Duration,
@@ -217,14 +206,14 @@ pub async fn acquire_for_client<F: Future<Output = bool>>(
 }
 
 /// Releases a grant that its client never got. A warning about missing writes stays for the next holder.
-pub async fn release_undelivered(lock: Lock, token: u64) {
-    let _ = lock.node.propose(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await;
+pub async fn release_undelivered(lock: RawLock, token: u64) -> Result<(), QuorumError> {
+    lock.node.propose(&lock.name, paxos::QuorumRequest::Lock(LockChange::Release { token })).await.map(drop)
 }
 
 /// The place of one request in the queue of those that wait for a lock. A caller that stops waiting drops this value,
 /// which withdraws the request. If the caller may repeat the request, the place is first kept for [`RETRY_GRACE`].
 struct LockQueueEntry<'a> {
-    lock: &'a Lock,
+    lock: &'a RawLock,
     request: RequestId,
     is_queued: bool,
     /// True if the caller knows the request id and may repeat the request, also at another node.
@@ -260,22 +249,18 @@ impl Drop for LockQueueEntry<'_> {
     }
 }
 
-/// Renews a lock until this value is dropped. After that, the lock becomes free when its lease ends, or earlier if you
-/// release it.
+/// Renews the lease of a VM until this value is dropped. The drop does not release the VM, because it may still run:
+/// report its stop with [`Vms::stop`](crate::Vms::stop).
+#[must_use = "the lease is no longer renewed once its guard is dropped"]
 #[derive(Debug)]
-pub struct LockGuard {
+pub struct VmGuard {
     lost: watch::Receiver<Option<Lost>>,
     renewal_task: tokio::task::JoinHandle<()>,
 }
 
 /// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
 /// another holder can get the lock.
-pub(crate) fn spawn_renewal(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard {
-    spawn_renewal_with(HostRenewer(node.clone()), grant, lease)
-}
-
-/// Like [`spawn_renewal`], with another way to renew.
-pub(crate) fn spawn_renewal_with<R>(renewer: R, grant: &Grant, lease: Duration) -> LockGuard
+pub(crate) fn spawn_renewal<R>(renewer: R, grant: &Grant, lease: Duration) -> VmGuard
 where
     R: Renewer<Time = Instant> + Send + Sync + 'static,
 {
@@ -288,7 +273,7 @@ where
             }
         }
     });
-    LockGuard { lost, renewal_task }
+    VmGuard { lost, renewal_task }
 }
 
 /// Wraps a [`Renewer`] of leases, and gives it a clock that keeps running while the host is suspended. So a suspend
@@ -328,7 +313,7 @@ impl<R: Renewer<Time = Instant> + Sync> Renewer for SuspendAwareRenewer<R> {
     }
 }
 
-impl LockGuard {
+impl VmGuard {
     /// Returns when the lock is lost. If the lease cannot be renewed, this method returns before the lease ends. At
     /// least a fifth of the lease is left at that moment.
     pub async fn lost(&mut self) -> Lost {
@@ -340,7 +325,7 @@ impl LockGuard {
     }
 }
 
-impl Drop for LockGuard {
+impl Drop for VmGuard {
     fn drop(&mut self) {
         self.renewal_task.abort();
     }
@@ -364,18 +349,21 @@ pub(crate) fn lock_status(name: &str, lock: &paxos::Lock, replica: &Replica, now
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_fleet::leases::HostRenewer;
+
     use super::*;
     use crate::Node;
 
     #[tokio::test]
     async fn a_guard_renews_its_lock_and_reports_the_loss_after_a_release() {
         let node = Node::builder().start().await.unwrap();
-        let lock = node.lock("l");
+        let lock = RawLock::of(node.data(), "l");
         let lease = Duration::from_secs(600);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         // A guard renews when two thirds of the given length are left. So this one renews every 100 ms, although a
         // late renewal cannot lose the lock.
-        let mut kept = lock.keep(&grant, (lease - Duration::from_millis(100)) * 3 / 2);
+        let mut kept =
+            spawn_renewal(HostRenewer(node.data().clone()), &grant, (lease - Duration::from_millis(100)) * 3 / 2);
         let renewed = async {
             while leases::read_lock(node.data(), "l").await.unwrap().held.unwrap().renewal < 3 {
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -393,7 +381,7 @@ mod tests {
     #[ignore = "slow"]
     async fn only_one_holder_waits_for_lost_writes_and_its_lease_outlasts_the_wait() {
         let node = Node::builder().start().await.unwrap();
-        let lock = node.lock("l");
+        let lock = RawLock::of(node.data(), "l");
         let lease = Duration::from_secs(3);
         let token = lock.acquire("ada", lease, Duration::ZERO).await.unwrap().token;
         let mut lost = paxos::HandoverChange::default();
@@ -417,7 +405,7 @@ mod tests {
     #[tokio::test]
     async fn a_suspend_of_the_host_uses_up_the_lease() {
         let node = Node::builder().start().await.unwrap();
-        let lock = node.lock("l");
+        let lock = RawLock::of(node.data(), "l");
         let lease = Duration::from_secs(600);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         let after_suspend = |suspend| {
@@ -436,10 +424,10 @@ mod tests {
     #[tokio::test]
     async fn the_next_waiter_gets_the_lock_after_the_guard_is_dropped() {
         let node = Node::builder().start().await.unwrap();
-        let lock = node.lock("l");
+        let lock = RawLock::of(node.data(), "l");
         let lease = Duration::from_millis(200);
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
-        drop(lock.keep(&grant, lease));
+        drop(spawn_renewal(HostRenewer(node.data().clone()), &grant, lease));
         let bob = lock.acquire("bob", lease, Duration::from_secs(60)).await.unwrap();
         assert_eq!(bob.token, grant.token + 1);
         node.shutdown().await.unwrap();

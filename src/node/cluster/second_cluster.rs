@@ -187,6 +187,7 @@ async fn stop(members: &MembershipHandle, host: String, marker: Option<PathBuf>)
 mod tests {
     use super::*;
     use crate::Node;
+    use crate::cluster::lock::RawLock;
 
     /// A new node that other hosts can reach, as if its port were fixed.
     async fn new_node() -> (Node, SocketAddr) {
@@ -198,7 +199,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_new_cluster_grants_no_lock_before_the_claims_had_time_to_arrive() {
-        let lock = async |node: &Node| node.lock("l").acquire("holder", NEW_CLUSTER_AGE_MAX, Duration::ZERO).await;
+        let lock = async |node: &Node| {
+            RawLock::of(node.data(), "l").acquire("holder", NEW_CLUSTER_AGE_MAX, Duration::ZERO).await
+        };
         let started = Instant::now();
         let (node, socket) = new_node().await;
         let own = node.data().inner.replica.read().cluster().unwrap();

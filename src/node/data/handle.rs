@@ -9,20 +9,17 @@ use std::time::Instant;
 use folkmoot_contract::{CheckpointView, LACKS_DATA};
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::document::AddressError;
 use folkmoot_core::engine::Now;
 use folkmoot_core::engine::session::SessionToken;
 use folkmoot_fleet::capacity::EscrowAccounts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::upkeep::UpkeepState;
+use folkmoot_handles::background::InFlight;
 use futures::future::BoxFuture;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::Value as Json;
 use tokio::time::Interval;
 
 use super::advisor::{Advisor, TrainingLock};
-use super::collection::Collection;
 use super::conflicts::{ConflictTracker, Conflicts};
 use super::filtered::WatchSessions;
 use super::find::SharedSearchState;
@@ -68,6 +65,10 @@ pub(crate) struct DataState {
     pub saving: Arc<tokio::sync::Mutex<()>>,
     pub filtered: WatchSessions,
     pub tables: UpkeepState,
+    /// The writes of typed collections and queues that have no result yet. A release waits for them.
+    pub pending_writes: InFlight,
+    /// The releases and withdrawals that dropped guards and futures have left. A shutdown waits for them.
+    pub cleanups: InFlight,
     pub(super) open_group: OpenCommitGroup,
     pub(super) update_locks: UpdateLocks,
     pub(super) training: TrainingLock,
@@ -98,6 +99,8 @@ impl DataState {
         Arc::new(Self {
             plan_queues: PlanQueues::default(),
             tables: UpkeepState::default(),
+            pending_writes: InFlight::default(),
+            cleanups: InFlight::default(),
             conflicts: ConflictTracker::default(),
             dir,
             saving: Arc::default(),
@@ -195,14 +198,6 @@ impl DataNode {
 
 /// The public handles of this layer.
 impl DataNode {
-    /// See [`Node::collection`].
-    pub(crate) fn collection<T: Serialize + DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<Collection<T>, AddressError> {
-        Collection::new(self, name)
-    }
-
     /// See [`Node::schemas`].
     pub(crate) fn schemas(&self) -> Schemas {
         Schemas { node: self.clone() }

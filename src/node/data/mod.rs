@@ -4,9 +4,9 @@
 //! points. The steps of a feature are functions in its own module, which take a `&DataNode`.
 
 pub(crate) mod advisor;
-pub(crate) mod collection;
 pub mod conflicts;
 pub(crate) mod decided;
+mod error_kinds;
 #[cfg(test)]
 mod expiry_tests;
 pub mod export;

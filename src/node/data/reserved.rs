@@ -170,6 +170,7 @@ pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String,
 
 #[cfg(test)]
 mod tests {
+    use crate::cluster::lock::RawLock;
     use std::time::Duration;
 
     use folkmoot_contract::Durability;
@@ -238,9 +239,11 @@ mod tests {
         for name in ["vms/a", "tasks/a", "capacity/a"] {
             let patch = write(name, WriteBody::MergePatch(json!({ "host": "ash" })));
             assert_reserved(node.write(vec![patch], Durability::Quorum).await);
-            assert_reserved(node.lock(name).acquire("ada", Duration::from_secs(1), Duration::ZERO).await);
-            assert_reserved(node.lock(name).renew(1).await);
-            assert_reserved(node.lock(name).release(1).await);
+            assert_reserved(
+                RawLock::of(node.data(), name).acquire("ada", Duration::from_secs(1), Duration::ZERO).await,
+            );
+            assert_reserved(RawLock::of(node.data(), name).renew(1).await);
+            assert_reserved(RawLock::of(node.data(), name).release(1).await);
         }
     }
 
@@ -264,7 +267,7 @@ mod tests {
             assert_reserved(node.conflicts().undo("forged", None, "ada", Durability::Local).await);
             let request = serde_json::from_value(json!({ "documents": name, "at": at })).unwrap();
             assert_eq!(node.history().restore(&request).await.unwrap().left_alone_count, 1);
-            assert_eq!(typed.get("a").unwrap().unwrap()["v"], 2);
+            assert_eq!(typed.get("a").await.unwrap().unwrap()["v"], 2);
         }
     }
 
@@ -278,7 +281,7 @@ mod tests {
             ("advisor/model", json!({})),
         ] {
             let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
-            let written = node.write(vec![write(name, body)], Durability::Local).await;
+            let written = node.data().write(vec![write(name, body)], Durability::Local).await;
             assert!(matches!(written, Err(WriteError::Definition { .. })), "{name}: {written:?}");
         }
     }

@@ -18,7 +18,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::data::DataNode;
 use crate::data::impact::{schema_effect, times_to_live};
-use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::{DocumentWrite, Durability, Error, Receipt, WriteBody};
 
 /// The maximum size of all expressions of a schema or a policy. Each node stands still while it parses them, which
 /// takes about 10 µs for each byte.
@@ -50,22 +50,22 @@ impl Schemas {
     /// Declares the schema of a collection for the whole cluster, or replaces it. Waits for the local disk.
     /// Refuses a change that would hide or misread the writes of a node that still has the old schema.
     /// Also refuses a schema that would delete documents, or that many documents would break.
-    pub async fn set(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
+    pub async fn set(&self, collection: &str, schema: &Schema) -> Result<Receipt, Error> {
         Ok(self.node.write(declaration(collection, schema)?, Durability::Local).await?)
     }
 
     /// Like [`Schemas::set`], even if the schema deletes documents, or if many documents break its rules.
-    pub async fn force(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
+    pub async fn force(&self, collection: &str, schema: &Schema) -> Result<Receipt, Error> {
         Ok(self.node.write_forced(declaration(collection, schema)?, Durability::Local).await?)
     }
 
     /// Tells what a schema would do to the documents that exist. Changes nothing.
-    pub async fn effect(&self, collection: &str, schema: &Schema) -> Result<SchemaEffect, WriteError> {
-        schema_effect(&self.node, collection, schema.clone()).await
+    pub async fn effect(&self, collection: &str, schema: &Schema) -> Result<SchemaEffect, Error> {
+        Ok(schema_effect(&self.node, collection, schema.clone()).await?)
     }
 }
 
-fn declaration(collection: &str, schema: &Schema) -> Result<Vec<DocumentWrite>, CollectionError> {
+fn declaration(collection: &str, schema: &Schema) -> Result<Vec<DocumentWrite>, Error> {
     let fields = Map::from_iter([(DEFINITION.to_owned(), schema.to_json())]);
     Ok(vec![DocumentWrite::new(Address::new(SCHEMAS, collection)?, WriteBody::Put(fields))])
 }
@@ -189,7 +189,9 @@ impl SchemaDryRun {
     /// The conflicts of a document with the rules for single documents.
     pub(super) fn broken_rules(&self, name: &str, fields: Map<String, Json>, spent: &StepBudget) -> Vec<Conflict> {
         let Some(fields) = self.with_names_and_defaults(fields) else { return Vec::new() };
-        conflicts_within(name, &DocumentView { fields, ..DocumentView::default() }, &[], &self.detector, spent)
+        let mut view = DocumentView::default();
+        view.fields = fields;
+        conflicts_within(name, &view, &[], &self.detector, spent)
     }
 
     /// The fields with the names and defaults of the schema. `None` if the values of two names would merge.

@@ -5,6 +5,7 @@ pub(crate) mod agents;
 pub(crate) mod cache;
 pub(crate) mod capacity;
 
+pub(crate) mod embedded;
 pub(crate) mod host;
 pub(crate) mod instances;
 pub mod knowledge;
@@ -12,9 +13,10 @@ pub mod knowledge;
 pub(crate) mod messages;
 pub(crate) mod presence;
 pub(crate) mod services;
+mod standbys;
 
 mod task_waits;
-pub(crate) mod tasks;
+pub mod tasks;
 mod vm_status;
 pub(crate) mod vms;
 pub(crate) mod workers;

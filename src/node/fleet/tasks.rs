@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::QueueRetried;
+use folkmoot_contract::base::error::Error;
+use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_core::document::Address;
 
 use folkmoot_fleet::leases::read_lock;
@@ -13,14 +15,16 @@ pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
-    DECIDED_AT_ONCE, Ended, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
+    DECIDED_AT_ONCE, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
     is_task, retention,
 };
 use folkmoot_fleet::{Host, tasks};
+use folkmoot_handles::backend::guard_claim;
+use folkmoot_handles::{Claim, WorkOptions};
 use futures::future::join_all;
 use serde_json::Value as Json;
 
-use crate::cluster::lock::{LockGuard, spawn_renewal};
+use super::embedded;
 use crate::data::DataNode;
 use crate::data::read::{paginate, resolve_copies};
 use crate::data::requester::Requester;
@@ -35,34 +39,26 @@ const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 #[derive(Clone, Debug)]
 pub struct Tasks(pub(crate) tasks::Tasks<DataNode>);
 
-/// A handle to one named task queue of the cluster. Producers push tasks into it, and workers claim the next one that
-/// is ready.
+/// A queue whose caller keeps the tokens, and renews the leases itself. Programs use [`crate::Queue`].
 #[derive(Clone, Debug)]
-pub struct Queue(pub(crate) tasks::Queue<DataNode>);
+pub struct RawQueue(pub(crate) tasks::Queue<DataNode>);
 
-/// A task that a worker has claimed, with its fencing token and its lease.
-pub type Claim = tasks::Claim<Instant>;
-/// The result of renewing the lease of a claimed task. It also tells the worker whether somebody wants the task
-/// cancelled.
-pub type Renewed = tasks::Renewed<Instant>;
+/// A claimed task with its fencing token and its lease, which nothing renews.
+pub type RawClaim = tasks::Claim<Instant>;
 
-impl Queue {
-    pub(crate) fn of(node: &DataNode, name: &str) -> Self {
+impl RawQueue {
+    /// The queue with this name.
+    pub fn of(node: &DataNode, name: &str) -> Self {
         Self(tasks::Queue::on(node.clone(), name))
     }
 
     /// Adds a new task to this queue, and returns its id.
-    pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TaskError> {
+    pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), Error> {
         let id = format!("{:032x}", rand::random::<u128>());
         self.0.host.record_created_id(&id);
         let spec = TaskSpec { queue: self.0.name.clone(), ..spec.clone() };
         let receipt = Tasks::of(&self.0.host).create(&id, &spec).await?;
         Ok((id, receipt))
-    }
-
-    /// The number of tasks of this queue in each state, as this node knows them.
-    pub fn depth(&self) -> Result<Depth, TaskError> {
-        Ok(self.activity()?.depth)
     }
 
     /// The counts of this queue, and how long its tasks have waited.
@@ -121,12 +117,12 @@ impl Tasks {
     }
 
     /// Creates a task. This works without a quorum, but a worker needs a quorum to claim the task.
-    pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, TaskError> {
+    pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, Error> {
         if !is_task(id) {
-            return Err(TaskError::NotATask(id.to_owned()));
+            return Err(TaskError::NotATask(id.to_owned()).into());
         }
         let fields = self.0.new_fields(id, spec).await?;
-        self.0.host.create_if_absent(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
+        Ok(self.0.host.create_if_absent(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))?)
     }
 
     /// Lists the tasks that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value of
@@ -136,7 +132,7 @@ impl Tasks {
         filter: TaskFilter<'_>,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Task>, Option<String>), TaskError> {
+    ) -> Result<(Vec<Task>, Option<String>), Error> {
         Ok(self.0.host.if_intact(|| {
             // Whoever serves a request decides what its sender may see of each task.
             let node = &self.0.host.with_requester(Requester::default());
@@ -163,7 +159,7 @@ impl Tasks {
     }
 
     async fn retry_unless_cancelled(&self, id: &str) -> Result<Task, TaskError> {
-        if self.get(id)?.cancel { Err(TaskError::Cancelled) } else { self.retry(id).await }
+        if self.0.get(id)?.cancel { Err(TaskError::Cancelled) } else { self.0.retry(id).await }
     }
 
     fn page_of_ids(
@@ -176,12 +172,13 @@ impl Tasks {
     }
 
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
-    pub fn queues(&self) -> Result<Vec<(String, Depth)>, TaskError> {
+    pub fn queues(&self) -> Result<Vec<(String, Depth)>, Error> {
         let depths = |index: &mut QueueIndex| index.depths().map(|(queue, depth)| (queue.to_owned(), depth)).collect();
         Ok(self.0.host.if_intact(|| self.0.with_index(depths))?)
     }
 
     /// The activity of each queue that has tasks or settings, sorted by name.
+    #[doc(hidden)]
     pub fn activity(&self) -> Result<Vec<QueueActivity>, TaskError> {
         Ok(self.0.host.if_intact(|| {
             let with_settings = self.0.host.documents(retention::COLLECTION, None);
@@ -193,21 +190,43 @@ impl Tasks {
         })?)
     }
 
-    /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
-    pub fn keep(&self, claim: &Claim) -> LockGuard {
-        spawn_renewal(&self.0.host, &claim.grant, claim.lease)
+    /// How long a queue keeps finished tasks.
+    pub fn retention(&self, queue: &str) -> Result<Retention, Error> {
+        Ok(RawQueue::of(&self.0.host, queue).retention()?)
+    }
+
+    /// Changes how long a queue keeps finished tasks. This works without a quorum.
+    pub async fn set_retention(&self, queue: &str, change: RetentionChange) -> Result<Receipt, Error> {
+        Ok(RawQueue::of(&self.0.host, queue).set_retention(change).await?)
+    }
+
+    /// Retries up to 256 failed tasks of a queue, in the order of their ids. Pass the `next` of the result as `after`,
+    /// until it is `None`. After an error, or if you cancel the call, some tasks may have been retried.
+    pub async fn retry_failed(&self, queue: &str, after: Option<&str>) -> Result<QueueRetried, Error> {
+        Ok(RawQueue::of(&self.0.host, queue).retry_failed(after).await?)
+    }
+
+    /// Claims one particular task, where [`Queue::claim`](crate::Queue::claim) takes the next one. It does not wait.
+    ///
+    /// It is safe to cancel: a task that was already on its way is given back, and that attempt does not count.
+    pub async fn claim(&self, id: &str, options: &WorkOptions) -> Result<Claim, Error> {
+        let tasks = self.0.clone();
+        let id = id.to_owned();
+        let WorkOptions { worker, lease, .. } = options.clone();
+        let request = async move { Ok(embedded::claimed(&tasks.host, tasks.claim(&id, &worker, lease).await?)) };
+        guard_claim(embedded::handle(&self.0.host), lease, request).await
     }
 
     /// Reports the progress of a task, as any JSON value. With the `token` of the claim, this first asks a quorum, and
     /// fails if the worker has lost the task. Without one, it needs no quorum.
-    pub async fn progress(&self, id: &str, token: Option<u64>, progress: Json) -> Result<Receipt, TaskError> {
+    pub async fn progress(&self, id: &str, token: Option<FencingToken>, progress: Json) -> Result<Receipt, Error> {
         self.get(id)?;
         let address = address(id)?;
-        if let Some(token) = token {
+        if let Some(token) = token.map(FencingToken::get) {
             // This node's copy cannot tell: a worker usually loses its task because its node is cut off.
             let lock = read_lock(&self.0.host, address.as_str()).await?;
             if lock.token != token || lock.held.is_none() {
-                return Err(DecideError::NotHolder { address, token, now: lock.token }.into());
+                return Err(TaskError::from(DecideError::NotHolder { address, token, now: lock.token }).into());
             }
         }
         let write = DocumentWrite::edit(address, vec![Task::progress(progress)]);
@@ -218,64 +237,30 @@ impl Tasks {
 /// The workflows that the simulator runs too.
 impl Tasks {
     /// The task as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Task, TaskError> {
-        self.0.get(id)
+    pub fn get(&self, id: &str) -> Result<Task, Error> {
+        Ok(self.0.get(id)?)
     }
 
     /// Like [`Tasks::get`], but if the task has just finished, waits up to 4 s for what its worker has written.
-    pub async fn get_with_writes(&self, id: &str) -> Result<Task, TaskError> {
-        self.0.get_with_writes(id).await
-    }
-
-    /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
-    /// returns. Before the lease ends, either renew the lease or stop the work. A
-    /// [`LeaseKeeper`](folkmoot_fleet::leases::LeaseKeeper) warns you before the lease ends.
-    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim, TaskError> {
-        self.0.claim(id, worker, lease).await
-    }
-
-    /// Renews the lease.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed, TaskError> {
-        self.0.renew(id, token).await
-    }
-
-    /// Reports that the worker has started the task.
-    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TaskError> {
-        self.0.start(id, token).await
-    }
-
-    /// Reports that the worker has ended the task. A second report under the same token changes nothing.
-    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {
-        self.0.end(id, token, ended).await
+    pub async fn get_with_writes(&self, id: &str) -> Result<Task, Error> {
+        Ok(self.0.get_with_writes(id).await?)
     }
 
     /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
     /// task is cancelled when its worker learns of the request, or when that worker is lost.
-    pub async fn cancel(&self, id: &str) -> Result<Task, TaskError> {
-        self.0.cancel(id).await
+    pub async fn cancel(&self, id: &str) -> Result<Task, Error> {
+        Ok(self.0.cancel(id).await?)
     }
 
     /// Puts a failed or cancelled task back into the queue, and resets its number of attempts.
-    pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
-        self.0.retry(id).await
+    pub async fn retry(&self, id: &str) -> Result<Task, Error> {
+        Ok(self.0.retry(id).await?)
     }
 }
 
 /// The workflows that the simulator runs too.
-impl Queue {
-    /// The name of the queue.
-    pub fn name(&self) -> &str {
-        self.0.name()
-    }
-
-    /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
-    /// duration `wait`. For a drained worker, no task is available.
-    pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TaskError> {
-        let wait = self.0.host.inner.wait_for_first_quorum(wait).await;
-        self.0.claim(worker, lease, wait).await
-    }
-
-    /// Like [`Queue::claim`], but stops waiting when `stop` completes. If you drop the future instead, the voters may
+impl RawQueue {
+    /// Waits for a task until `wait` has passed or `stop` completes. If you drop the future instead, the voters may
     /// still decide a claim, and the task stays taken for its lease.
     pub async fn claim_unless(
         &self,
@@ -283,7 +268,7 @@ impl Queue {
         lease: Duration,
         wait: Duration,
         stop: impl Future<Output = ()> + Send,
-    ) -> Result<Option<Claim>, TaskError> {
+    ) -> Result<Option<RawClaim>, TaskError> {
         self.0.claim_unless(worker, lease, wait, stop).await
     }
 }

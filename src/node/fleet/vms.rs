@@ -1,15 +1,19 @@
 //! The Rust API for virtual machines. A quorum decides which host runs a VM. See [`folkmoot_fleet::vms`].
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::VmStopped;
+use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_core::document::Edit;
 use folkmoot_fleet::deciding::read_decided;
 pub use folkmoot_fleet::vms::VmStop;
 use folkmoot_fleet::vms::running::address;
-use folkmoot_fleet::vms::{COLLECTION, FailoverMode, Migration, Vm, VmCaller, VmError, VmRenewer, VmSpec};
+use folkmoot_fleet::vms::{FailoverMode, Migration, Vm, VmCaller, VmError, VmRenewer, VmSpec};
 use folkmoot_fleet::{Host, vms};
 
-use crate::cluster::lock::{Grant, LockGuard, spawn_renewal_with};
+use crate::Error;
+use crate::cluster::lock::{Grant, VmGuard, spawn_renewal};
 use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt};
 use crate::fleet::workers::Workers;
@@ -29,8 +33,14 @@ impl Vms {
         Self(vms::Vms::on(node.clone()))
     }
 
+    /// The workflows for a client of the API. `remote` is its address, unless it runs on the host of this node.
+    #[doc(hidden)]
+    pub fn for_client(self, remote: Option<IpAddr>) -> vms::Vms<DataNode> {
+        self.0.for_remote(remote)
+    }
+
     /// Creates a VM that no host runs yet. This needs no quorum, unless its failover is manual.
-    pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmError> {
+    pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, Error> {
         let fields = vms::fields_of(spec)?;
         let is_manual = spec.failover == FailoverMode::Manual;
         if is_manual {
@@ -48,7 +58,7 @@ impl Vms {
 
     /// Ends the order to stay stopped, and the manual failover, that the voters may still have from a deleted VM with
     /// this id. A node that is behind leaves them, because that VM may still exist.
-    async fn end_old_orders(&self, id: &str) -> Result<(), VmError> {
+    async fn end_old_orders(&self, id: &str) -> Result<(), Error> {
         let now = self.0.host.now();
         if !self.0.host.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(now)) {
             return Ok(());
@@ -63,63 +73,47 @@ impl Vms {
         Ok(())
     }
 
-    /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), VmError> {
-        let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
-        Ok((
-            items
-                .into_iter()
-                .map(|(id, resolved)| self.0.parse_vm(&id, &resolved.view.fields, resolved.stale))
-                .collect(),
-            next,
-        ))
-    }
-
     /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop. For a supervisor,
     /// it follows the failover: with `Manual`, the VM need not stop when its lease ends.
-    pub fn keep(&self, run: &VmRun) -> LockGuard {
-        spawn_renewal_with(VmRenewer::new(self.0.clone(), run.failover), &run.grant, run.lease)
+    pub fn keep(&self, run: &VmRun) -> VmGuard {
+        spawn_renewal(VmRenewer::new(self.0.clone(), run.failover), &run.grant, run.lease)
     }
 
     /// Creates a disk, or makes it larger.
-    pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmError> {
-        self.edit(id, self.get(id)?.grow(disk, mb)?).await
+    pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, Error> {
+        self.edit(id, self.0.get(id)?.grow(disk, mb)?).await
     }
 
     /// Records that the VM has a snapshot with this name.
-    pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmError> {
-        self.edit(id, self.get(id)?.snapshot(name)?).await
+    pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, Error> {
+        self.edit(id, self.0.get(id)?.snapshot(name)?).await
     }
 
     /// Hides a snapshot. It is not removed, because somebody may be restoring it.
-    pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmError> {
-        self.edit(id, self.get(id)?.hide_snapshot(name)?).await
+    pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, Error> {
+        self.edit(id, self.0.get(id)?.hide_snapshot(name)?).await
     }
 
-    async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmError> {
+    async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, Error> {
         Ok(self.0.host.write_differences(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
     }
 }
 
 /// The workflows that the simulator runs too.
 impl Vms {
-    /// The VM as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Vm, VmError> {
-        self.0.get(id)
-    }
-
     /// Asks a quorum to let this worker run the VM for the duration `lease`. If another worker runs the VM, the call
     /// waits, with `wait` as its timeout. Start the VM only after the call returns. Before the lease ends, either renew
     /// the lease or stop the VM.
     ///
     /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
     /// it is stopped.
-    pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, VmError> {
+    pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, Error> {
         let wait = self.0.host.inner.wait_for_first_quorum(wait).await;
-        self.0.run(id, worker, lease, wait).await
+        Ok(self.0.run(id, worker, lease, wait).await?)
     }
 
     /// Like [`Vms::run`], and records whether a supervisor runs the VM.
+    #[doc(hidden)]
     pub async fn run_as(
         &self,
         caller: VmCaller,
@@ -132,25 +126,26 @@ impl Vms {
     }
 
     /// Extends the lease of the worker that runs the VM under this fencing token.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant, VmError> {
-        self.0.renew(id, token).await
+    pub async fn renew(&self, id: &str, token: FencingToken) -> Result<Grant, Error> {
+        Ok(self.0.renew(id, token.get()).await?)
     }
 
     /// Like [`Vms::renew`], for a supervisor. `followed` is the mode that the previous call has returned, or at first
     /// the mode of the run. Only while that is `Manual` may the VM run beyond its lease. Make one call at a time.
+    #[doc(hidden)]
     pub async fn renew_following(
         &self,
         id: &str,
-        token: u64,
+        token: FencingToken,
         followed: FailoverMode,
-    ) -> Result<(Grant, FailoverMode), VmError> {
-        self.0.renew_supervised(id, token, followed).await
+    ) -> Result<(Grant, FailoverMode), Error> {
+        Ok(self.0.renew_supervised(id, token.get(), followed).await?)
     }
 
     /// Asks a quorum to change the mode, also while the VM runs. Returns the decided mode, which is
     /// [`FailoverMode::BecomingAuto`] until a supervisor has confirmed the end of manual failover.
-    pub async fn set_failover(&self, id: &str, mode: FailoverMode) -> Result<FailoverMode, VmError> {
-        self.0.set_failover(id, mode).await
+    pub async fn set_failover(&self, id: &str, mode: FailoverMode) -> Result<FailoverMode, Error> {
+        Ok(self.0.set_failover(id, mode).await?)
     }
 
     /// Shows that a standby on this worker waits for the VM. Call this every second, or a supervised VM cannot migrate
@@ -165,38 +160,52 @@ impl Vms {
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
     /// [`Vms::keep_stopped`]. A migration that is already ordered goes on. With manual failover, this call is the way
     /// to release the VM from an unreachable worker.
-    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
-        self.stop_as(VmCaller::Other, id, worker, token).await
+    pub async fn stop(&self, id: &str, worker: &str, token: FencingToken) -> Result<VmStopped, Error> {
+        let stop = self.stop_as(VmCaller::Other, id, worker, token).await?;
+        let cause = stop.unreleased.map(|cause| cause.to_string());
+        Ok(VmStopped { released: cause.is_none(), cause })
     }
 
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left. With manual failover, only its
     /// own worker can then start the VM again, unless a migration is ordered.
-    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
+    #[doc(hidden)]
+    pub async fn stop_as(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        token: FencingToken,
+    ) -> Result<VmStop, VmError> {
         let is_silent = !Workers::of(&self.0.host).get(worker).is_ok_and(|worker| worker.alive);
-        self.0.report_stop(caller, id, worker, token, is_silent).await
+        self.0.report_stop(caller, id, worker, token.get(), is_silent).await
     }
 
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
     /// Needs a quorum. The call does not wait for the VM.
-    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmError> {
-        self.0.keep_stopped(id, is_stopped).await
+    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), Error> {
+        Ok(self.0.keep_stopped(id, is_stopped).await?)
     }
 
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
     /// If a supervisor runs the VM, a standby on `to` must wait for it. With the token 0, moves the pin of a VM that no
     /// worker runs.
-    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
-        let vm = self.get(id)?;
-        if vm.supervised_on.contains(&vm.migrate(to).map(|migration| migration.from).unwrap_or_default()) {
+    pub async fn migrate(&self, id: &str, token: FencingToken, to: &str) -> Result<Migration, Error> {
+        let vm = self.0.get(id)?;
+        let from = vm.migrate(to).map(|migration| migration.from).unwrap_or_default();
+        if vm.keep_stopped && vm.host.is_some() {
+            return Err(VmError::KeptStopped(id.to_owned()).into());
+        }
+        self.check_room(&vm, to)?;
+        if vm.supervised_on.contains(&from) {
             let workers = Workers::of(&self.0.host);
             if !workers.get(to).is_ok_and(|worker| worker.alive) {
-                return Err(VmError::NoStandby(to.to_owned()));
+                return Err(VmError::NoStandby(to.to_owned()).into());
             }
             if workers.withheld(to).is_none() {
                 self.0.ping_standby(id, to).await?;
             }
         }
-        self.0.migrate(id, token, to).await
+        Ok(self.0.migrate(id, token.get(), to).await?)
     }
 }
 
@@ -220,13 +229,13 @@ mod tests {
     }
 
     async fn report(vms: &Vms, caller: VmCaller, run: &VmRun) {
-        assert_eq!(vms.stop_as(caller, "db", &run.worker, run.grant.token).await.unwrap().unreleased, None);
+        assert_eq!(vms.stop_as(caller, "db", &run.worker, run.grant.fencing_token()).await.unwrap().unreleased, None);
     }
 
     async fn until(vms: &Vms, holds: impl Fn(&Vm) -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
-        while !vms.get("db").is_ok_and(|vm| holds(&vm)) {
-            assert!(Instant::now() < deadline, "{:?}", vms.get("db"));
+        while !vms.0.get("db").is_ok_and(|vm| holds(&vm)) {
+            assert!(Instant::now() < deadline, "{:?}", vms.0.get("db"));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -239,21 +248,24 @@ mod tests {
         vms.create("db", &manual()).await.unwrap();
         report(&vms, VmCaller::Supervisor, &supervise(&vms, "ash", LONG).await.unwrap()).await;
         assert_eq!(supervise(&vms, "oak", LONG).await, only("ash"));
-        assert!(vms.get("db").unwrap().is_down());
+        assert!(vms.0.get("db").unwrap().is_down());
 
         // A stop and a start are no order to move.
         let run = supervise(&vms, "ash", LONG).await.unwrap();
         vms.keep_stopped("db", true).await.unwrap();
         report(&vms, VmCaller::Supervisor, &run).await;
         vms.keep_stopped("db", false).await.unwrap();
-        assert_eq!(vms.run("db", "oak", LONG, Duration::ZERO).await, only("ash"));
+        assert_eq!(vms.0.run("db", "oak", LONG, Duration::ZERO).await, only("ash"));
 
         let run = supervise(&vms, "ash", LONG).await.unwrap();
         vms.0.migrate("db", run.grant.token, "oak").await.unwrap();
         report(&vms, VmCaller::Supervisor, &run).await;
         assert_eq!(supervise(&vms, "elm", LONG).await, only("oak"));
-        assert!(vms.migrate("db", run.grant.token, "elm").await.is_err(), "the VM no longer runs under this token");
-        vms.migrate("db", 0, "elm").await.unwrap();
+        assert!(
+            vms.migrate("db", run.grant.fencing_token(), "elm").await.is_err(),
+            "the VM no longer runs under this token"
+        );
+        vms.migrate("db", FencingToken::new(0), "elm").await.unwrap();
         assert_eq!(supervise(&vms, "oak", LONG).await, only("elm"));
 
         // The report of a person frees the VM for all, and so does automatic failover.
@@ -313,8 +325,8 @@ mod tests {
         node.vms().run("7", "ash", LONG, Duration::ZERO).await.unwrap();
         drop(turn);
         let refused = deletion.await.unwrap().unwrap_err();
-        assert!(matches!(refused, WriteError::Runs { .. }), "{refused}");
-        assert_eq!(node.vms().get("7").unwrap().host.as_deref(), Some("ash"));
+        assert!(matches!(refused.downcast_ref(), Some(WriteError::Runs { .. })), "{refused}");
+        assert_eq!(node.vms().0.get("7").unwrap().host.as_deref(), Some("ash"));
         node.shutdown().await.unwrap();
     }
 
@@ -328,18 +340,22 @@ mod tests {
             vms.create(id, &VmSpec { cpus: 1, memory_mb, ..VmSpec::default() }).await.unwrap();
         }
         let run = vms.run("7", "ash", LONG, Duration::ZERO).await.unwrap();
-        assert!(matches!(vms.run("7", "ash", LONG, Duration::ZERO).await, Err(VmError::Runs { .. })));
+        assert!(matches!(vms.0.run("7", "ash", LONG, Duration::ZERO).await, Err(VmError::Runs { .. })));
         let refused = vms.run("8", "ash", LONG, Duration::ZERO).await.unwrap_err();
         assert!(refused.to_string().contains("needs 100 more of `memory_mb`, but only 88 are free"), "{refused}");
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a running VM keeps its capacity");
-        vms.stop("7", "ash", run.grant.token).await.unwrap();
+        vms.stop("7", "ash", run.grant.fencing_token()).await.unwrap();
         let again = vms.run("7", "ash", LONG, Duration::ZERO).await.unwrap();
-        for (worker, token) in [("ash", run.grant.token), ("oak", again.grant.token), ("oak", run.grant.token)] {
+        for (worker, token) in [
+            ("ash", run.grant.fencing_token()),
+            ("oak", again.grant.fencing_token()),
+            ("oak", run.grant.fencing_token()),
+        ] {
             let refused = vms.stop("7", worker, token).await.unwrap_err();
-            assert!(matches!(refused, VmError::NotRunBy { .. }), "{worker}: {refused}");
+            assert!(matches!(refused.downcast_ref(), Some(VmError::NotRunBy { .. })), "{worker}: {refused}");
         }
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a wrong token frees no capacity");
-        vms.stop("7", "ash", again.grant.token).await.unwrap();
+        vms.stop("7", "ash", again.grant.fencing_token()).await.unwrap();
         vms.run("8", "ash", LONG, Duration::ZERO).await.unwrap();
         assert_eq!(capacity.read("ash").unwrap().placements().0[0].thing, "vms/8");
         node.shutdown().await.unwrap();
@@ -360,7 +376,7 @@ mod tests {
         assert!(refused.to_string().contains("needs 3 more of `cpus`, but only 2 are free"), "{refused}");
         vms.run("small", "ash", lease, Duration::ZERO).await.unwrap();
         assert_eq!(capacity.read("ash").unwrap().escrow.allotted().get("cpus"), 2, "no right covers the old VM");
-        vms.stop("old", "ash", old.grant.token).await.unwrap();
+        vms.stop("old", "ash", old.grant.fencing_token()).await.unwrap();
         vms.run("large", "ash", lease, Duration::ZERO).await.unwrap();
         node.shutdown().await.unwrap();
     }

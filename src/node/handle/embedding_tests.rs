@@ -1,6 +1,7 @@
 //! Tests what a program that embeds a node relies on: the start, the shutdown, its own runtime and its own callbacks.
 
 use std::collections::BTreeSet;
+use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -15,6 +16,7 @@ use folkmoot_core::query::Filter;
 use folkmoot_fleet::cache::{EntryOptions, Key};
 use folkmoot_fleet::messages::{Inbox, OutgoingMessage};
 use folkmoot_fleet::vms::VmSpec;
+use folkmoot_handles::{LockOptions, WorkOptions};
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value as Json, json};
 use tokio::time::timeout;
@@ -55,7 +57,7 @@ async fn contest(cluster: &TestCluster, id: &str, values: [i64; 2]) {
     cluster.settle().await.unwrap();
 }
 
-/// Checks that the node works, that the conflict of `notes/bad` is open, and that an alert names the resolver.
+/// Checks that the node works, that the conflict of `notes/bad` waits for a person, and that an alert names the resolver.
 async fn assert_contained(node: &Node, fault: &str) {
     assert!(node.conflicts().wait_until_current(PATIENCE).await && node.conflicts().wait_until_checked(PATIENCE).await);
     let (conflicts, _) = node.conflicts().list(&ConflictFilter::default(), 10).unwrap();
@@ -66,7 +68,7 @@ async fn assert_contained(node: &Node, fault: &str) {
     let alert = alerts.iter().find(|alert| alert.kind == "resolver_failed").expect("an alert");
     assert_eq!(alert.subject, "mine");
     assert!(alert.text.contains(fault) && alert.text.contains("notes/bad"), "{}", alert.text);
-    assert!(notes(node).get("bad").unwrap().is_some());
+    assert!(notes(node).get("bad").await.unwrap().is_some());
     notes(node).put(node.name(), &json!({})).await.unwrap();
 }
 
@@ -84,7 +86,7 @@ async fn a_resolver_that_panics_leaves_its_conflict_open_also_after_a_restart() 
     contest(&cluster, "good", [1, 2]).await;
     for node in cluster.nodes() {
         assert_contained(node, "panicked (unlucky)").await;
-        assert_eq!(notes(node).get("good").unwrap(), Some(json!({ "v": 3 })));
+        assert_eq!(notes(node).get("good").await.unwrap(), Some(json!({ "v": 3 })));
     }
     cluster.shutdown().await;
 
@@ -96,10 +98,10 @@ async fn a_resolver_that_panics_leaves_its_conflict_open_also_after_a_restart() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resolver_that_calls_the_node_fails_and_does_not_deadlock() {
     let calls: [fn(&Node); 5] = [
-        |node| _ = notes(node).get("other"),
+        |node| _ = notes(node).get("other").now_or_never(),
         |node| _ = notes(node).put("other", &json!({})).now_or_never(),
         |node| _ = node.alerts().list(),
-        |node| _ = node.queue("q").depth(),
+        |node| _ = node.queue("q").depth().now_or_never(),
         |node| _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| node.token())),
     ];
     let check = async |call: fn(&Node)| {
@@ -116,7 +118,7 @@ async fn a_resolver_that_calls_the_node_fails_and_does_not_deadlock() {
         contest(&cluster, "bad", [1, 2]).await;
         for node in cluster.nodes() {
             assert_contained(node, "called the node").await;
-            assert_eq!(notes(node).get("other").unwrap(), None);
+            assert_eq!(notes(node).get("other").await.unwrap(), None);
         }
         cluster.shutdown().await;
     };
@@ -132,7 +134,7 @@ async fn no_other_callback_breaks_the_node() {
     let own = notes(&node);
     let readers = [
         (node.messages().limited_to(|_| panic!("planted")), 0),
-        (node.messages().limited_to(move |_| own.get("a").is_ok()), 0),
+        (node.messages().limited_to(move |_| own.get("a").now_or_never().is_some_and(|read| read.is_ok())), 0),
         (node.messages().limited_to(|_| true), 1),
     ];
     for (reader, count) in readers {
@@ -156,7 +158,11 @@ async fn after_a_first_join_a_node_has_the_data_and_can_take_a_lock() {
         let name = format!("new-{is_ephemeral}");
         let node = joining(&name, first).ephemeral(is_ephemeral).vote(false).start().await.unwrap();
         assert_fails(notes(&node).create("config", &json!({ "by": "newcomer" })).await, "does not meet the condition");
-        let _held = node.lock(&name).acquire("ada", LEASE, PATIENCE).await.unwrap();
+        let _held = node
+            .lock(&name)
+            .acquire(&LockOptions { lease: LEASE, wait: PATIENCE, ..LockOptions::of("ada") })
+            .await
+            .unwrap();
     }
 }
 
@@ -176,16 +182,17 @@ async fn a_first_join_gives_up_waiting_at_its_limit_and_ready_waits_on() {
     first.chaos().set_blocked([node.id()]);
     let node = joining("oak", first).data_dir(dir.path()).join_wait(Duration::ZERO).start().await.unwrap();
     let lock = node.lock("l");
-    let mut acquired = pin!(lock.acquire("ada", LEASE, PATIENCE));
+    let options = LockOptions { lease: LEASE, wait: PATIENCE, ..LockOptions::of("ada") };
+    let mut acquired = pin!(lock.acquire(&options));
     assert!(node.ready().now_or_never().is_none() && acquired.as_mut().now_or_never().is_none());
     first.chaos().set_blocked([]);
     timeout(PATIENCE, node.ready()).await.unwrap().unwrap();
-    assert!(notes(&node).get("a").unwrap().is_some());
+    assert!(notes(&node).get("a").await.unwrap().is_some());
     let _held = acquired.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_restart_waits_for_no_peer_but_a_lock_waits_for_the_first_links() {
+async fn a_restart_waits_for_no_peer_but_a_vm_waits_for_the_first_links() {
     let cluster = TestCluster::start(1).await.unwrap();
     let first = &cluster.nodes()[0];
     notes(first).put("a", &json!({})).await.unwrap();
@@ -196,13 +203,11 @@ async fn a_restart_waits_for_no_peer_but_a_lock_waits_for_the_first_links() {
 
     first.chaos().set_blocked([node.id()]);
     let node = timeout(PATIENCE, builder.start()).await.unwrap().unwrap();
-    let lock = node.lock("l");
-    let queue = node.queue("q");
-    assert!(lock.acquire("ada", LEASE, LONG).now_or_never().is_none());
-    assert!(queue.claim("ada", LEASE, LONG).now_or_never().is_none());
     timeout(PATIENCE, node.ready()).await.unwrap().unwrap();
-    assert!(notes(&node).get("a").unwrap().is_some());
-    notes(&node).put("b", &json!({})).await.unwrap();
+    assert!(notes(&node).get("a").await.unwrap().is_some());
+    let vms = node.vms();
+    vms.create("db", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
+    assert!(vms.run("db", "oak", LEASE, LONG).now_or_never().is_none());
 }
 
 #[tokio::test]
@@ -221,18 +226,19 @@ async fn a_shutdown_ends_all_watches_and_waits() {
     let queue = node.queue("q");
     let vms = node.vms();
     let instances = node.instances();
-    let _held = lock.acquire("ada", LEASE, Duration::ZERO).await.unwrap();
+    let _held =
+        lock.acquire(&LockOptions { lease: LEASE, wait: Duration::ZERO, ..LockOptions::of("ada") }).await.unwrap();
     vms.create("db", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
     let _run = vms.run("db", "ash", LEASE, Duration::ZERO).await.unwrap();
     let unknown = SessionToken::of_write(ReplicaId { node: node.id(), incarnation: Incarnation([7; 16]) }.key(), 1);
     let watch = node.watch("notes/", None).unwrap();
-    let typed = notes(&node).watch().unwrap();
+    let typed = notes(&node).watch();
     let filtered = node.watch_where("notes", Filter::parse("v == 2").unwrap(), None).unwrap();
     let inbox = Inbox { name: "bob".into(), groups: Vec::new(), task: None };
     let messages = node.messages().subscribe(inbox, Default::default()).unwrap();
     let work = async {
         let mut rounds = 0;
-        while queue.claim("bob", LEASE, LONG).await.is_ok() {
+        while queue.claim(&WorkOptions { lease: LEASE, ..WorkOptions::of("bob") }, LONG).await.is_ok() {
             rounds += 1;
             assert!(rounds < 2, "the loop of a worker spins");
         }
@@ -250,19 +256,20 @@ async fn a_shutdown_ends_all_watches_and_waits() {
             async { assert_fails(node.tasks().finished(&BTreeSet::from(["t".to_owned()])).await, cause) },
             async { assert_fails(instances.changed(CatalogPart::All, instances.index(CatalogPart::All)).await, cause) },
             async { assert_fails::<()>(Err(node.cluster().refused().await), cause) },
-            async { assert!(lock.acquire("bob", LEASE, LONG).await.is_err()) },
+            async { assert!(lock.acquire(&LockOptions { lease: LEASE, wait: LONG, ..LockOptions::of("bob") }).await.is_err()) },
             async { assert!(vms.run("db", "oak", LEASE, LONG).await.is_err()) },
             async { assert!(!node.broken().await.is_bug()) },
             work,
+            async { assert!(queue.work(&WorkOptions::of("cleo"), pending(), |_| async { Ok(json!(1)) }).await.is_err()) },
             async { node.shutdown().await.unwrap() },
         );
     };
     timeout(Duration::from_secs(30), waits).await.expect("no caller keeps waiting");
-    assert_fails(notes(&node).get("a"), cause);
-    assert_fails(notes(&node).watch(), cause);
+    assert_fails(notes(&node).get("a").await, cause);
+    assert_fails(notes(&node).watch().next().await.unwrap(), cause);
     assert_fails(node.ready().await, cause);
     assert_fails(notes(&node).put("a", &json!({})).await, "shutting down");
-    assert!(queue.claim("bob", LEASE, LONG).await.is_err());
+    assert!(queue.claim(&WorkOptions { lease: LEASE, ..WorkOptions::of("bob") }, LONG).await.is_err());
     node.shutdown().await.expect("a second call has the result of the first");
 }
 
@@ -287,8 +294,8 @@ async fn large_documents_can_be_written_and_read_in_a_local_set() {
     let write_and_read = async |node: Node, id: &str| {
         let note = json!({ "text": "x".repeat(200_000) });
         notes(&node).put(id, &note).await.unwrap();
-        assert!(notes(&node).get(id).unwrap() == Some(note));
-        notes(&node).list().unwrap().len()
+        assert!(notes(&node).get(id).await.unwrap() == Some(note));
+        notes(&node).list().await.unwrap().len()
     };
     let local = tokio::task::LocalSet::new();
     assert_eq!(local.run_until(write_and_read(node.clone(), "a")).await, 1);
@@ -347,7 +354,7 @@ async fn no_write_stores_null_for_a_number_that_is_not_finite() {
         assert_fails(notes.remove("a", "s", number).await, cause);
         assert_fails(node.cache().put(&key, &[number], &EntryOptions::default()), cause);
     }
-    assert_eq!(notes.get("a").unwrap(), Some(before));
+    assert_eq!(notes.get("a").await.unwrap(), Some(before));
     assert!(node.cache().get(&key).is_none());
     notes.edit("a", vec![Edit::set("v", None::<f64>)]).await.expect("null itself is a value");
 }

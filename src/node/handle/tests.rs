@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::query::Filter;
+use folkmoot_handles::{LockOptions, WorkOptions};
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
@@ -27,7 +28,7 @@ async fn check_restart_after_drop() {
         let node = Node::builder().data_dir(dir.path()).listen(&address).start().await.unwrap();
         address = AddressClaim::target_sockets(&node.listen_addresses())[0].to_string();
         let notes = node.collection::<Json>("notes").unwrap();
-        assert_eq!(notes.list().unwrap().len(), 2 * round);
+        assert_eq!(notes.list().await.unwrap().len(), 2 * round);
         notes.put(&format!("saved-{round}"), &json!({})).await.unwrap();
         let unsaved = node.collection::<Json>("notes").unwrap().durability(Durability::Memory);
         unsaved.put(&format!("unsaved-{round}"), &json!({})).await.unwrap();
@@ -70,7 +71,7 @@ async fn nobody_keeps_waiting_for_a_dropped_node() {
     let queue = node.queue("q");
     let cluster = node.cluster();
     let lease = Duration::from_secs(3);
-    let mut guard = lock.keep(&lock.acquire("ada", lease, Duration::ZERO).await.unwrap(), lease);
+    let guard = lock.acquire(&LockOptions { lease, wait: Duration::ZERO, ..LockOptions::of("ada") }).await.unwrap();
     let mut watch = node.watch("other/", None).unwrap();
     let filtered = node.watch_where("other", Filter::parse("v == 2").unwrap(), None).unwrap();
     drop(node.clone());
@@ -80,14 +81,14 @@ async fn nobody_keeps_waiting_for_a_dropped_node() {
             biased;
             async { assert_eq!(watch.next().await, None) },
             async { assert_dropped(filtered.collect::<Vec<_>>().await.pop().unwrap()) },
-            async { assert!(lock.acquire("bob", lease, LONG).await.is_err()) },
-            async { assert!(queue.claim("bob", lease, LONG).await.is_err()) },
+            async { assert!(lock.acquire(&LockOptions { lease, wait: LONG, ..LockOptions::of("bob") }).await.is_err()) },
+            async { assert!(queue.claim(&WorkOptions { lease, ..WorkOptions::of("bob") }, LONG).await.is_err()) },
             async { assert_dropped::<()>(Err(cluster.refused().await)) },
             guard.lost(),
             async { drop(node) },
         );
     };
     tokio::time::timeout(PATIENCE, waits).await.expect("no caller keeps waiting");
-    assert_dropped(notes.get("a"));
+    assert_dropped(notes.get("a").await);
     assert_dropped(notes.put("b", &json!({})).await);
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use folkmoot_contract::History;
+use folkmoot_contract::VersionPage;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::Address;
 use serde_json::{Value, json};
@@ -138,7 +138,7 @@ impl ConflictReport<'_> {
 
     /// After a partition, a node gets the documents first, and their history a moment later. Without this wait, the
     /// story would lack the writes of the other side, and so also the partition.
-    async fn versions(&self, address: &Address) -> Result<History, String> {
+    async fn versions(&self, address: &Address) -> Result<VersionPage, String> {
         loop {
             let history = self.node.history().versions(address, None, VERSIONS_MAX).await;
             let history = history.map_err(|error| error.to_string())?;
@@ -157,7 +157,7 @@ impl ConflictReport<'_> {
         let (collection, id) = conflict.document.split_once('/')?;
         let (schema, _) = self.node.schemas().get(collection);
         let over = schema.rules.iter().find(|rule| Some(&rule.name) == conflict.rule.as_ref())?.over.as_ref()?;
-        let own = self.node.collection::<Value>(collection).ok()?.get(id).ok()??;
+        let own = self.node.read(&Address::new(collection, id).ok()?).ok()?.document?.view.fields;
         let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
         let join = over.condition.split_once("==").and_then(|(item, other)| {
             let wanted = match other.trim() {
@@ -167,8 +167,8 @@ impl ConflictReport<'_> {
             Some((item.trim().strip_prefix("item.").filter(is_name)?, wanted))
         });
         notes.extend(join.is_none().then(|| format!("  The rule counts only the items where {}", over.condition)));
-        let listed = self.node.collection::<Value>(&over.collection).ok()?.list().ok()?;
-        let mut items = Vec::from_iter(listed.into_iter().filter_map(|(id, item)| Some((id, item.ok()?))));
+        let listed = self.node.data().documents(&over.collection, None);
+        let mut items = Vec::from_iter(listed.map(|(id, item)| (id, item.view.fields)));
         items.retain(|(_, item)| join.as_ref().is_none_or(|(field, wanted)| item.get(*field) == Some(wanted)));
         Some(items.into_iter().map(|(id, _)| format!("{}/{id}", over.collection)).collect())
     }

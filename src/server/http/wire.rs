@@ -2,6 +2,7 @@
 
 pub(crate) use folkmoot_contract::Indexed;
 use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Splice, Verb};
+use folkmoot_core::document::Indivisible;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
 use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, ResolvedDocument, WriteBody};
@@ -102,6 +103,41 @@ impl TryFrom<PatchOperation> for UpdateStep {
 pub(crate) fn update(steps: Vec<UpdateStep>) -> json_patch::Patch {
     json_patch::Patch(steps.into_iter().map(|UpdateStep(step)| step).collect())
 }
+
+/// A validated put or update of a typed collection.
+#[derive(Debug, Deserialize)]
+#[serde(try_from = "TypedBody")]
+pub(crate) struct TypedWrite {
+    pub body: WriteBody,
+    pub indivisible: Indivisible,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TypedBody {
+    fields: Option<serde_json::Map<String, serde_json::Value>>,
+    steps: Option<Vec<UpdateStep>>,
+    indivisible: Vec<Vec<String>>,
+}
+
+impl TryFrom<TypedBody> for TypedWrite {
+    type Error = &'static str;
+
+    fn try_from(TypedBody { fields, steps, indivisible }: TypedBody) -> Result<Self, Self::Error> {
+        if indivisible.iter().any(|path| !(1..=INDIVISIBLE_DEPTH_MAX).contains(&path.len())) {
+            return Err("each path in `indivisible` must lead from a field to an object of the document");
+        }
+        let body = match (fields, steps) {
+            (Some(fields), None) => WriteBody::Put(fields),
+            (None, Some(steps)) => WriteBody::Update(update(steps)),
+            _ => return Err("a typed write has either `fields` or `steps`"),
+        };
+        Ok(Self { body, indivisible: indivisible.into_iter().collect() })
+    }
+}
+
+/// No JSON value is nested more deeply.
+const INDIVISIBLE_DEPTH_MAX: usize = 128;
 
 pub(crate) type Batch = folkmoot_contract::Batch<BatchWrite>;
 

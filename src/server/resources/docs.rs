@@ -6,8 +6,8 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
-use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
+use folkmoot_core::document::{Address, Indivisible};
 use folkmoot_node::data::read::{list_with_byte_limit, read_with};
 use folkmoot_node::data::write::decided_receipt;
 use folkmoot_node::{
@@ -67,7 +67,8 @@ const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const OPS: &str = "application/vnd.folkmoot.ops+json";
 const UPDATE: &str = "application/vnd.folkmoot.update+json";
-pub(super) const PATCH_MEDIA: [&str; 5] = [OPS, MERGE_PATCH, JSON_PATCH, UPDATE, JSON];
+const TYPED: &str = "application/vnd.folkmoot.typed+json";
+pub(super) const PATCH_MEDIA: [&str; 6] = [OPS, MERGE_PATCH, JSON_PATCH, UPDATE, TYPED, JSON];
 
 const IF_MATCH: (&str, &str) = (
     "If-Match",
@@ -108,7 +109,9 @@ pub(crate) fn operations(api: &mut Operations) {
             "Changes fields of a document. A body of the type `application/json` is a merge patch. The `update` of \
              the clients sends the type `application/vnd.folkmoot.update+json` with If-Match: a JSON Patch whose \
              steps `add` and `remove` members of objects. It writes only the values that then differ, and is \
-             refused if it would change a counter.",
+             refused if it would change a counter. Typed collections send `application/vnd.folkmoot.typed+json`: the \
+             `fields` of a put or the `steps` of an update, and in `indivisible` the paths of the objects to store \
+             as one value each.",
         )
         .takes(&[&DURABILITY, &UPSERT, &DIFF, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
@@ -117,6 +120,7 @@ pub(crate) fn operations(api: &mut Operations) {
             (MERGE_PATCH, openapi::of::<Map<String, Value>>()),
             (JSON_PATCH, openapi::of::<Indexed<Map<String, Value>, PATCH_OPS_MAX>>()),
             (UPDATE, openapi::of::<Vec<Map<String, Value>>>()),
+            (TYPED, openapi::of::<Map<String, Value>>()),
             (JSON, openapi::of::<Map<String, Value>>()),
         ])
         .problems_of(&[OF_QUORUMS])
@@ -206,7 +210,7 @@ fn answer_read(
 }
 
 async fn put(req: ApiRequest, fields: Map<String, Value>) -> HandlerResult<Receipt> {
-    write(req, WriteBody::Put(fields)).await
+    write(req, WriteBody::Put(fields).into()).await
 }
 
 async fn patch(req: ApiRequest) -> HandlerResult<Receipt> {
@@ -214,8 +218,9 @@ async fn patch(req: ApiRequest) -> HandlerResult<Receipt> {
     write(req, body).await
 }
 
-pub(super) fn patch_of(received: &Received) -> HandlerResult<WriteBody> {
-    Ok(match received.media {
+pub(super) fn patch_of(received: &Received) -> HandlerResult<(WriteBody, Indivisible)> {
+    let body = match received.media {
+        TYPED => return received.object::<wire::TypedWrite>().map(|typed| (typed.body, typed.indivisible)),
         OPS => WriteBody::Edits(wire::edits(received.json::<Indexed<wire::Op, PATCH_OPS_MAX>>()?)),
         JSON_PATCH => {
             WriteBody::JsonPatch(json_patch::Patch(received.json::<Indexed<PatchOperation, PATCH_OPS_MAX>>()?.0))
@@ -223,12 +228,13 @@ pub(super) fn patch_of(received: &Received) -> HandlerResult<WriteBody> {
         UPDATE => WriteBody::Update(wire::update(received.json()?)),
         // A merge patch that is not an object would replace the whole document, so it is refused.
         _ => WriteBody::MergePatch(Value::Object(received.json()?)),
-    })
+    };
+    Ok(body.into())
 }
 
 async fn delete(req: ApiRequest) -> HandlerResult<Receipt> {
     let address = req.address()?;
-    write(req, WriteBody::Delete).await.map_err(|problem| of_deletion(&address, problem))
+    write(req, WriteBody::Delete.into()).await.map_err(|problem| of_deletion(&address, problem))
 }
 
 /// The usual advice for a missing document does not fit a deletion.
@@ -244,16 +250,23 @@ pub(super) fn of_deletion(address: &Address, problem: Problem) -> Problem {
 
 pub(super) fn write_of(
     address: Address,
-    body: WriteBody,
+    (body, indivisible): (WriteBody, Indivisible),
     params: &Params,
     headers: &HeaderMap,
 ) -> HandlerResult<DocumentWrite> {
     let (if_match, create_only) = condition::of_write(headers)?;
     let missing = if params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
-    Ok(DocumentWrite { if_match, create_only, missing, diff: params.flag(&DIFF), ..DocumentWrite::new(address, body) })
+    Ok(DocumentWrite {
+        if_match,
+        create_only,
+        missing,
+        diff: params.flag(&DIFF),
+        indivisible,
+        ..DocumentWrite::new(address, body)
+    })
 }
 
-async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {
+async fn write(req: ApiRequest, body: (WriteBody, Indivisible)) -> HandlerResult<Receipt> {
     let write = write_of(req.address()?, body, &req.params, &req.headers)?;
     let token = req.params.integer(&TOKEN);
     if req.durability() == Durability::Quorum {

@@ -68,13 +68,14 @@ pub(crate) async fn enter(req: &ApiRequest) -> HandlerResult<Permit> {
 fn query(req: &ApiRequest) -> HandlerResult<Query> {
     let text = |parameter| req.params.text(parameter).map(str::to_owned);
     let is_count = req.params.text(&COUNT_BY).is_some();
+    history::moment(req, &AT)?;
     Ok(Query {
         prefix: text(&PREFIX).unwrap_or_default(),
         filter: text(&WHERE),
         sort: text(&SORT),
         select: text(&SELECT),
         count_by: text(&COUNT_BY),
-        at: history::moment(req, &AT)?,
+        at: text(&AT),
         limit: (!is_count || req.params.text(&LIMIT).is_some()).then(|| req.params.limit()),
     })
 }

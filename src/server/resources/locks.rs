@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{
-    FencingToken, HELD_ADVICE, LockGrant, LockRelease, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion,
+    HELD_ADVICE, LockGrant, LockRelease, LockReleased, LockRequest, LockToken, Locks, Role, Voters, VotersVersion,
 };
 use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_core::engine::paxos::lock::{NAME_MAX, RequestId};
 use folkmoot_fleet::runs::document_of_lock;
-use folkmoot_node::cluster::lock::{acquire_for_client, release_undelivered};
+use folkmoot_node::cluster::lock::{RawLock, acquire_for_client, release_undelivered};
 use folkmoot_node::{Grant, LockError};
+use futures::FutureExt;
 
 use super::waits::{WAIT, withdrawn};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
@@ -79,12 +80,12 @@ async fn acquire(req: ApiRequest, LockRequest { holder, lease_ms, wait_ms, reque
     let withdrawn = withdrawn(&req);
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
-    let lock = req.node.lock(req.name());
+    let lock = RawLock::of(req.node.data(), req.name());
     let id = request.as_deref().map(request_id).transpose()?;
     let grant = acquire_for_client(&lock, id, &holder, lease, wait, || req.client_left(), withdrawn).await?;
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || req.caller.check_current(&req.node).is_err() {
-        req.undo_if_left(release_undelivered(lock, grant.token)).await?;
+        req.undo_if_left(release_undelivered(lock, grant.token).map(drop)).await?;
     }
     let clock = grant.clock.to_string();
     let writes_may_be_missing = grant.writes_may_be_missing;
@@ -113,12 +114,12 @@ pub(crate) fn left_ms(expires: Instant) -> u64 {
     expires.saturating_duration_since(Instant::now()).as_millis() as u64
 }
 
-async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<LockGrant> {
-    Ok(granted(req.node.lock(req.name()).renew(token).await?))
+async fn renew(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult<LockGrant> {
+    Ok(granted(RawLock::of(req.node.data(), req.name()).renew(token).await?))
 }
 
 async fn release(req: ApiRequest, LockRelease { token, dismiss_warning }: LockRelease) -> HandlerResult<LockReleased> {
-    let lock = req.node.lock(req.name());
+    let lock = RawLock::of(req.node.data(), req.name());
     if dismiss_warning {
         lock.release_and_dismiss_warning(token).await?;
     } else {
@@ -127,8 +128,8 @@ async fn release(req: ApiRequest, LockRelease { token, dismiss_warning }: LockRe
     Ok(LockReleased { released: true, name: req.name().to_owned() })
 }
 
-async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Lock> {
-    Ok(req.node.lock(req.name()).read().await?)
+async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::LockView> {
+    Ok(RawLock::of(req.node.data(), req.name()).read().await?)
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Locks> {

@@ -1,12 +1,13 @@
 //! `/v1/tasks` and `/v1/queues`: manages tasks. A task has one worker at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{
-    AWAITED_TASKS_MAX, AwaitedTasks, FencingToken, FinishedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried,
-    QueueRetry, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskPushed,
-    TaskRenewed, TaskResult, Tasks,
+    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, LockToken, QueueClaim, QueueClaimRequest, QueueRetried, QueueRetry,
+    QueueView, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskPage, TaskProgress,
+    TaskPushed, TaskRenewed, TaskResult,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
@@ -18,7 +19,9 @@ use folkmoot_fleet::tasks::{
 };
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_fleet::{tasks, workers};
-use folkmoot_node::{Claim, DecideError, Grant, Receipt, record_implicit_heartbeat};
+use folkmoot_node::data::DataNode;
+use folkmoot_node::fleet::tasks::{RawClaim, RawQueue};
+use folkmoot_node::{DecideError, FencingToken, Grant, Receipt, record_implicit_heartbeat};
 use futures::FutureExt;
 use tokio::sync::oneshot;
 
@@ -51,6 +54,8 @@ static STATE: Parameter = Parameter::one_of(
     &["pending", BLOCKED, "claimed", "running", "done", "failed", "cancelled"],
     "Only tasks in this state. `blocked` selects the pending tasks that wait for a prerequisite.",
 );
+
+static HOST_NAME: LazyLock<Option<String>> = LazyLock::new(|| sysinfo::System::host_name().ok());
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
@@ -178,7 +183,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
+async fn list(req: ApiRequest) -> HandlerResult<TaskPage> {
     let state = req.params.text(&STATE).and_then(|name| name.parse().ok());
     let queue = req.params.text(&QUEUE);
     let prefix = req.params.text(&PREFIX).unwrap_or_default();
@@ -263,7 +268,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
     // The claim owns the request, whose permit limits how many run at once.
     let host = req.node.data().clone();
     host.run_to_completion(async move {
-        let outcome = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await;
+        let outcome = workflows(&req).claim(req.name(), &worker, Duration::from_millis(lease_ms)).await;
         // The task may have got other prerequisites since the check above, so check those that the answer shows.
         if let Err(TaskError::Blocked(blockers)) = &outcome {
             check_readable(&req, blockers.iter().map(|blocker| &blocker.id))?;
@@ -271,7 +276,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
         let claim = outcome?;
         let readable = check_readable(&req, &claim.task.after);
         if let Err(problem) = readable {
-            _ = req.node.tasks().end(req.name(), claim.grant.token, &Ended::GivenBack).await;
+            _ = workflows(&req).end(req.name(), claim.grant.token, &Ended::GivenBack).await;
             return Err(problem);
         }
         undo_if_left(&req, &claim).await?;
@@ -283,17 +288,24 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
 
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
     let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
-    record_implicit_heartbeat(req.node.data(), ImplicitHeartbeat { worker, host, may_write });
+    // A program in a container can reach the node's socket, and still names another host.
+    let node = req.own_node().filter(|_| host.is_some() && host == HOST_NAME.as_deref());
+    record_implicit_heartbeat(req.node.data(), ImplicitHeartbeat { worker, host, node, may_write });
 }
 
-async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
-    let tasks = req.node.tasks();
+/// The steps of a claim as single calls, because the client keeps the lease.
+fn workflows(req: &ApiRequest) -> tasks::Tasks<DataNode> {
+    tasks::Tasks::on(req.node.data().clone())
+}
+
+async fn undo_if_left(req: &ApiRequest, claim: &RawClaim) -> HandlerResult<()> {
+    let tasks = workflows(req);
     let id = claim.task.id.clone();
     let token = claim.grant.token;
     req.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
 }
 
-fn claimed(claim: Claim) -> TaskClaim {
+fn claimed(claim: RawClaim) -> TaskClaim {
     let Grant { token, expires, clock, writes_may_be_missing, .. } = claim.grant;
     TaskClaim {
         task: claim.task,
@@ -309,9 +321,9 @@ async fn wait_for_task(req: &ApiRequest) -> HandlerResult<()> {
     req.wait_for_document(|| req.node.tasks().get(req.name()).is_ok()).await
 }
 
-async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<TaskRenewed> {
+async fn renew(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult<TaskRenewed> {
     req.wait_for_others().await?;
-    let renewed = match req.node.tasks().renew(req.name(), token).await {
+    let renewed = match workflows(&req).renew(req.name(), token).await {
         // Unlike the lock's error, this one names the task.
         Err(TaskError::Lock(LockError::NotHolder { token, now })) => {
             Err(DecideError::NotHolder { address: address(req.name())?, token, now }.into())
@@ -337,19 +349,19 @@ async fn fail(req: ApiRequest, TaskFailure { token, error, retry }: TaskFailure)
 
 async fn end(req: ApiRequest, token: u64, ended: Ended) -> HandlerResult<Task> {
     wait_for_task(&req).await?;
-    Ok(shown(&req, req.node.tasks().end(req.name(), token, &ended).await?))
+    Ok(shown(&req, workflows(&req).end(req.name(), token, &ended).await?))
 }
 
-async fn start(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<Task> {
+async fn start(req: ApiRequest, LockToken { token }: LockToken) -> HandlerResult<Task> {
     req.wait_for_others().await?;
-    Ok(shown(&req, req.node.tasks().start(req.name(), token).await?))
+    Ok(shown(&req, workflows(&req).start(req.name(), token).await?))
 }
 
 async fn progress(req: ApiRequest, TaskProgress { token, progress }: TaskProgress) -> HandlerResult<Receipt> {
     if token.is_some() {
         wait_for_task(&req).await?;
     }
-    Ok(req.node.tasks().progress(req.name(), token, progress).await?)
+    Ok(req.node.tasks().progress(req.name(), token.map(FencingToken::new), progress).await?)
 }
 
 async fn cancel(req: ApiRequest) -> HandlerResult<Task> {
@@ -362,11 +374,11 @@ async fn retry(req: ApiRequest) -> HandlerResult<Task> {
     Ok(shown(&req, req.node.tasks().retry(req.name()).await?))
 }
 
-fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<Queue> {
+fn counted(req: &ApiRequest, activity: QueueActivity) -> HandlerResult<QueueView> {
     let QueueActivity { queue, depth, blocked, stuck, waiting_ms, .. } = activity;
     let count = |state| (state, depth.get(&state).copied().unwrap_or_default());
-    let retention = req.node.queue(&queue).retention()?;
-    Ok(Queue { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, retention })
+    let retention = RawQueue::of(req.node.data(), &queue).retention()?;
+    Ok(QueueView { queue, tasks: TaskState::ALL.map(count).into(), blocked, stuck, waiting_ms, retention })
 }
 
 async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
@@ -374,17 +386,17 @@ async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
     Ok(Queues { items, stale: !req.node.quorum().voters().quorum })
 }
 
-async fn queue(req: ApiRequest) -> HandlerResult<Queue> {
-    counted(&req, req.node.queue(req.name()).activity()?)
+async fn queue(req: ApiRequest) -> HandlerResult<QueueView> {
+    counted(&req, RawQueue::of(req.node.data(), req.name()).activity()?)
 }
 
 async fn update_queue(req: ApiRequest, change: RetentionChange) -> HandlerResult<Receipt> {
-    Ok(req.node.queue(req.name()).set_retention(change).await?)
+    Ok(RawQueue::of(req.node.data(), req.name()).set_retention(change).await?)
 }
 
 async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueRetried> {
     req.wait_for_others().await?;
-    Ok(req.node.queue(req.name()).retry_failed(after.as_deref()).await?)
+    Ok(RawQueue::of(req.node.data(), req.name()).retry_failed(after.as_deref()).await?)
 }
 
 async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
@@ -395,7 +407,7 @@ async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
         return Err(Problem::new(Kind::BadTask, detail));
     }
     admit_prerequisites(&req, &spec.after).await?;
-    let (id, receipt) = req.node.queue(req.name()).push(&spec).await?;
+    let (id, receipt) = RawQueue::of(req.node.data(), req.name()).push(&spec).await?;
     Ok(pushed(&req, id, receipt))
 }
 
@@ -419,7 +431,7 @@ async fn claim_next_unless(
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
-    let queue = req.node.queue(req.name());
+    let queue = RawQueue::of(req.node.data(), req.name());
     let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, stop));
     let claim = loop {
         note_contact(&req, &worker, host.as_deref());

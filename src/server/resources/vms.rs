@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Role, Vm, VmCondition, VmDisk, VmFailover, VmMigration, VmRenewal, VmRun, VmRunRequest, VmSnapshot, VmStopRequest,
-    VmStopped, VmSummary, Vms,
+    Role, SupervisedVm, Vm, VmCondition, VmDisk, VmFailover, VmHeartbeat, VmMigration, VmPage, VmRenewal, VmRun,
+    VmRunRequest, VmSnapshot, VmStandbys, VmStopRequest, VmStopped, VmSummary,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{FailoverMode, Migration, VmCaller, VmError, VmSpec, check_worker};
+use folkmoot_fleet::vms::{FailoverMode, Heartbeat, Migration, VmCaller, VmError, VmSpec, check_worker};
+use folkmoot_node::FencingToken;
 use folkmoot_node::{Grant, Receipt};
 
 use super::locks::left_ms;
@@ -24,16 +25,6 @@ static SEARCH: Parameter = Parameter::text("search", ID_BYTES_MAX, "Only VMs who
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadVm, Kind::Frozen, Kind::DoesNotFit]];
 const DECIDES: &[&[Kind]] =
     &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Drained, Kind::Held, Kind::NotHolder, Kind::Frozen]];
-
-/// Shows that a supervisor runs a VM, or waits for it.
-#[derive(Debug, serde::Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct VmHeartbeat {
-    /// The worker of the supervisor.
-    worker: String,
-    /// The name of its host. A drain of the host also drains this worker, unless it is registered.
-    host: String,
-}
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list)
@@ -87,6 +78,10 @@ pub(crate) fn operations(api: &mut Operations) {
             "Shows a VM to its supervisor or a standby. Adds the worker, or renews its heartbeat. Renews no lease.",
         )
         .problems(&[Kind::NotFound, Kind::BadVm]);
+    api.on("GET /v1/vms/{id}/standbys", "listVmStandbys", standbys)
+        .needs(Role::Read, Subject::Item(vms::COLLECTION))
+        .description("Lists the standbys that are alive and have room for the VM, the one with the most room first.")
+        .problems(&[Kind::NotFound]);
     api.on("POST /v1/vms/{id}/stop", "keepVmStopped", keep_stopped)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .description(
@@ -110,7 +105,8 @@ pub(crate) fn operations(api: &mut Operations) {
             "Sets the migration target. The target can start the VM after the current host has stopped it. A quorum \
              decides.",
         )
-        .problems_of(DECIDES);
+        .problems_of(DECIDES)
+        .problems(&[Kind::NoRoom, Kind::KeptStopped]);
     api.on("POST /v1/vms/{id}/disks", "growVmDisk", grow)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
@@ -125,7 +121,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(WRITES);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Vms> {
+async fn list(req: ApiRequest) -> HandlerResult<VmPage> {
     let condition = req.params.text(&CONDITION);
     let search = req.params.text(&SEARCH).unwrap_or_default();
     let is_wanted = |vm: &Vm| {
@@ -140,7 +136,7 @@ async fn summary(req: ApiRequest) -> HandlerResult<VmSummary> {
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Vm> {
-    Ok(req.node.vms().status(req.name())?)
+    Ok(req.node.vms().get(req.name())?)
 }
 
 async fn create(req: ApiRequest, spec: VmSpec) -> HandlerResult<Receipt> {
@@ -152,9 +148,9 @@ async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
     let vms = req.node.vms();
-    let run = vms.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
+    let run = vms.clone().for_client(req.remote).run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
     let id = req.name().to_owned();
-    let token = run.grant.token;
+    let token = run.grant.fencing_token();
     // No person reports this stop, so a VM with manual failover must stay with the worker.
     req.undo_if_left(async move { _ = vms.stop_as(VmCaller::Supervisor, &id, &worker, token).await }).await?;
     Ok(granted((run.grant, run.failover)))
@@ -170,7 +166,7 @@ fn granted((grant, failover): (Grant, FailoverMode)) -> VmRun {
 
 async fn renew(req: ApiRequest, VmRenewal { token, failover }: VmRenewal) -> HandlerResult<VmRun> {
     req.wait_for_others().await?;
-    Ok(granted(req.node.vms().renew_following(req.name(), token, failover).await?))
+    Ok(granted(req.node.vms().renew_following(req.name(), FencingToken::new(token), failover).await?))
 }
 
 async fn set_failover(req: ApiRequest, VmFailover { failover }: VmFailover) -> HandlerResult<VmFailover> {
@@ -178,19 +174,36 @@ async fn set_failover(req: ApiRequest, VmFailover { failover }: VmFailover) -> H
     Ok(VmFailover { failover: req.node.vms().set_failover(req.name(), failover).await? })
 }
 
-async fn stop(req: ApiRequest, VmStopRequest { worker, token, supervisor }: VmStopRequest) -> HandlerResult<VmStopped> {
-    req.wait_for_document(|| req.node.vms().status(req.name()).is_ok()).await?;
-    let stopped = req.node.vms().stop_as(caller(supervisor), req.name(), &worker, token).await?;
+async fn stop(req: ApiRequest, request: VmStopRequest) -> HandlerResult<VmStopped> {
+    let VmStopRequest { worker, token, supervisor, crash } = request;
+    req.wait_for_document(|| req.node.vms().get(req.name()).is_ok()).await?;
+    // The next worker needs the report of the stop more than the operator needs the count.
+    if let Some(cause) = crash
+        && let Err(error) = req.node.vms().for_client(req.remote).record_crash(req.name(), &worker, token, &cause).await
+    {
+        tracing::warn!(vm = req.name(), %error, "cannot count the crash of a VM");
+    }
+    let stopped = req.node.vms().stop_as(caller(supervisor), req.name(), &worker, FencingToken::new(token)).await?;
     let cause = stopped.unreleased.map(|cause| cause.to_string());
     Ok(VmStopped { released: cause.is_none(), cause })
 }
 
-async fn heartbeat(req: ApiRequest, VmHeartbeat { worker, host }: VmHeartbeat) -> HandlerResult<Vm> {
+async fn heartbeat(req: ApiRequest, request: VmHeartbeat) -> HandlerResult<SupervisedVm> {
+    let VmHeartbeat { worker, host, stray, unchecked } = request;
     check_worker(&worker).and(check_worker(&host))?;
-    let vm = req.node.vms().status(req.name())?;
-    note_contact(&req, &worker, Some(&host));
-    req.node.vms().stand_by(req.name(), &worker);
-    Ok(vm)
+    let vm = req.node.vms().get(req.name())?;
+    let vms = req.node.vms().for_client(req.remote);
+    match vms.record_heartbeat(&vms.get(req.name())?, Heartbeat { worker: &worker, stray, answers_call: !unchecked }) {
+        Ok(is_called) => {
+            note_contact(&req, &worker, Some(&host));
+            Ok(SupervisedVm { vm, is_called, namesake: None })
+        }
+        Err(refusal) => Ok(SupervisedVm { vm, is_called: false, namesake: Some(refusal.to_string()) }),
+    }
+}
+
+async fn standbys(req: ApiRequest) -> HandlerResult<VmStandbys> {
+    Ok(req.node.vms().standbys(req.name())?)
 }
 
 async fn keep_stopped(req: ApiRequest) -> HandlerResult<Vm> {
@@ -208,7 +221,7 @@ async fn start(req: ApiRequest) -> HandlerResult<Vm> {
 async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
     req.wait_for_others().await?;
     check_worker(&to)?;
-    Ok(req.node.vms().migrate(req.name(), token, &to).await?)
+    Ok(req.node.vms().migrate(req.name(), FencingToken::new(token), &to).await?)
 }
 
 async fn grow(req: ApiRequest, VmDisk { disk, size_mb }: VmDisk) -> HandlerResult<Receipt> {
@@ -236,7 +249,10 @@ impl From<VmError> for Problem {
             VmError::Manual { worker, token, .. } => {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
-            VmError::Pinned { worker, .. } => Self::new(Kind::Held, said).with("holder", worker),
+            VmError::Pinned { worker, .. } | VmError::Namesake { worker, .. } | VmError::Stray { worker, .. } => {
+                Self::new(Kind::Held, said).with("holder", worker)
+            }
+            VmError::NoRoom { .. } => Self::new(Kind::NoRoom, format!("{said}; nothing was changed")),
             VmError::NotRunBy { .. } => Self::new(
                 Kind::NotHolder,
                 format!("{said}. `folkmoot vm show` lists the valid tokens under `running_under`"),

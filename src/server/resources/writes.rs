@@ -90,9 +90,9 @@ fn parse_write<'a>(req: &ParsedRequest, head: &'a [u8], body: &[u8]) -> Option<(
     let address = Address::new(&decoded(collection, false)?, &decoded(id, false)?).ok()?;
     req.caller.check_document(address.as_str()).ok()?;
     let (body, deleted) = match method {
-        "PUT" => (WriteBody::Put(received?.object().ok()?), None),
+        "PUT" => (WriteBody::Put(received?.object().ok()?).into(), None),
         "PATCH" => (docs::patch_of(&received?).ok()?, None),
-        _ => (WriteBody::Delete, Some(address.clone())),
+        _ => (WriteBody::Delete.into(), Some(address.clone())),
     };
     let mut headers = HeaderMap::new();
     for (name, value) in [(header::IF_MATCH, head.if_match.as_deref()), (header::IF_NONE_MATCH, head.if_none_match)] {

@@ -5,20 +5,19 @@
 use std::io::Write;
 use std::path::Path;
 use std::process::Command;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use folkmoot::quorum::LockOptions;
+use folkmoot::tasks::{AttemptFailed, Claim, WorkOptions};
 use folkmoot_client::address::Address;
 use folkmoot_client::{
-    AttemptFailed, Backoff, Body, Change, Client, LockOptions, Pending, RequestOptions, Session, SessionError,
-    SessionOptions, Target, Trust, WorkOptions, WriteOptions,
+    Backoff, Body, Change, Client, Pending, RequestOptions, Session, SessionError, SessionOptions, Target, Trust,
+    WriteOptions,
 };
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
-use folkmoot_contract::{
-    Listing, LockGrant, NewMessage, QueueClaim, QueueClaimRequest, Receipt, Search, TaskClaim, TaskGivenBack,
-    TaskProgress,
-};
+use folkmoot_contract::{Listing, NewMessage, Receipt, Search, TaskProgress};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use serde::de::DeserializeOwned;
@@ -89,40 +88,43 @@ struct Leases {
     is_stopped: watch::Sender<bool>,
 }
 
+/// The script expects the errors of a session.
+fn session_error(error: folkmoot::Error) -> SessionError {
+    error.downcast::<folkmoot_client::Error>().expect("the error of a request").into()
+}
+
 impl Leases {
     async fn run(self, command: Value) -> Result<Value, SessionError> {
         let lease = Duration::from_millis(command["lease_ms"].as_u64().unwrap());
         if command["do"] == "work" {
             let mut is_stopped = self.is_stopped.subscribe();
             let stop = async move { _ = is_stopped.wait_for(|is_stopped| *is_stopped).await };
-            let nodes = self.session.failover();
+            let queue = self.session.queue(text(&command, "queue"));
             let options = WorkOptions { lease, ..WorkOptions::of("rust") };
-            nodes.work(text(&command, "queue"), &options, stop, |claim| self.handle(claim, &command)).await?;
+            queue.work(&options, stop, |claim| self.handle(claim, &command)).await.map_err(session_error)?;
             return Ok(Value::Null);
         }
         let limit = Duration::from_secs_f64(command["cancel_after_ms"].as_f64().unwrap() / 1_000.0);
         let name = text(&command, "name");
         if command["do"] == "lock" {
-            let nodes = self.client.failover();
+            let lock = self.client.lock(name);
             let options = LockOptions { lease, ..LockOptions::of("rust") };
-            let held = tokio::time::timeout(limit, nodes.lock(name, &options, ready)).await;
+            let held = tokio::time::timeout(limit, lock.run(&options, ready)).await;
             return Ok(held.map_or("cancelled", |held| held.map(|_| "got").unwrap()).into());
         }
-        let lease_ms = lease.as_millis() as u64;
-        let request = QueueClaimRequest { worker: "rust".into(), lease_ms, wait_ms: 30_000, host: None };
-        let claimed = tokio::time::timeout(limit, self.client.queues().claim(name, &request)).await;
-        let Ok(QueueClaim::Claimed(claim)) = claimed.map(Result::unwrap) else { return Ok("cancelled".into()) };
-        self.client.tasks().give_back(&claim.task.id, &TaskGivenBack { token: claim.token, cancelled: false }).await?;
+        let queue = self.client.queue(name);
+        let options = WorkOptions { lease, ..WorkOptions::of("rust") };
+        let claimed = tokio::time::timeout(limit, queue.claim(&options, Duration::from_secs(30))).await;
+        let Ok(Some(claim)) = claimed.map(Result::unwrap) else { return Ok("cancelled".into()) };
+        claim.give_back().await.map_err(session_error)?;
         Ok("got".into())
     }
 
-    async fn handle(
-        &self,
-        TaskClaim { task, results, token, .. }: TaskClaim,
-        command: &Value,
-    ) -> Result<Value, AttemptFailed> {
+    async fn handle(&self, claim: Arc<Claim>, command: &Value) -> Result<Value, AttemptFailed> {
+        let task = claim.task().clone();
+        let results = claim.results();
         // The script may cut the network before the answer arrives.
-        let report = TaskProgress { token: Some(token), progress: task.attempt.into() };
+        let report = TaskProgress { token: Some(claim.token().get()), progress: task.attempt.into() };
         let _ = self.client.tasks().progress(&task.id, &report).await;
         match task.payload.as_str().unwrap() {
             "raise" => return Err(AttemptFailed { error: "raised".into(), retry: true }),
@@ -239,11 +241,12 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
     let filter = command["where"].as_str();
     match text(&command, "do") {
         "count" => {
-            let nodes = session.failover();
-            let session = &session;
             let name = text(&command, "name");
-            let turn = |grant: LockGrant| count(session, name).map_ok(move |()| json!(grant.writes_may_be_missing));
-            return nodes.lock(name, &LockOptions::of("rust"), turn).await.unwrap();
+            let guard = session.lock(name).acquire(&LockOptions::of("rust")).await.unwrap();
+            let counted = count(&session, name).await.map(|()| json!(guard.writes_may_be_missing()));
+            // The script may have cut the network, and then the end of the lease frees the lock.
+            let _ = guard.release().await;
+            return counted;
         }
         "update" => {
             let field = text(&command, "field");

@@ -2,6 +2,8 @@
 
 pub mod causal;
 pub mod conformance;
+pub mod errors;
+pub mod handles;
 pub mod proxy;
 pub mod python;
 pub mod repeats;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use folkmoot_client::{
-    AttemptFailed, Client, LockOptions, LockRunError, ProblemKind, SessionError, SessionOptions, Target, WatchOptions,
-    WorkOptions,
-};
+use folkmoot::quorum::LockOptions;
+use folkmoot::tasks::{AttemptFailed, WorkOptions};
+use folkmoot_client::{Client, ProblemKind, SessionError, SessionOptions, Target, WatchOptions};
 use folkmoot_contract::base::task_state::TaskState;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
@@ -100,19 +99,21 @@ async fn only_the_token_that_began_a_wait_ends_it() {
 #[tokio::test]
 async fn a_lock_does_not_wait_for_itself() {
     let cluster = Cluster::start(1).await;
-    let nodes = Client::new(&cluster[0].http.base).unwrap().failover();
+    let client = Client::new(&cluster[0].http.base).unwrap();
     let options = LockOptions::of("ash");
-    let nested = nodes.lock("a", &options, |_| nodes.lock("b", &options, |_| nodes.lock("a", &options, |_| async {})));
-    assert!(matches!(timeout(LIMIT, nested).await, Ok(Ok(Ok(Err(LockRunError::Nested(_)))))));
+    let [a, b] = ["a", "b"].map(|name| client.lock(name));
+    let nested = a.run(&options, |_| b.run(&options, |_| a.run(&options, |_| async {})));
+    let error = timeout(LIMIT, nested).await.unwrap().unwrap().unwrap().unwrap_err();
+    assert!(error.to_string().contains("would wait for itself"), "{error}");
 }
 
 #[tokio::test]
 #[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_limited_wait_ends_at_a_frozen_node() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let nodes = Client::new(&frozen.local_addr().unwrap().to_string()).unwrap().failover();
+    let lock = Client::new(&frozen.local_addr().unwrap().to_string()).unwrap().lock("a");
     let options = LockOptions { wait: Duration::ZERO, ..LockOptions::of("ash") };
-    let error = timeout(LIMIT, nodes.lock("a", &options, |_| async {})).await.unwrap().unwrap_err();
+    let error = timeout(LIMIT, lock.run(&options, |_| async {})).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("it hangs"), "{error}");
     let api = format!("--api=http://{}", frozen.local_addr().unwrap());
     let ended = run(&["queue", "claim", "q", "--worker=ash", "--wait=1ms", &api], LIMIT).await;
@@ -131,12 +132,12 @@ async fn a_wait_and_a_watch_without_a_limit_leave_a_frozen_node() {
     let client = || Client::of(&Target { addresses: addresses.clone(), ..Target::default() }).unwrap();
     // By itself, the request would wait for 36 s, and the watch for 60 s.
     let limit = Duration::from_secs(30);
-    let nodes = client().failover();
+    let lock = client().lock("a");
     let options = LockOptions::of("ash");
     let watched = WatchOptions { prefix: Some("a/".into()), filter: Some("true".into()), ..WatchOptions::default() };
     let mut watch = client().watch(watched);
     let (locked, event) =
-        timeout(limit, async { tokio::join!(nodes.lock("a", &options, |_| async {}), watch.next()) }).await.unwrap();
+        timeout(limit, async { tokio::join!(lock.run(&options, |_| async {}), watch.next()) }).await.unwrap();
     assert!(locked.is_ok() && event.is_ok(), "{locked:?} {event:?}");
 }
 
@@ -150,8 +151,8 @@ async fn an_attempt_that_fails_during_a_stop_does_not_count() {
         stop.notify_one();
         Err(AttemptFailed { error: "the subprocess got SIGTERM".to_owned(), retry: true })
     };
-    let nodes = Client::new(&http.base).unwrap().failover();
-    nodes.work("default", &WorkOptions::of("ash"), stop.notified(), handler).await.unwrap();
+    let queue = Client::new(&http.base).unwrap().queue("default");
+    queue.work(&WorkOptions::of("ash"), stop.notified(), handler).await.unwrap();
     let task = http.get("/v1/tasks/t").await.ok();
     assert_eq!(json!([task["state"], task["attempt"]]), json!(["pending", 0]));
 }

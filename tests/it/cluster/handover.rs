@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use folkmoot_client::{Client, LockOptions};
-use folkmoot_contract::LockGrant;
+use folkmoot::quorum::LockOptions;
+use folkmoot_client::Client;
 use folkmoot_node::SessionToken;
 use serde_json::{Value, json};
 
@@ -100,15 +100,14 @@ async fn the_warning_after_a_crash_ends_by_itself_and_that_of_a_lost_write_by_a_
     assert_eq!(grant["writes_may_be_missing"], false);
     release(http, &grant, &lost).await;
 
-    let nodes = Client::new(&format!("http://127.0.0.1:{}", cluster[0].ready.api_port())).unwrap().failover();
-    assert!(!nodes.dismiss_warning("l"), "this code does not hold the lock");
+    let lock = Client::new(&format!("http://127.0.0.1:{}", cluster[0].ready.api_port())).unwrap().lock("l");
     for (is_warned, dismisses) in [(true, false), (true, true), (false, false)] {
-        let nodes = &nodes;
-        let work = |grant: LockGrant| async move {
-            assert_eq!(grant.writes_may_be_missing, is_warned);
-            assert!(!dismisses || nodes.dismiss_warning("l"));
-        };
-        nodes.lock("l", &LockOptions::of("ada"), work).await.unwrap();
+        let mut guard = lock.acquire(&LockOptions::of("ada")).await.unwrap();
+        assert_eq!(guard.writes_may_be_missing(), is_warned);
+        if dismisses {
+            guard.dismiss_warning();
+        }
+        guard.release().await.unwrap();
     }
 
     http.post("/v1/tasks/t", json!({ "queue": "q", "backoff_ms": 0 })).await.ok();

@@ -3,7 +3,8 @@
 use std::fs;
 use std::process::Stdio;
 
-use folkmoot_client::{Client, LockOptions, WatchOptions};
+use folkmoot::quorum::LockOptions;
+use folkmoot_client::{Client, WatchOptions};
 use folkmoot_contract::{ClientString, Event};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -60,7 +61,7 @@ async fn a_holder_reads_and_writes_at_the_node_of_its_grant() {
 
     let client = Client::new(&connect).unwrap();
     let read = |_| client.read::<Value>("/v1/docs/accounts/ada");
-    let read = client.failover().lock("l", &LockOptions::of("ash"), read).await;
+    let read = client.lock("l").run(&LockOptions::of("ash"), read).await;
     assert_eq!(read.unwrap().unwrap()["fields"]["cents"], 3);
 
     cluster[2].http.put("accounts/ada", json!({ "cents": 4 })).await.ok();

@@ -379,8 +379,8 @@ async fn a_typed_collection_keeps_working_after_a_rename() {
     old.incr("1", "tries", 1).await.unwrap();
     old.update("1", |job| job.name.push('s')).await.unwrap();
     assert!(old.update("1", |job| job.tries += 1).await.unwrap_err().to_string().contains("is a counter"));
-    assert_eq!(old.get("1").unwrap(), Some(Old { tries: 2, name: "scans".into() }));
-    let shown = node.collection::<Value>("c").unwrap().get("1").unwrap();
+    assert_eq!(old.get("1").await.unwrap(), Some(Old { tries: 2, name: "scans".into() }));
+    let shown = node.collection::<Value>("c").unwrap().get("1").await.unwrap();
     assert_eq!(shown, Some(json!({ "attempts": 2, "title": "scans", "size": 1 })));
     assert!(set("").await.unwrap_err().to_string().contains("must keep its former names"));
     node.shutdown().await.unwrap();

@@ -17,6 +17,7 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::NotLost;
 use folkmoot_core::engine::{Liveness, Replica};
 use folkmoot_fleet::Host;
+use folkmoot_fleet::leases::HostRenewer;
 
 use super::KeysError;
 use super::distributor::ca_seed;
@@ -24,12 +25,12 @@ use super::gossip::HeldKeys;
 use super::key::{KeyGeneration, KeyId};
 #[cfg(doc)]
 use crate::Cluster;
-use crate::Keys;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::MembershipHandle;
-use crate::cluster::lock::{Lock, LockError};
+use crate::cluster::lock::{LockError, RawLock, spawn_renewal};
 use crate::runtime::names::sorted_member_names;
 use crate::secret::Secret;
+use crate::{Error, Keys};
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -78,7 +79,7 @@ impl MembershipHandle {
         self.node
             .run_to_completion(async move {
                 members.evict(member, &by).await?;
-                let rotated = members.keys().rotate(Rotate::Without(member)).await;
+                let rotated = members.keys().replace_key(Rotate::Without(member)).await;
                 if rotated.is_ok() {
                     // A member that still runs may have announced itself again before it lost its links. Usually it has
                     // not, and this call fails because the member is gone already.
@@ -105,7 +106,7 @@ impl MembershipHandle {
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
                     return Err(refusal.into());
                 }
-                let rotation = members.keys().rotate(Rotate::LockOut(member)).await?;
+                let rotation = members.keys().replace_key(Rotate::LockOut(member)).await?;
                 node.inner
                     .wait_until(ANSWER_WAIT, || {
                         node.inner.replica.read().membership().liveness(&member) != Liveness::Alive
@@ -120,21 +121,25 @@ impl MembershipHandle {
 impl Keys {
     /// Replaces the cluster key on all members. Links between members stay open, and all other connections are closed.
     /// Earlier join strings stop working. A member that misses the rotation needs a new join string.
-    pub async fn rotate(&self, kind: Rotate) -> Result<Rotation, KeysError> {
+    pub async fn rotate(&self, kind: Rotate) -> Result<Rotation, Error> {
+        Ok(self.replace_key(kind).await?)
+    }
+
+    async fn replace_key(&self, kind: Rotate) -> Result<Rotation, KeysError> {
         if !self.has_key() {
             return Err(KeysError::NoKey);
         }
         let keys = self.clone();
         self.node
             .run_to_completion(async move {
-                let lock = Lock::of(&keys.node, LOCK);
+                let lock = RawLock::of(&keys.node, LOCK);
                 let grant =
                     lock.acquire(&keys.node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
                         LockError::Held { .. } | LockError::Full => KeysError::Busy,
                         error => KeysError::Lock(error),
                     })?;
                 // If the lock is lost and two rotations overlap, the order of keys still gives all nodes the same key.
-                let renewing = lock.keep(&grant, LEASE);
+                let renewing = spawn_renewal(HostRenewer(keys.node.clone()), &grant, LEASE);
                 let rotated = keys.rotate_under_lock(kind).await;
                 drop(renewing);
                 // If this fails, the lease frees the lock.

@@ -4,6 +4,7 @@ use std::time::Duration;
 use folkmoot_contract::Durability;
 use folkmoot_core::document::Edit;
 use folkmoot_core::query::Filter;
+use folkmoot_handles::CollectionEvent;
 use futures::{FutureExt, Stream, StreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
@@ -169,9 +170,9 @@ async fn a_typed_watch_gives_values_and_reports_a_document_of_another_shape() {
     let sizes = node.collection::<Size>("c").unwrap();
     sizes.put("a", &Size { n: 1 }).await.unwrap();
     put(&node, "c/b", json!({ "n": 999 })).await;
-    let mut events = sizes.watch_where(Filter::parse("n > 0").unwrap()).unwrap();
-    assert!(matches!(next(&mut events).await, Some(Ok(FilterEvent::Enter { document: Ok(Size { n: 1 }), .. }))));
-    assert!(matches!(next(&mut events).await, Some(Ok(FilterEvent::Enter { document: Err(_), .. }))));
+    let mut events = sizes.watch_where("n > 0");
+    assert!(matches!(next(&mut events).await, Some(Ok(CollectionEvent::Enter { document: Ok(Size { n: 1 }), .. }))));
+    assert!(matches!(next(&mut events).await, Some(Ok(CollectionEvent::Enter { document: Err(_), .. }))));
 }
 
 #[tokio::test]

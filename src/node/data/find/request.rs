@@ -8,6 +8,7 @@ use folkmoot_contract::{Coverage, Explanation, Group};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_core::query::{KEY_TEXT_BYTES_MAX, QueryError};
 use folkmoot_fleet::vector::VectorError;
+pub use folkmoot_handles::Query;
 
 use super::defaults::WithDefaults;
 use super::nearest::RESULT_BYTES_MAX;
@@ -24,50 +25,6 @@ use crate::{Broken, ResolvedDocument};
 
 /// One step of a watch's scan ends after this time, so that other watches get their turns.
 const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
-
-/// Says which documents to find. The default finds all documents, in the order of their ids.
-///
-/// A `&str` converts into a query that has this string as its filter.
-#[derive(Debug, Clone, Default)]
-pub struct Query {
-    /// Only ids that start with this text.
-    pub prefix: String,
-    /// A [`Filter`](folkmoot_core::query::Filter), such as `host == "ash" && memory_mb > 1024`.
-    pub filter: Option<String>,
-    /// The fields to sort by, such as `host,-memory_mb`. A minus puts the largest value first.
-    pub sort: Option<String>,
-    /// Return only these fields, such as `host,labels.env`.
-    pub select: Option<String>,
-    /// Return the number of documents for each value of this field, instead of the documents.
-    pub count_by: Option<String>,
-    /// Search the state at this moment. A search of the past uses no index.
-    pub at: Option<Moment>,
-    /// The maximum number of results. For [`Node::find`], this is the size of one page, and the default is 1,000.
-    pub limit: Option<usize>,
-}
-
-impl Query {
-    /// A query for the documents that match this filter.
-    pub fn filter(filter: impl Into<String>) -> Self {
-        Self { filter: Some(filter.into()), ..Self::default() }
-    }
-
-    /// Sorts by these fields, such as `host,-memory_mb`.
-    pub fn sort(self, fields: impl Into<String>) -> Self {
-        Self { sort: Some(fields.into()), ..self }
-    }
-
-    /// Returns at most this many results.
-    pub fn limit(self, limit: usize) -> Self {
-        Self { limit: Some(limit), ..self }
-    }
-}
-
-impl From<&str> for Query {
-    fn from(filter: &str) -> Self {
-        Self::filter(filter)
-    }
-}
 
 /// Says which page of a search's results to read, and how large it may be.
 #[derive(Debug, Clone)]
@@ -178,6 +135,7 @@ impl DataNode {
     pub(crate) async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         let past = match &query.at {
             Some(at) => {
+                let at = &at.parse::<Moment>().map_err(PastError::from)?;
                 Some(self.history().state_at(&Selection::prefix(&format!("{collection}/{}", query.prefix)), at).await?)
             }
             None => None,

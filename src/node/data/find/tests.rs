@@ -316,7 +316,7 @@ async fn a_typed_search_reads_the_past_and_indexes_return_after_a_restart() {
     for (id, size) in [("a", 1), ("b", 3), ("c", 2)] {
         vms.put(id, &Vm { size }).await.unwrap();
     }
-    let at = Some(Moment::At(node.history().time_of(&Moment::Now).await.unwrap()));
+    let at = Some(folkmoot_contract::Time(node.history().time_of(&Moment::Now).await.unwrap()).to_string());
     vms.put("b", &Vm { size: 0 }).await.unwrap();
     let query = Query::filter("size > 0").sort("-size");
     assert_eq!(ids(&node, &Query { at, ..query.clone().limit(1) }).await, ["b", "c", "a"]);

@@ -11,7 +11,7 @@ use folkmoot_fleet::runs::{COLLECTION, FIELD, JobRun, RunHistory, RunState};
 use serde::Deserialize;
 
 use super::inspection::{condition, shell_quote, to_timestamp};
-use crate::cluster::lock::Lock;
+use crate::cluster::lock::RawLock;
 use crate::monitoring::Monitor;
 
 /// How far the start of a run may be ahead of this node's clock. It is a whole day, because a wrong time zone is no
@@ -61,7 +61,7 @@ impl JobInspector {
     /// Asks a quorum, because this voter may have missed a grant or a renewal.
     pub async fn confirm_lost_locks(&mut self, monitor: &Monitor) {
         for ((name, token), is_lost) in self.lost.iter_mut().filter(|(_, is_lost)| !**is_lost) {
-            let Ok(lock) = Lock::of(&monitor.node, name).read().await else { continue };
+            let Ok(lock) = RawLock::of(&monitor.node, name).read().await else { continue };
             *is_lost = lock.token != *token || lock.lease.is_none_or(|lease| lease == LeaseState::Expired);
         }
     }

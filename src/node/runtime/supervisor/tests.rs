@@ -5,6 +5,7 @@ use folkmoot_core::clock::{Incarnation, ReplicaId};
 use folkmoot_core::document::Write;
 use folkmoot_core::engine::AwaitedDurability;
 use folkmoot_core::query::Filter;
+use folkmoot_handles::{LockOptions, WorkOptions};
 use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
@@ -30,7 +31,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     let lock = node.lock("l");
     let queue = node.queue("q");
     let lease = Duration::from_secs(60);
-    lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
+    let _held = lock.acquire(&LockOptions { lease, wait: Duration::ZERO, ..LockOptions::of("ada") }).await.unwrap();
     let mut token = SessionToken::default();
     token.merge(&SessionToken::of_write(ReplicaId { node: node.id(), incarnation: Incarnation([7; 16]) }.key(), 1));
     let mut watch = node.watch("notes/", None).unwrap();
@@ -42,8 +43,8 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
             async { assert_broken(filtered.collect::<Vec<_>>().await.pop().unwrap()) },
             async { assert_broken(node.wait_for(&token, LONG).await) },
             async { assert_broken(node.write(Vec::new(), Durability::Replicas(2)).await) },
-            async { assert_broken(lock.acquire("bob", lease, LONG).await) },
-            async { assert_broken(queue.claim("bob", lease, LONG).await) },
+            async { assert_broken(lock.acquire(&LockOptions { lease, wait: LONG, ..LockOptions::of("bob") }).await) },
+            async { assert_broken(queue.claim(&WorkOptions { lease, ..WorkOptions::of("bob") }, LONG).await) },
             async { plant(&node) },
         );
         node.broken().await
@@ -51,11 +52,11 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     let broken = tokio::time::timeout(Duration::from_secs(8), waits).await.expect("no caller keeps waiting");
     assert!(broken.cause.contains(cause), "{broken}");
     assert_eq!(node.readiness(), [broken.to_string()]);
-    assert_broken(notes.get("kept"));
-    assert_broken(notes.list());
+    assert_broken(notes.get("kept").await);
+    assert_broken(notes.list().await);
     assert_broken(notes.find("v == 1").await);
     assert_broken(notes.put("late", &json!({})).await);
-    assert_broken(notes.watch());
+    assert_broken(notes.watch().next().await.unwrap());
     assert_broken(node.wait_for(&SessionToken::default(), LONG).await);
     assert_broken(node.vms().get("a"));
     assert_broken(node.tasks().list(Default::default(), None, 1));
@@ -63,7 +64,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     assert_broken(node.shutdown().await);
 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
-    let listed = node.collection::<Json>("notes").unwrap().list().unwrap();
+    let listed = node.collection::<Json>("notes").unwrap().list().await.unwrap();
     assert!(matches!(&listed[..], [(id, Ok(note))] if id == "kept" && *note == json!({ "v": 1 })), "{listed:?}");
     node.shutdown().await.unwrap();
 }

@@ -6,6 +6,7 @@ use folkmoot_contract::{Durability, NewToken, Role};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::messages::Inbox;
+use folkmoot_node::cluster::lock::RawLock;
 use folkmoot_node::{DocumentWrite, InboxEvent, WriteBody};
 use futures::StreamExt;
 use serde_json::{Value, json};
@@ -16,7 +17,8 @@ use super::super::routes::operations;
 use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
-const READ: &str = "issueTicket withdrawWait listServices readService listServiceEvents \
+const READ: &str = "readOwnWorker listVmStandbys \
+    issueTicket withdrawWait listServices readService listServiceEvents \
     listInstances listInstanceEvents listServiceTargets \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
@@ -41,7 +43,8 @@ const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listA
     listRollbackPoints listMemberTargets";
 
 /// These operations use no documents, or their handlers check the documents.
-const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
+const ANY_SCOPE: &str = "readOwnWorker \
+    issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
     awaitTasks readHorizon withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
     listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance shareWrites \
@@ -291,7 +294,7 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     let open = server.plant_conflict("open/a").await;
     let closed = server.plant_conflict("closed/a").await;
     for name in ["open", "closed", "closed/a"] {
-        server.node.lock(name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
+        RawLock::of(server.node.data(), name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
     }
     for path in ["/v1/conflicts", "/v1/ledger", "/v1/locks", "/v1/locks?limit=1", &format!("/v1/conflicts/{open}")] {
         let text = text(&holder.get(path).await);
@@ -405,7 +408,7 @@ async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
     let grant = r#"{"name":"back","role":"admin"}"#;
     let mut delayed = server.begin(&head("/v1/tokens", grant)).await;
     delayed.read_exact(&mut [0; 25]).await.unwrap();
-    let lock = server.node.lock("l");
+    let lock = RawLock::of(server.node.data(), "l");
     let wait = r#"{"holder":"eve","lease_ms":60000,"wait_ms":20000}"#;
     let held = lock.acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
     let waiter = server.begin(&(head("/v1/locks/l", wait) + wait)).await;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use folkmoot_contract::ClientString;
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_node::LockError;
+use folkmoot_node::cluster::lock::RawLock;
 use futures::future::join_all;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -224,7 +225,7 @@ async fn the_guard_has_one_thread_and_a_search_for_the_command_does_not_find_it(
 #[tokio::test]
 async fn a_slow_request_that_gives_up_does_not_release_the_grant_of_its_repetition() {
     let node = folkmoot_node::Node::builder().start().await.unwrap();
-    let lock = node.lock("l");
+    let lock = RawLock::of(node.data(), "l");
     let lease = Duration::from_secs(60);
     let wait = Duration::from_secs(2);
     let first = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();

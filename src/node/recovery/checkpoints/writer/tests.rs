@@ -2,6 +2,7 @@ use serde_json::{Value as Json, json};
 
 use super::*;
 use crate::Node;
+use crate::cluster::lock::RawLock;
 
 #[tokio::test]
 async fn a_new_checkpoint_sorts_after_one_from_a_clock_that_was_ahead() {
@@ -52,7 +53,7 @@ async fn a_chain_of_the_maximum_length_continues_from_its_full_checkpoint() {
 async fn node_with_writer(dir: &Path) -> (Node, CheckpointWriter) {
     let node = Node::builder().start().await.unwrap();
     let writer = CheckpointWriter::new(&Schedule::default(), Some(dir), false).unwrap().unwrap();
-    node.lock("l").acquire("ada", CHAIN_AGE_MAX / 24, Duration::ZERO).await.unwrap();
+    RawLock::of(node.data(), "l").acquire("ada", CHAIN_AGE_MAX / 24, Duration::ZERO).await.unwrap();
     (node, writer)
 }
 
@@ -68,7 +69,7 @@ async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
         for lock in 0..5 {
             let view = writer.create(data, series, None).await.unwrap();
             let name = format!("{}-{lock}", view.id);
-            node.lock(&name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
+            RawLock::of(node.data(), &name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
             writer.health.lock().measured = Some((CHAIN_AGE_MAX, Instant::now()));
             if writer.confirm_last(data, series).await {
                 assert!(writer.health.lock().age().unwrap() < CHAIN_AGE_MAX, "the checkpoint counts as stale");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use folkmoot_core::document::{Address, Indivisible, PlanError, Schema};
+use folkmoot_core::document::{Address, Schema};
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_fleet::Host;
 use rand::rngs::StdRng;
@@ -14,9 +14,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
-use super::{Collection, CollectionError};
 use crate::testing::TestCluster;
-use crate::{Durability, Node, WriteError};
+use crate::{Collection, Durability, Node};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum External {
@@ -129,7 +128,7 @@ fn documents<T: Serialize + DeserializeOwned>(node: &Node) -> Collection<T> {
 }
 
 fn stored(node: &Node, id: &str) -> Json {
-    documents::<Json>(node).get(id).unwrap().unwrap()
+    node.read(&Address::new("c", id).unwrap()).unwrap().document.unwrap().view.fields.into()
 }
 
 async fn until_the_gate_is_open(node: &Node) {
@@ -194,11 +193,11 @@ async fn concurrent_typed_writes_leave_documents_that_decode() {
     drop(cut);
     cluster.settle().await.unwrap();
 
-    for (id, value) in shapes(b).list().unwrap() {
+    for (id, value) in shapes(b).list().await.unwrap() {
         assert!(value.is_ok(), "{id}: {value:?}");
     }
     for (id, _, values) in &cases {
-        let merged = untyped.get(id).unwrap().unwrap();
+        let merged = untyped.get(id).await.unwrap().unwrap();
         let written = values.map(all_shapes);
         let paths = WHOLE_FIELDS.iter().map(|field| format!("/{field}")).chain(["/by_number/100".to_owned()]);
         for path in paths {
@@ -209,46 +208,10 @@ async fn concurrent_typed_writes_leave_documents_that_decode() {
             assert!(has_key("by_number") && has_key("labels"), "{id}: a map has lost the key {key}: {merged}");
         }
     }
-    let set = documents::<Tagged>(b).get("set").unwrap().unwrap();
+    let set = documents::<Tagged>(b).get("set").await.unwrap().unwrap();
     assert_eq!(set.note, "new");
     assert_eq!(set.tags, (0..=16).filter(|n| *n != 3).collect::<HashSet<u32>>());
     cluster.shutdown().await;
-}
-
-#[tokio::test]
-async fn only_real_maps_are_divisible() {
-    #[derive(Serialize, Deserialize)]
-    struct Newtype(BTreeMap<String, Position>);
-    #[derive(Serialize, Deserialize)]
-    #[serde(transparent)]
-    struct Transparent {
-        map: HashMap<u32, BTreeMap<String, Position>>,
-    }
-    #[derive(Serialize, Deserialize)]
-    #[serde(tag = "type")]
-    enum TaggedMap {
-        Sizes(BTreeMap<String, u32>),
-    }
-    #[derive(Serialize, Deserialize)]
-    struct Maps {
-        newtype: Option<Newtype>,
-        transparent: Box<Transparent>,
-        any: Json,
-        tagged: TaggedMap,
-        untagged: EitherMap,
-        flattened: Flattened<BTreeMap<String, u32>>,
-    }
-    let position = json!({ "x": 1, "y": 2 });
-    let maps: Maps = typed(json!({
-        "newtype": { "a": position }, "transparent": { "7": { "b": position } }, "any": { "c": position },
-        "tagged": { "type": "Sizes", "d": 1 }, "untagged": { "e": 1 }, "flattened": { "title": "", "f": 1 },
-    }));
-    let node = node_with(json!({})).await;
-    let (fields, shape) = documents::<Maps>(&node).encode("1", &maps).unwrap();
-    let expected = ["newtype.a", "transparent.7.b", "tagged", "untagged", "flattened"];
-    let expected = expected.iter().map(|path| path.split('.').map(str::to_owned).collect::<Vec<_>>());
-    assert_eq!(shape.indivisible(&fields), expected.collect::<Indivisible>());
-    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -259,7 +222,7 @@ async fn a_document_that_is_an_enum_or_flattens_one_is_refused() {
         let updated = documents::<T>(node).update("1", |_| {}).await;
         match (put, updated) {
             (Ok(_), Ok(_)) => false,
-            (Err(CollectionError::Enum), Err(CollectionError::Enum)) => true,
+            (Err(put), Err(update)) if [&put, &update].iter().all(|it| it.to_string().contains("be an enum")) => true,
             other => panic!("{other:?}"),
         }
     }
@@ -508,7 +471,7 @@ async fn a_document_that_does_not_decode_hides_no_others() {
     let node = node_with(json!({ "x": "left" })).await;
     let positions = documents::<Position>(&node);
     positions.put("2", &Position { x: 1, y: 2 }).await.unwrap();
-    for items in [positions.list().unwrap(), positions.find(crate::Query::default()).await.unwrap()] {
+    for items in [positions.list().await.unwrap(), positions.find(crate::Query::default()).await.unwrap()] {
         let read = Vec::from_iter(items.iter().map(|(id, value)| (id.as_str(), value.is_ok())));
         assert_eq!(read, [("1", false), ("2", true)]);
     }
@@ -521,8 +484,7 @@ async fn an_update_refuses_to_change_a_counter_but_changes_the_fields_beside_it(
     let positions = documents::<Position>(&node);
     positions.incr("1", "x", 2).await.unwrap();
     let refused = positions.update("1", |it| it.x += 1).await.unwrap_err();
-    let CollectionError::Write(WriteError::Plan { error, .. }) = &refused else { panic!("{refused}") };
-    assert!(matches!(error, PlanError::CounterInUpdate { .. }), "{error}");
+    assert!(refused.to_string().contains("counter"), "{refused}");
     positions.update("1", |it| it.y = it.x).await.unwrap();
     assert_eq!(stored(&node, "1"), json!({ "x": 2, "y": 2 }));
     node.shutdown().await.unwrap();

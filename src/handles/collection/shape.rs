@@ -9,9 +9,10 @@ use std::any::type_name;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use folkmoot_core::document::Indivisible;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Expected, MapAccess, Visitor};
 use serde_json::{Error, Map, Value as Json};
+
+use crate::backend::Indivisible;
 
 /// The sort of Rust type behind a JSON value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,7 +36,7 @@ pub(super) enum SerdeKind {
 
 impl SerdeKind {
     /// Recognizes a container by its [`type_name`].
-    pub fn of_type(name: &str) -> Self {
+    pub(super) fn of_type(name: &str) -> Self {
         let path = name.trim_start_matches('&').split('<').next().unwrap_or_default();
         let package = path.split("::").next().unwrap_or_default();
         match (package, path.rsplit("::").next().unwrap_or_default()) {
@@ -60,40 +61,40 @@ static UNKNOWN: SerdeShape = SerdeShape { kind: SerdeKind::Other, members: BTree
 
 impl SerdeShape {
     /// The shape of `value`, which is the JSON of a `T`.
-    pub fn of<T: DeserializeOwned>(value: &Json) -> Self {
+    pub(super) fn of<T: DeserializeOwned>(value: &Json) -> Self {
         let mut shape = Self::default();
         // A type need not be able to read what it writes. The rest of its shape is then unknown.
         let _ = T::deserialize(ShapeTracer { value, target: type_name::<T>(), shape: &mut shape });
         shape
     }
 
-    pub fn member(&self, key: &str) -> &Self {
+    pub(super) fn member(&self, key: &str) -> &Self {
         if self.kind == SerdeKind::Json { self } else { self.members.get(key).unwrap_or(&UNKNOWN) }
     }
 
     /// Gives a field that was buffered for `flatten` the kind of its real type.
-    pub fn reveal_buffered(&mut self, field: &str, kind: SerdeKind) {
+    pub(super) fn reveal_buffered(&mut self, field: &str, kind: SerdeKind) {
         if let Some(member) = self.members.get_mut(field).filter(|member| member.kind == SerdeKind::Enum) {
             member.kind = kind;
         }
     }
 
     /// True if the members of this object may merge one by one.
-    pub fn is_map(&self) -> bool {
+    pub(super) fn is_map(&self) -> bool {
         matches!(self.kind, SerdeKind::Map | SerdeKind::Json)
     }
 
     /// The indivisible objects in the fields of a document of this shape.
-    pub fn indivisible(&self, fields: &Map<String, Json>) -> Indivisible {
+    pub(super) fn indivisible(&self, fields: &Map<String, Json>) -> Indivisible {
         let mut found = Vec::new();
         for (name, value) in fields {
             self.member(name).find_indivisible(value, &mut vec![name.clone()], &mut found);
         }
-        found.into_iter().collect()
+        found
     }
 
     /// Adds the paths of the outermost indivisible objects in `value`, which has this shape and is at `path`.
-    pub fn find_indivisible(&self, value: &Json, path: &mut Vec<String>, found: &mut Vec<Vec<String>>) {
+    pub(super) fn find_indivisible(&self, value: &Json, path: &mut Vec<String>, found: &mut Vec<Vec<String>>) {
         let Json::Object(members) = value else { return };
         if !self.is_map() {
             found.push(path.clone());
@@ -238,5 +239,69 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for MemberTracer<'de, '_, A> {
             self.shape.members.insert(key.clone(), shape);
         }
         read.map_err(A::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use serde::{Deserialize, Serialize};
+    use serde_json::json;
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    struct Position {
+        x: u32,
+        y: u32,
+    }
+
+    #[derive(Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum EitherMap {
+        Numbers(BTreeMap<String, u32>),
+        Texts(BTreeMap<String, String>),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Flattened<T> {
+        title: String,
+        #[serde(flatten)]
+        rest: T,
+    }
+
+    #[test]
+    fn only_real_maps_are_divisible() {
+        #[derive(Serialize, Deserialize)]
+        struct Newtype(BTreeMap<String, Position>);
+        #[derive(Serialize, Deserialize)]
+        #[serde(transparent)]
+        struct Transparent {
+            map: HashMap<u32, BTreeMap<String, Position>>,
+        }
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        enum TaggedMap {
+            Sizes(BTreeMap<String, u32>),
+        }
+        #[derive(Serialize, Deserialize)]
+        struct Maps {
+            newtype: Option<Newtype>,
+            transparent: Box<Transparent>,
+            any: Json,
+            tagged: TaggedMap,
+            untagged: EitherMap,
+            flattened: Flattened<BTreeMap<String, u32>>,
+        }
+        let position = json!({ "x": 1, "y": 2 });
+        let maps = json!({
+            "newtype": { "a": position }, "transparent": { "7": { "b": position } }, "any": { "c": position },
+            "tagged": { "type": "Sizes", "d": 1 }, "untagged": { "e": 1 }, "flattened": { "title": "", "f": 1 },
+        });
+        let found = SerdeShape::of::<Maps>(&maps).indivisible(maps.as_object().unwrap());
+        let mut found = Vec::from_iter(found.iter().map(|path| path.join(".")));
+        found.sort();
+        assert_eq!(found, ["flattened", "newtype.a", "tagged", "transparent.7.b", "untagged"]);
     }
 }

@@ -43,7 +43,11 @@ pub(super) struct EnumSearch {
 
 impl EnumSearch {
     /// True if a flattened enum takes part in `document`, which is the JSON of a `T` and has these `fields`.
-    pub fn finds_enum<T: DeserializeOwned>(&self, document: &Map<String, Json>, fields: &[SerializedField]) -> bool {
+    pub(super) fn finds_enum<T: DeserializeOwned>(
+        &self,
+        document: &Map<String, Json>,
+        fields: &[SerializedField],
+    ) -> bool {
         let named = || fields.iter().filter(|field| field.is_in_source_code);
         let mut cleared = self.cleared.lock().unwrap_or_else(PoisonError::into_inner);
         if cleared.as_ref().is_some_and(|cleared| named().all(|field| cleared.contains(&field.name))) {

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-use folkmoot_core::document::{Indivisible, Schema};
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, Patch, PatchOperation, RemoveOperation};
 use serde_json::{Error, Map, Value as Json};
 
 use super::shape::{SerdeKind, SerdeShape};
+use crate::backend::{CurrentName, Indivisible};
 
 type Members = Map<String, Json>;
 
@@ -23,7 +23,7 @@ pub(super) struct TypedUpdate<'a> {
     pub after: &'a Members,
     /// The shape of `after`.
     pub shape: &'a SerdeShape,
-    pub schema: &'a Schema,
+    pub current_name: CurrentName<'a>,
     /// Reads a document as the Rust type, and returns the JSON of that value.
     pub reencode: fn(&Json) -> Result<Json, Error>,
 }
@@ -39,7 +39,7 @@ enum Rewrite {
 
 impl TypedUpdate<'_> {
     /// The patch, and the indivisible objects in it. Fails if the type could not read the patched document.
-    pub fn patch(&self) -> Result<(Patch, Indivisible), Error> {
+    pub(super) fn patch(&self) -> Result<(Patch, Indivisible), Error> {
         let mut steps = Vec::new();
         let mut indivisible = Vec::new();
         if !has_same_members(self.before, self.after, self.shape)
@@ -47,7 +47,7 @@ impl TypedUpdate<'_> {
         {
             add_steps(self.stored, &new, self.shape, &mut Vec::new(), &mut steps, &mut indivisible);
         }
-        Ok((Patch(steps), indivisible.into_iter().collect()))
+        Ok((Patch(steps), indivisible))
     }
 
     /// The stored document with the least change that makes it read as the new value.
@@ -82,7 +82,7 @@ impl TypedUpdate<'_> {
     fn with_former_names(&self) -> Members {
         let mut fields = self.stored.clone();
         for name in changed_keys(self.before, self.after, self.shape) {
-            let current = self.schema.current_name(name);
+            let current = &(self.current_name)(name);
             if current != name
                 && !self.before.contains_key(current)
                 && let Some(value) = fields.remove(current)

@@ -1,0 +1,260 @@
+//! Task queues, and the guards of claimed tasks.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_contract::base::keeper::Lost;
+use folkmoot_contract::base::lock::WRITES_MAY_BE_MISSING;
+use folkmoot_contract::base::task_state::TaskState;
+use folkmoot_contract::base::tasks::{Task, TaskSpec};
+use folkmoot_contract::boot_clock::boot_time;
+use serde_json::Value as Json;
+
+use crate::backend::{Backend, ClaimedTask, End, NextTask};
+use crate::background::{detached, is_temporary, pause};
+use crate::lease::{Kind, Lease};
+use crate::{AttemptFailed, Error, FencingToken};
+
+/// One request waits this long for a task. Each request also shows that the worker is alive.
+const REQUEST_WAIT: Duration = Duration::from_secs(1);
+/// A worker reports at most this many characters of an error. Each takes up to 4 bytes.
+const ERROR_CHARS_MAX: usize = 1_000;
+pub(crate) const PANICKED: &str = "the handler has panicked";
+
+/// A named task queue. Producers push tasks into it, and a majority of the voters gives each to one worker at a time.
+#[derive(Clone)]
+pub struct Queue {
+    pub(crate) backend: Arc<dyn Backend>,
+    name: String,
+}
+
+/// The name and the lease of a worker.
+#[derive(Debug, Clone)]
+pub struct WorkOptions {
+    /// The name in `folkmoot worker ls`.
+    pub worker: String,
+    /// A drain of this host also drains the worker.
+    pub host: Option<String>,
+    /// If the worker dies, its task waits this long. The worker survives an outage of about half of this time.
+    pub lease: Duration,
+}
+
+impl WorkOptions {
+    /// A lease of 30 s.
+    pub fn of(worker: &str) -> Self {
+        Self { worker: worker.to_owned(), host: None, lease: Duration::from_secs(30) }
+    }
+}
+
+/// The outcome of one request for a task.
+enum Offer {
+    Claimed(Box<Claim>),
+    Nothing,
+    Drained(String),
+}
+
+impl Queue {
+    pub(crate) fn new(backend: Arc<dyn Backend>, name: &str) -> Self {
+        Self { backend, name: name.to_owned() }
+    }
+
+    /// The name of the queue.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Adds a task, and returns its id. This needs no quorum.
+    ///
+    /// If you cancel it, the task is added once or not at all, and you do not learn which.
+    pub async fn push(&self, spec: &TaskSpec) -> Result<String, Error> {
+        self.backend.push(&self.name, spec).await
+    }
+
+    /// The number of tasks in each state that has any, as your node knows them. It is safe to cancel.
+    pub async fn depth(&self) -> Result<BTreeMap<TaskState, u64>, Error> {
+        let mut depth = self.backend.depth(&self.name).await?;
+        depth.retain(|_, count| *count > 0);
+        Ok(depth)
+    }
+
+    /// Claims the next task. Returns `None` if none becomes available within `wait`, or if the worker is drained for
+    /// that long. It also waits for a node and for a quorum, and fails if they are still missing at the end.
+    ///
+    /// It is safe to cancel: a task that was already on its way is given back, and that attempt does not count.
+    pub async fn claim(&self, options: &WorkOptions, wait: Duration) -> Result<Option<Claim>, Error> {
+        let deadline = boot_time().saturating_add(wait);
+        let left = || deadline.saturating_sub(boot_time());
+        let mut has_warned = false;
+        loop {
+            let obstacle = match self.request_task(options, left().min(REQUEST_WAIT)).await {
+                Ok(Offer::Claimed(claim)) => return Ok(Some(claim.delivered())),
+                Ok(_) if left().is_zero() => return Ok(None),
+                Ok(Offer::Nothing) => None,
+                Ok(Offer::Drained(cause)) => Some(cause),
+                Err(error) if is_temporary(&error) && !left().is_zero() => Some(error.to_string()),
+                Err(error) => return Err(error),
+            };
+            let had_warned = std::mem::replace(&mut has_warned, obstacle.is_some());
+            if let Some(cause) = obstacle {
+                if !had_warned {
+                    tracing::warn!(queue = self.name, cause, "the worker gets no tasks, and waits");
+                }
+                let _ = tokio::time::timeout(left(), pause()).await;
+            }
+        }
+    }
+
+    async fn request_task(&self, options: &WorkOptions, wait: Duration) -> Result<Offer, Error> {
+        let Self { backend, name } = self.clone();
+        let options = options.clone();
+        let request = |caller| async move {
+            Ok(match backend.claim(&name, &options, wait, caller).await? {
+                NextTask::Claimed(claimed) => Offer::Claimed(Box::new(Claim::keep(backend, *claimed, options.lease))),
+                NextTask::Nothing => Offer::Nothing,
+                NextTask::Drained(cause) => Offer::Drained(cause),
+            })
+        };
+        detached(self.backend.cleanups(), request).await
+    }
+}
+
+impl fmt::Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Queue").field(&self.name).finish()
+    }
+}
+
+/// A task that you have claimed. A task in the background renews its lease, so do not block the runtime.
+///
+/// End it with [`Claim::complete`] or [`Claim::fail`]. Dropping the guard gives the task back, and that attempt does
+/// not count, unless a panic has caused the drop. So call `fail` after an error that would come again. Each of these
+/// ends waits for your pending writes, as the release of a [`LockGuard`](crate::LockGuard) does.
+#[must_use = "the task is given back as soon as its claim is dropped"]
+pub struct Claim {
+    task: Task,
+    results: BTreeMap<String, Json>,
+    pub(crate) lease: Lease,
+    /// False until the caller of [`Queue::claim`] has the guard.
+    is_delivered: bool,
+}
+
+impl Claim {
+    pub(crate) fn keep(backend: Arc<dyn Backend>, claimed: ClaimedTask, length: Duration) -> Self {
+        let ClaimedTask { task, results, grant } = claimed;
+        let lease = Lease::keep(backend, Kind::Task, &task.id, grant, length);
+        Self { task, results, lease, is_delivered: false }
+    }
+
+    pub(crate) fn delivered(mut self) -> Self {
+        self.is_delivered = true;
+        if self.writes_may_be_missing() {
+            tracing::warn!(task = self.task.id, "{WRITES_MAY_BE_MISSING}");
+        }
+        self
+    }
+
+    /// The task as it was just after the claim.
+    pub fn task(&self) -> &Task {
+        &self.task
+    }
+
+    /// The result of each prerequisite of the task, by its id.
+    pub fn results(&self) -> &BTreeMap<String, Json> {
+        &self.results
+    }
+
+    /// The fencing token, for the resources that the work writes to.
+    pub fn token(&self) -> FencingToken {
+        self.lease.token
+    }
+
+    /// True if your node may lack writes of the task's creator or of earlier attempts.
+    pub fn writes_may_be_missing(&self) -> bool {
+        self.lease.writes_may_be_missing
+    }
+
+    /// Fails if the task is lost, or about to be lost. Call it between the steps of blocking work.
+    pub fn check(&self) -> Result<(), Lost> {
+        self.lease.check()
+    }
+
+    /// Completes when another worker has the task, or will soon be able to take it. It is safe to cancel.
+    pub async fn lost(&self) -> Lost {
+        self.lease.lost().await
+    }
+
+    /// True if you have been asked to cancel the task.
+    pub fn is_cancelled(&self) -> bool {
+        self.task.cancel || self.lease.is_cancelled()
+    }
+
+    /// Completes when you are asked to cancel the task. Stop your work and drop the guard, which then reports the task
+    /// as cancelled. A client learns of the request at its next renewal, and an embedded node as soon as it arrives.
+    ///
+    /// It is safe to cancel.
+    pub async fn cancelled(&self) {
+        if !self.task.cancel {
+            self.lease.cancelled().await;
+        }
+    }
+
+    /// Shows the task as `running` instead of `claimed`. This is optional, and safe to cancel and to repeat.
+    pub async fn start(&self) -> Result<(), Error> {
+        self.lease.leased.start().await
+    }
+
+    /// Reports progress as any JSON value. It asks a quorum, and fails if you have lost the task. It is safe to cancel
+    /// and to repeat.
+    pub async fn progress(&self, progress: Json) -> Result<(), Error> {
+        self.lease.leased.progress(progress).await
+    }
+
+    /// Reports that the task is done, after a node has confirmed your pending writes. It waits through an outage, and
+    /// fails if another worker has got the task meanwhile. A result that cannot be stored fails the task for good.
+    ///
+    /// It is safe to cancel once you have polled it: the report is then repeated in the background for up to 45 s.
+    pub async fn complete(self, result: Json) -> Result<(), Error> {
+        self.lease.end(End::Done(result)).await
+    }
+
+    /// Reports that this attempt has failed. It waits, and is safe to cancel, as [`Claim::complete`] is.
+    pub async fn fail(self, failure: impl Into<AttemptFailed>) -> Result<(), Error> {
+        self.lease.end(failed(failure.into())).await
+    }
+
+    /// Does what a drop does, and waits for the voters. It is safe to cancel.
+    pub async fn give_back(self) -> Result<(), Error> {
+        self.lease.end(self.unfinished()).await
+    }
+
+    /// The end of a task that was neither completed nor failed.
+    pub(crate) fn unfinished(&self) -> End {
+        if self.is_cancelled() { End::Cancelled } else { End::Release }
+    }
+}
+
+pub(crate) fn failed(AttemptFailed { error, retry }: AttemptFailed) -> End {
+    End::Failed { error: error.chars().take(ERROR_CHARS_MAX).collect(), retry }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        let end = if !self.is_delivered {
+            End::Unused
+        } else if std::thread::panicking() {
+            // Otherwise a task that makes its worker panic would come back for ever.
+            End::Failed { error: PANICKED.to_owned(), retry: true }
+        } else {
+            self.unfinished()
+        };
+        drop(self.lease.end(end));
+    }
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Claim").field("task", &self.task.id).field("token", &self.token()).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,354 @@
+//! The backend of the typed collections, locks and queues of an embedded node. The handles themselves are in
+//! [`folkmoot_handles`], which the client uses too.
+
+use std::collections::BTreeMap;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use folkmoot_contract::Group;
+use folkmoot_contract::base::error::{Error, ErrorKind};
+use folkmoot_contract::base::lock::FencingToken;
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_core::document::Address;
+use folkmoot_core::query::Filter;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::leases::{HostRenewer, NotRenewed, Renewer};
+use folkmoot_fleet::tasks::{self, Ended, TaskSpec, TaskState, check_worker};
+use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
+use folkmoot_handles::backend::{
+    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, Stored, Write,
+};
+use folkmoot_handles::background::{Caller, InFlight, is_temporary, pause};
+use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
+use serde_json::Value as Json;
+
+use super::tasks::{RawQueue, Tasks};
+use super::workers::{Workers, record_implicit_heartbeat};
+use crate::SessionToken;
+use crate::cluster::lock::{Grant, RawLock, acquire_for_client, release_undelivered};
+use crate::data::DataNode;
+use crate::data::filtered::FilterEvent;
+use crate::data::find::Paging;
+use crate::data::idempotency::write_once;
+use crate::data::read::ResolvedDocument;
+use crate::data::watch::watch_change_signal;
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
+
+struct Embedded(DataNode);
+
+pub(crate) fn handle(node: &DataNode) -> Handle {
+    backend::handle(Embedded(node.clone()))
+}
+
+impl Backend for Embedded {
+    fn name(&self) -> String {
+        self.0.id().to_string()
+    }
+
+    fn cleanups(&self) -> InFlight {
+        self.0.state.cleanups.clone()
+    }
+
+    fn pending_writes(&self) -> BoxFuture<'_, ()> {
+        self.0.state.pending_writes.wait().boxed()
+    }
+
+    fn read(&self, address: Address) -> Reply<'_, Option<Stored>> {
+        Box::pin(async move {
+            let document = self.0.read(&address)?.document;
+            // A read never waits, so a loop of reads would keep the node's own tasks from running.
+            tokio::task::coop::consume_budget().await;
+            Ok(document.map(|resolved| Stored { fields: resolved.view.fields, expired: resolved.expired }))
+        })
+    }
+
+    fn write(&self, address: Address, write: Write, durability: Durability) -> Reply<'_, Written> {
+        let plain = |body| DocumentWrite::new(address, body);
+        let mut key = None;
+        let write = match write {
+            Write::Put(fields, indivisible) => {
+                let indivisible = indivisible.into_iter().collect();
+                DocumentWrite { missing: Missing::Create, indivisible, ..plain(WriteBody::Put(fields)) }
+            }
+            Write::Create(fields, indivisible) => {
+                let indivisible = indivisible.into_iter().collect();
+                DocumentWrite { create_only: true, indivisible, ..plain(WriteBody::Put(fields)) }
+            }
+            Write::Edit(edits) => plain(WriteBody::Edits(edits)),
+            Write::Upsert(edits, given_key) => {
+                key = given_key;
+                DocumentWrite { missing: Missing::Create, ..plain(WriteBody::Edits(edits)) }
+            }
+            Write::Delete => plain(WriteBody::Delete),
+        };
+        Box::pin(async move {
+            let _pending = self.0.state.pending_writes.begin();
+            Ok(written(match key {
+                Some(key) => Box::pin(write_once(&self.0, &key, vec![write], durability)).await?,
+                None => self.0.write(vec![write], durability).await?,
+            }))
+        })
+    }
+
+    fn update<'a>(&'a self, address: Address, plan: PlanUpdate<'a>, durability: Durability) -> Reply<'a, Written> {
+        Box::pin(async move {
+            let _pending = self.0.state.pending_writes.begin();
+            let change = |resolved: Option<ResolvedDocument>| {
+                let missing = || Error::new(ErrorKind::NotFound, format!("{address} does not exist"));
+                let stored = resolved.ok_or_else(missing)?.view.fields;
+                let schema = self.0.schema_of(address.collection());
+                let (patch, indivisible) = plan(&stored, &|name| schema.current_name(name).to_owned())?;
+                Ok::<_, Error>((WriteBody::Update(patch), indivisible.into_iter().collect()))
+            };
+            self.0.read_modify_write(&address, Missing::Refuse, durability, change).await.map(written)
+        })
+    }
+
+    fn find<'a>(&'a self, collection: &'a str, mut query: Query) -> Reply<'a, Vec<(String, Fields)>> {
+        Box::pin(async move {
+            let mut found = Vec::new();
+            let mut after = None;
+            let limit = query.limit.unwrap_or(usize::MAX);
+            while found.len() < limit {
+                query.limit = Some(limit - found.len());
+                let page = self.0.find(collection, &query, Paging { after, ..Paging::default() }).await?;
+                found.extend(page.items.into_iter().map(|(id, resolved)| (id, resolved.view.fields)));
+                if let (Some(at), Some(coverage)) = (&mut query.at, page.coverage) {
+                    coverage.pin(at);
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+    }
+
+    /// Unlike the pages of a search, this shows one state.
+    fn list<'a>(&'a self, collection: &'a str) -> Reply<'a, Vec<(String, Fields)>> {
+        Box::pin(async move {
+            let read = || self.0.documents(collection, None).map(|(id, resolved)| (id, resolved.view.fields)).collect();
+            let documents = self.0.if_intact(read)?;
+            tokio::task::coop::consume_budget().await;
+            Ok(documents)
+        })
+    }
+
+    fn count<'a>(&'a self, collection: &'a str, query: Query) -> Reply<'a, Vec<Group>> {
+        Box::pin(
+            async move { Ok(self.0.find(collection, &query, Paging::default()).await?.groups.unwrap_or_default()) },
+        )
+    }
+
+    fn watch(&self, collection: &str, filter: &str) -> BoxStream<'static, Result<CollectionEvent<Fields>, Error>> {
+        let node = self.0.clone();
+        let collection = collection.to_owned();
+        let filter = Filter::parse(filter);
+        Box::pin(async_stream::try_stream! {
+            let mut events = node.watch_where(&collection, filter?, None)?;
+            while let Some(event) = events.next().await {
+                yield match event?.1 {
+                    FilterEvent::Enter { id, document } => {
+                        CollectionEvent::Enter { id, document: Ok(document.view.fields) }
+                    }
+                    FilterEvent::Update { id, document } => {
+                        CollectionEvent::Update { id, document: Ok(document.view.fields) }
+                    }
+                    FilterEvent::Leave { id, .. } => CollectionEvent::Leave { id },
+                    FilterEvent::Synced { .. } => CollectionEvent::Synced,
+                };
+            }
+        })
+    }
+
+    fn acquire<'a>(&'a self, name: &'a str, options: &'a LockOptions, caller: Caller) -> Reply<'a, backend::Grant> {
+        Box::pin(async move {
+            let lock = RawLock::of(&self.0, name);
+            let LockOptions { holder, lease, wait } = options;
+            let deadline = boot_time().saturating_add(*wait);
+            let left = || deadline.saturating_sub(boot_time());
+            let mut has_warned = false;
+            loop {
+                let withdrawn = caller.clone().left();
+                let asked = acquire_for_client(&lock, None, holder, *lease, left(), || ready(false), withdrawn);
+                let error = match asked.await {
+                    Ok(grant) => return Ok(granted(&self.0, grant, None)),
+                    Err(error) => Error::from(error),
+                };
+                self.0.supervisor().check_intact()?;
+                if caller.has_left() || left().is_zero() || !(is_temporary(&error) || error.kind() == ErrorKind::Held) {
+                    return Err(error);
+                }
+                if is_temporary(&error) && !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(lock = name, %error, "cannot get the lock now, and waits");
+                }
+                let _ = tokio::time::timeout(left(), pause()).await;
+            }
+        })
+    }
+
+    fn read_lock<'a>(&'a self, name: &'a str) -> Reply<'a, folkmoot_contract::LockView> {
+        Box::pin(async move { Ok(RawLock::of(&self.0, name).read().await?) })
+    }
+
+    fn push<'a>(&'a self, queue: &'a str, spec: &'a TaskSpec) -> Reply<'a, String> {
+        Box::pin(async move {
+            let _pending = self.0.state.pending_writes.begin();
+            Ok(RawQueue::of(&self.0, queue).push(spec).await?.0)
+        })
+    }
+
+    fn depth<'a>(&'a self, queue: &'a str) -> Reply<'a, BTreeMap<TaskState, u64>> {
+        Box::pin(async move {
+            tokio::task::coop::consume_budget().await;
+            Ok(RawQueue::of(&self.0, queue).activity()?.depth)
+        })
+    }
+
+    fn claim<'a>(
+        &'a self,
+        queue: &'a str,
+        options: &'a WorkOptions,
+        wait: Duration,
+        caller: Caller,
+    ) -> Reply<'a, NextTask> {
+        Box::pin(async move {
+            let WorkOptions { worker, host, lease } = options;
+            self.0.supervisor().check_intact()?;
+            host.iter().chain([worker]).try_for_each(|name| check_worker(name))?;
+            note_contact(&self.0, worker, host.as_deref());
+            let claim = RawQueue::of(&self.0, queue).claim_unless(worker, *lease, wait, caller.left()).await?;
+            Ok(match (claim, Workers::of(&self.0).withheld(worker)) {
+                (Some(claim), _) => NextTask::Claimed(Box::new(claimed(&self.0, claim))),
+                (None, Some(reason)) => NextTask::Drained(reason.to_string()),
+                (None, None) => NextTask::Nothing,
+            })
+        })
+    }
+}
+
+/// The requests of a worker also count as its heartbeats.
+fn note_contact(node: &DataNode, worker: &str, host: Option<&str>) {
+    record_implicit_heartbeat(node, ImplicitHeartbeat { worker, host, node: None, may_write: true });
+}
+
+fn written(receipt: Receipt) -> Written {
+    let mut written = Written::default();
+    written.dot = receipt.dot.map(|dot| dot.to_string());
+    written.token = receipt.token;
+    written.put_as_edit = receipt.put_as_edit;
+    written.replayed = receipt.replayed;
+    written
+}
+
+pub(super) fn claimed(node: &DataNode, claim: tasks::Claim<Instant>) -> ClaimedTask {
+    let grant = granted(node, claim.grant, Some(claim.task.id.clone()));
+    ClaimedTask { task: claim.task, results: claim.results, grant }
+}
+
+fn granted(node: &DataNode, grant: Grant, task: Option<String>) -> backend::Grant {
+    backend::Grant {
+        token: grant.fencing_token(),
+        expires: boot_time() + grant.expires.saturating_duration_since(Instant::now()),
+        writes_may_be_missing: grant.writes_may_be_missing,
+        leased: Arc::new(EmbeddedLease { node: node.clone(), grant, task }),
+    }
+}
+
+#[derive(Debug)]
+struct EmbeddedLease {
+    node: DataNode,
+    grant: Grant,
+    /// The id of the task. `None` for a lock.
+    task: Option<String>,
+}
+
+impl EmbeddedLease {
+    fn task_id(&self) -> &str {
+        self.task.as_deref().unwrap_or_default()
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.task.as_ref().is_some_and(|id| Tasks::of(&self.node).get(id).is_ok_and(|task| task.cancel))
+    }
+
+    async fn release(&self, node: &DataNode, end: &End) -> Result<(), Error> {
+        let lock = RawLock::of(node, &self.grant.name);
+        let token = self.grant.token;
+        Ok(match end {
+            End::Unused => release_undelivered(lock, token).await?,
+            End::ReleaseAndDismissWarning => lock.release_and_dismiss_warning(token).await?,
+            _ => lock.release(token).await?,
+        })
+    }
+}
+
+impl Leased for EmbeddedLease {
+    fn renew(&self) -> BoxFuture<'_, Result<bool, NotRenewed>> {
+        Box::pin(async move {
+            HostRenewer(self.node.clone()).renew(&self.grant.name, self.grant.token).await?;
+            if self.task.is_some() {
+                note_contact(&self.node, &self.grant.holder, None);
+            }
+            Ok(self.is_cancelled())
+        })
+    }
+
+    fn cancelled(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If the node is at its limit of watches, the next renewal still notices the request.
+            if self.task.is_some()
+                && let Ok(mut changes) = watch_change_signal(&self.node, &format!("={}", self.grant.name), |_| true)
+            {
+                loop {
+                    if self.is_cancelled() {
+                        return;
+                    }
+                    let Some(()) = changes.next().await else { break };
+                }
+            }
+            pending().await
+        })
+    }
+
+    fn end(&self, end: End, warns: bool) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let mut node = self.node.clone();
+            if warns {
+                let mut writes = node.token();
+                writes.merge(&node.written_token());
+                writes.merge(&SessionToken::INCOMPLETE);
+                node = node.with_session(writes);
+            }
+            let Some(id) = &self.task else { return self.release(&node, &end).await };
+            let ended = match end {
+                End::Unused | End::Release | End::ReleaseAndDismissWarning => Ended::GivenBack,
+                End::Done(result) => Ended::Done { result },
+                End::Failed { error, retry } => Ended::Failed { error, retry },
+                End::Cancelled => Ended::Cancelled,
+            };
+            tasks::Tasks::on(node).end(id, self.grant.token, &ended).await?;
+            Ok(())
+        })
+    }
+
+    fn start(&self) -> Reply<'_, ()> {
+        Box::pin(async move {
+            tasks::Tasks::on(self.node.clone()).start(self.task_id(), self.grant.token).await?;
+            Ok(())
+        })
+    }
+
+    fn progress(&self, progress: Json) -> Reply<'_, ()> {
+        Box::pin(async move {
+            let token = FencingToken::new(self.grant.token);
+            Tasks::of(&self.node).progress(self.task_id(), Some(token), progress).await?;
+            Ok(())
+        })
+    }
+}
