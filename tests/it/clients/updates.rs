@@ -260,3 +260,22 @@ async fn an_update_under_a_random_schema_writes_only_the_leaf_that_it_changes() 
         assert_eq!(merged["siblings"], json!({}), "{context}");
     }
 }
+
+#[tokio::test]
+async fn the_client_sends_no_null_for_a_number_that_is_not_finite() {
+    let (cluster, session, note) = start(json!({ "n": 1.5 })).await;
+    let client = client_of(&cluster);
+    let options = WriteOptions::default();
+    let edits = || vec![folkmoot::document::Edit::set("n", f64::NAN)];
+    let fields = std::collections::BTreeMap::from([("n", f64::INFINITY)]);
+    let errors = [
+        session.edit(&note, edits(), &options).map(drop).unwrap_err().to_string(),
+        client.documents().edit(&note, edits(), &options).await.unwrap_err().to_string(),
+        client.documents().add(&note, "set", f32::NAN, &options).await.unwrap_err().to_string(),
+        client.call::<Value>(reqwest::Method::PUT, "/v1/docs/notes/a", &fields).await.unwrap_err().to_string(),
+    ];
+    for error in errors {
+        assert!(error.contains("infinite or NaN"), "{error}");
+    }
+    assert_eq!(Value::Object(session.get(&note).await.unwrap().unwrap().fields), json!({ "n": 1.5 }));
+}
