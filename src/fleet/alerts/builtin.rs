@@ -125,7 +125,7 @@ pub static BUILT_INS: [BuiltInAlert; 44] = [
              give the fields a type that merges",
         ),
     state("resolver_failed", Warning, Conflicts, "A custom resolver of this program has panicked, or called the node")
-        .advise("Correct the resolver, and restart the program. Until then, `folkmoot conflicts` lists what is open"),
+        .advise("Correct the resolver, and restart the program. `folkmoot conflicts ls` shows what it has left open"),
     state("vm_unconfirmed", Warning, Work, "A VM has moved, and its silent old worker has not confirmed the stop")
         .after(2)
         .advise("Start that host again, or make sure that it is off and report the stop with `folkmoot vm stop`"),
