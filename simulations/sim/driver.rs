@@ -17,6 +17,7 @@ use super::history;
 use super::oracle::bounds;
 use super::probe::Probe;
 use super::programs::Programs;
+use super::stops;
 use super::world::{Due, Next, World};
 
 /// The interval at which the oracle compares the copy of a watch, in µs.
@@ -61,6 +62,8 @@ impl Driver {
                 self.stop(host, false);
                 self.start(host);
             }
+            Due::Exit => stops::exit(self, host),
+            Due::StopOverdue => stops::check_overdue(&mut self.world, host),
             Due::Discarded => fences::restart_discarded(self, host),
             Due::Forgotten => {
                 self.world.probes.reached(Probe::ForgottenReturned);

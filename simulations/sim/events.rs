@@ -18,6 +18,7 @@ use super::flows::SimHost;
 use super::oracle::{conflicts, merges};
 use super::plain::plain;
 use super::probe::Probe;
+use super::stops;
 use super::trace::What;
 use super::world::{Due, World};
 
@@ -188,6 +189,9 @@ impl Driver {
             Event::Answered { id, outcome } => self.on_answer(host, id, outcome),
             Event::VotersChanged(voters) => {
                 probes.reached_if(Probe::VotersChanged, voters.next.is_none());
+                if self.programs.locks.history.voters_since(voters.version).next().is_none() {
+                    stops::check_change(&mut self.world, host, &voters);
+                }
                 let verdict = self.programs.locks.history.voters(&voters);
                 self.world.record_verdict(host, verdict);
             }

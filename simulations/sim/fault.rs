@@ -12,6 +12,8 @@ use super::validation::{Checked, at, check_nodes, require};
 
 /// The longest time from the loss of a host until its replacement starts, ms.
 pub(super) const REPLACE_MS_MAX: u64 = 3_000;
+/// The time that a scenario leaves for a host to join, and for another to stop, ms.
+pub(super) const RETIRE_MS_MAX: u64 = 7_000;
 
 /// The kind of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
@@ -84,6 +86,11 @@ pub enum FaultKind {
     Upgrade,
     /// The node is a member with valid keys, but breaks the protocol. See `does`.
     Hostile,
+    /// The process stops in good order, as after SIGTERM.
+    Stop,
+    /// A host with a new name joins. As soon as it is ready, `node` stops in good order, and never returns. Several
+    /// such faults take turns.
+    Retire,
 }
 
 /// Returns the name that a variant has in scenario files. The name comes from serde.
@@ -166,7 +173,7 @@ impl FaultKind {
         match self {
             Partition => &["groups!"],
             Split | Ring | Swizzle | Join => &[],
-            Isolate | Pause | Kill | Crash => &[NODE, "holder"],
+            Isolate | Pause | Kill | Crash | Stop => &[NODE, "holder"],
             OneWay => &[NODE, "holder", "peer"],
             Flap => &[NODE, "holder", "period!"],
             Loss => &["p!"],
@@ -181,7 +188,15 @@ impl FaultKind {
     /// True if the fault is a single event without a duration. Such a fault takes no `heal`.
     pub fn is_instant(self) -> bool {
         use FaultKind::*;
-        matches!(self, Jump | Join | Leave | BitFlip | Misdirect | LostWrite | Restore | Rewind | Replace | Vanish)
+        matches!(
+            self,
+            Jump | Join | Leave | BitFlip | Misdirect | LostWrite | Restore | Rewind | Replace | Vanish | Retire
+        )
+    }
+
+    /// True if the fault adds a host to the cluster.
+    pub(super) fn adds_host(self) -> bool {
+        matches!(self, Self::Join | Self::Clone | Self::Retire)
     }
 }
 
@@ -199,7 +214,8 @@ impl Fault {
 
     /// True if the fault ends by itself at once. A crashed node without `heal` restarts.
     pub(super) fn is_momentary(&self) -> bool {
-        self.kind.is_instant() || matches!(self.kind, FaultKind::Crash | FaultKind::Kill) && self.heal.is_none()
+        let restarts = matches!(self.kind, FaultKind::Crash | FaultKind::Kill | FaultKind::Stop);
+        self.kind.is_instant() || restarts && self.heal.is_none()
     }
 
     /// Checks the fault for a cluster of `nodes`. The error says what is wrong.

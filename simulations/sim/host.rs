@@ -15,6 +15,7 @@ use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::oracle::timers::Thaw;
 use super::oracle::views::WatchedCopy;
+use super::stops::OrderlyStop;
 
 /// The wall-clock time at which every simulation begins: 2023-11-14, in ms since 1970.
 pub const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -54,6 +55,8 @@ pub struct Host {
     /// Goes up at each start and stop, so that an event for an earlier process is not delivered to a later one.
     pub generation: u64,
     pub process: Option<Process>,
+    /// Set from the beginning of an orderly stop until the next start.
+    pub stop: Option<OrderlyStop>,
     pub paused: bool,
     /// Inputs that arrived during a pause.
     pub waiting: Vec<Input>,
@@ -156,6 +159,7 @@ impl Host {
             clock: WallClock::default(),
             generation: 0,
             process: None,
+            stop: None,
             paused: false,
             waiting: Vec::new(),
             attack: None,

@@ -10,7 +10,7 @@ use folkmoot_core::document::batch::{
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::keys::NodeKeys;
-use folkmoot_core::engine::message::{Digests, HeartbeatKind, HeartbeatStatus, LiveBatch, Message};
+use folkmoot_core::engine::message::{Digests, HeartbeatKind, HeartbeatStatus, LiveBatch, Message, ProcessPhase};
 
 use super::bandwidth;
 use super::driver::Driver;
@@ -155,7 +155,12 @@ fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
             has_data: true,
             times: Default::default(),
             attributes: Default::default(),
-            status: HeartbeatStatus { kind: HeartbeatKind::Steady, cannot_write: false, votes: 0 },
+            status: HeartbeatStatus {
+                kind: HeartbeatKind::Steady,
+                phase: ProcessPhase::Running,
+                cannot_write: false,
+                votes: 0,
+            },
         }
         .encode()
         .into(),

@@ -15,6 +15,7 @@ use super::host::{Fork, Host};
 use super::keys::SimKeys;
 use super::oracle::timers::{FREEZE_US, Thaw};
 use super::probe::Probe;
+use super::stops::{self, Retirements};
 use super::story::Outage;
 use super::trace::What;
 use super::world::{Next, World};
@@ -27,6 +28,7 @@ pub struct Faults {
     cuts: BTreeMap<usize, Vec<(usize, usize)>>,
     /// Images of disks for later restores, by fault.
     images: BTreeMap<usize, Image>,
+    retirements: Retirements,
     healed: bool,
 }
 
@@ -122,11 +124,9 @@ impl Faults {
             }
             Clone => clone_host(&mut driver.world, node),
             Skew | Jump => driver.world.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
-            Join => {
-                let host = driver.world.add_host();
-                driver.world.after(0, Next::Start { host });
-                driver.world.after(1_000, Next::Dial { host });
-            }
+            Join => _ = driver.world.join_host(),
+            Stop => stops::begin(&mut driver.world, node, fault.heal.is_none()),
+            Retire => self.retirements.add(&mut driver.world, index, node),
             Leave => driver.leave(node),
             Evict => {
                 self.cut_where(&mut driver.world, index, |a, b| a == node || b == node);
@@ -159,6 +159,7 @@ impl Faults {
             Loss => driver.world.network.faults.loss = 0.0,
             Slow => driver.world.network.faults.factor = 1.0,
             Crash | Kill => driver.start(node),
+            Stop => stops::start_afterwards(driver, node),
             Pause => driver.resume(node),
             DiskFull | DiskError | DiskSlow => driver.world.hosts[node].disk.fault = DiskFault::None,
             Skew => driver.world.hosts[node].clock.shift(-fault.ms.unwrap_or(0)),
@@ -185,6 +186,8 @@ impl Faults {
     /// Ends all faults, and starts every host that must be running at the end.
     pub(super) fn heal_all(&mut self, driver: &mut Driver) {
         self.healed = true;
+        self.retirements.check_finished(&mut driver.world);
+        stops::end_all(driver);
         let lasting: Vec<usize> = self.lasting.iter().copied().collect();
         lasting.into_iter().for_each(|fault| self.end(driver, fault));
         for host in 0..driver.world.hosts.len() {
@@ -214,12 +217,15 @@ impl Faults {
         }
     }
 
-    /// Runs the next step of a fault that has steps: `flap`, `swizzle` or `evict`.
+    /// Runs the next step of a fault that has steps: `flap`, `swizzle`, `evict` or `retire`.
     pub(super) fn step(&mut self, driver: &mut Driver, index: usize, step: u64) {
         if !self.lasting.contains(&index) {
             return;
         }
         let fault = driver.world.evidence.outages[&index].fault.clone();
+        if fault.kind == FaultKind::Retire {
+            return self.retirements.step(&mut driver.world);
+        }
         if fault.kind == FaultKind::Evict {
             return driver.programs.evictions.step(&mut driver.world, index, fault.node.unwrap_or(0), step);
         }

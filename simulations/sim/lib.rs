@@ -74,6 +74,7 @@
 //! | `driver`, `events`, `programs` | the inputs and outputs of replicas, and the programs that react to them |
 //! | `world` | the hosts, the network and the event queue: the context that each part gets |
 //! | `links`, `processes` | the transport; processes and disks |
+//! | `stops` | orderly stops, and hosts that retire when their successor is ready |
 //! | `client`, `conflict_actions` | clients; people who resolve conflicts |
 //! | `quorum_requests`, `flows` | questions to the voters; the workflows that a node runs |
 //! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
@@ -167,6 +168,7 @@ mod services;
 mod shrink;
 mod simulation;
 pub mod story;
+mod stops;
 mod tasks;
 pub mod trace;
 mod validation;

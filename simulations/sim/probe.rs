@@ -98,6 +98,9 @@ probes! {
     HeadSigned, "a node publishes the signed head of its audit";
     AuditProven, "the audit on a disk matches its signed heads";
     VotersChanged, "the set of voters changes";
+    VoteHandedOver, "a voter that stops hands over its vote";
+    StoppedVoterReplaced, "the others replace a voter that has stopped in good order";
+    KilledInHandover, "a process dies while a voter that stops is being replaced";
     Decided, "the voters answer a request about a lock";
     NoQuorum, "a request is refused because there is no quorum";
     Undecided, "the outcome of a request to the voters stays unknown";

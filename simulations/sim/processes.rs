@@ -20,6 +20,7 @@ use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::probe::Probe;
 use super::rng::Rng;
+use super::stops;
 use super::trace::What;
 use super::world::{Due, Next, World};
 
@@ -36,6 +37,14 @@ impl World {
         let is_behind = self.plan.scenario.cluster.previous_level.contains(&index);
         self.hosts.push(Host { is_behind, ..Host::new(index, self.node_id(&format!("node {index}"))) });
         index
+    }
+
+    /// Adds a host that starts at once, and joins the cluster.
+    pub(super) fn join_host(&mut self) -> usize {
+        let host = self.add_host();
+        self.after(0, Next::Start { host });
+        self.after(1_000, Next::Dial { host });
+        host
     }
 
     /// The id of a new node. Pass a different `what` for each node.
@@ -176,6 +185,7 @@ impl Driver {
             return;
         }
         world.hosts[host].generation += 1;
+        world.hosts[host].stop = None;
         world.statistics.starts += 1;
         world.started_on.insert(node, host);
         world.note_id(host);
@@ -241,6 +251,7 @@ impl Driver {
         }
         world.collect_probes(host);
         world.probes.reached_if(Probe::StoppedInJoin, world.hosts[host].joins_from().is_some());
+        world.probes.reached_if(Probe::KilledInHandover, stops::interrupts_handover(world, host));
         let waiting = world.hosts[host].process.take().map_or(0, |process| process.waiting.len());
         world.promises.unknown += waiting as u64;
         world.probes.reached_if(Probe::AckUnknown, waiting > 0);

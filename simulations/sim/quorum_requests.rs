@@ -3,7 +3,7 @@
 use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::engine::members::fence::FenceState;
 use folkmoot_core::engine::paxos::lock::LockChange;
-use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequestId, QuorumResult, Voters};
+use folkmoot_core::engine::paxos::{FieldsChange, QuorumRequest, QuorumRequestId, QuorumResult, Voters};
 
 use super::driver::Driver;
 
@@ -61,7 +61,7 @@ impl Driver {
         let now = self.world.now(host);
         let world = &mut self.world;
         let Some(process) = &mut world.hosts[host].process else { return };
-        let id = process.replica.propose_lock_change(name, change, now);
+        let id = process.replica.propose(name, QuorumRequest::Lock(change), now);
         world.trace.step(world.now_us, host, What::Write, id.0);
         record_question(world, host, id, Question::Lock(asked));
         self.flush(host);

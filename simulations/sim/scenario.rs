@@ -15,7 +15,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::actor::Actor;
 pub use super::ageing::Ageing;
-use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
+use super::fault::{Fault, FaultKind, REPLACE_MS_MAX, RETIRE_MS_MAX};
 use super::invariant::{Documents, Invariant};
 use super::names;
 use super::validation::{Checked, Mistake};
@@ -464,7 +464,9 @@ impl Scenario {
 
     /// The time at which the last fault ends.
     pub fn healed_ms(&self) -> u64 {
+        let retirements = self.faults.iter().filter(|fault| fault.kind == FaultKind::Retire).count() as u64;
         let end_ms = |fault: &Fault| match fault.kind {
+            FaultKind::Retire => fault.at.0.saturating_add(retirements * RETIRE_MS_MAX),
             FaultKind::Replace => fault.at.0.saturating_add(REPLACE_MS_MAX),
             _ => fault.heal.unwrap_or(fault.at).0,
         };
@@ -475,8 +477,7 @@ impl Scenario {
 
     /// The total number of nodes, including the nodes that are added during the run.
     pub fn nodes_ever(&self) -> usize {
-        let come = |kind| matches!(kind, FaultKind::Join | FaultKind::Clone);
-        self.cluster.nodes + self.faults.iter().filter(|fault| come(fault.kind)).count()
+        self.cluster.nodes + self.faults.iter().filter(|fault| fault.kind.adds_host()).count()
     }
 
     /// False if the scenario has the user's data, actors or invariants, and no table `workload`.

@@ -18,7 +18,7 @@ use folkmoot_fleet::capacity::check_amounts;
 
 use super::actor::{Actor, Target, VARIABLES};
 use super::expression::Expression;
-use super::fault::{Fault, FaultKind, check_node};
+use super::fault::{Fault, check_node};
 use super::invariant::Invariant;
 use super::plan::{LIMITS, set_limit};
 use super::scenario::{After, Expect, Expectation, Scenario, parse_seeds};
@@ -206,8 +206,7 @@ impl Scenario {
     }
 
     fn check_fault(&self, fault: &Fault) -> Checked {
-        let adds_node =
-            |other: &&Fault| matches!(other.kind, FaultKind::Join | FaultKind::Clone) && other.at <= fault.at;
+        let adds_node = |other: &&Fault| other.kind.adds_host() && other.at <= fault.at;
         let nodes = self.cluster.nodes + self.faults.iter().filter(adds_node).count();
         fault.check(nodes)?;
         let is_last = fault.heal.is_none() && fault.at.0 >= self.calm_ms();

@@ -67,6 +67,10 @@ pub(super) enum Next {
 pub(super) enum Due {
     /// A clean stop ends, and the node starts again.
     Stopped,
+    /// The process of an orderly stop ends.
+    Exit,
+    /// An orderly stop must have ended by now.
+    StopOverdue,
     Tick {
         at_us: u64,
     },

@@ -163,7 +163,7 @@ fn refused_fault(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
             Crash => "one process cannot lose power alone, but `kill` ends it",
             DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind => "the nodes use a real disk",
             Skew | Jump => "all nodes use the clock of this machine",
-            Clone | Evict | Vanish | Upgrade | Hostile => "only simulated nodes have it",
+            Clone | Evict | Vanish | Upgrade | Hostile | Stop | Retire => "only simulated nodes have it",
         };
         Some((keys, only_simulated(&format!("the fault `{kind}`"), reason)))
     });

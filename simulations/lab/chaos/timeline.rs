@@ -186,7 +186,7 @@ impl Timeline {
             }
             Leave => self.step(at, Act::Leave(node), Part::Happens, node, &text),
             Crash | Clone | DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind | Skew | Jump | Evict
-            | Vanish | Upgrade | Hostile => unreachable!("`input` refuses the fault `{}`", fault.kind),
+            | Vanish | Upgrade | Hostile | Stop | Retire => unreachable!("`input` refuses the fault `{}`", fault.kind),
         }
     }
 

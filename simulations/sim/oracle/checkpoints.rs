@@ -8,7 +8,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointChain};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::paxos::{QuorumReply, Registers};
+use folkmoot_core::engine::paxos::{QuorumReply, QuorumRequest, Registers};
 use folkmoot_core::engine::{Config, Event, Input, Now, Output, Replica};
 use folkmoot_fleet::capacity::Capacity;
 use folkmoot_fleet::tasks::Task;
@@ -89,7 +89,7 @@ fn check_idle(replica: &Replica) -> Verdict {
 /// Acquires a lock on a node that decides alone, and returns the token.
 fn acquire(replica: &mut Replica, lock: &str, now: Now) -> Option<u64> {
     let waiter = Waiter { holder: "survivor".to_owned(), request: RequestId(1), lease_ms: 1_000 };
-    replica.propose_lock_change(lock, LockChange::Acquire { waiter, waits: false, expired: None }, now);
+    replica.propose(lock, QuorumRequest::Lock(LockChange::Acquire { waiter, waits: false, expired: None }), now);
     loop {
         for output in Some(replica.drain().collect::<Vec<Output>>()).filter(|outputs| !outputs.is_empty())? {
             match output {

@@ -36,7 +36,7 @@
 //! | a breaker never opens for a healthy service, and connected nodes show each change in time | [`services`] |
 //! | an instance is taken out and returns in time, and a steady one causes no writes | [`instances`] |
 //! | each node knows which members run, also without a link to them | [`members`] |
-//! | the most suitable members vote | [`voters`] |
+//! | the most suitable members vote, and a voter that stops hands its vote only to a fit member | [`voters`] |
 //! | after a freeze, no timer runs before the node has caught up | [`timers`] |
 //! | a copy from a watch equals a read, and voters and other members give the same answers | [`views`] |
 //! | after the deletion of all data and the end of all retentions, nothing is left over | [`leftovers`] |

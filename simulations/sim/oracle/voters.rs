@@ -1,4 +1,5 @@
-//! In a calm cluster, the most suitable members vote.
+//! In a calm cluster, the most suitable members vote. A voter that stops hands its vote only to a member that is fit
+//! for it, and the voters do not shrink by that.
 
 use super::{Verdict, wrong};
 
@@ -38,4 +39,42 @@ pub fn check(members: &[Member<'_>]) -> Verdict {
         }
     }
     if voters().count() < 3 { wrong("voters", "fewer than three running members vote") } else { Ok(()) }
+}
+
+/// A change of voters that removes a voter because it stops in good order.
+#[derive(Debug)]
+pub struct Handover {
+    /// The name of the voter that stops.
+    pub from: String,
+    /// The members that get a vote.
+    pub to: Vec<Successor>,
+}
+
+/// A member that gets a vote in a [`Handover`].
+#[derive(Debug)]
+pub struct Successor {
+    /// Its name.
+    pub name: String,
+    /// True if it is ephemeral, or has `vote = off`.
+    pub abstains: bool,
+    /// True if it has not caught up since its start.
+    pub is_behind: bool,
+    /// True if it began to stop no later than the voter.
+    pub was_stopping: bool,
+}
+
+/// Checks a handover when it begins.
+pub fn check_handover(Handover { from, to }: &Handover) -> Verdict {
+    if to.is_empty() {
+        return wrong("voters", format!("the voters shrink, because {from} stops without a successor"));
+    }
+    to.iter().try_for_each(|successor| {
+        let flaw = match successor {
+            Successor { abstains: true, .. } => "must not vote",
+            Successor { is_behind: true, .. } => "has not caught up",
+            Successor { was_stopping: true, .. } => "is stopping too",
+            _ => return Ok(()),
+        };
+        wrong("voters", format!("the vote of {from} goes to {}, which {flaw}", successor.name))
+    })
 }

@@ -524,6 +524,18 @@ fn planted_bugs_of_quiet_links_are_found() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn planted_bugs_about_changes_of_hosts_are_found() {
+    check_found("lost-voters-are-dropped", Mutant::LostVoterKept, "expectation");
+    check_found("hosts-retire-in-turn", Mutant::StopsAtOnce, "expectation");
+    check_found("successors-are-not-ready", Mutant::HandoverShrinks, "voters");
+    check_found("hosts-restart-in-order", Mutant::SuccessorStops, "voters");
+    check_found("successors-are-not-ready", Mutant::SuccessorBehind, "voters");
+    check_found("successors-come-late", Mutant::StoppedVoterAwaited, "expectation");
+    check_found("successors-are-not-ready", Mutant::HandoverEndless, "voters");
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_about_absent_members_are_found() {
     check_found("relay-trees", Mutant::UnlinkedIsDown, "members");
     check_found("relay-trees", Mutant::StaleTimers, "timers");

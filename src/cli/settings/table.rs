@@ -273,8 +273,9 @@ settings! {
 
     /// Replace a voter with another member if the voter is unreachable for this long.
     ///
-    /// The minimum is `5s`. Choose a time that is a little longer than a restart of a host. Until the replacement, the
-    /// cluster can survive fewer failures of [voters](../fleet/locks.md#voters).
+    /// The minimum is `5s`. A voter that stops in good order is replaced without this wait. Choose a time that is a
+    /// little longer than the reboot of a host that has crashed. Until the replacement, the cluster can survive fewer
+    /// failures of [voters](../fleet/locks.md#voters).
     replace_voters_after: Millis = one("DURATION", parse::patience).default("2m")
         => ToBuilder(|node, time| node.replace_voters_after(duration(time)));
 

@@ -231,6 +231,13 @@ mutants! {
     NatIgnored, "nat-ignored", "members behind NAT vote although three others can";
     AbstainerVotes, "abstainer-votes", "a member with `vote = off` becomes a voter";
     RegionsIgnored, "regions-ignored", "the voters are not spread over the regions";
+    LostVoterKept, "lost-voter-kept", "a lost voter without a replacement is never dropped";
+    StopsAtOnce, "stops-at-once", "a voter that stops in good order does not wait for its handover";
+    HandoverShrinks, "handover-shrinks", "a voter that stops gives up its vote although it has no successor";
+    SuccessorStops, "successor-stops", "a voter hands its vote to a member that is stopping too";
+    SuccessorBehind, "successor-behind", "a voter hands its vote to a member that has not caught up";
+    StoppedVoterAwaited, "stopped-voter-awaited", "the voters wait for one that has stopped, although a successor is ready";
+    HandoverEndless, "handover-endless", "a voter that stops waits for its handover without a time limit";
     SuspicionKept, "suspicion-kept", "a node that loses a link does not tell its peers";
     NeverSwept, "never-swept", "a node that loses a link does not probe its other links";
     OldAnswersCount, "old-answers-count", "a node counts as behind because its quiet peers answered long ago";

@@ -26,13 +26,13 @@ mod session;
 pub use self::clocks::{BaseRound, ClockEntry, ClockReport, RequestClock};
 pub use self::lane::Lane;
 pub use self::presence::{
-    HOST_METRICS_BYTES_MAX, HeartbeatKind, HeartbeatStatus, HostMetrics, MemberAttributes, Overview, Reachability,
-    Timestamps,
+    HOST_METRICS_BYTES_MAX, HeartbeatKind, HeartbeatStatus, HostMetrics, MemberAttributes, Overview, ProcessPhase,
+    Reachability, Timestamps,
 };
 pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMode};
 
-/// The newest version of the protocol. It adds [`Message::RequiredLevel`] and the [frontier](super::frontier) to
-/// version 3, and its nodes need no [inquiry](super::members::inquiry).
+/// The newest version of the protocol. It adds [`Message::RequiredLevel`], the [frontier](super::frontier) and the
+/// [`ProcessPhase`] to version 3, and its nodes need no [inquiry](super::members::inquiry).
 pub const PROTOCOL: u16 = 4;
 /// The newest version that Folkmoot 0.4 speaks.
 pub const PROTOCOL_OF_0_4: u16 = 3;

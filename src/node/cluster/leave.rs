@@ -1,5 +1,5 @@
 //! Lets this node leave its cluster gracefully. The node announces its departure, hands over its vote if it is a voter,
-//! and stops once a remaining member has saved all its writes.
+//! and stops once a remaining member has saved all its writes. A node that only stops hands over its vote too.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,12 +7,13 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::paxos::Voter;
 use folkmoot_core::engine::{Liveness, Replica, write};
-use folkmoot_fleet::Host;
+use folkmoot_fleet::{Host, members};
 
 #[cfg(doc)]
 use crate::Cluster;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::MembershipHandle;
+use crate::data::DataNode;
 use crate::runtime::handle::Runtime;
 use crate::runtime::names::sorted_member_names;
 
@@ -65,6 +66,16 @@ impl MembershipHandle {
                 stop_when_confirmed(&inner).await
             })
             .await
+    }
+}
+
+/// Lets a node that stops hand over its vote, and logs it if that takes too long.
+pub(crate) async fn hand_over_vote(node: &DataNode) {
+    if !members::hand_over_vote(node).await {
+        tracing::warn!(
+            "this node stops before the change of voters is complete. Before you stop another host, check with \
+             `folkmoot voters` that the others have completed it"
+        );
     }
 }
 

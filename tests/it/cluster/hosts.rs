@@ -13,6 +13,40 @@ async fn replace(cluster: &mut Cluster, index: usize) {
     cluster.nodes[index] = cluster[index].launch.clone().start().await;
 }
 
+/// Starts a host with a new name. As soon as it is ready, the node `old` gets SIGTERM.
+async fn retire(cluster: &mut Cluster, old: usize) {
+    let name = format!("node-{}", cluster.nodes.len());
+    let newest = cluster[cluster.nodes.len() - 1].address().to_owned();
+    let new = cluster.launch(Launch::new(cluster.dir(), &name, "sled").joining(&newest)).await;
+    let readiness = async || cluster[new].http.get("/readyz").await.status;
+    eventually("a ready node", readiness, |status| *status == 200).await;
+    cluster.nodes[old].stop().await;
+}
+
+#[tokio::test]
+async fn a_new_host_gets_the_vote_of_one_that_stops() {
+    let mut cluster = Cluster::voting(3).await;
+    retire(&mut cluster, 0).await;
+    cluster[3].http.shows("/v1/voters", |view| view["is_voter"] == true && view["changing"] == false).await;
+    cluster.nodes[1].kill();
+    cluster[3].http.post("/v1/locks/deploy", json!({ "holder": "h", "lease_ms": 5_000 })).await.ok();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_lock_stays_held_while_all_hosts_are_replaced_in_turn() {
+    for hosts in [1, 3] {
+        let mut cluster = Cluster::voting(hosts).await;
+        cluster[0].http.post("/v1/locks/deploy", json!({ "holder": "first", "lease_ms": 600_000 })).await.ok();
+        for old in 0..hosts {
+            retire(&mut cluster, old).await;
+        }
+        cluster.voters(hosts).await;
+        let lock = cluster[hosts].http.get("/v1/locks/deploy").await.ok();
+        assert_eq!(lock["holder"], "first", "{hosts} hosts: {lock}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn hosts_with_the_same_join_list_form_only_one_cluster_even_after_a_disk_loss() {

@@ -13,8 +13,8 @@ use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
     BaseRound, ClockEntry, ClockReport, ComparedSet, Digests, FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello,
-    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, RequestClock, SyncGoal,
-    SyncMode, Timestamps,
+    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, RequestClock,
+    SyncGoal, SyncMode, Timestamps,
 };
 use folkmoot_core::engine::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
 use serde_json::json;
@@ -182,7 +182,12 @@ fn samples() -> Vec<Message<'static>> {
             has_data: true,
             times: Timestamps::default(),
             attributes: MemberAttributes::default(),
-            status: HeartbeatStatus { kind: HeartbeatKind::Answer, cannot_write: true, votes: 300 },
+            status: HeartbeatStatus {
+                kind: HeartbeatKind::Answer,
+                phase: ProcessPhase::Running,
+                cannot_write: true,
+                votes: 300,
+            },
         },
         Message::Overview(Overview { unwritable: [replica.node].into(), ..Overview::default() }),
         Message::Suspicion([replica.node].into()),
@@ -195,7 +200,12 @@ fn samples() -> Vec<Message<'static>> {
             has_data: true,
             times: Timestamps { sent_ms: 900, echo_ms: 4 },
             attributes: MemberAttributes { abstains: true, ..MemberAttributes::default() },
-            status: HeartbeatStatus { kind: HeartbeatKind::Steady, cannot_write: false, votes: 0 },
+            status: HeartbeatStatus {
+                kind: HeartbeatKind::Steady,
+                phase: ProcessPhase::Running,
+                cannot_write: false,
+                votes: 0,
+            },
         },
     ];
     let survey =

@@ -6,6 +6,7 @@
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
+//! | `stop` | what a node waits for before it stops in good order |
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `warnings` | the locks that warn of missing writes, and when to check them |
@@ -21,6 +22,7 @@ pub mod owners;
 pub(in crate::engine) mod publish;
 mod selection;
 mod state;
+pub(in crate::engine) mod stop;
 mod storage;
 mod survey;
 #[allow(missing_docs, reason = "only our own crates use it")]

@@ -2,17 +2,21 @@
 //!
 //! - A member that abstains does not vote, unless it is the last voter.
 //! - No member becomes a voter if its version lacks the feature level that the cluster uses (see the *gate*).
+//! - A member that is stopping does not become a voter. A voter that [stops](super::stop) gives its vote to a member
+//!   that has caught up, and keeps it if there is none.
 //! - Members that every node can dial come first. A member behind NAT votes only while fewer than three others do.
 //! - Among equals, a member from the region with the fewest voters comes first.
 //!
 //! A running voter gives way only to a strictly better member. So the set settles, even if several nodes propose
 //! changes at once.
 
+use super::stop::has_heard_of_stop;
 use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
-use crate::engine::message::{MemberAttributes, Reachability};
+use crate::engine::members::peer::Peer;
+use crate::engine::message::{MemberAttributes, ProcessPhase, Reachability};
 use crate::engine::paxos::{Voter, Voters};
 
 /// Neither an absent voter nor a NAT shrinks the set below this size. A smaller set survives no failure.
@@ -34,10 +38,52 @@ impl VoterSelection<'_> {
         let candidates = self.candidates();
         let replaced = self.voters.set.iter().filter_map(|voter| self.replaced_voter(voter, &candidates));
         replaced
+            .chain(self.voters_without_own(&candidates))
+            .chain(self.voters_without_stopped(&candidates))
             .chain(self.voters_without_down(&candidates))
             .chain(self.better_voters(&candidates))
             .chain(self.grown_voters(&candidates))
             .find(can_answer)
+    }
+
+    /// True if a running node could take the vote of this node, now or once it has caught up. The node may be so new
+    /// that nothing is known about it yet.
+    pub(super) fn may_succeed(&self, node: &NodeId) -> bool {
+        let members = self.cx.members;
+        let is_barred = members.contains_key(node) && members.is_barred_by_gate(node);
+        let others = without(self.voters, &self.consensus.own_voter());
+        let is_suitable = |peer: &Peer| {
+            let is_needless = peer.attributes.is_behind_nat() && self.reachable(&others).len() >= VOTERS_MIN;
+            !(peer.attributes.abstains || peer.cannot_write || self.is_stopping(node) || is_needless)
+        };
+        self.voters.with_node(node).next().is_none()
+            && !(members.has_left(node) || members.is_ephemeral(node) || is_barred)
+            && self.cx.peers.get(node).is_none_or(is_suitable)
+    }
+
+    /// The next set, if this node is a voter that is stopping.
+    fn voters_without_own(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let own = self.consensus.own_voter();
+        if !self.is_stopping(&own.node) || !self.voters.contains(&own) {
+            return None;
+        }
+        let mut set = without(self.voters, &own);
+        let successor = self.best(candidates, &set);
+        set.extend(successor);
+        (successor.is_some() || self.cx.planted(Mutant::HandoverShrinks)).then_some(set)
+    }
+
+    /// The next set, if a voter has stopped in good order and still has its vote. Its successor may have come too late,
+    /// or it was killed during its stop.
+    fn voters_without_stopped(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let has_stopped = |voter: &&Voter| {
+            let peer = self.cx.peers.get(&voter.node).filter(|_| !self.cx.planted(Mutant::StoppedVoterAwaited));
+            peer.is_some_and(|peer| peer.phase == ProcessPhase::Stopping && peer.liveness == Liveness::Down)
+        };
+        let mut set = without(self.voters, self.voters.set.iter().find(has_stopped)?);
+        let successors = Vec::from_iter(candidates.iter().copied().filter(|new| self.has_caught_up(&new.node)));
+        set.push(self.best(&successors, &set)?);
+        Some(set)
     }
 
     /// The next set, if this voter has left, abstains, or has a new store.
@@ -80,13 +126,13 @@ impl VoterSelection<'_> {
             .iter()
             .filter(|voter| self.consensus.down_voters.contains_key(&voter.node))
             .find_map(replace);
-        // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
+        // Remove a lost voter even without a replacement. The others then need fewer votes for a decision, and they free
+        // registers only while all voters are reachable.
         let is_lost = |gone: &&Voter| {
-            let blocks = self.cx.overview.away.contains(&gone.node)
-                && self.consensus.acceptor.len() > self.cx.config.limits.registers;
+            let is_away = self.cx.overview.away.contains(&gone.node) && !self.cx.planted(Mutant::LostVoterKept);
             self.voters.set.len() > VOTERS_MIN
                 && is_over(&gone.node)
-                && (blocks || self.consensus.has_many_registers(self.cx))
+                && (is_away || self.consensus.has_many_registers(self.cx))
         };
         replaced.or_else(|| self.voters.set.iter().find(is_lost).map(|gone| without(self.voters, gone)))
     }
@@ -99,6 +145,25 @@ impl VoterSelection<'_> {
         self.voters.version == if *node == self.consensus.id.node { self.consensus.version_reported } else { of_peer() }
     }
 
+    /// True if a peer has caught up, and can store the votes that a handover brings.
+    fn has_caught_up(&self, node: &NodeId) -> bool {
+        let is_current = |peer: &Peer| {
+            peer.phase != ProcessPhase::Starting
+                && peer.established().is_some_and(|link| link.has_data)
+                && !peer.cannot_write
+                && !self.cx.overview.away.contains(node)
+        };
+        self.cx.peers.get(node).is_some_and(is_current) || self.cx.planted(Mutant::SuccessorBehind)
+    }
+
+    fn is_stopping(&self, node: &NodeId) -> bool {
+        if *node == self.consensus.id.node {
+            return self.cx.stopping_since_ms.is_some();
+        }
+        let has_announced = self.cx.peers.get(node).is_some_and(|peer| peer.phase == ProcessPhase::Stopping);
+        has_announced && !self.cx.planted(Mutant::SuccessorStops)
+    }
+
     /// The members that can become voters, in order of ids.
     fn candidates(&self) -> Vec<Voter> {
         let as_voter = |node: NodeId| {
@@ -108,7 +173,12 @@ impl VoterSelection<'_> {
         };
         let stands = |voter: &Voter| {
             let attributes = self.attributes(voter);
-            !attributes.abstains && attributes.reachability != Reachability::Unknown
+            !attributes.abstains && attributes.reachability != Reachability::Unknown && !self.is_stopping(&voter.node)
+        };
+        // Hosts often stop together. So a node that is stopping trusts only what it has heard since then.
+        let is_confirmed = |voter: &Voter| {
+            self.cx.stopping_since_ms.is_none()
+                || has_heard_of_stop(&voter.node, self.cx) && self.has_caught_up(&voter.node)
         };
         self.cx
             .members
@@ -116,6 +186,7 @@ impl VoterSelection<'_> {
             .filter(|node| !self.cx.members.is_barred_by_gate(node))
             .filter_map(as_voter)
             .filter(stands)
+            .filter(is_confirmed)
             .collect()
     }
 

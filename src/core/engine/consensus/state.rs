@@ -40,6 +40,8 @@ pub(in crate::engine) struct ConsensusContext<'a> {
     pub overview: &'a Overview,
     /// The attributes of this node.
     pub attributes: MemberAttributes,
+    /// The time at which this process began an orderly stop, in ms.
+    pub stopping_since_ms: Option<u64>,
 }
 
 impl ConsensusContext<'_> {

@@ -2,6 +2,7 @@
 
 mod away;
 mod fields;
+mod stop;
 mod sweep;
 mod votes;
 

@@ -112,12 +112,13 @@ impl Consensus {
         }
     }
 
-    /// Takes the next step towards the wanted set of voters. Usually only the leader does this. A voter with too many
-    /// registers can also begin a change.
+    /// Takes the next step towards the wanted set of voters. Usually only the leader does this. A voter can also begin a
+    /// change if it has too many registers, or if it is stopping.
     pub(in crate::engine) fn adjust_voters(&mut self, cx: &ConsensusContext<'_>) {
         let Some(voters) = self.voters.clone() else { return };
+        let hands_over = cx.stopping_since_ms.is_some() && voters.contains(&self.own_voter());
         // The leader may have missed registers, so it may not know that the other voters have too many.
-        let may_begin = voters.next.is_none() && self.has_many_registers(cx);
+        let may_begin = voters.next.is_none() && (hands_over || self.has_many_registers(cx));
         if self.transfer.change.is_some() || !(may_begin || self.leads_changes(&voters, cx)) {
             return;
         }

@@ -251,6 +251,7 @@ impl Peer {
         self.finish_syncing(own);
         let Peer { link: Some(link), durable, synced_ms, .. } = self else { return };
         link.echo_ms = link.echo_ms.max(times.sent_ms);
+        link.answered_ms = link.answered_ms.max(times.echo_ms);
         // The first heartbeat has no echo, but it follows this node's hello.
         let at_ms = times.echo_ms.max(link.since_ms).min(now.mono_ms());
         if own.covers_all(durable) {

@@ -13,8 +13,8 @@ use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Output};
 use crate::engine::message::{
-    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, MemberAttributes, Message, Reachability,
-    Timestamps,
+    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, MemberAttributes, Message, PROTOCOL_OF_0_4,
+    ProcessPhase, Reachability, Timestamps,
 };
 
 impl Membership {
@@ -61,6 +61,7 @@ impl Membership {
         if record.replica.replace(hello.replica) != Some(hello.replica) {
             // The peer was restarted, perhaps from an older disk. Its next report will cover all ops on its disk.
             record.durable = Clock::new();
+            record.phase = ProcessPhase::Starting;
         }
         record.store = Some(hello.store);
         // The peer may now have a different store.
@@ -230,11 +231,24 @@ impl Membership {
         let has_data = self.has_data();
         let attributes = self.attributes;
         let cannot_write = self.cannot_write;
-        let status = HeartbeatStatus { kind, cannot_write, votes: cx.electorate.durable_votes };
+        let is_old = link.protocol <= PROTOCOL_OF_0_4;
+        let phase = if is_old { ProcessPhase::Running } else { self.phase() };
+        // Version 0.4 cannot be told of a stop. But it gives no vote to a member that does not know the voters.
+        let voters = if is_old && self.phase() == ProcessPhase::Stopping { 0 } else { voters };
+        let status = HeartbeatStatus { kind, phase, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(kind, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, status });
         if kind == HeartbeatKind::Steady || self.prober.home == Some(peer) {
             self.host_metrics.send_own(peer, cx);
+        }
+    }
+
+    /// The phase of this process.
+    pub(super) fn phase(&self) -> ProcessPhase {
+        match self.stopping_since_ms {
+            Some(_) => ProcessPhase::Stopping,
+            None if self.has_current_data() => ProcessPhase::Running,
+            None => ProcessPhase::Starting,
         }
     }
 

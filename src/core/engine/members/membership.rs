@@ -48,6 +48,8 @@ pub(in crate::engine) struct Membership {
     pub(super) attributes: MemberAttributes,
     /// True while this node refuses writes.
     pub(super) cannot_write: bool,
+    /// The time at which this process began an orderly stop, in ms.
+    pub stopping_since_ms: Option<u64>,
     pub(super) prober: Prober,
     pub(super) host_metrics: HostMetricsTable,
     pub(super) incarnations: LiveIncarnations,
@@ -114,6 +116,7 @@ impl Membership {
             wake_detector: WakeDetector::new(now),
             attributes: MemberAttributes::ORDINARY,
             cannot_write: false,
+            stopping_since_ms: None,
             prober: Prober::default(),
             host_metrics: HostMetricsTable::default(),
             incarnations: LiveIncarnations::default(),

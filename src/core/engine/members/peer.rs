@@ -11,7 +11,9 @@ use super::probes::{PROBE_MS, ProbeState};
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_4};
+use crate::engine::message::{
+    FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_4, ProcessPhase,
+};
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
 use crate::engine::wire::messages::LinkCodec;
@@ -158,6 +160,8 @@ pub struct Peer {
     pub voters: u64,
     /// The attributes in the peer's last heartbeat.
     pub attributes: MemberAttributes,
+    /// The latest phase that the peer's process has announced. It is kept when the link breaks.
+    pub phase: ProcessPhase,
     /// True if the peer refuses writes, according to its last heartbeat.
     pub cannot_write: bool,
     /// True if an [`inquiry`](super::inquiry) has found its gate closed, and no link was established since.
@@ -189,6 +193,7 @@ impl Peer {
             store: None,
             voters: 0,
             attributes: MemberAttributes::default(),
+            phase: ProcessPhase::Starting,
             cannot_write: false,
             has_closed_gate: false,
             reported_own: (0, 0),
@@ -309,6 +314,8 @@ pub struct Link {
     pub(in crate::engine) beyond_fence: BTreeMap<Slot, u64>,
     /// The time in the peer's last heartbeat, in ms of the peer's clock.
     pub echo_ms: u64,
+    /// The send time of this node's latest heartbeat that the peer has answered, in ms.
+    pub(in crate::engine) answered_ms: u64,
     /// The next value of [`Peer::synced_ms`], and the ops that this node needs for it.
     pub syncing: Option<(u64, Clock)>,
     /// The last overview that the peer sent.
@@ -357,6 +364,7 @@ impl Link {
             reported: Clock::new(),
             beyond_fence: BTreeMap::new(),
             echo_ms: 0,
+            answered_ms: 0,
             syncing: None,
             overview: None,
             has_overview: false,

@@ -25,7 +25,7 @@ use super::membership::MembershipContext;
 use super::peer::{Link, Peer};
 use crate::clock::{Clock, NodeId};
 use crate::engine::limits::HEARTBEAT_MS;
-use crate::engine::message::{HeartbeatKind, HeartbeatStatus, MemberAttributes, Message};
+use crate::engine::message::{HeartbeatKind, HeartbeatStatus, MemberAttributes, Message, ProcessPhase};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant, Now, Output};
 
@@ -144,7 +144,7 @@ pub(super) struct Prober {
     /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
     pub home: Option<NodeId>,
     /// The state that this node last sent to all its peers.
-    announced: Option<(u64, bool, MemberAttributes, bool)>,
+    announced: Option<(u64, bool, MemberAttributes, bool, ProcessPhase)>,
     /// The last time at which this process stalled, in ms.
     stalled_ms: u64,
 }
@@ -193,7 +193,7 @@ impl Membership {
     pub fn due_heartbeats(&mut self, voters: u64, cx: &mut MembershipContext<'_>) -> Vec<NodeId> {
         let now_ms = cx.now.mono_ms();
         // The voters choose the next voters by these facts, so a change must not wait for its turn.
-        let facts = Some((voters, self.has_data(), self.attributes, self.cannot_write));
+        let facts = Some((voters, self.has_data(), self.attributes, self.cannot_write, self.phase()));
         let has_news = std::mem::replace(&mut self.prober.announced, facts) != facts;
         let usual_ms = self.prober.usual_ms();
         let is_sweep = self.take_sweep(now_ms);
@@ -268,6 +268,8 @@ impl Membership {
         if std::mem::replace(&mut record.cannot_write, status.cannot_write) != status.cannot_write {
             self.changed.insert(peer);
         }
+        let begins_to_stop = status.phase == ProcessPhase::Stopping && record.phase != ProcessPhase::Stopping;
+        record.phase = record.phase.max(status.phase);
         let was_quiet = std::mem::replace(&mut probing.is_quiet, status.kind != HeartbeatKind::Steady);
         if status.kind == HeartbeatKind::Answer && echo_ms > 0 {
             let sample_ms = cx.now.mono_ms().saturating_sub(echo_ms).min(ROUND_TRIP_MS_MAX);
@@ -280,7 +282,11 @@ impl Membership {
         if was_quiet && status.kind == HeartbeatKind::Steady {
             record.restart_detector(cx.now);
         }
-        status.kind == HeartbeatKind::Probe || status.kind == HeartbeatKind::Steady && !is_steady_here
+        // A voter that stops waits for this answer, and for the members that this node reaches.
+        if begins_to_stop {
+            self.send_overview(cx);
+        }
+        begins_to_stop || status.kind == HeartbeatKind::Probe || status.kind == HeartbeatKind::Steady && !is_steady_here
     }
 
     /// Call this when a peer with a link has just gone down. If the link itself was closed, all peers notice that.

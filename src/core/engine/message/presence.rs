@@ -33,10 +33,22 @@ pub enum HeartbeatKind {
     Answer,
 }
 
-/// The part of a heartbeat that gives its kind and the status of the sender's disk.
+/// How far a process has come between its start and its end. It never returns to an earlier phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProcessPhase {
+    /// It has not yet caught up with another member.
+    Starting,
+    /// It has caught up. Version 0.4 announces no phase, and always counts as running.
+    Running,
+    /// It has begun an orderly stop.
+    Stopping,
+}
+
+/// The part of a heartbeat that gives its kind, and the status of the sender's process and disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeartbeatStatus {
     pub kind: HeartbeatKind,
+    pub phase: ProcessPhase,
     /// True if the sender refuses writes, for example because its disk is full.
     pub cannot_write: bool,
     /// The number of commits with votes on the sender's disk. Peers remember it, so that a voter can detect that its
@@ -120,19 +132,30 @@ pub struct HostMetrics {
 
 impl HeartbeatStatus {
     pub(super) fn write(self, w: &mut ByteWriter) {
-        w.u8(((self.kind as u8) << 1) | u8::from(self.cannot_write));
+        let phase = match self.phase {
+            ProcessPhase::Running => 0,
+            ProcessPhase::Starting => 1,
+            ProcessPhase::Stopping => 2,
+        };
+        w.u8((phase << 3) | ((self.kind as u8) << 1) | u8::from(self.cannot_write));
         w.varint(self.votes);
     }
 
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
         let flags = r.u8()?;
-        let kind = match flags >> 1 {
+        let kind = match (flags >> 1) & 3 {
             0 => HeartbeatKind::Steady,
             1 => HeartbeatKind::Probe,
             2 => HeartbeatKind::Answer,
             _ => return Err(DecodeError::Bounds("the kind of a heartbeat")),
         };
-        Ok(Self { kind, cannot_write: flags & 1 == 1, votes: r.varint()? })
+        let phase = match flags >> 3 {
+            0 => ProcessPhase::Running,
+            1 => ProcessPhase::Starting,
+            2 => ProcessPhase::Stopping,
+            _ => return Err(DecodeError::Bounds("the phase of a process")),
+        };
+        Ok(Self { kind, phase, cannot_write: flags & 1 == 1, votes: r.varint()? })
     }
 }
 

@@ -33,11 +33,6 @@ impl Replica {
         id
     }
 
-    /// Proposes a change of a lock. The result arrives as an event with the returned id.
-    pub fn propose_lock_change(&mut self, name: &str, change: LockChange, now: Now) -> QuorumRequestId {
-        self.propose(name, QuorumRequest::Lock(change), now)
-    }
-
     /// Proposes a change of quorum fields. The result arrives as an event with the returned id.
     pub fn propose_fields_change(&mut self, name: &str, change: FieldsChange, now: Now) -> QuorumRequestId {
         self.propose(name, QuorumRequest::Fields(change), now)
@@ -57,6 +52,17 @@ impl Replica {
         self.audit.record_recovery(&voters, &mut lend!(audit, self, now));
         self.finish_step(now);
         voters
+    }
+
+    /// Prepares an orderly stop of this process. The first call tells the peers, and lets a voter hand over its vote.
+    /// Returns true once the voters no longer need this node. Repeat the call until then, but only for a limited time.
+    pub fn prepare_stop(&mut self, now: Now) -> bool {
+        if self.membership.stopping_since_ms.is_none() {
+            self.membership.stopping_since_ms = Some(now.mono_ms());
+            self.send_heartbeats(&Vec::from_iter(self.peers.established_ids()), HeartbeatKind::Probe, now);
+            self.finish_step(now);
+        }
+        !consensus::stop::is_needed(&self.consensus, &lend!(consensus, self, now))
     }
 
     /// Calls the consensus, and carries out its actions.

@@ -93,6 +93,7 @@ macro_rules! lend {
             state: &$r.state,
             overview: $r.membership.overview(),
             attributes: $r.membership.own_attributes(),
+            stopping_since_ms: $r.membership.stopping_since_ms,
         }
     };
     (conflicts, $r:ident, $now:expr) => {
