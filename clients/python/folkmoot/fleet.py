@@ -12,6 +12,7 @@ from .arguments import checked
 from .errors import FolkmootError, Refused, TaskFailed, TimedOut, is_temporary
 from .leases import Lease
 from .locks import AsyncLock, LockOptions
+from .nodes import DECISION_TIME
 from .request import Request, segment
 from .resources import Object, Part, given, pages
 from .results import Results
@@ -164,7 +165,10 @@ class AsyncVms(_Resource):
         return self._write("POST", id, body=spec)
 
     def hold(self, id: str, **options: Unpack[LockOptions]) -> AsyncLock:
-        """The right to run the VM. Use it like a lock. `holder` is the worker, by default the name of this host.
+        """The right to run the VM. Use it like a lock. `holder` is the worker.
+
+        By default, that is the `name` of the node on this host, as for `folkmoot vm run`. A client of another host's
+        node, or of several nodes, takes the host name.
 
         The lock counts as lost if somebody stops or migrates the VM. It stays held until your cleanup has ended.
         """
@@ -197,7 +201,28 @@ class _VmLock(AsyncLock):
     _TURN_MAX = 0.5
 
     def _body(self, holder: str | None) -> Object:
-        return {"worker": holder or socket.gethostname()}
+        return {"worker": holder}
+
+    async def _ask(self, node: int, body: Object, wait: float) -> Any:
+        # The question for the name is part of the attempt, so it is repeated and limited like the request itself.
+        body["worker"] = body["worker"] or await self._node_name(node) or socket.gethostname()
+        return await super()._ask(node, body, wait)
+
+    async def _node_name(self, node: int) -> str | None:
+        """The name of the node, if it is on this host."""
+        # The answer would depend on which of the nodes gives it.
+        if len(self._nodes.urls) > 1:
+            return None
+        timeout = min(self._nodes.timeout, DECISION_TIME)
+        try:
+            answer = await self._nodes.send(node, Request("GET", "/v1/own-worker"), timeout=timeout, is_urgent=True)
+        except Refused as error:
+            # Version 0.4 does not tell.
+            if error.status == 404:
+                return None
+            raise
+        name: str | None = answer.body["worker"]
+        return name
 
     def _lease(self, body: Object, grant: Any, asked: float = 0) -> Lease:
         # A VM always starts with a renewal, which also tells whether it must stay stopped.

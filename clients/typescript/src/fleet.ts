@@ -1,11 +1,11 @@
 // Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
 
 import type { Client } from "./client.js";
-import { FolkmootError, TaskFailed } from "./errors.js";
+import { FolkmootError, Refused, TaskFailed } from "./errors.js";
 import { WRITES_MAY_BE_MISSING } from "./handover.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
-import { type CallOptions, type Nodes, request, segment } from "./nodes.js";
+import { type CallOptions, DECISION_MS, type Nodes, request, segment } from "./nodes.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { type ApiObject, pages } from "./resources.js";
 import { Results } from "./results.js";
@@ -154,7 +154,8 @@ export class Vms extends Resource {
   }
 
   /**
-   * The right to run the VM. Use it like a lock. `holder` is the worker, by default the name of this host.
+   * The right to run the VM. Use it like a lock. `holder` is the worker. By default, that is the `name` of the node on
+   * this host, as for `folkmoot vm run`. A client of another host's node, or of several nodes, takes the host name.
    * The lock counts as lost if somebody stops or migrates the VM. It stays held until your handler has ended.
    */
   hold(id: string, ...more: never[]): Lock {
@@ -201,11 +202,27 @@ class VmLease extends Lease {
   }
 }
 
+/** The name of the client's node, if that is on this host. */
+async function nodeName(nodes: Nodes, stop: AbortSignal): Promise<string | null> {
+  // The answer would depend on which of the nodes gives it.
+  if (nodes.urls.length > 1) return null;
+  const call = request("GET", "/v1/own-worker");
+  call.lane = "calls";
+  try {
+    return (await nodes.send(0, call, undefined, Math.min(nodes.timeoutMs, DECISION_MS), stop)).body.worker;
+  } catch (error) {
+    // Version 0.4 does not tell.
+    if (error instanceof Refused && error.status === 404) return null;
+    throw error;
+  }
+}
+
 const VM: Kind = {
   noun: "VM",
   path: (name) => `/v1/vms/${name}/run`,
   // A node cannot withdraw the wait for a VM. So each wait is short.
   turnMsMax: 500,
-  body: (worker = HOST ?? WORKER_DEFAULT) => ({ worker }),
+  body: (worker) => ({ worker }),
+  defaultWorker: async (nodes, stop) => (await nodeName(nodes, stop)) ?? HOST ?? WORKER_DEFAULT,
   Lease: VmLease,
 };

@@ -17,6 +17,8 @@ export interface Kind {
   /** The longest time that one request waits at a node. */
   turnMsMax: number;
   body(holder?: string): { holder?: string; request?: string; worker?: string };
+  /** Makes one attempt to find the worker for a body that names none. */
+  defaultWorker?(nodes: Nodes, stop: AbortSignal): Promise<string>;
   Lease: typeof Lease;
 }
 
@@ -172,6 +174,8 @@ export class Lock {
   }
 
   async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
+    // The question for the name is part of the attempt, so it is repeated and limited like the request itself.
+    if (this.#kind.defaultWorker) body.worker ??= await this.#kind.defaultWorker(this.#nodes, stop);
     const call = request("POST", this.#path, { body: { ...body, wait_ms: waitMs } });
     call.lane = waitMs ? "none" : "calls";
     call.undo = (grant) => this.#undo(body, grant);
