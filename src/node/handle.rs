@@ -172,6 +172,8 @@ impl Node {
     ///
     /// Fails if the disk may lack some writes, because it has failed or the node is broken. The node has stopped all
     /// the same. Writes that it has confirmed as saved are safe, unless the error says that the store is damaged.
+    ///
+    /// If you have just dropped a guard, its release first gets up to 1 s more.
     pub async fn shutdown(&self) -> Result<(), RunError> {
         self.parts.stopped.get_or_init(|| self.stop()).await.clone()
     }
