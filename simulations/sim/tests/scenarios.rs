@@ -530,6 +530,7 @@ fn planted_bugs_about_changes_of_hosts_are_found() {
     check_found("successors-are-not-ready", Mutant::HandoverShrinks, "voters");
     check_found("hosts-restart-in-order", Mutant::SuccessorStops, "voters");
     check_found("successors-are-not-ready", Mutant::SuccessorBehind, "voters");
+    check_found("only-voter-retires", Mutant::NewcomerMissed, "expectation");
     check_found("successors-come-late", Mutant::StoppedVoterAwaited, "expectation");
     check_found("successors-are-not-ready", Mutant::HandoverEndless, "voters");
 }

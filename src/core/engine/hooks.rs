@@ -236,7 +236,8 @@ mutants! {
     HandoverShrinks, "handover-shrinks", "a voter that stops gives up its vote although it has no successor";
     SuccessorStops, "successor-stops", "a voter hands its vote to a member that is stopping too";
     SuccessorBehind, "successor-behind", "a voter hands its vote to a member that has not caught up";
-    StoppedVoterAwaited, "stopped-voter-awaited", "the voters wait for one that has stopped, although a successor is ready";
+    StoppedVoterAwaited, "stopped-voter-awaited", "a stopped voter keeps its vote although a successor is ready";
+    NewcomerMissed, "newcomer-missed", "the only voter stops before a host that has just joined can dial it";
     HandoverEndless, "handover-endless", "a voter that stops waits for its handover without a time limit";
     SuspicionKept, "suspicion-kept", "a node that loses a link does not tell its peers";
     NeverSwept, "never-swept", "a node that loses a link does not probe its other links";

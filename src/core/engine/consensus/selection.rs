@@ -126,8 +126,8 @@ impl VoterSelection<'_> {
             .iter()
             .filter(|voter| self.consensus.down_voters.contains_key(&voter.node))
             .find_map(replace);
-        // Remove a lost voter even without a replacement. The others then need fewer votes for a decision, and they free
-        // registers only while all voters are reachable.
+        // Remove a lost voter even without a replacement. The others then need fewer votes for a decision, and they
+        // free registers only while all voters are reachable.
         let is_lost = |gone: &&Voter| {
             let is_away = self.cx.overview.away.contains(&gone.node) && !self.cx.planted(Mutant::LostVoterKept);
             self.voters.set.len() > VOTERS_MIN

@@ -8,14 +8,19 @@
 //! 3. It stays until the change is complete, and the new voters have it on their disks.
 //!
 //! Without such a member, the stop takes one round trip longer, and the node remains a voter. The others remember its
-//! announcement, and give its vote to the first member that can take it.
+//! announcement, and give its vote to the first member that can take it. If they are too few for that, the node first
+//! waits a moment for a host that may just have joined.
 
 use super::selection::VoterSelection;
 use super::{Consensus, ConsensusContext};
 use crate::clock::NodeId;
 use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
+use crate::engine::message::ProcessPhase;
 use crate::engine::paxos::Voter;
+
+/// The time that a new host needs to dial the voters after it has joined through another member, in ms.
+const NEWCOMER_MS: u64 = 2_000;
 
 /// True if this node, which has announced its stop, should go on for the sake of the voters. That can stay true for
 /// ever, so the caller must limit its wait.
@@ -48,7 +53,18 @@ pub(in crate::engine) fn is_needed(consensus: &Consensus, cx: &ConsensusContext<
     let linked = cx.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::Alive).map(|(node, _)| node);
     let mut running = linked.chain(overviews.flat_map(|overview| overview.reached.iter()));
     let selection = VoterSelection { consensus, voters, cx };
-    running.any(|node| selection.may_succeed(node))
+    if running.any(|node| selection.may_succeed(node)) {
+        return true;
+    }
+    // A member that does not vote tells nobody of a host that has joined through it. That matters only if the other
+    // voters cannot replace this node after its end.
+    let is_irreplaceable = !voters.is_quorum(|voter| *voter != own && electorate.reaches(cx.peers, voter));
+    let may_hide_newcomer = cx.peers.iter().any(|(node, peer)| {
+        let goes_on = peer.liveness == Liveness::Alive && peer.phase != ProcessPhase::Stopping;
+        goes_on && voters.with_node(node).next().is_none()
+    });
+    let is_early = cx.stopping_since_ms.is_some_and(|since_ms| cx.now.mono_ms() < since_ms + NEWCOMER_MS);
+    is_irreplaceable && may_hide_newcomer && is_early && !cx.planted(Mutant::NewcomerMissed)
 }
 
 /// True if the peer has answered a heartbeat that this node sent after it began to stop.

@@ -112,8 +112,8 @@ impl Consensus {
         }
     }
 
-    /// Takes the next step towards the wanted set of voters. Usually only the leader does this. A voter can also begin a
-    /// change if it has too many registers, or if it is stopping.
+    /// Takes the next step towards the wanted set of voters. Usually only the leader does this. A voter can also begin
+    /// a change if it has too many registers, or if it is stopping.
     pub(in crate::engine) fn adjust_voters(&mut self, cx: &ConsensusContext<'_>) {
         let Some(voters) = self.voters.clone() else { return };
         let hands_over = cx.stopping_since_ms.is_some() && voters.contains(&self.own_voter());
