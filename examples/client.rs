@@ -4,13 +4,14 @@
 //! default address, append its address to this command.
 
 use folkmoot::Client;
-use folkmoot::client::{API_DEFAULT, Event, WatchOptions, WriteOptions};
+use folkmoot::client::{WatchOptions, WriteOptions};
+use folkmoot::contract::Event;
 use folkmoot::document::Edit;
 use serde_json::{Map, json};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let client = Client::new(&std::env::args().nth(1).unwrap_or_else(|| API_DEFAULT.to_owned()))?;
+    let client = Client::new(&std::env::args().nth(1).unwrap_or_else(|| "http://127.0.0.1:7117".to_owned()))?;
     let documents = client.documents();
     let options = WriteOptions::default();
     let address = "vms/example".parse()?;

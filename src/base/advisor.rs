@@ -163,6 +163,7 @@ pub enum Malformed {
 
 impl Case {
     /// Checks the bounds of a case. The features of an invalid case are still finite numbers.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), Malformed> {
         name("collection", &self.collection, NAME_BYTES_MAX)?;
         name("field", &self.field, FIELD_BYTES_MAX)?;

@@ -10,6 +10,7 @@ pub const LEFT: &str = "left";
 
 /// An agent, as read from its document.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
 pub struct Agent {
     /// The id of the task that the agent works on.
     pub task: String,
@@ -46,6 +47,7 @@ pub struct AgentChange {
 
 impl Agent {
     /// Reads an agent from its document. `heard` means that its heartbeat has not expired.
+    #[doc(hidden)]
     pub fn of(task: &str, agent: &str, fields: &Map<String, Json>, heard: bool) -> Self {
         let text = |field: &str| fields.get(field).and_then(Json::as_str).map(str::to_owned);
         let data = fields.get("agent_data").and_then(Json::as_object).cloned().unwrap_or_default();

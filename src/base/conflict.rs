@@ -166,6 +166,7 @@ pub struct Conflict {
 
 impl Conflict {
     /// Records the action that was taken because the conflict waited for too long.
+    #[doc(hidden)]
     pub fn escalate(&mut self, to: To) {
         self.escalated = Some(to);
         self.status = match to {
@@ -176,6 +177,7 @@ impl Conflict {
     }
 
     /// Returns true if the status, the value, the resolver or the policy of the conflict changed.
+    #[doc(hidden)]
     pub fn has_changed(&self, now: &Self) -> bool {
         (self.status, &self.value, self.resolver, &self.policy) != (now.status, &now.value, now.resolver, &now.policy)
     }
@@ -186,11 +188,13 @@ impl Conflict {
     }
 
     /// A conflict that has ended. Only its id, document and field are known.
+    #[doc(hidden)]
     pub fn past(id: &str, document: &str, field: &str) -> Self {
         Self { field: Some(field.to_owned()), ..Self::new(id.to_owned(), document, Class::ConcurrentUpdate) }
     }
 
     /// A settled conflict without siblings.
+    #[doc(hidden)]
     pub fn new(id: String, document: &str, class: Class) -> Self {
         Self {
             id,

@@ -10,7 +10,6 @@ use crate::ParseError;
 use crate::address::AddressError;
 use crate::keeper::Lost;
 use crate::lock::{LockError, QuorumError};
-use crate::name::NameError;
 
 /// The reason why a call failed. Match on its [`kind`](Error::kind) to decide what to do, and show its message to
 /// people.
@@ -21,7 +20,7 @@ pub struct Error {
     cause: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// What a program can do about an [`Error`]. A failure has the same kind at an embedded node and through a client.
+/// What a program can do about an [`Error`]. The kinds are the same at an embedded node and through a client.
 ///
 /// The call has changed nothing, unless the kind says otherwise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -58,7 +57,7 @@ pub enum ErrorKind {
     /// The token does not allow the call, or one side does not trust the other.
     Denied,
     /// **The write is applied** and spreads to other nodes, but it is not yet as durable as you asked. Do not repeat an
-    /// increment.
+    /// increment. A `Session`, and the collections of a `Client`, report this as [`ErrorKind::OutcomeUnknown`].
     NotDurable,
     /// **The call may have changed something,** or may still do so. Read the state before you repeat it.
     OutcomeUnknown,
@@ -133,12 +132,6 @@ impl Classified for ParseError {
 }
 
 impl Classified for AddressError {
-    fn error_kind(&self) -> ErrorKind {
-        ErrorKind::Invalid
-    }
-}
-
-impl Classified for NameError {
     fn error_kind(&self) -> ErrorKind {
         ErrorKind::Invalid
     }

@@ -191,6 +191,7 @@ impl Instance {
 
     /// The same instance with other results of its checks.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_results(self, checks: Vec<InstanceHealth>) -> Self {
         Self { status: InstanceHealth::worst(&checks), checks, ..self }
     }

@@ -68,13 +68,14 @@ pub struct LeaseKeeper<H: Renewer> {
 pub enum Lost {
     /// The voters no longer accept the fencing token.
     #[error("the lock is not held under this token any more: {0}")]
-    Taken(LockError),
+    Taken(#[doc(hidden)] LockError),
     /// The lease is about to end, and could not be renewed.
     #[error("the lease ends in {left_ms} ms and could not be renewed: {cause}")]
     RunsOut {
         /// The milliseconds that remain to stop the work.
         left_ms: u64,
         /// Why the renewal failed.
+        #[doc(hidden)]
         cause: LockError,
     },
 }

@@ -112,6 +112,7 @@ impl fmt::Display for Blocker {
 
 /// A task as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
 pub struct Task {
     /// Identifies the task.
     pub id: String,
@@ -177,6 +178,7 @@ pub struct Task {
 
 impl Task {
     /// Reads a task from its document. Missing fields get their defaults.
+    #[doc(hidden)]
     pub fn of(id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Self {
         let [expired, created_ms] = ["expired", "created_ms"].map(|field| fields.get(field).and_then(Json::as_u64));
         // The voters may still have the decisions about a deleted task with the same id.
@@ -217,6 +219,7 @@ impl Task {
     }
 
     /// True if the document shows the decisions about a deleted task with the same id.
+    #[doc(hidden)]
     pub fn has_leftovers(&self) -> bool {
         self.expired.is_some_and(|expired| expired < self.created_ms)
     }
@@ -232,11 +235,13 @@ impl Task {
     }
 
     /// Asks the task's current or next worker to stop.
+    #[doc(hidden)]
     pub fn ask_to_cancel() -> Edit {
         Edit::Set { field: "cancel".into(), value: true.into() }
     }
 
     /// The edit that publishes a worker's report.
+    #[doc(hidden)]
     pub fn progress(progress: Json) -> Edit {
         Edit::Set { field: "progress".into(), value: progress }
     }

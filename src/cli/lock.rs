@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use folkmoot_client::view::ClusterView;
-use folkmoot_contract::{Lock, LockRequest, Page};
+use folkmoot_contract::{LockRequest, LockView, Page};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_terminal::api::ApiArg;
@@ -120,7 +120,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
                 is_stale = page.stale;
                 Ok(Page { items: page.items, next: page.next })
             };
-            each(page, |lock: Lock| output.row(&mut table, &lock, cells(&lock))).await?;
+            each(page, |lock: LockView| output.row(&mut table, &lock, cells(&lock))).await?;
             // A script would take an empty list to mean that no lock is held.
             if !is_voter {
                 return Err(Error::Failed(NOT_A_VOTER.to_owned()));
@@ -143,7 +143,7 @@ fn table() -> Table {
     Table::new(["NAME", "HOLDER", "TOKEN", "LEASE", "WAITING", "NOTE"]).if_empty("no locks")
 }
 
-fn cells(lock: &Lock) -> [String; 6] {
+fn cells(lock: &LockView) -> [String; 6] {
     let holder = lock.holder.as_deref().unwrap_or("nobody");
     let lease = lock.lease_ms.map(|ms| Millis(ms).to_string()).unwrap_or_default();
     let token = lock.token.to_string();

@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, Deadline, Problem, QueueClient};
 use folkmoot_contract::{
-    AWAIT_ROUND_MS, AwaitedTasks, Queue, QueueClaim, QueueClaimRequest, QueueRetried, StallReports, TaskClaimRequest,
-    TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
+    AWAIT_ROUND_MS, AwaitedTasks, QueueClaim, QueueClaimRequest, QueueRetried, QueueView, StallReports,
+    TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec, TaskState};
@@ -405,7 +405,7 @@ fn retentions(Retention { retention_ms, failed_retention_ms }: Retention) -> [St
 }
 
 /// Formats the number of tasks in each state, as in `3 pending (2 blocked), 1 running`. Omits states without tasks.
-fn counts(queue: &Queue) -> String {
+fn counts(queue: &QueueView) -> String {
     let mut some: Vec<_> = queue.tasks.iter().filter(|(_, count)| **count > 0).collect();
     some.sort_by_key(|(state, _)| state.name());
     let describe = |(state, count): (&TaskState, &u64)| match (state, queue.blocked, queue.stuck) {

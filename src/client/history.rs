@@ -1,6 +1,6 @@
 //! Reads past states of a single document, and restores documents.
 
-use folkmoot_contract::{Document, History, RestoreReport, RestoreRequest};
+use folkmoot_contract::{Document, RestoreReport, RestoreRequest, VersionPage};
 use reqwest::Method;
 use serde_json::json;
 
@@ -21,7 +21,7 @@ impl HistoryClient<'_> {
     }
 
     /// Returns up to `limit` versions of a document that are older than the time `before`, the newest first.
-    pub async fn versions(self, address: &Address, before: Option<String>, limit: u64) -> Result<History, Error> {
+    pub async fn versions(self, address: &Address, before: Option<String>, limit: u64) -> Result<VersionPage, Error> {
         let path = format!("/v1/history/{}", encode(address.as_str(), true));
         self.0.call(Method::GET, &path, &json!({ "before": before, "limit": limit })).await
     }

@@ -14,7 +14,8 @@ pub struct AgentRole {
 
 /// The agents of a task, in the order of their names.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Agents {
+#[schemars(rename = "Agents")]
+pub struct AgentList {
     /// One entry for each agent.
     pub items: Vec<Agent>,
 }

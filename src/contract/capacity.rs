@@ -31,7 +31,7 @@ pub struct Capacity {
 }
 
 /// A page of capacities, sorted by worker name. It lists only workers that have limits.
-pub type Capacities = Page<Capacity>;
+pub type CapacityPage = Page<Capacity>;
 
 /// The answer to releasing a placement.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

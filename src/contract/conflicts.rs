@@ -87,7 +87,7 @@ pub struct Advice {
 /// A page of conflicts, in the order of their ids.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ConflictListing")]
-pub struct Conflicts {
+pub struct ConflictPage {
     /// The entries of this page.
     pub items: Vec<Conflict>,
     /// The cursor for the next page, if there is one.

@@ -72,7 +72,8 @@ impl Coverage {
 
 /// A page of the versions of a document, the newest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct History {
+#[schemars(rename = "History")]
+pub struct VersionPage {
     /// The versions in this page.
     pub items: Vec<DocumentVersion>,
     /// To get the next page, send this time as `before`. Null on the last page.

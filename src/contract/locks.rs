@@ -69,7 +69,8 @@ pub struct LockReleased {
 
 /// The state of a lock, as reported by a quorum or by a single voter.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Lock {
+#[schemars(rename = "Lock")]
+pub struct LockView {
     /// The name of the lock.
     pub name: String,
     /// The latest fencing token. Each grant raises it.
@@ -91,7 +92,7 @@ pub struct Lock {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Locks {
     /// The entries of this page.
-    pub items: Vec<Lock>,
+    pub items: Vec<LockView>,
     /// To get the next page, send this name as `after`. Null on the last page.
     pub next: Option<String>,
     /// True if the node is a voter. A node that is not a voter returns an empty list.

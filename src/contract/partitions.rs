@@ -29,7 +29,7 @@ pub struct PartitionSummary {
 }
 
 /// A page of partitions, the newest first.
-pub type Partitions = Page<PartitionSummary>;
+pub type PartitionPage = Page<PartitionSummary>;
 
 /// A request to resolve all conflicts between the sides of a partition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]

@@ -27,7 +27,7 @@ impl From<Service> for ServiceStatus {
 }
 
 /// A page of services, in the order of their names.
-pub type Services = Page<ServiceStatus>;
+pub type ServicePage = Page<ServiceStatus>;
 
 /// The latest changes of a service, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

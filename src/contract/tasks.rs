@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::Page;
 
 /// A page of tasks, in the order of their ids.
-pub type Tasks = Page<Task>;
+pub type TaskPage = Page<Task>;
 
 /// Claims a task for a worker.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
@@ -207,7 +207,8 @@ pub enum QueueClaim {
 
 /// How many tasks of a queue are in each state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Queue {
+#[schemars(rename = "Queue")]
+pub struct QueueView {
     /// The name of the queue.
     pub queue: String,
     /// The number of tasks in each state.
@@ -249,7 +250,7 @@ pub struct QueueRetried {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queues {
     /// One entry for each queue.
-    pub items: Vec<Queue>,
+    pub items: Vec<QueueView>,
     /// True if this node reaches no quorum, so the numbers may be out of date.
     pub stale: bool,
 }

@@ -28,7 +28,7 @@ impl From<workers::Worker> for Worker {
 }
 
 /// A page of workers, in the order of their ids.
-pub type Workers = Page<Worker>;
+pub type WorkerPage = Page<Worker>;
 
 /// The work that a worker has now. A host also has the work of its automatic workers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -41,6 +41,13 @@ pub struct WorkerWork {
     pub drained: bool,
     /// True if the numbers may be out of date, because this node reaches no quorum or is catching up.
     pub stale: bool,
+}
+
+/// The worker that stands for the host of the caller.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct OwnWorker {
+    /// The name of the node, if the caller runs on its host. Otherwise null: use the name of your host.
+    pub worker: Option<String>,
 }
 
 /// A heartbeat of a worker.

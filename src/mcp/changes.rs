@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use folkmoot_contract::{DocumentVersion, Event, FieldDiff, History};
+use folkmoot_contract::{DocumentVersion, Event, FieldDiff, VersionPage};
 use folkmoot_core::document::Address;
 use futures::StreamExt;
 use schemars::JsonSchema;
@@ -101,7 +101,7 @@ pub(crate) async fn history(call: Call, ReadHistory { document, entity, before, 
         _ => return Err(Failure::new("give either `document` or `entity`")),
     };
     let parameters = json!({ "before": before, "limit": page_len(limit) });
-    let history: History = call.get(&document_path("/v1/history", &address), parameters).await?;
+    let history: VersionPage = call.get(&document_path("/v1/history", &address), parameters).await?;
     history.coverage.warnings().into_iter().for_each(|warning| call.warn(warning));
     if history.items.iter().any(|version| !version.complete) {
         call.warn("the history of this node lacks some writes".to_owned());

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use folkmoot_contract::{InboxItem, InboxPage, Lock, LockGrant, QueueClaim, Sent, TaskPushed, TaskRenewed, Tasks};
+use folkmoot_contract::{
+    InboxItem, InboxPage, LockGrant, LockView, QueueClaim, Sent, TaskPage, TaskPushed, TaskRenewed,
+};
 use folkmoot_fleet::leases::WRITES_MAY_BE_MISSING;
 use folkmoot_fleet::runs::document_of_lock;
 use folkmoot_fleet::tasks::{Blocker, Task, TaskState};
@@ -56,7 +58,7 @@ pub(crate) struct ListTasks {
 
 pub(crate) async fn list_tasks(call: Call, ListTasks { queue, state, after, limit }: ListTasks) -> ToolResult {
     let parameters = json!({ "queue": queue, "state": state, "after": after, "limit": page_len(limit) });
-    let page: Tasks = call.get("/v1/tasks", parameters).await?;
+    let page: TaskPage = call.get("/v1/tasks", parameters).await?;
     if page.items.iter().any(|task| !task.stale.is_empty()) {
         call.warn("this node reaches no quorum, so the states may be out of date".to_owned());
     }
@@ -224,7 +226,7 @@ pub(crate) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
     let path = lock_path(&name)?;
     // The voters keep the length with the grant, and a renewal cannot change it.
     let granted_ms = match token.and(lease_seconds) {
-        Some(_) => call.get::<Lock>(&path, Value::Null).await?.lease_ms,
+        Some(_) => call.get::<LockView>(&path, Value::Null).await?.lease_ms,
         None => None,
     };
     let grant: LockGrant = call.send(method, &path, request).await?;

@@ -1,6 +1,8 @@
 //! The tools for statements that may contradict each other, and for values that conflict.
 
-use folkmoot_contract::{Conflict, Conflicts, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved};
+use folkmoot_contract::{
+    Conflict, ConflictPage, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved,
+};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::document::view::present;
 use folkmoot_fleet::knowledge::{Class, TextQuery};
@@ -85,7 +87,7 @@ pub(crate) async fn list_conflicts(
     let mut next = after;
     for _ in 0..SKIPPED_PAGES_MAX {
         let parameters = json!({ "collection": collection, "after": next, "limit": PAGE_LEN_MAX });
-        let page: Conflicts = call.get("/v1/conflicts", parameters).await?;
+        let page: ConflictPage = call.get("/v1/conflicts", parameters).await?;
         if page.behind {
             call.warn("the list does not reflect a new policy or schema yet: ask again".to_owned());
         }

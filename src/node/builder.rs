@@ -312,7 +312,7 @@ impl Builder {
     }
 
     /// If a voter is unreachable for this long, another member replaces it. With a shorter time, the cluster can
-    /// tolerate the next failure sooner. With a longer time, a host can restart without losing its vote.
+    /// tolerate the next failure sooner. With a longer time, a host can return from a crash without losing its vote.
     pub fn replace_voters_after(mut self, after: Duration) -> Self {
         self.replace_voters_after = after;
         self
@@ -372,6 +372,7 @@ impl Builder {
     }
 
     /// Sets the rules of the alerts, and their webhook. By default, the node has the built-in alerts and no webhook.
+    #[doc(hidden)]
     pub fn alerts(mut self, settings: crate::AlertSettings) -> Self {
         self.alerts = settings;
         self

@@ -38,6 +38,6 @@ pub fn read_any_body(bytes: &[u8]) {
 pub use dns::{DnsDomain, DnsListeners};
 pub use http::depth::depth_of;
 pub use http::serve::{Listeners, Options, serve};
-pub use http::tls::{CertificateError, CertificateFiles};
+pub use http::tls::CertificateFiles;
 pub use http::unix::SocketFile;
 pub use http::urls::ApiName;

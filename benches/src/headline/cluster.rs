@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use folkmoot_client::{Client, WatchOptions};
-use folkmoot_contract::{Conflicts, LockRequest, NewCheckpoint, Resolution};
+use folkmoot_contract::{ConflictPage, LockRequest, NewCheckpoint, Resolution};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_lab::documents::{self, address};
 use folkmoot_lab::driver::{Driver, Fault};
@@ -175,7 +175,7 @@ async fn open_conflicts(client: &Client) -> Result<Vec<String>, Error> {
     let mut next = Some(String::new());
     while let Some(after) = next {
         let after = if after.is_empty() { "check=true".to_owned() } else { format!("after={after}") };
-        let page: Conflicts = client.read(&format!("/v1/conflicts?status=open&limit=1000&{after}")).await?;
+        let page: ConflictPage = client.read(&format!("/v1/conflicts?status=open&limit=1000&{after}")).await?;
         ids.extend(page.items.into_iter().map(|conflict| conflict.id.to_string()));
         next = page.next;
     }

@@ -14,7 +14,7 @@ use clap::Args;
 use folkmoot_client::CacheClient;
 use folkmoot_contract::{CacheAnswer, CacheLease, CacheLookup, ProblemKind, WAIT_MS_MAX};
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::cache::{CacheError, EntryOptions, Key, Stored, VALUE_BYTES_MAX};
+use folkmoot_fleet::cache::{EntryOptions, Key, Stored, VALUE_BYTES_MAX};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 use futures::{StreamExt, stream};
@@ -141,7 +141,7 @@ enum Warmed {
 impl FillArgs {
     /// Refuses bad arguments before the command runs.
     fn check(&self, key: &str) -> Result<(), Error> {
-        let check = || -> Result<EntryOptions, CacheError> {
+        let check = || -> Result<EntryOptions, folkmoot_node::Error> {
             Key::new(&self.tool, key)?;
             let options = self.keep.tags.iter().try_fold(EntryOptions::default(), |options, tag| options.tag(tag))?;
             self.keep.ttl.iter().try_fold(options, |options, ttl| options.ttl(Duration::from_millis(ttl.0)))

@@ -76,6 +76,7 @@ pub struct ReplicaId {
     /// The node that writes under this id.
     pub node: NodeId,
     /// Tells the replicas of one node apart.
+    #[doc(hidden)]
     pub incarnation: Incarnation,
 }
 

@@ -30,8 +30,10 @@ pub struct Case<'a> {
     /// Checks the schema's invariants as if the field had the given value.
     pub holds: &'a dyn Fn(&Json) -> Result<(), String>,
     /// The resolvers that the program has registered.
+    #[doc(hidden)]
     pub custom_resolvers: &'a CustomResolvers,
     /// Inputs that only some resolvers need.
+    #[doc(hidden)]
     pub inputs: ResolverInputs<'a>,
 }
 
@@ -75,6 +77,7 @@ impl<'a> Case<'a> {
     }
 
     /// The case as the advisor sees it.
+    #[doc(hidden)]
     pub fn contested(&self) -> ContestedRegister<'a> {
         let Self { document, field, siblings, inputs: ResolverInputs { contested, score, .. }, .. } = *self;
         ContestedRegister { document, field, siblings, contested, score }

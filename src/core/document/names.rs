@@ -56,6 +56,7 @@ impl Schema {
     }
 
     /// Gives each field its current name. Fails if two names of one field have different values.
+    #[doc(hidden)]
     pub fn with_current_names(&self, fields: JsonFields) -> Result<JsonFields, PlanError> {
         if self.has_renames() { self.rename_all(fields, Self::current_name) } else { Ok(fields) }
     }

@@ -55,10 +55,13 @@ pub const EMBEDDING_FIELDS: [&str; 3] = ["embedding", "embedding_model", "embedd
 #[serde(try_from = "RawSchema")]
 pub struct Schema {
     /// The declared fields, by name.
+    #[doc(hidden)]
     pub fields: BTreeMap<String, Field>,
     /// The settings of the fields' resolvers.
+    #[doc(hidden)]
     pub settings: BTreeMap<String, Settings>,
     /// Conditions that the documents should meet. A violation is reported as a conflict.
+    #[doc(hidden)]
     pub rules: Vec<Rule>,
     /// The fields that have an index. `labels.env` names a member of a field.
     pub index: Vec<String>,
@@ -169,6 +172,7 @@ impl Schema {
     /// Adds the fields and rules that only `base` has. If both schemas declare a field, the declaration in this schema
     /// wins. But a field for which `relied_on` returns true must keep a compatible type, see
     /// [`Field::serves_as`]. If its type is not compatible, the declaration in `base` wins.
+    #[doc(hidden)]
     pub fn over(mut self, base: &Self, relied_on: impl Fn(&str) -> bool) -> Self {
         for (name, field) in &base.fields {
             self.remove_default_and_renames(name);
@@ -238,6 +242,7 @@ impl Schema {
     }
 
     /// The declaration of the field that has or had this name, if the schema has one.
+    #[doc(hidden)]
     pub fn field(&self, name: &str) -> Option<&Field> {
         self.fields.get(self.current_name(name))
     }

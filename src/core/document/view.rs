@@ -30,6 +30,7 @@ const FIELDS_EXPECTED: usize = 16;
 /// A document as readers see it: the JSON value of each field, and the concurrent values of the fields that are in
 /// conflict.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[non_exhaustive]
 pub struct DocumentView {
     /// The fields, sorted by name.
     pub fields: Map<String, Json>,
@@ -60,12 +61,14 @@ pub struct DocumentView {
 
 impl DocumentView {
     /// Returns `None` if the document was deleted, or if this node has not seen its creation.
+    #[doc(hidden)]
     pub fn of(document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Option<Self> {
         Self::of_fields(document, schema, replica_table, &|_| true)
     }
 
     /// Like [`DocumentView::of`], but reads only the fields whose current names `is_wanted` accepts. The others look as
     /// if the document lacked them.
+    #[doc(hidden)]
     pub fn of_fields(
         document: &Document,
         schema: &Schema,

@@ -11,6 +11,8 @@ use super::{KEY_BYTES_MAX, TAGS_MAX, TTL_MAX};
 use crate::name::{NameError, check_name, shortened};
 use crate::write::WriteError;
 
+use folkmoot_base::error::Error;
+
 /// The limits of the cache of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CacheLimits {
@@ -38,10 +40,10 @@ pub struct Key {
 
 impl Key {
     /// Validates the name of the tool and the length of the key.
-    pub fn new(tool: &str, text: &str) -> Result<Self, CacheError> {
+    pub fn new(tool: &str, text: &str) -> Result<Self, Error> {
         check_tool(tool)?;
         if !(1..=KEY_BYTES_MAX).contains(&text.len()) {
-            return Err(CacheError::Key(text.len()));
+            return Err(CacheError::Key(text.len()).into());
         }
         Ok(Self { tool: tool.into(), text: text.into() })
     }
@@ -74,18 +76,18 @@ pub struct EntryOptions {
 
 impl EntryOptions {
     /// Sets the time to live, from 1 ms to 7 days.
-    pub fn ttl(self, ttl: Duration) -> Result<Self, CacheError> {
+    pub fn ttl(self, ttl: Duration) -> Result<Self, Error> {
         let is_valid = (Duration::from_millis(1)..=TTL_MAX).contains(&ttl);
-        if is_valid { Ok(Self { ttl: Some(ttl), ..self }) } else { Err(CacheError::Ttl) }
+        if is_valid { Ok(Self { ttl: Some(ttl), ..self }) } else { Err(CacheError::Ttl.into()) }
     }
 
     /// Adds the entry to a group. One invalidation removes all entries with this tag.
-    pub fn tag(mut self, tag: &str) -> Result<Self, CacheError> {
-        check_name("a tag", tag)?;
+    pub fn tag(mut self, tag: &str) -> Result<Self, Error> {
+        check_name("a tag", tag).map_err(CacheError::from)?;
         if !self.tags.iter().any(|known| known == tag) {
             self.tags.push(tag.to_owned());
         }
-        if self.tags.len() > TAGS_MAX { Err(CacheError::Tags) } else { Ok(self) }
+        if self.tags.len() > TAGS_MAX { Err(CacheError::Tags.into()) } else { Ok(self) }
     }
 
     /// If `replicate` is true, the other nodes get a copy of the entry.
@@ -115,6 +117,7 @@ impl FromStr for FillLease {
 
 /// A value from the cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Hit {
     /// The value, as JSON.
     pub json: Arc<str>,

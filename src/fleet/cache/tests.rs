@@ -89,9 +89,12 @@ fn bad_names_and_limits_are_refused() {
     for tool in ["", "a/b", "..", "a\n"] {
         assert!(Key::new(tool, "k").is_err(), "{tool}");
     }
-    assert_eq!(Key::new("t", &"k".repeat(KEY_BYTES_MAX + 1)), Err(CacheError::Key(KEY_BYTES_MAX + 1)));
-    assert_eq!(EntryOptions::default().ttl(Duration::ZERO), Err(CacheError::Ttl));
+    assert_eq!(
+        Key::new("t", &"k".repeat(KEY_BYTES_MAX + 1)).unwrap_err().downcast_ref(),
+        Some(&CacheError::Key(KEY_BYTES_MAX + 1))
+    );
+    assert_eq!(EntryOptions::default().ttl(Duration::ZERO).unwrap_err().downcast_ref(), Some(&CacheError::Ttl));
     let tagged = (0..=TAGS_MAX).try_fold(EntryOptions::default(), |options, n| options.tag(&n.to_string()));
-    assert_eq!(tagged, Err(CacheError::Tags));
+    assert_eq!(tagged.unwrap_err().downcast_ref(), Some(&CacheError::Tags));
     assert!(Invalidation::Tag { tool: None, tag: String::new() }.check().is_err());
 }

@@ -84,6 +84,7 @@ pub enum Invalid {
 impl Item {
     /// Reads an item from its document. By default, `source` is empty, `confidence` is 1, and `urgency` and `priority`
     /// are 0. A null field counts as missing, but a null `confidence` is refused.
+    #[doc(hidden)]
     pub fn from_json(id: &str, at_ms: u64, document: &Value) -> Result<Self, Invalid> {
         let fields = document.as_object().ok_or(Invalid::NotAnObject)?;
         let item = Self {
@@ -120,6 +121,7 @@ impl Item {
     }
 
     /// Checks the limits of an item. [`Item::from_json`] also calls this function.
+    #[doc(hidden)]
     pub fn check(&self) -> Result<(), Invalid> {
         let names = [("type", &self.kind), ("source", &self.source)];
         for (field, text) in names {

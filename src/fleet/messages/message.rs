@@ -127,6 +127,7 @@ pub(super) fn check_task(task: Option<&str>) -> Result<(), MessageError> {
 
 /// A message as a receiver reads it: what the sender submitted, with its id and the time of the send.
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct Message {
     /// The id that the sender chose, or else an id that the node generated.
     pub id: String,

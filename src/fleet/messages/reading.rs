@@ -94,6 +94,7 @@ impl Inbox {
     }
 
     /// The name prefixes of all documents that a read can return.
+    #[doc(hidden)]
     pub fn prefixes(&self) -> Result<Vec<String>, MessageError> {
         if self.groups.len() > GROUPS_MAX {
             return Err(MessageError::TooManyGroups);
@@ -109,6 +110,7 @@ impl Inbox {
 
     /// Reads up to `limit` deliveries that neither `since` nor the stored acknowledgement covers. `may_read` says if
     /// the reader has access to a document. The receiver does not get its own messages to groups and to all.
+    #[doc(hidden)]
     pub fn read(
         &self,
         replica: &Replica,
@@ -135,6 +137,7 @@ impl Inbox {
     }
 
     /// Plans the write that stores an acknowledgement. Returns `None` if the stored one covers `position`.
+    #[doc(hidden)]
     pub fn plan_acknowledgement(
         &self,
         replica: &Replica,

@@ -317,9 +317,11 @@ mod tests {
         let again = after(&held, &take_back(&held, take("voter")).unwrap());
         assert_eq!((again.state, again.attempt, again.worker), (TaskState::Pending, 1, None));
         assert_eq!(again.error.as_deref(), Some("the lease of ash ran out"));
-        let last = Task { attempt: 2, ..held.clone() };
+        let mut last = held.clone();
+        last.attempt = 2;
         assert_eq!(after(&last, &take_back(&last, take("voter")).unwrap()).state, TaskState::Failed);
-        let unwanted = Task { cancel: true, ..held };
+        let mut unwanted = held;
+        unwanted.cancel = true;
         assert_eq!(after(&unwanted, &take_back(&unwanted, take("voter")).unwrap()).state, TaskState::Cancelled);
     }
 
@@ -365,7 +367,9 @@ mod tests {
             let is_broken = |test: &(String, _)| first.set.iter().any(|set| set.0 == test.0 && set.1 != test.1);
             assert!(second.tests.iter().any(is_broken), "{first:?}");
         }
-        assert_eq!(retry(&Task { expired: Some(5), ..failed }), Err(TaskError::Expired));
+        let mut expired = failed;
+        expired.expired = Some(5);
+        assert_eq!(retry(&expired), Err(TaskError::Expired));
     }
 
     #[test]

@@ -247,7 +247,9 @@ impl<H: Host> Tasks<H> {
         if self.get(id)?.cancel {
             // The request to cancel goes first, or a voter would follow it again. It stays if the retry is refused.
             read_decided(&self.host, &address(id)?).await?;
-            task::retry(&Task { cancel: false, ..self.get(id)? })?;
+            let mut wanted = self.get(id)?;
+            wanted.cancel = false;
+            task::retry(&wanted)?;
             self.host.edit(&address(id)?, vec![Edit::set("cancel", false)])?;
             self.host.wait_durable().await?;
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use folkmoot_contract::{AccessToken, Durability, NewToken, RevokedTokens, Role, Scope, TokenState};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::document::collections::TOKENS;
@@ -21,7 +22,7 @@ use super::membership::member_state_name;
 use crate::data::DataNode;
 use crate::data::reserved::{REVOCATION, REVOKED};
 use crate::runtime::names::is_system;
-use crate::{DocumentWrite, ResolvedDocument, WriteBody, WriteError};
+use crate::{DocumentWrite, Error, ResolvedDocument, WriteBody, WriteError};
 
 const SECRET_PREFIX: &str = "fmt1_";
 const NAME_BYTES_MAX: usize = 48;
@@ -59,6 +60,17 @@ pub enum TokensError {
     Write(#[from] WriteError),
 }
 
+impl Classified for TokensError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::Invalid(_) => ErrorKind::Invalid,
+            Self::TooMany => ErrorKind::WrongState,
+            Self::NotFound => ErrorKind::NotFound,
+            Self::Write(error) => error.error_kind(),
+        }
+    }
+}
+
 broken_as_write_error!(TokensError);
 
 /// The reason why the secret that a client presents is not accepted as an access token.
@@ -80,6 +92,7 @@ pub enum TokenRefusal {
 }
 
 /// A newly created access token, with its secret. The secret cannot be read again later.
+#[non_exhaustive]
 pub struct Issued {
     /// The name and the rights of the token.
     pub token: AccessToken,
@@ -122,7 +135,7 @@ impl<'a> AccessTokens<'a> {
     }
 
     /// Creates a token. This needs no quorum. The audit names `by` as its creator.
-    pub async fn create(self, request: NewToken, by: &str) -> Result<Issued, TokensError> {
+    pub async fn create(self, request: NewToken, by: &str) -> Result<Issued, Error> {
         validate(&request).map_err(TokensError::Invalid)?;
         self.prune().await?;
         let NewToken { name, role, collections, ttl_ms, rate } = request;
@@ -135,7 +148,7 @@ impl<'a> AccessTokens<'a> {
         let id = id_of(&name, &hash);
         let fields = Map::from_iter([("grant".to_owned(), json!(grant)), (REVOKED.to_owned(), json!(false))]);
         if self.0.create_if_absent(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
-            return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()));
+            return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()).into());
         }
         tracing::info!(id, %role, by, "created a token");
         Ok(Issued {
@@ -146,10 +159,10 @@ impl<'a> AccessTokens<'a> {
     }
 
     /// Revokes the token with this id, or all tokens with this name. This needs no quorum. The audit names `by`.
-    pub async fn revoke(self, name_or_id: &str, by: &str) -> Result<RevokedTokens, TokensError> {
+    pub async fn revoke(self, name_or_id: &str, by: &str) -> Result<RevokedTokens, Error> {
         let named: Vec<_> = self.all(None).filter(|token| token.id == name_or_id || token.name == name_or_id).collect();
         if named.is_empty() {
-            return Err(TokensError::NotFound);
+            return Err(TokensError::NotFound.into());
         }
         let set = |field: &str, value| Edit::Set { field: field.to_owned(), value };
         let write = |token: &AccessToken| {
@@ -169,11 +182,12 @@ impl<'a> AccessTokens<'a> {
     }
 
     /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
-    pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), TokensError> {
+    pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), Error> {
         Ok(self.0.if_intact(|| crate::data::read::paginate(self.all(after), limit, |token| &token.id))?)
     }
 
     /// Returns the token of a secret, if the token is active.
+    #[doc(hidden)]
     pub fn check(self, secret: &str) -> Result<AccessToken, TokenRefusal> {
         let hash = blake3::hash(secret.as_bytes());
         let name = secret.strip_prefix(SECRET_PREFIX).and_then(|rest| rest.split_once('_'));
@@ -359,7 +373,7 @@ mod tests {
         assert_eq!(accepted(), [false, true, true]);
         assert_eq!(tokens.revoke("ci", "ada").await.unwrap().revoked.len(), 2);
         assert_eq!(accepted(), [false, false, true]);
-        assert!(matches!(tokens.revoke("c", "ada").await, Err(TokensError::NotFound)));
+        assert!(matches!(tokens.revoke("c", "ada").await.unwrap_err().downcast(), Ok(TokensError::NotFound)));
     }
 
     #[tokio::test]
@@ -392,7 +406,7 @@ mod tests {
         for numbers in Vec::from_iter(1..TOKENS_MAX).chunks(500) {
             node.write(numbers.iter().map(copy).collect(), Durability::Memory).await.unwrap();
         }
-        assert!(matches!(tokens.create(request("new"), "ada").await, Err(TokensError::TooMany)));
+        assert!(matches!(tokens.create(request("new"), "ada").await.unwrap_err().downcast(), Ok(TokensError::TooMany)));
         tokens.revoke(&first.token.id, "ada").await.unwrap();
         tokens.create(request("new"), "ada").await.unwrap();
     }

@@ -1,5 +1,6 @@
 //! The error of changes to the members and the voters.
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use folkmoot_core::engine::members::eviction::NotLost;
 use folkmoot_fleet::deciding::DecideError;
 use folkmoot_fleet::write::{Broken, StorageTrouble, WriteError};
@@ -103,4 +104,24 @@ pub enum ClusterError {
     /// The key was not rotated.
     #[error(transparent)]
     Keys(#[from] KeysError),
+}
+
+impl Classified for ClusterError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::NotLost(NotLost::NoSuchMember(_)) => ErrorKind::NotFound,
+            Self::NotLost(NotLost::Address(_)) => ErrorKind::Invalid,
+            Self::ShuttingDown | Self::Broken(_) => ErrorKind::Stopped,
+            Self::Storage { .. } => ErrorKind::Storage,
+            Self::NotDurable(_) => ErrorKind::NotDurable,
+            Self::Fenced(_) => ErrorKind::Unavailable,
+            Self::MembersDown(_) | Self::NoSuccessor | Self::StillNeeded | Self::CutOff | Self::Unconfirmed => {
+                ErrorKind::NoQuorum
+            }
+            Self::Keys(error) => error.error_kind(),
+            Self::Decide(error) => error.error_kind(),
+            Self::Write(error) => error.error_kind(),
+            _ => ErrorKind::WrongState,
+        }
+    }
 }

@@ -11,10 +11,11 @@ use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_core::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
 
 use super::lock::{LockStatus, lock_status};
+use crate::Error;
 use crate::data::DataNode;
 use crate::data::decided::read_with_document;
 use crate::data::read::paginate;
-use crate::data::write::decision::{DecideError, Decided, Decision};
+use crate::data::write::decision::{Decided, Decision};
 
 /// The voters of the cluster. A majority of them grants locks, and changes the fields of the type `quorum`.
 #[derive(Clone, Debug)]
@@ -29,14 +30,14 @@ impl Quorum {
 
     /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
     /// this returns, reads at this node show the decision. Other nodes receive it like any write.
-    pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
-        self.node.decide(address, decision).await
+    pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, Error> {
+        Ok(self.node.decide(address, decision).await?)
     }
 
     /// Asks a quorum for the decided fields of a document. Later reads at this node show the returned state or a newer
     /// one, unless the document was deleted. If it has not arrived here within 2 s, the error is `NotArrived`.
-    pub async fn read(&self, address: &Address) -> Result<Decided, DecideError> {
-        read_with_document(&self.node, address).await
+    pub async fn read(&self, address: &Address) -> Result<Decided, Error> {
+        Ok(read_with_document(&self.node, address).await?)
     }
 
     /// The voters, and the role of this node.

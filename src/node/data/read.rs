@@ -46,6 +46,7 @@ pub struct ResolvedDocument {
 /// The result of [`Node::read`]: a document, and a session token with which a later read at another node can wait for
 /// the same writes.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Read {
     /// `None` if the document was deleted or is unknown to this node.
     pub document: Option<ResolvedDocument>,

@@ -62,6 +62,7 @@ impl FromStr for Position {
 
 /// A changed document, as the watch read it. `document` is `None` if the document was deleted.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Change {
     /// A watch can resume after this position.
     pub position: Position,
@@ -118,6 +119,7 @@ pub enum WatchEvent {
         /// A summary of the conflict.
         note: ConflictNote,
         /// The collections whose data the conflict shows.
+        #[doc(hidden)]
         sources: DataSources,
         /// True if the conflict has ended.
         ended: bool,

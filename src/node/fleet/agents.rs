@@ -10,6 +10,7 @@ use folkmoot_fleet::agents::{
 use folkmoot_fleet::messages::sent_by;
 use folkmoot_fleet::presence::PresenceFields;
 
+use crate::Error;
 use crate::data::DataNode;
 use crate::data::read::{ResolvedDocument, resolve_document};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
@@ -33,7 +34,7 @@ impl Agents {
 
     /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
     /// heartbeat.
-    pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentError> {
+    pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, Error> {
         let address = address(&self.task, agent)?;
         let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, PresenceFields::AGENT, &address);
@@ -45,7 +46,7 @@ impl Agents {
     }
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
-    pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentError> {
+    pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, Error> {
         let address = address(&self.task, agent)?;
         let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, PresenceFields::AGENT, &address);
@@ -61,31 +62,31 @@ impl Agents {
     }
 
     /// Records that the agent leaves. Its messages stay.
-    pub async fn leave(&self, agent: &str) -> Result<Receipt, AgentError> {
+    pub async fn leave(&self, agent: &str) -> Result<Receipt, Error> {
         self.edit(agent, |_| Ok(leave())).await
     }
 
     /// Deletes the agent and its messages.
-    pub async fn forget(&self, agent: &str) -> Result<Receipt, AgentError> {
+    pub async fn forget(&self, agent: &str) -> Result<Receipt, Error> {
         let mut addresses = vec![address(&self.task, agent)?];
         let written = self.node.write_from_state(Durability::Local, |replica, _| {
             addresses.extend(sent_by(replica, &self.task, agent));
             Ok(addresses.into_iter().map(|address| DocumentWrite::new(address, WriteBody::Delete)).collect())
         });
         match written.await {
-            Err(WriteError::NotFound { .. }) => Err(self.not_found(agent)),
+            Err(WriteError::NotFound { .. }) => Err(self.not_found(agent).into()),
             written => Ok(written?),
         }
     }
 
     /// The agent as this node knows it.
-    pub fn get(&self, agent: &str) -> Result<Agent, AgentError> {
+    pub fn get(&self, agent: &str) -> Result<Agent, Error> {
         let resolved = self.node.read(&address(&self.task, agent)?)?.document;
-        resolved.map(|resolved| self.read(agent, &resolved)).ok_or_else(|| self.not_found(agent))
+        Ok(resolved.map(|resolved| self.read(agent, &resolved)).ok_or_else(|| self.not_found(agent))?)
     }
 
     /// The agents that this node knows, sorted by name. The list includes agents that have left.
-    pub fn list(&self) -> Result<Vec<Agent>, AgentError> {
+    pub fn list(&self) -> Result<Vec<Agent>, Error> {
         let now = self.node.now();
         let replica = self.node.inner.replica.read_intact()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
@@ -122,7 +123,7 @@ impl Agents {
         &self,
         agent: &str,
         edits: impl Fn(&Agent) -> Result<Vec<Edit>, AgentError>,
-    ) -> Result<Receipt, AgentError> {
+    ) -> Result<Receipt, Error> {
         let change = |resolved: Option<ResolvedDocument>| {
             let resolved = resolved.ok_or_else(|| self.not_found(agent))?;
             Ok(WriteBody::Edits(edits(&self.read(agent, &resolved))?))

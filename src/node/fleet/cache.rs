@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use folkmoot_fleet::cache;
 use folkmoot_fleet::cache::{
-    CacheError, CacheLimits, CacheMemory, CacheStatistics, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup,
-    Stored,
+    CacheLimits, CacheMemory, CacheStatistics, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup, Stored,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::data::DataNode;
 
+use crate::Error;
 use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
 /// A handle to this node's cache for the results of tool calls, such as those of AI agents. Entries live in the node's
@@ -102,48 +102,53 @@ impl Cache {
     }
 
     /// Like [`Cache::lookup`], but returns `None` if another caller has the lease. That does not count as a miss.
+    #[doc(hidden)]
     pub fn try_lookup(&self, key: &Key, lease: Duration) -> Option<Lookup> {
         self.0.try_lookup(key, lease)
     }
 
     /// Returns the cached value, or a lease of the length `lease` to compute it. If another caller has the lease, this
     /// call waits for at most `wait`. It takes over when that lease runs out. Both times are limited to ten minutes.
+    #[doc(hidden)]
     pub async fn lookup(&self, key: &Key, lease: Duration, wait: Duration) -> Lookup {
         self.0.lookup(key, lease, wait).await
     }
 
     /// Stores a computed value, and ends the lease. The value is dropped if a matching invalidation arrived since the
     /// lookup.
+    #[doc(hidden)]
     pub fn fill(
         &self,
         key: &Key,
         lease: FillLease,
         value: &impl Serialize,
         options: &EntryOptions,
-    ) -> Result<Stored, CacheError> {
-        self.0.fill(key, lease, value, options)
+    ) -> Result<Stored, Error> {
+        Ok(self.0.fill(key, lease, value, options)?)
     }
 
     /// Stores a value without a lease. The cache cannot know when the value was computed, so only later invalidations
     /// remove it. A value that is not replicated deletes the copy of its key.
-    pub fn put(&self, key: &Key, value: &impl Serialize, options: &EntryOptions) -> Result<Stored, CacheError> {
-        self.0.put(key, value, options)
+    pub fn put(&self, key: &Key, value: &impl Serialize, options: &EntryOptions) -> Result<Stored, Error> {
+        Ok(self.0.put(key, value, options)?)
     }
 
     /// Extends a lease by its length, counted from now. Returns false if the caller has lost the lease.
+    #[doc(hidden)]
     pub fn renew(&self, key: &Key, lease: FillLease) -> bool {
         self.0.renew(key, lease)
     }
 
     /// Releases a lease without storing a value, so that a waiting caller takes over at once.
+    #[doc(hidden)]
     pub fn release(&self, key: &Key, lease: FillLease) {
         self.0.release(key, lease)
     }
 
     /// Invalidates entries on all nodes, and the running computations of these entries. Returns when the invalidation
     /// is on this node's disk. The result is the number of entries that were in this node's memory.
-    pub async fn invalidate(&self, invalidation: &Invalidation) -> Result<u64, CacheError> {
-        self.0.invalidate(invalidation).await
+    pub async fn invalidate(&self, invalidation: &Invalidation) -> Result<u64, Error> {
+        Ok(self.0.invalidate(invalidation).await?)
     }
 
     /// Lists the valid entries of a tool in this node's memory, the most recently used one first.
@@ -158,7 +163,8 @@ impl Cache {
 
     /// Frees expired entries, and deletes the copies that expired more than `delay` ago. Call it every few seconds.
     /// Give each node a different delay, so that usually only one node deletes a copy.
-    pub fn remove_expired(&self, delay: Duration) -> Result<(), CacheError> {
-        self.0.remove_expired(delay)
+    #[doc(hidden)]
+    pub fn remove_expired(&self, delay: Duration) -> Result<(), Error> {
+        Ok(self.0.remove_expired(delay)?)
     }
 }

@@ -5,6 +5,7 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
 
+use folkmoot_contract as contract;
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{Reclaimed, Released};
 use folkmoot_fleet::upkeep::free_worker_name;
@@ -16,6 +17,7 @@ use crate::data::DataNode;
 use crate::data::import::ImportError;
 use crate::data::write::decision::DecideError;
 
+use crate::Error;
 use crate::runtime::metrics::{Metric, gauge, labelled};
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
@@ -34,7 +36,16 @@ impl Capacities {
 
     /// The capacities that this node knows, sorted by worker. `after` is the last worker of the previous page.
     /// Capacities that this version cannot read are left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), CapacityError> {
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<contract::Capacity>, Option<String>), Error> {
+        let (all, next) = self.list_usage(after, limit)?;
+        Ok((all.into_iter().map(report_of).collect(), next))
+    }
+
+    pub(crate) fn list_usage(
+        &self,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<(Vec<Capacity>, Option<String>), CapacityError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         // The capacity of an expired host is hidden, like its worker.
         let has_expired =
@@ -48,20 +59,26 @@ impl Capacities {
     }
 
     /// Like [`Capacities::read`], but also shows the capacity of a worker that has no reservation yet.
-    pub fn show(&self, worker: &str) -> Result<Capacity, CapacityError> {
+    pub fn get(&self, worker: &str) -> Result<contract::Capacity, Error> {
         let declared = self.0.host.read_replica(|replica| declared_capacity(replica, worker));
-        match self.read(worker) {
+        let capacity = match self.read(worker) {
             Err(CapacityError::NoWorker(_)) if !declared.0.is_empty() => {
                 let fields = Map::from_iter([(capacity::ESCROW.to_owned(), json!({ "limits": declared }))]);
                 Capacity::of(worker, &fields, false)
             }
             read => read,
-        }
+        };
+        Ok(report_of(capacity?))
     }
 
     /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
     /// allotted.
-    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
+    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<contract::Capacity, Error> {
+        self.decide_limits(worker, limits).await?;
+        Ok(report_of(self.read(worker)?))
+    }
+
+    pub(crate) async fn decide_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         capacity::check_amounts(limits)?;
         free_worker_name(&self.0.host, worker, false).await?;
         if self.read(worker).is_err() {
@@ -78,7 +95,7 @@ impl Capacities {
         let limits = Escrow::of(exported.get(capacity::ESCROW))?.limits;
         let here = self.read(worker).map(|capacity| capacity.escrow.limits);
         if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
-            self.set_limits(worker, &limits).await?;
+            self.decide_limits(worker, &limits).await?;
         }
         Ok(())
     }
@@ -89,7 +106,7 @@ impl Capacities {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])
         });
-        let (all, _) = self.list(None, COUNTED_MAX).unwrap_or_default();
+        let (all, _) = self.list_usage(None, COUNTED_MAX).unwrap_or_default();
         let void: usize = all.iter().map(|capacity| capacity.placements().1.len()).sum();
         let help = "Reservations that are void, because the right of their replica was taken back";
         rights.chain([gauge("folkmoot_capacity_void", help, void as f64)]).collect()
@@ -99,35 +116,45 @@ impl Capacities {
 /// The workflows that the simulator runs too.
 impl Capacities {
     /// The capacity as this node knows it.
+    #[doc(hidden)]
     pub fn read(&self, worker: &str) -> Result<Capacity, CapacityError> {
         self.0.read(worker)
     }
 
     /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
     /// more. The function returns after the placement is on this node's disk.
-    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
-        self.0.place(worker, thing, amounts).await
+    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, Error> {
+        Ok(self.0.place(worker, thing, amounts).await?)
     }
 
     /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
-    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
-        self.0.release(worker, thing).await
+    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, Error> {
+        Ok(self.0.release(worker, thing).await?)
     }
 
     /// Gives back the unused part of this node's right. Returns the size of that part.
-    pub async fn give_back(&self, worker: &str) -> Result<Amounts, CapacityError> {
-        self.0.give_back(worker).await
+    pub async fn give_back(&self, worker: &str) -> Result<Amounts, Error> {
+        Ok(self.0.give_back(worker).await?)
     }
 
     /// Asks a quorum to take back the right of a dead replica. A placement of the dead replica is kept only if this
     /// node knows it. So call this function on the node with the most complete data. This is the worker's own node, or
     /// the dead replica's node after its restart. **Placements that this node does not know become void. All later
     /// placements of the dead replica are also void.**
-    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, CapacityError> {
-        self.0.reclaim(worker, gone).await
+    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, Error> {
+        Ok(self.0.reclaim(worker, gone).await?)
     }
+}
+
+fn report_of(capacity: Capacity) -> contract::Capacity {
+    let (placements, void) = capacity.placements();
+    let free = capacity.escrow.free();
+    let used = capacity.used();
+    let Capacity { worker, escrow, stale, .. } = capacity;
+    let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
+    contract::Capacity { worker, limits: escrow.limits, free, used, rights, placements, void, stale }
 }
 
 #[cfg(test)]
@@ -163,7 +190,8 @@ mod tests {
         let node = node().await;
         node.capacity().place("ash", "x", &mb(1)).await.unwrap();
         let me = node.replica();
-        assert_eq!(node.capacity().reclaim("ash", me).await, Err(CapacityError::NotGone(me)));
+        let refused = node.capacity().reclaim("ash", me).await.unwrap_err();
+        assert_eq!(refused.downcast_ref(), Some(&CapacityError::NotGone(me)));
         node.shutdown().await.unwrap();
     }
 }

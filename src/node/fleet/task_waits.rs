@@ -9,6 +9,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{self, Blocker, TaskState};
 
 use super::tasks::Tasks;
+use crate::Error;
 use crate::data::watch::{WatchError, WatchRegistration};
 use crate::runtime::watchers::WatchInterest;
 
@@ -23,10 +24,10 @@ impl Tasks {
     /// for a task that has not reached this node. Fails if the node stops.
     ///
     /// It logs a warning if a task cannot finish, for example because a prerequisite has failed. It is safe to cancel.
-    pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, WatchError> {
+    pub async fn finished(&self, ids: &BTreeSet<String>) -> Result<Vec<String>, Error> {
         tokio::select! {
             biased;
-            finished = self.finished_silently(ids) => finished,
+            finished = self.finished_silently(ids) => Ok(finished?),
             never = self.warn_of_stalls(ids) => match never {},
         }
     }

@@ -22,6 +22,7 @@ use folkmoot_fleet::workers::{
 };
 use folkmoot_fleet::{Host, vms};
 
+use crate::Error;
 use crate::data::DataNode;
 use crate::data::read::ResolvedDocument;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
@@ -69,7 +70,7 @@ impl Workers {
 
     /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
     /// must send each heartbeat before the previous heartbeat expires.
-    pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
+    pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, Error> {
         let address = address(id)?;
         let now_ms = self.node.wall_ms();
         // A wrong `spec` must remove nothing.
@@ -85,7 +86,7 @@ impl Workers {
     }
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
-    pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
+    pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, Error> {
         update(None, spec)?;
         free_worker_name(&self.node, id, false).await?;
         self.get(id)?;
@@ -94,9 +95,9 @@ impl Workers {
     }
 
     /// Once a worker has limits, only a quorum can change its capacity.
-    async fn change_limits(&self, id: &str, spec: &WorkerSpec) -> Result<(), WorkerError> {
+    async fn change_limits(&self, id: &str, spec: &WorkerSpec) -> Result<(), Error> {
         if let Some((wanted, _)) = spec.capacity.as_ref().zip(self.limits(id)).filter(|(wanted, now)| *wanted != now) {
-            Capacities::of(&self.node).set_limits(id, &wanted.0.clone().into_iter().collect()).await?;
+            Capacities::of(&self.node).decide_limits(id, &wanted.0.clone().into_iter().collect()).await?;
         }
         Ok(())
     }
@@ -108,7 +109,7 @@ impl Workers {
 
     /// Records a heartbeat. Only the first one after a silence needs a write. If the worker lists its running tasks,
     /// this also updates the counters of started and finished tasks, and waits for the disk.
-    pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkerError> {
+    pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, Error> {
         let address = address(id)?;
         let now_ms = self.node.wall_ms();
         let beat = Heartbeat::new(&self.node, PresenceFields::WORKER, &address);
@@ -122,6 +123,7 @@ impl Workers {
     /// Fetches the current measurements of all hosts, such as `cpu_percent`. Call this before you read them. In a
     /// cluster of over five members, a node gets them only on request. It waits for a second at most, and each
     /// measurement that you read afterwards says how old it is.
+    #[doc(hidden)]
     pub async fn fetch_measurements(&self) {
         self.request_measurements();
         let has_all = || !self.node.read_replica(|replica| replica.membership().awaits_host_metrics());
@@ -137,7 +139,7 @@ impl Workers {
 
     /// Publishes metrics of a worker. `None` removes a metric, and all other metrics stay unchanged. This is not a
     /// heartbeat. The call does not wait for the disk, because the next values replace lost ones.
-    pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, WorkerError> {
+    pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, Error> {
         let now_ms = self.node.wall_ms();
         let change = |resolved: Option<ResolvedDocument>| {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
@@ -148,38 +150,40 @@ impl Workers {
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
     /// For the measurements of hosts, call [`Workers::fetch_measurements`] first.
-    pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, WorkerError> {
+    #[doc(hidden)]
+    pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, Error> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
-    pub async fn drain(&self, id: &str) -> Result<Receipt, WorkerError> {
+    pub async fn drain(&self, id: &str) -> Result<Receipt, Error> {
         free_worker_name(&self.node, id, false).await?;
         // A host without a node is known only through its workers.
         let is_on_it =
             |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
-            record_implicit_heartbeat(&self.node, ImplicitHeartbeat { worker: id, host: None, may_write: true });
+            record_implicit_heartbeat(&self.node, ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true });
         }
         self.edit(id, |worker| change_status(worker, Status::Draining)).await
     }
 
     /// Lets a drained worker take work again.
-    pub async fn undrain(&self, id: &str) -> Result<Receipt, WorkerError> {
+    pub async fn undrain(&self, id: &str) -> Result<Receipt, Error> {
         if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
-            return Err(WorkerError::HostDrained(host));
+            return Err(WorkerError::HostDrained(host).into());
         }
         self.edit(id, |worker| change_status(worker, Status::Active)).await
     }
 
     /// The reason why a worker gets no new work, if there is one.
+    #[doc(hidden)]
     pub fn withheld(&self, id: &str) -> Option<Withheld> {
         self.node.read_replica(|replica| check_takes_work(replica, id)).err()
     }
 
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
-    pub fn work(&self, id: &str) -> Result<WorkerWork, WorkerError> {
+    pub fn work(&self, id: &str) -> Result<WorkerWork, Error> {
         self.get(id)?;
         let stale = !self.node.read_replica(|replica| replica.membership().is_up_to_date_with_quorum(self.node.now()));
         let mut names = BTreeSet::new();
@@ -206,16 +210,16 @@ impl Workers {
 
     /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
     /// restarts.
-    pub async fn leave(&self, id: &str) -> Result<Receipt, WorkerError> {
+    pub async fn leave(&self, id: &str) -> Result<Receipt, Error> {
         self.edit(id, |worker| Ok(leave(worker))).await
     }
 
     /// The worker as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Worker, WorkerError> {
+    pub fn get(&self, id: &str) -> Result<Worker, Error> {
         let resolved = self.node.read(&address(id)?)?.document;
-        resolved
+        Ok(resolved
             .map(|resolved| self.with_metrics(self.with_claims(id, &resolved), &resolved))
-            .ok_or_else(|| WorkerError::NotFound(id.to_owned()))
+            .ok_or_else(|| WorkerError::NotFound(id.to_owned()))?)
     }
 
     /// Reads a worker from its document. The worker is alive while a node gets its heartbeats.
@@ -268,7 +272,7 @@ impl Workers {
         filter: &WorkerFilter,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Worker>, Option<String>), WorkerError> {
+    ) -> Result<(Vec<Worker>, Option<String>), Error> {
         Ok(self.node.if_intact(|| {
             let mut found = Vec::new();
             let mut last = after.map(str::to_owned);
@@ -286,7 +290,7 @@ impl Workers {
     }
 
     /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work.
-    pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, WorkerError> {
+    pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, Error> {
         let filter = WorkerFilter { active: true, labels: labels.clone(), ..WorkerFilter::default() };
         Ok(self.list(&filter, None, SCANNED_MAX)?.0)
     }
@@ -294,14 +298,14 @@ impl Workers {
     /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
     /// also says why the other workers were rejected. VMs and reservations reduce the free capacity. Nothing is
     /// reserved: two requests at the same time may get the same worker.
-    pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkerError> {
+    pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, Error> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, limit)
+        Ok(assign(&workers, &self.node.if_intact(|| self.used_resources())?, needs, limit)?)
     }
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
     /// the work to the first candidate: it is chosen at random, with a preference for good values.
-    pub async fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkerError> {
+    pub async fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, Error> {
         if HOST_METRICS.contains(&ranking.metric.as_str()) {
             self.fetch_measurements().await;
         }
@@ -313,7 +317,8 @@ impl Workers {
     }
 
     /// The number of workers in each of [`STATES`].
-    pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, WorkerError> {
+    #[doc(hidden)]
+    pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, Error> {
         Ok(self.node.if_intact(|| {
             let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for (id, resolved) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
@@ -334,7 +339,7 @@ impl Workers {
                 taken.entry(host).or_default().add(&size.into());
             }
         }
-        for capacity in Capacities::of(&self.node).list(None, SCANNED_MAX).unwrap_or_default().0 {
+        for capacity in Capacities::of(&self.node).list_usage(None, SCANNED_MAX).unwrap_or_default().0 {
             let others = capacity.placements().0.into_iter().filter(|placed| !placed.thing.starts_with("vms/"));
             others.for_each(|it| taken.entry(capacity.worker.clone()).or_default().add(&resources_of(&it.amounts)));
         }
@@ -346,7 +351,7 @@ impl Workers {
         &self,
         id: &str,
         edits: impl Fn(&Worker) -> Result<Vec<Edit>, WorkerError>,
-    ) -> Result<Receipt, WorkerError> {
+    ) -> Result<Receipt, Error> {
         let change = |resolved: Option<ResolvedDocument>| {
             let resolved = resolved.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(edits(&self.worker(id, &resolved))?))
@@ -355,7 +360,7 @@ impl Workers {
     }
 }
 
-fn resources_of(amounts: &Amounts) -> Resources {
+pub(super) fn resources_of(amounts: &Amounts) -> Resources {
     Resources(amounts.iter().map(|(resource, amount)| (resource.to_owned(), amount)).collect())
 }
 

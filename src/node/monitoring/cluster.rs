@@ -7,6 +7,7 @@ use std::time::Duration;
 use folkmoot_contract::{GateView, Lag, OwnLag, Rotation, Voters};
 use folkmoot_core::clock::NodeId;
 
+use crate::Error;
 use crate::cluster::error::ClusterError;
 use crate::cluster::handle::MembershipHandle;
 use crate::cluster::keys::KeysError;
@@ -28,8 +29,8 @@ impl Cluster {
 
     /// Lets the cluster use the features of this version, although some members run an older one. These members
     /// are then refused until they are upgraded. **This cannot be undone.**
-    pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
-        self.members.open_gate().await
+    pub async fn open_gate(&self) -> Result<GateView, Error> {
+        Ok(self.members.open_gate().await?)
     }
 
     /// Replaces the list of nodes that may connect. Returns false and changes nothing if the node was started without
@@ -39,18 +40,21 @@ impl Cluster {
     }
 
     /// The number of members, including this node. `None` until this node has caught up with its cluster.
+    #[doc(hidden)]
     pub fn member_count(&self) -> Option<usize> {
         self.members.member_count()
     }
 
     /// The highest `N` that `replicas:N` can reach. All ephemeral members together count as one copy. `None` until this
     /// node has caught up with its cluster.
+    #[doc(hidden)]
     pub fn copies_max(&self) -> Option<usize> {
         self.members.copies_max()
     }
 
     /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
     /// rotation.
+    #[doc(hidden)]
     pub async fn evict_and_rotate(
         &self,
         member: NodeId,
@@ -62,14 +66,14 @@ impl Cluster {
     /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
     /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
     /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
-    pub fn recover_voters(&self, version: u64) -> Result<Voters, ClusterError> {
-        self.members.recover_voters(version)
+    pub fn recover_voters(&self, version: u64) -> Result<Voters, Error> {
+        Ok(self.members.recover_voters(version)?)
     }
 
     /// Evicts a member that may still run. The key is rotated first, so that the member loses its links. Only a
     /// majority of the voters must take part. The result names the other members that now need a new join string.
-    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, ClusterError> {
-        self.members.expel(member, by).await
+    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, Error> {
+        Ok(self.members.expel(member, by).await?)
     }
 
     /// Reports the replication lag: which writes each member lacks. The cost depends on the members and on what they
@@ -79,23 +83,26 @@ impl Cluster {
     }
 
     /// How far this node is behind, as `/readyz` reports it.
+    #[doc(hidden)]
     pub fn own_lag(&self) -> OwnLag {
         self.members.own_lag()
     }
 
     /// Like [`Cluster::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
+    #[doc(hidden)]
     pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
         self.members.lag_of_writers(writers_max)
     }
 
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
     /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
-    pub async fn leave(&self) -> Result<(), ClusterError> {
-        self.members.leave().await
+    pub async fn leave(&self) -> Result<(), Error> {
+        Ok(self.members.leave().await?)
     }
 
     /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted
     /// or was already a member. Also returns `None` if no peer has answered yet.
+    #[doc(hidden)]
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
         self.members.admission(wait).await
     }
@@ -109,22 +116,25 @@ impl Cluster {
     /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep
     /// tombstones for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the
     /// member returns, it is treated like a new one.
-    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), ClusterError> {
-        self.members.evict(member, by).await
+    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), Error> {
+        Ok(self.members.evict(member, by).await?)
     }
 
     /// The names and IP addresses from [`Builder::advertise`](crate::Builder::advertise), without ports.
+    #[doc(hidden)]
     pub fn advertised_hosts(&self) -> Vec<String> {
         self.members.advertised_hosts()
     }
 
     /// The IP addresses at which peers have reached this node, although its host does not have them.
+    #[doc(hidden)]
     pub fn observed_hosts(&self) -> Vec<String> {
         self.members.observed_hosts()
     }
 
     /// Announces the addresses of this node and of its API to the cluster. `api` returns the URL of the API. The node
     /// calls it again when its addresses change.
+    #[doc(hidden)]
     pub fn announce(&self, api: impl Fn() -> String + Send + 'static) {
         self.members.announce(api)
     }

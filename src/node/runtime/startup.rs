@@ -1,5 +1,6 @@
 //! The ready message and the startup errors of a node.
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use serde::Serialize;
 
 use crate::store::{DataDirError, DataKeyError};
@@ -41,6 +42,17 @@ pub enum RunError {
     /// Any other failure, for example of the disk.
     #[error("{0}")]
     Failed(String),
+}
+
+impl Classified for RunError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::Settings(_) => ErrorKind::Invalid,
+            Self::Denied(_) | Self::Forgotten => ErrorKind::Denied,
+            Self::Integrity(_) => ErrorKind::Storage,
+            _ => ErrorKind::Other,
+        }
+    }
 }
 
 impl From<crate::Broken> for RunError {

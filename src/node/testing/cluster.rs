@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use folkmoot_contract::{ClusterView, ConflictFilter, Voters};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::report::{ConflictReport, TestPartition};
 use crate::runtime::handle::wall_ms;
-use crate::{Builder, LinkFaults, Node, RunError};
+use crate::{Builder, Error, LinkFaults, Node, RunError};
 
 /// Up to this size, all nodes have links to each other.
 const NODES_MAX: usize = 32;
@@ -40,14 +41,10 @@ pub struct PartitionGuard<'a> {
 
 /// The reason why a test cluster did not start, or why its nodes did not converge ("settle").
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TestClusterError {
+enum TestClusterError {
     /// No node was started.
     #[error("a test cluster has 1 to {NODES_MAX} nodes, and not {0}")]
     Size(usize),
-    /// A node did not start. The others are stopped.
-    #[error(transparent)]
-    Start(#[from] RunError),
     /// The nodes cannot become equal during this partition.
     #[error("the nodes cannot settle while {0}: drop the guard of the partition, or call `heal`")]
     Cut(String),
@@ -56,19 +53,26 @@ pub enum TestClusterError {
     Timeout(String),
 }
 
+impl Classified for TestClusterError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::Size(_) => ErrorKind::Invalid,
+            Self::Cut(_) => ErrorKind::WrongState,
+            Self::Timeout(_) => ErrorKind::Unavailable,
+        }
+    }
+}
+
 impl TestCluster {
     /// Starts `count` nodes in memory. Returns when they have chosen their voters, and have settled.
-    pub async fn start(count: usize) -> Result<Self, TestClusterError> {
+    pub async fn start(count: usize) -> Result<Self, Error> {
         Self::start_with(count, |_, builder| builder).await
     }
 
     /// Like [`start`](Self::start), with your own settings. `configure` gets the index and the builder of each node.
-    pub async fn start_with(
-        count: usize,
-        mut configure: impl FnMut(usize, Builder) -> Builder,
-    ) -> Result<Self, TestClusterError> {
+    pub async fn start_with(count: usize, mut configure: impl FnMut(usize, Builder) -> Builder) -> Result<Self, Error> {
         if !(1..=NODES_MAX).contains(&count) {
-            return Err(TestClusterError::Size(count));
+            return Err(TestClusterError::Size(count).into());
         }
         let mut cluster = Self { nodes: Vec::new(), started_ms: wall_ms(), partitions: Mutex::default() };
         let mut voting = 0;
@@ -116,11 +120,11 @@ impl TestCluster {
 
     /// Waits until the nodes reach each other, are equal, and have checked their rules. It waits for at most 30 s, and
     /// ignores nodes that you have shut down.
-    pub async fn settle(&self) -> Result<(), TestClusterError> {
+    pub async fn settle(&self) -> Result<(), Error> {
         if let Some(cut) = self.partitions.lock().iter().find(|cut| cut.until_ms.is_none()) {
-            return Err(TestClusterError::Cut(cut.describe(&self.nodes)));
+            return Err(TestClusterError::Cut(cut.describe(&self.nodes)).into());
         }
-        until(|| self.check_settled()).await
+        Ok(until(|| self.check_settled()).await?)
     }
 
     /// Settles, and then panics if there is a conflict, also one that a resolver has settled. The message has the

@@ -7,4 +7,4 @@ mod report;
 #[cfg(test)]
 mod tests;
 
-pub use cluster::{PartitionGuard, TestCluster, TestClusterError};
+pub use cluster::{PartitionGuard, TestCluster};

@@ -2,6 +2,7 @@
 
 use axum::http::StatusCode;
 use folkmoot_fleet::services::ServiceError;
+use folkmoot_node::Error;
 
 use crate::http::problem::Problem;
 
@@ -27,6 +28,12 @@ impl From<Problem> for Refusal {
             status => status,
         };
         Self(status, problem.detail().to_owned())
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Self {
+        Problem::from(error).into()
     }
 }
 

@@ -140,7 +140,7 @@ pub(super) fn node_check(host: &MemberHost) -> CheckView<'_> {
     }
 }
 
-pub(super) fn health(ListedInstance { instance, host, available }: &ListedInstance) -> HealthView<'_> {
+pub(super) fn health(ListedInstance { instance, host, available, .. }: &ListedInstance) -> HealthView<'_> {
     // Clients such as Traefik look at the checks themselves. They must get the fallback too.
     let mut checks = vec![CheckView { status: status(host.reachable || *available), ..node_check(host) }];
     checks.extend(self::checks(instance));

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use folkmoot_fleet::services::ServiceError;
+use folkmoot_node::Error;
 use folkmoot_node::Instances;
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::{CNAME, SOA, SRV};
@@ -94,7 +94,7 @@ impl Zone {
     }
 
     /// Returns `None` if the name does not exist.
-    fn lookup(&self, labels: &[&str], query: &Query, most: usize) -> Result<Option<Found>, ServiceError> {
+    fn lookup(&self, labels: &[&str], query: &Query, most: usize) -> Result<Option<Found>, Error> {
         Ok(match *labels.strip_suffix(&[DATACENTER]).unwrap_or(labels) {
             [] if labels.is_empty() && query.query_type == RecordType::SOA => Some(Found::of(vec![self.soa()])),
             // NXDOMAIN would tell a resolver that no name below exists (RFC 8020).
@@ -117,13 +117,7 @@ impl Zone {
         })
     }
 
-    fn service(
-        &self,
-        name: &str,
-        tag: Option<&str>,
-        query: &Query,
-        most: usize,
-    ) -> Result<Option<Found>, ServiceError> {
+    fn service(&self, name: &str, tag: Option<&str>, query: &Query, most: usize) -> Result<Option<Found>, Error> {
         let listed = self.instances.list(Some(name), tag.as_slice())?;
         let mut available: Vec<_> = listed.iter().filter(|it| it.available).collect();
         // Most clients take the first record.

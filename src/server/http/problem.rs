@@ -3,11 +3,18 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
 pub use folkmoot_contract::ProblemKind as Kind;
+use folkmoot_contract::base::error::{Classified, Error, ErrorKind};
+use folkmoot_contract::base::lock::{LockError, QuorumError};
 use folkmoot_contract::{ParseError, RESYNC, redact};
 use folkmoot_core::document::{AddressError, PlanError};
 use folkmoot_core::engine::schemas::{ADVISOR, POLICIES};
+use folkmoot_fleet::cache::CacheError;
 use folkmoot_fleet::write::{Broken, DefinitionError};
-use folkmoot_node::{Behind, DecideError, SessionToken, WatchError, WriteError};
+use folkmoot_node::{
+    AgentError, Behind, CapacityError, CheckpointsError, ClusterError, DecideError, FindError, IdempotencyError,
+    KeysError, KnowledgeError, MessageError, PartitionError, PastError, ResolveError, ServiceError, SessionToken,
+    TaskError, TokensError, VmError, WatchError, WorkerError, WriteError,
+};
 use serde_json::{Map, Value, json};
 
 use super::operation::with_clock;
@@ -148,6 +155,44 @@ impl Problem {
 /// These refusals depend on the data. For example, a write may not fit the value or the schema that this node has.
 const SHOWS_STATE: [StatusCode; 4] =
     [StatusCode::NOT_FOUND, StatusCode::CONFLICT, StatusCode::PRECONDITION_FAILED, StatusCode::UNPROCESSABLE_ENTITY];
+
+/// The handles of a node wrap the errors of its layers. Each of these has its own problems, with advice and details.
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        fn of<E: Classified + Into<Problem>>(error: Error) -> Result<Problem, Error> {
+            error.downcast::<E>().map(Into::into)
+        }
+        of::<WriteError>(error)
+            .or_else(of::<AddressError>)
+            .or_else(of::<AgentError>)
+            .or_else(of::<Broken>)
+            .or_else(of::<CacheError>)
+            .or_else(of::<CapacityError>)
+            .or_else(of::<CheckpointsError>)
+            .or_else(of::<ClusterError>)
+            .or_else(of::<DecideError>)
+            .or_else(of::<FindError>)
+            .or_else(of::<IdempotencyError>)
+            .or_else(of::<KeysError>)
+            .or_else(of::<KnowledgeError>)
+            .or_else(of::<LockError>)
+            .or_else(of::<MessageError>)
+            .or_else(of::<PartitionError>)
+            .or_else(of::<PastError>)
+            .or_else(of::<QuorumError>)
+            .or_else(of::<ResolveError>)
+            .or_else(of::<ServiceError>)
+            .or_else(of::<TaskError>)
+            .or_else(of::<TokensError>)
+            .or_else(of::<VmError>)
+            .or_else(of::<WatchError>)
+            .or_else(of::<WorkerError>)
+            .unwrap_or_else(|error| {
+                let kind = if error.kind() == ErrorKind::Invalid { Kind::BadParameter } else { Kind::Internal };
+                Self::new(kind, error.to_string())
+            })
+    }
+}
 
 impl From<AddressError> for Problem {
     fn from(error: AddressError) -> Self {

@@ -34,6 +34,7 @@ pub struct Options {
     /// The certificate for TLS. With `None`, the node issues its own with the CA of its cluster.
     pub certificate: Option<Arc<CertificateFiles>>,
     /// The domain of the names that [`Listeners::dns`] answers.
+    #[doc(hidden)]
     pub dns_domain: DnsDomain,
 }
 
@@ -47,6 +48,7 @@ pub struct Listeners {
     /// The listener for Consul's discovery API. It has the same rules for TLS and tokens as `tcp`.
     pub consul: Option<TcpListener>,
     /// The sockets for DNS, which has no tokens.
+    #[doc(hidden)]
     pub dns: Option<DnsListeners>,
 }
 

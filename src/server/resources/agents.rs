@@ -51,8 +51,8 @@ fn agents(req: &ApiRequest) -> Agents {
     req.node.agents(req.name())
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Agents> {
-    Ok(folkmoot_contract::Agents { items: agents(&req).list()? })
+async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::AgentList> {
+    Ok(folkmoot_contract::AgentList { items: agents(&req).list()? })
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Agent> {

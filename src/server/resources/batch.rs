@@ -35,7 +35,10 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
     let writes = writes_of(req.received()?, &req.params, &req.caller)?;
-    req.node.write(writes, req.durability()).await.map_err(problem_of)
+    req.node
+        .write(writes, req.durability())
+        .await
+        .map_err(|error| error.downcast().map_or_else(Problem::from, problem_of))
 }
 
 /// Reads a batch, and checks that the caller may write each of its documents.

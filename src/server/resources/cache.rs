@@ -84,7 +84,7 @@ async fn statistics(req: ApiRequest) -> HandlerResult<CacheStatistics> {
 
 async fn list(req: ApiRequest) -> HandlerResult<CacheKeys> {
     check_tool(req.name())?;
-    let item = |(key, Hit { json, tags, age_ms, expires_in_ms }): (Key, Hit)| CacheKey {
+    let item = |(key, Hit { json, tags, age_ms, expires_in_ms, .. }): (Key, Hit)| CacheKey {
         key: key.text().to_owned(),
         tags: tags.to_vec(),
         bytes: json.len(),
@@ -192,7 +192,7 @@ async fn invalidate(
     Ok(CacheInvalidated { removed: req.node.cache().invalidate(&invalidation).await? })
 }
 
-fn shown(Hit { json, tags, age_ms, expires_in_ms }: Hit) -> HandlerResult<CacheHit> {
+fn shown(Hit { json, tags, age_ms, expires_in_ms, .. }: Hit) -> HandlerResult<CacheHit> {
     // A Rust program can store JSON that is nested too deeply for this parser.
     let unreadable = |error| Problem::new(Kind::BadEntry, format!("the value cannot be read: {error}. Invalidate it"));
     Ok(CacheHit { value: serde_json::from_str(&json).map_err(unreadable)?, tags: tags.to_vec(), age_ms, expires_in_ms })

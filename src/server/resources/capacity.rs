@@ -1,8 +1,7 @@
 //! `/v1/capacity`: the capacity limits of workers, and the reservations on these workers.
 
-use folkmoot_contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released, Role};
-use folkmoot_fleet::capacity;
-use folkmoot_fleet::capacity::{Amounts, CapacityError, Placed};
+use folkmoot_contract::{Capacity, CapacityPage, CapacityReclaim, GivenBack, Reclaimed, Released, Role};
+use folkmoot_fleet::capacity::{self, Amounts, CapacityError, Placed};
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
@@ -63,20 +62,18 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::BadCapacity, Kind::NotLost, Kind::Held, Kind::ShuttingDown]);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Capacities> {
-    let (all, next) = req.node.capacity().list(req.params.after(), req.params.limit())?;
-    Ok(Capacities { items: all.into_iter().map(capacity_of).collect(), next })
+async fn list(req: ApiRequest) -> HandlerResult<CapacityPage> {
+    let (items, next) = req.node.capacity().list(req.params.after(), req.params.limit())?;
+    Ok(CapacityPage { items, next })
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Capacity> {
-    Ok(capacity_of(req.node.capacity().show(req.name())?))
+    Ok(req.node.capacity().get(req.name())?)
 }
 
 async fn set(req: ApiRequest, limits: Amounts) -> HandlerResult<Capacity> {
     req.wait_for_others().await?;
-    let capacity = req.node.capacity();
-    capacity.set_limits(req.name(), &limits).await?;
-    Ok(capacity_of(capacity.read(req.name())?))
+    Ok(req.node.capacity().set_limits(req.name(), &limits).await?)
 }
 
 async fn place(req: ApiRequest, amounts: Amounts) -> HandlerResult<Placed> {
@@ -134,13 +131,4 @@ impl From<CapacityError> for Problem {
             _ => Self::new(Kind::BadCapacity, unchanged),
         }
     }
-}
-
-fn capacity_of(capacity: capacity::Capacity) -> Capacity {
-    let (placements, void) = capacity.placements();
-    let free = capacity.escrow.free();
-    let used = capacity.used();
-    let capacity::Capacity { worker, escrow, stale, .. } = capacity;
-    let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
-    Capacity { worker, limits: escrow.limits, free, used, rights, placements, void, stale }
 }

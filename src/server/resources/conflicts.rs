@@ -90,7 +90,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .without_session();
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
+async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage> {
     let filter = ConflictFilter {
         status: req.params.text(&STATUS).and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
         severity: req.params.text(&SEVERITY).and_then(|name| Severity::ALL.into_iter().find(|s| s.name() == name)),
@@ -106,7 +106,7 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
     };
     let (items, next) = list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
-    Ok(folkmoot_contract::Conflicts { items, next, behind })
+    Ok(folkmoot_contract::ConflictPage { items, next, behind })
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflict> {
@@ -164,7 +164,7 @@ async fn resolve(req: ApiRequest, body: folkmoot_contract::Resolution) -> Handle
 }
 
 fn tell(req: &ApiRequest, resolved: Resolved) -> Raw {
-    let Resolved { conflict, value, receipt: written } = resolved;
+    let Resolved { conflict, value, receipt: written, .. } = resolved;
     let clock = written.as_ref().map_or_else(|| req.clock_now(), |written| req.clock_with(&written.token));
     let receipt = written.map(|written| wire::receipt(written, &clock.to_string()));
     let written = receipt.is_some();

@@ -1,7 +1,7 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
 use folkmoot_contract::{
-    Diff, Document, Findings, History, Horizon, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time,
+    Diff, Document, Findings, Horizon, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time, VersionPage,
 };
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
@@ -103,7 +103,7 @@ pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
 
 pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> HandlerResult {
     req.wait_for_others().await?;
-    let PastPage { items, next, coverage } =
+    let PastPage { items, next, coverage, .. } =
         req.node.history().list(req.name(), prefix, req.params.after(), req.params.limit(), at).await?;
     let items = items.into_iter().map(|(id, resolved)| wire::document(&id, resolved)).collect();
     let clock = req.clock_now();
@@ -112,7 +112,7 @@ pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> Handler
     Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage, findings }))
 }
 
-async fn history(req: ApiRequest) -> HandlerResult<History> {
+async fn history(req: ApiRequest) -> HandlerResult<VersionPage> {
     req.wait_for_others().await?;
     let before = match moment(&req, &BEFORE)? {
         Some(before) => Some(Time(req.node.history().time_of(&before).await?)),

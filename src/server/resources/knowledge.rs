@@ -99,7 +99,7 @@ async fn add_again(req: ApiRequest, first: ReplayedAnswer) -> HandlerResult {
     Ok(shown(&req, with_findings(&knowledge_of(&req), first.into()).await?))
 }
 
-fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
+fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped, .. }: Added) -> Raw {
     req.written_with(written, |receipt| KnowledgeAdded { id, findings, dropped, receipt })
 }
 

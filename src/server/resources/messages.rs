@@ -84,7 +84,7 @@ async fn send(req: ApiRequest, message: NewMessage) -> HandlerResult {
     Ok(sent(&req, req.node.messages().send(&outgoing, req.durability()).await?))
 }
 
-pub(crate) fn sent(req: &ApiRequest, Sent { id, dropped, receipt }: Sent) -> Raw {
+pub(crate) fn sent(req: &ApiRequest, Sent { id, dropped, receipt, .. }: Sent) -> Raw {
     req.written_with(receipt, |receipt| folkmoot_contract::Sent { id, dropped, receipt })
 }
 

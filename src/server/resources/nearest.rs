@@ -40,7 +40,7 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
 
     let lacks_data = req.node.lacks_data().map(str::to_owned);
     let _permit = find::enter(&req).await?;
-    let Nearest { items, warning } = knowledge_of(&req).nearest(req.name(), query).await?;
+    let Nearest { items, warning, .. } = knowledge_of(&req).nearest(req.name(), query).await?;
     req.caller.check_current(&req.node)?;
     let items = items.into_iter().map(|(score, id, resolved)| Neighbour { score, document: listed(&id, resolved) });
     let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });

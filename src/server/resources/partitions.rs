@@ -1,6 +1,6 @@
 //! `/v1/partitions`: what happened while members could not reach each other.
 
-use folkmoot_contract::{Page, PartitionResolution, Partitions, ResolvedClash, Role};
+use folkmoot_contract::{Page, PartitionPage, PartitionResolution, ResolvedClash, Role};
 use folkmoot_fleet::partitions::Partition;
 use folkmoot_node::PartitionError;
 
@@ -37,7 +37,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_WRITES, &[Kind::NotFound, Kind::NotSettled, Kind::NoHistory]]);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Partitions> {
+async fn list(req: ApiRequest) -> HandlerResult<PartitionPage> {
     Ok(req.node.partitions().list(req.params.text(&BEFORE), req.params.limit()).into())
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/services`: defines the health checks of services, and shows their results.
 
-use folkmoot_contract::{Role, ServiceEvents, ServiceStatus, Services};
+use folkmoot_contract::{Role, ServiceEvents, ServicePage, ServiceStatus};
 use folkmoot_fleet::services;
 use folkmoot_fleet::services::{ServiceError, ServiceSpec};
 use folkmoot_node::Receipt;
@@ -42,7 +42,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::BadService]);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Services> {
+async fn list(req: ApiRequest) -> HandlerResult<ServicePage> {
     Ok(req.node.services().list(req.params.after(), req.params.limit())?.into())
 }
 

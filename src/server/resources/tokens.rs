@@ -42,7 +42,7 @@ pub(crate) fn operations(api: &mut Operations) {
 async fn create(req: ApiRequest, request: NewToken) -> HandlerResult<CreatedToken> {
     let actor = req.caller.actor(by(req.params.text(&BY))?);
     req.wait_for_others().await?;
-    let Issued { token, secret, missing } = req.node.access_tokens().create(request, &actor).await?;
+    let Issued { token, secret, missing, .. } = req.node.access_tokens().create(request, &actor).await?;
     Ok(CreatedToken { token, connect: req.api.client_string(secret.clone()).encode(), secret, missing })
 }
 

@@ -237,7 +237,7 @@ impl Subject {
                 let synced = Synced { documents: None, position: position.to_string() };
                 Some((position, named("synced", Some(position), &synced)))
             }
-            WatchItem::Event(WatchEvent::Change(Change { position, address, document })) => {
+            WatchItem::Event(WatchEvent::Change(Change { position, address, document, .. })) => {
                 Some((position, event(&address, document, Some(position), None)))
             }
             WatchItem::Event(WatchEvent::Conflict { position, note, sources, ended }) => {

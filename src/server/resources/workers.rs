@@ -1,7 +1,7 @@
 //! `/v1/workers` and `/v1/assign`: manages workers, and finds suitable workers for a piece of work.
 
 use folkmoot_contract::{
-    PublishedMetrics, Role, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, WorkerWork, Workers,
+    OwnWorker, PublishedMetrics, Role, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, WorkerPage, WorkerWork,
 };
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::workers;
@@ -41,6 +41,9 @@ pub(crate) fn operations(api: &mut Operations) {
             "Shows a worker: its status, its capacity, its tasks, and whether it is alive by this node's clock.",
         )
         .problems(&[Kind::NotFound]);
+    api.on("GET /v1/own-worker", "readOwnWorker", own).needs(Role::Read, Subject::Nothing).description(
+        "Names the worker that stands for the caller's host. Commands and libraries use it if you name no worker.",
+    );
     api.on("GET /v1/workers/{id}/work", "readWorkerWork", work)
         .needs(Role::Read, Subject::Item(workers::COLLECTION))
         .description("Counts the tasks and VMs of a worker. A drain is complete when both are 0, and `stale` is false.")
@@ -109,7 +112,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadWorker]);
 }
 
-async fn list(req: ApiRequest) -> HandlerResult<Workers> {
+async fn list(req: ApiRequest) -> HandlerResult<WorkerPage> {
     let status = req.params.text(&STATUS);
     let filter = WorkerFilter {
         status: status.and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
@@ -126,6 +129,10 @@ async fn read(req: ApiRequest) -> HandlerResult<Worker> {
         workers.fetch_measurements().await;
     }
     Ok(Worker::from(workers.get(req.name())?))
+}
+
+async fn own(req: ApiRequest) -> HandlerResult<OwnWorker> {
+    Ok(OwnWorker { worker: req.own_node().map(str::to_owned) })
 }
 
 async fn work(req: ApiRequest) -> HandlerResult<WorkerWork> {

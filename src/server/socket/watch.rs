@@ -67,7 +67,7 @@ impl Watch {
                     Err(_) => SubscriptionEvent::synced(newest.to_string()),
                     Ok(Some(WatchItem::Mark(position))) => SubscriptionEvent::synced(position.to_string()),
                     Ok(Some(WatchItem::Event(change))) => match change {
-                        WatchEvent::Change(Change { position, address, document }) => {
+                        WatchEvent::Change(Change { position, address, document, .. }) => {
                             event(&address, document, None, position.to_string())
                         }
                         WatchEvent::Conflict { sources, .. } if !caller.may_see(&sources) => continue,

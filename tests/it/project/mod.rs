@@ -1,5 +1,6 @@
 //! The source and the manual keep their own rules.
 
+pub mod exports;
 pub mod layers;
 pub mod links;
 pub mod mentions;

@@ -25,6 +25,7 @@ pub struct Decision {
     /// The token of the document's lock. While somebody holds that lock, only writes with its token are accepted.
     pub token: Option<u64>,
     /// Acquires the document's lock together with the write. If the lock is not free, nothing is written.
+    #[doc(hidden)]
     pub take: Option<Take>,
     /// Releases the document's lock together with the write.
     pub release: bool,
@@ -54,6 +55,7 @@ pub enum DecisionError {
 
 impl Decision {
     /// The change to send to the voters. `schema` is the schema of the document's collection.
+    #[doc(hidden)]
     pub fn change(&self, request: RequestId, schema: &Schema) -> Result<FieldsChange, DecisionError> {
         let value = |(field, value): &(String, Option<Json>)| {
             check_field_name(field).map_err(|error| DecisionError::Invalid(error.to_string()))?;

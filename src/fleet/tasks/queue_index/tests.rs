@@ -4,7 +4,8 @@ use super::*;
 fn a_task_from_a_fast_clock_comes_before_tasks_that_arrived_later() {
     let now = Now { wall_ms: 100_000, mono_us: 0 };
     let place = |created_ms, age_ms| {
-        let task = Task { created_ms, ..Task::of("t", &Default::default(), Vec::new()) };
+        let mut task = Task::of("t", &Default::default(), Vec::new());
+        task.created_ms = created_ms;
         IndexedTask::of(&task, age_ms, age_ms, now).sort_key
     };
     assert!(place(3_700_000, 5_000) < place(99_000, 1_000));

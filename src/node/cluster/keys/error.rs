@@ -2,6 +2,8 @@
 
 use crate::cluster::lock::LockError;
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
+
 /// The message for a node that missed a rotation, and for a new host with an old join string.
 pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has an old key. Run `folkmoot invite` on \
                                   another member. Write the string into the join file of this node, or give it to \
@@ -49,4 +51,17 @@ pub enum KeysError {
     /// The node is shutting down.
     #[error("this node is shutting down")]
     ShuttingDown,
+}
+
+impl Classified for KeysError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::NoKey | Self::NoAddress | Self::LockedOut | Self::NeedsVoters(_) => ErrorKind::WrongState,
+            Self::NoCluster | Self::Busy => ErrorKind::Unavailable,
+            Self::WouldMiss(_) => ErrorKind::NoQuorum,
+            Self::Storage(_) => ErrorKind::Storage,
+            Self::ShuttingDown => ErrorKind::Stopped,
+            Self::Lock(error) => error.error_kind(),
+        }
+    }
 }

@@ -11,6 +11,7 @@ use folkmoot_fleet::alerts::Condition;
 use super::join::{ADDRESSES_MAX, JoinString, JoinTarget};
 use super::key::KeyGeneration;
 use super::{KeyDistributor, KeysError, ROTATED};
+use crate::Error;
 use crate::data::DataNode;
 use crate::net;
 
@@ -28,11 +29,11 @@ pub struct Keys {
 impl Keys {
     /// The string with which another host joins this cluster. It has the addresses of this node and of other live
     /// members. It names members behind NAT only if there are no others.
-    pub fn invite(&self) -> Result<JoinString, KeysError> {
+    pub fn invite(&self) -> Result<JoinString, Error> {
         let key = self.distributor.ring.read().current.clone().ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
         if self.node.inner.is_locked_out() {
-            return Err(KeysError::LockedOut);
+            return Err(KeysError::LockedOut.into());
         }
         let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
         let live = replica
@@ -50,14 +51,14 @@ impl Keys {
         }
         let addresses = choose_addresses(hosts.into_iter().map(|(_, addresses)| addresses).collect());
         if addresses.is_empty() {
-            return Err(KeysError::NoAddress);
+            return Err(KeysError::NoAddress.into());
         }
         let target = JoinTarget { cluster, is_new: false, addresses };
         Ok(JoinString { target, key: KeyGeneration { recipients: Vec::new(), ..key } })
     }
 
     /// Describes the cluster key, and the keys that the members have reported. Contains no secret.
-    pub fn status(&self) -> Result<ClusterKey, KeysError> {
+    pub fn status(&self) -> Result<ClusterKey, Error> {
         let own = self.distributor.ring.read().current.as_ref().map(KeyGeneration::id).ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
         let gossip = self.distributor.gossip.lock();

@@ -63,6 +63,7 @@ pub enum JoinStringError {
 impl JoinString {
     /// Makes a string for a cluster that does not exist yet. The hosts at `addresses` create the cluster as soon as all
     /// of them run with this string.
+    #[doc(hidden)]
     pub fn for_new_cluster(addresses: &[String]) -> Result<Self, JoinStringError> {
         let mut checked: Vec<String> = Vec::new();
         for (index, text) in addresses.iter().enumerate() {
@@ -135,6 +136,7 @@ fn checksum(body: &[u8]) -> [u8; 4] {
     std::array::from_fn(|index| hash.as_bytes()[index])
 }
 
+#[doc(hidden)]
 impl FromStr for JoinString {
     type Err = JoinStringError;
 

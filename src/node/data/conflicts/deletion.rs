@@ -12,9 +12,9 @@ use super::super::write::{DocumentWrite, Durability, Missing, WriteBody, WriteEr
 use super::list::missing_conflict_error;
 use super::record::{into_json_object, record_write};
 use super::{ResolveError, Resolved};
-use crate::Conflicts;
 use crate::data::past::resolve_copy;
 use crate::runtime::replica_lock::block_in_place;
+use crate::{Conflicts, Error};
 
 /// An error quotes this many characters of the edits.
 const QUOTED_MAX: usize = 1_000;
@@ -26,12 +26,12 @@ impl Conflicts {
         conflict: Conflict,
         by: &str,
         durability: Durability,
-    ) -> Result<Resolved, ResolveError> {
+    ) -> Result<Resolved, Error> {
         let address = Address::parse(&conflict.document)?;
         let fields = self.fields_without_deletion(&address, &conflict).await?;
         // The creation removes all leftovers. So none may have arrived while the history was read.
         if self.get(&conflict.id)?.is_none() {
-            return Err(missing_conflict_error(&self.node, &conflict.id));
+            return Err(missing_conflict_error(&self.node, &conflict.id).into());
         }
         let create = DocumentWrite::new(address, WriteBody::Restore(fields.clone()));
         let create = DocumentWrite { create_only: true, missing: Missing::Create, ..create };
@@ -42,7 +42,8 @@ impl Conflicts {
         match self.node.write(vec![create, record_write(&conflict.id, into_json_object(note))?], durability).await {
             Ok(receipt) => Ok(Resolved { conflict, value: fields.into(), receipt: Some(receipt) }),
             Err(WriteError::TooLarge { .. }) => {
-                Err(refusal(&conflict, "it is too large for one write. Use `folkmoot restore`, and repeat the edit"))
+                Err(refusal(&conflict, "it is too large for one write. Use `folkmoot restore`, and repeat the edit")
+                    .into())
             }
             Err(error) => Err(error.into()),
         }

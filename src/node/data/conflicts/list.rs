@@ -17,6 +17,7 @@ use folkmoot_fleet::Host;
 use super::super::read::paginate;
 use super::record::describe_ending;
 use super::{COLLECTION, DataSources, ResolveError};
+use crate::Error;
 use crate::data::DataNode;
 
 /// Lists, resolves and reopens the conflicts that one node sees, and shows the policies that resolve them
@@ -37,6 +38,7 @@ impl Conflicts {
 
     /// Waits until the list reflects all writes that this node has acknowledged, also for the rules across documents.
     /// Returns false if that takes longer than `wait`, or if the node stops.
+    #[doc(hidden)]
     pub async fn wait_until_checked(&self, wait: Duration) -> bool {
         let mut progress = self.node.inner.conflict_progress.subscribe();
         let start = *progress.borrow();
@@ -45,12 +47,12 @@ impl Conflicts {
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
-    pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), ResolveError> {
+    pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Error> {
         Ok(self.node.if_intact(|| list_conflicts_where(&self.node, |_| true, filter, limit))?)
     }
 
     /// The current conflict with this id.
-    pub fn get(&self, id: &str) -> Result<Option<Conflict>, ResolveError> {
+    pub fn get(&self, id: &str) -> Result<Option<Conflict>, Error> {
         Ok(self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))?)
     }
 
@@ -87,6 +89,7 @@ impl Conflicts {
 
     /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
     /// different rule, resolver, value or status. `after` and `limit` select the page.
+    #[doc(hidden)]
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let versions: Vec<String> = self.policies().iter().map(|it| format!("{}@{}/", it.name, it.version)).collect();
         let policies = self.policies_with("", policy);

@@ -19,9 +19,10 @@ use serde_json::Value as Json;
 
 use super::super::read::{DetachedDocument, paginate};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
-use super::{Resolution, ResolveError};
+use super::Resolution;
 use crate::data::DataNode;
 use crate::runtime::replica_lock::block_in_place;
+use crate::{Error, ErrorKind};
 
 /// A page ends with the document that reaches this number of conflicts, or this stored size.
 const PAGE_LEN: usize = 256;
@@ -107,15 +108,12 @@ impl Partitions {
 
     /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
-    pub async fn resolve(
-        &self,
-        id: &str,
-        request: &PartitionResolution,
-    ) -> Result<Page<ResolvedClash>, PartitionError> {
+    pub async fn resolve(&self, id: &str, request: &PartitionResolution) -> Result<Page<ResolvedClash>, Error> {
         let partition = self.get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
-        let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
+        let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await;
+        let view = view.map_err(PartitionError::from)?;
         let Page { items: mut found, next } = block_in_place(|| self.find_conflicts(&partition, &view, &selection))?;
         let late = self.late_conflicts(&partition);
         found.retain(|found| !late.iter().any(|late| found.is_about(late)));
@@ -279,22 +277,21 @@ impl Partitions {
     }
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.
-    async fn carry_out(&self, action: ResolveAction, by: &str) -> Result<Option<String>, WriteError> {
-        use WriteError::{Broken, Fenced, Precondition, ShuttingDown, Storage};
-        let error = match action {
+    async fn carry_out(&self, action: ResolveAction, by: &str) -> Result<Option<String>, Error> {
+        let written = match action {
             ResolveAction::Resolve(id, resolution) => {
-                self.node.conflicts().resolve(&id, &resolution, by, false, Durability::Memory).await.err()
+                self.node.conflicts().resolve(&id, &resolution, by, false, Durability::Memory).await.map(drop)
             }
             ResolveAction::Write(write) => {
-                self.node.write(vec![write], Durability::Memory).await.err().map(ResolveError::Write)
+                self.node.write(vec![write], Durability::Memory).await.map(drop).map_err(Error::from)
             }
         };
-        match error {
-            Some(ResolveError::Write(error @ (Storage(_) | Fenced(_) | ShuttingDown | Broken(_)))) => Err(error),
-            Some(ResolveError::Write(Precondition { .. })) => {
-                Ok(Some("the document has just changed: try again".into()))
-            }
-            error => Ok(error.map(|error| error.to_string())),
+        let Err(error) = written else { return Ok(None) };
+        match error.downcast_ref() {
+            _ if error.kind() == ErrorKind::Stopped => Err(error),
+            Some(WriteError::Storage(_) | WriteError::Fenced(_)) => Err(error),
+            Some(WriteError::Precondition { .. }) => Ok(Some("the document has just changed: try again".into())),
+            _ => Ok(Some(error.to_string())),
         }
     }
 }

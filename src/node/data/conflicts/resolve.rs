@@ -21,7 +21,7 @@ use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
 use super::list::missing_conflict_error;
 use super::record::{ResolutionRecord, into_json_object, record_write, shortened};
 use super::{COLLECTION, RecoveryKind, ResolveError};
-use crate::Conflicts;
+use crate::{Conflicts, Error};
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,6 +44,7 @@ pub enum Resolution {
 
 /// The result of resolving a conflict, or of a dry run.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Resolved {
     /// The conflict before it was resolved.
     pub conflict: Conflict,
@@ -79,7 +80,7 @@ impl Conflicts {
         by: &str,
         dry_run: bool,
         durability: Durability,
-    ) -> Result<Resolved, ResolveError> {
+    ) -> Result<Resolved, Error> {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
             let replica = self.node.inner.replica.read_intact()?;
@@ -114,19 +115,14 @@ impl Conflicts {
 
     /// Reopens a resolved conflict. The old siblings get new dots, so this is a new conflict with its own id. Returns
     /// that id if this node lists the conflict already.
-    pub async fn reopen(
-        &self,
-        id: &str,
-        by: &str,
-        durability: Durability,
-    ) -> Result<(Receipt, Option<String>), ResolveError> {
+    pub async fn reopen(&self, id: &str, by: &str, durability: Durability) -> Result<(Receipt, Option<String>), Error> {
         let decision = self.decision(id)?;
         if decision.status != "resolved" && decision.status != "undone" {
-            return Err(ResolveError::Reopened { id: id.to_owned(), status: decision.status });
+            return Err(ResolveError::Reopened { id: id.to_owned(), status: decision.status }.into());
         }
         // Any client can write the document `conflicts/<id>`, so check its content.
         if !(2..=SIDES_MAX).contains(&decision.siblings.len()) {
-            return Err(ResolveError::Unlikely { id: id.to_owned(), siblings: decision.siblings.len() });
+            return Err(ResolveError::Unlikely { id: id.to_owned(), siblings: decision.siblings.len() }.into());
         }
         let etag = {
             let replica = self.node.inner.replica.read();
@@ -135,7 +131,7 @@ impl Conflicts {
             let contested = shown.as_ref().is_some_and(|view| view.siblings.contains_key(&decision.field));
             if contested || stands != Some(&decision.value) {
                 let ResolutionRecord { document, field, .. } = decision;
-                return Err(ResolveError::WrittenSince { document, field });
+                return Err(ResolveError::WrittenSince { document, field }.into());
             }
             etag_of(&replica, &decision.document)
         };
@@ -162,13 +158,7 @@ impl Conflicts {
     /// value in the ledger. The argument `dot` selects a value of the conflict. You can omit it if only one value was
     /// overruled. If you omit it for two statements, both return and wait for a person. If an edit lost
     /// against a deletion, the document returns with the edit.
-    pub async fn undo(
-        &self,
-        id: &str,
-        dot: Option<&str>,
-        by: &str,
-        durability: Durability,
-    ) -> Result<Resolved, ResolveError> {
+    pub async fn undo(&self, id: &str, dot: Option<&str>, by: &str, durability: Durability) -> Result<Resolved, Error> {
         if let Some(conflict) = self.get(id)?.filter(|conflict| conflict.class == Class::Deletion && dot.is_none()) {
             let undone = self.undo_deletion(conflict, by, durability).await?;
             self.node.state.conflicts.on_recovered(RecoveryKind::Undo);
@@ -188,7 +178,7 @@ impl Conflicts {
     }
 
     /// Finds the value to restore: in a current conflict, in a decision, or in the ledger.
-    fn overruled(&self, id: &str, dot: Option<&str>) -> Result<OverruledValue, ResolveError> {
+    fn overruled(&self, id: &str, dot: Option<&str>) -> Result<OverruledValue, Error> {
         if let Some(conflict) = self.get(id)? {
             check_value_conflict(&conflict)?;
             let (dot, value) =

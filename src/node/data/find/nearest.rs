@@ -35,6 +35,7 @@ pub(super) const RESULT_BYTES_MAX: usize = 16 << 20;
 
 /// The documents that are most similar to a vector, as [`Node::nearest`] returns them.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Nearest {
     /// The score, the id and the contents of each document. The most similar document comes first.
     pub items: Vec<(f64, String, ResolvedDocument)>,

@@ -25,7 +25,8 @@ fn increment(by: i64) -> DocumentWrite {
 }
 
 async fn incr(node: &Node, key: &str, by: i64) -> Result<Receipt, IdempotencyError> {
-    node.write_once(&key.parse().unwrap(), vec![increment(by)], Durability::Local).await
+    let written = node.write_once(&key.parse().unwrap(), vec![increment(by)], Durability::Local).await;
+    written.map_err(|error| error.downcast().unwrap())
 }
 
 fn counter(node: &Node) -> Json {
@@ -79,7 +80,8 @@ async fn each_scope_has_its_own_keys() {
     let node = Node::builder().start().await.unwrap();
     for (scope, key) in [("ci", "x1"), ("cix", "1"), ("", "x1"), ("ci", "x1")] {
         let keyed = with_idempotency_key(&node, scope, &key.parse().unwrap(), &[]).unwrap();
-        let write = async { Ok::<_, IdempotencyError>(keyed.write(vec![increment(1)], Durability::Local).await?) };
+        let write =
+            async { Ok::<_, IdempotencyError>(keyed.data().write(vec![increment(1)], Durability::Local).await?) };
         run_once(keyed.data(), Durability::Local, write).await.unwrap();
     }
     assert_eq!(counter(&node), json!(3));
@@ -92,8 +94,8 @@ async fn a_request_that_loses_the_race_gets_the_answer_of_the_winner() {
     for (key, write) in [("incr", increment(1)), ("delete", DocumentWrite::new(address(), WriteBody::Delete))] {
         let [slow, fast] = [(); 2].map(|()| with_idempotency_key(&node, "", &key.parse().unwrap(), &[]).unwrap());
         let overtaken = async {
-            fast.write(vec![write.clone()], Durability::Local).await?;
-            Ok::<_, IdempotencyError>(slow.write(vec![write.clone()], Durability::Local).await?)
+            fast.data().write(vec![write.clone()], Durability::Local).await?;
+            Ok::<_, IdempotencyError>(slow.data().write(vec![write.clone()], Durability::Local).await?)
         };
         assert!(
             matches!(run_once(slow.data(), Durability::Local, overtaken).await, Ok(IdempotentOutcome::Repeat(_))),

@@ -49,6 +49,7 @@ fn dots(document: &Document) -> impl Iterator<Item = Dot> {
 
 impl History {
     /// Lists up to `limit` documents that differ between two moments. Fields without history are not compared.
+    #[doc(hidden)]
     pub async fn diff(
         &self,
         selection: &Selection,

@@ -45,6 +45,7 @@ pub enum ParseMomentError {
     EmptyToken,
 }
 
+#[doc(hidden)]
 impl FromStr for Moment {
     type Err = ParseMomentError;
 
@@ -84,6 +85,7 @@ pub(crate) fn was_clock_behind(checkpoint: &CheckpointView, now_ms: u64) -> bool
 
 impl History {
     /// The stamp of a moment. For [`Moment::Now`], all later writes of this node have a later stamp.
+    #[doc(hidden)]
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
         self.node.inner.supervisor.check_intact()?;
         match moment {

@@ -22,6 +22,7 @@ impl History {
     /// Lists up to `limit` changes since a moment, the newest first. `after` is the time and the document in the `next`
     /// of the previous page. System documents appear only if `selection` names their collection, and internal
     /// fields only if it names their document.
+    #[doc(hidden)]
     pub async fn changes(
         &self,
         selection: &Selection,

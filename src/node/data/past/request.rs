@@ -12,7 +12,7 @@ use super::restore::RestoreRun;
 use super::state::{DocumentIter, MEMBERS_WAIT, StateAtMoment, live_documents, parse_selection};
 use crate::runtime::names::sorted_member_names;
 use crate::runtime::replica_lock::block_in_place;
-use crate::{History, WriteError};
+use crate::{Error, History, WriteError};
 
 /// The members whose latest writes this node could not get before a restore. They may be on the other side of a
 /// partition, and run the same restore there, which would apply changes of texts twice.
@@ -27,9 +27,9 @@ pub(super) struct UnreachedMembers {
 impl History {
     /// Writes the past values of documents again, and deletes documents that were created since. The writes are on this
     /// node's disk when the call returns. Once it writes, the restore continues even if the caller drops the future.
-    pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
+    pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, Error> {
         let selection = Selection { after: request.after.clone(), ..parse_selection(&request.documents)? };
-        let moment = request.at.parse()?;
+        let moment = request.at.parse().map_err(PastError::Moment)?;
         let unreached = self.catch_up_with_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
         block_in_place(|| self.check_restore(request, &selection, &past))?;
@@ -41,7 +41,7 @@ impl History {
             if dry_run { restore.preview() } else { restore.run() }
         };
         match tokio::task::spawn_blocking(work).await {
-            Ok(report) => report,
+            Ok(report) => Ok(report?),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => Err(WriteError::ShuttingDown.into()),
         }

@@ -14,12 +14,12 @@ use folkmoot_core::history::archive::{ArchiveError, ArchiveView, PastState, Sele
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 #[cfg(doc)]
 use crate::Node;
-use crate::ResolvedDocument;
 use crate::data::DataNode;
 use crate::data::read::resolve_copy_under;
 use crate::data::snapshot::{PAGES_AT_ONCE, Snapshot, walk};
 use crate::runtime::names::is_system;
 use crate::runtime::replica_lock::block_in_place;
+use crate::{Error, ResolvedDocument};
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
 pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
@@ -49,6 +49,7 @@ pub fn parse_selection(text: &str) -> Result<Selection, AddressError> {
 
 /// One page of the documents of a collection, as they were at a past moment.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct PastPage {
     /// The documents with their ids.
     pub items: Vec<(String, ResolvedDocument)>,
@@ -176,18 +177,15 @@ pub struct History {
 
 impl History {
     /// Reads a document as it was at a moment. The first result is `None` if it did not exist then.
-    pub async fn read(
-        &self,
-        address: &Address,
-        at: &Moment,
-    ) -> Result<(Option<ResolvedDocument>, Coverage), PastError> {
+    pub async fn read(&self, address: &Address, at: &Moment) -> Result<(Option<ResolvedDocument>, Coverage), Error> {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
         // A deletion leaves no entry behind, so only its op has the stamp.
         if let Some(view) = state.view.as_ref().filter(|_| items.is_empty()) {
             let until = HybridTime(0)..=state.coverage.at.0;
-            let last = block_in_place(|| view.newest_changes(&selection, until, |_, _| true, 1))?;
+            let last =
+                block_in_place(|| view.newest_changes(&selection, until, |_, _| true, 1)).map_err(PastError::from)?;
             state.has_undated.fetch_or(last.first().is_some_and(|it| is_unreliable_stamp(it.at)), Ordering::Relaxed);
         }
         Ok((items.pop().map(|(_, resolved)| resolved), state.coverage_of_read()))
@@ -201,7 +199,7 @@ impl History {
         after: Option<&str>,
         limit: usize,
         at: &Moment,
-    ) -> Result<PastPage, PastError> {
+    ) -> Result<PastPage, Error> {
         let after = after.filter(|after| *after >= prefix).map(|after| format!("{collection}/{after}"));
         let selection = Selection { after, ..Selection::prefix(&format!("{collection}/{prefix}")) };
         let state = self.state_at(&selection, at).await?;

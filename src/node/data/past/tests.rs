@@ -39,7 +39,8 @@ async fn read_at(node: &Node, name: &str, at: &str) -> (Value, Coverage) {
 async fn restore(node: &Node, documents: &str, at: &str, force: bool) -> Result<RestoreReport, PastError> {
     let documents = documents.to_owned();
     let at = at.to_owned();
-    node.history().restore(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await
+    let restored = node.history().restore(&RestoreRequest { documents, at, force, ..RestoreRequest::default() }).await;
+    restored.map_err(|error| error.downcast().unwrap())
 }
 
 fn left_alone(report: &RestoreReport) -> Vec<&str> {

@@ -23,7 +23,7 @@ use crate::Node;
 use crate::data::DataNode;
 use crate::runtime::names::{is_internal, member_name};
 use crate::runtime::replica_lock::block_in_place;
-use crate::{History, ResolvedDocument};
+use crate::{Error, History, ResolvedDocument};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
 const LAST: HybridTime = HybridTime(u64::MAX);
@@ -53,11 +53,11 @@ impl History {
         address: &Address,
         before: Option<Time>,
         limit: usize,
-    ) -> Result<folkmoot_contract::History, PastError> {
+    ) -> Result<folkmoot_contract::VersionPage, Error> {
         let selection = Selection::document(address.as_str());
         let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.next_stamp()?).await?;
         mark_future_writes_in_base(&mut coverage, &view, &selection)?;
-        let mut page = folkmoot_contract::History { items: Vec::new(), next: None, coverage };
+        let mut page = folkmoot_contract::VersionPage { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous_stamp(before.0));
         block_in_place(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
         Ok(page)
@@ -65,7 +65,7 @@ impl History {
 
     fn add_versions(
         &self,
-        page: &mut folkmoot_contract::History,
+        page: &mut folkmoot_contract::VersionPage,
         view: &ArchiveView,
         name: &str,
         mut until: HybridTime,
@@ -125,6 +125,7 @@ impl History {
 
     /// Streams the changes from a moment up to now, the oldest first. To go on live without a gap, call [`Node::watch`]
     /// before this function, and read the watch after the replay. A change can then appear in both streams.
+    #[doc(hidden)]
     pub async fn replay(
         &self,
         prefix: &str,

@@ -359,7 +359,7 @@ mod tests {
     async fn write_on_copies(node: &Node, body: WriteBody) -> Result<(), WriteError> {
         let before = stored(node);
         let turn = node.data().state.plan_queues.acquire(2 * QUICK_BYTES_MAX, 0, false).await.unwrap();
-        let mut write = pin!(node.write(writes(body), Durability::Memory));
+        let mut write = pin!(node.data().write(writes(body), Durability::Memory));
         assert!(write.as_mut().now_or_never().is_none() && stored(node) == before, "it was planned under the lock");
         drop(turn);
         write.await.map(drop)
@@ -417,7 +417,7 @@ mod tests {
             let write = DocumentWrite::new(Address::new("docs", &n.to_string()).unwrap(), WriteBody::Put(fields));
             let node = node.clone();
             // Each write has its own task, because planning a write blocks the task.
-            tokio::spawn(async move { node.write(vec![write], Durability::Memory).await.map(drop) })
+            tokio::spawn(async move { node.data().write(vec![write], Durability::Memory).await.map(drop) })
         });
         let written = futures::future::try_join_all(writes).await.unwrap();
         assert_eq!(written, vec![Ok(()); 64]);

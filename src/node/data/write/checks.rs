@@ -232,7 +232,7 @@ mod tests {
     async fn a_large_write_is_refused_if_the_disk_fills_while_it_waits_for_its_turn() {
         let node = Node::builder().start().await.unwrap();
         let turn = node.data().state.plan_queues.acquire(1 << 20, 0, false).await.unwrap();
-        let mut write = pin!(node.write(put("docs/a", 1 << 20), Durability::Memory));
+        let mut write = pin!(node.data().write(put("docs/a", 1 << 20), Durability::Memory));
         assert!(write.as_mut().now_or_never().is_none());
         node.data().inner.disk_is_full.store(true, Ordering::Relaxed);
         drop(turn);

@@ -17,6 +17,7 @@ pub type Decided = deciding::Decided<Instant>;
 
 impl DocumentWrite {
     /// Converts the write into a decision.
+    #[doc(hidden)]
     pub fn decision(&self) -> Result<Decision, DecideError> {
         if self.if_match.is_some() || self.create_only {
             let detail =

@@ -174,7 +174,7 @@ mod tests {
                 write(put("slow", large.clone())),
                 write(DocumentWrite::new(Address::new("docs", "a").unwrap(), patch)),
             );
-            assert!(matches!(refused, Err(WriteError::Precondition { .. })), "{refused:?}");
+            assert_eq!(refused.unwrap_err().kind(), crate::ErrorKind::PreconditionFailed);
             let [first, slow, last] = [first, slow, last].map(|receipt| seq(&receipt.unwrap()));
             assert!(first < last && last < slow, "the slow write must come last: {first}, {last}, {slow}");
             assert_eq!(fields(&node, "a"), Some(json!({ "n": 1, "m": 2 })));

@@ -185,7 +185,8 @@ mod tests {
             upsert("tasks/buy-milk", WriteBody::JsonPatch(add)),
             upsert("tasks/buy-milk", WriteBody::Edits(vec![Edit::set("title", "x")])),
         ] {
-            let error = node.write(vec![put("notes/a", json!({})), write], Durability::Memory).await.unwrap_err();
+            let error =
+                node.data().write(vec![put("notes/a", json!({})), write], Durability::Memory).await.unwrap_err();
             assert!(matches!(error, WriteError::Unrelated { index: 1, .. }), "{error}");
             assert!(error.to_string().contains("another collection") && error.to_string().contains("folkmoot task"));
         }
@@ -202,6 +203,6 @@ mod tests {
         node.import(&"vms/a".parse().unwrap(), backup).await.unwrap();
 
         let again = vec![upsert("tasks/a", WriteBody::Delete), put("tasks/a", json!({ "title": "z" }))];
-        assert!(matches!(node.write(again, Durability::Memory).await, Err(WriteError::Unrelated { .. })));
+        assert!(matches!(node.data().write(again, Durability::Memory).await, Err(WriteError::Unrelated { .. })));
     }
 }

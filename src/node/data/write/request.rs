@@ -27,6 +27,7 @@ pub struct DocumentWrite {
     pub diff: bool,
     /// The objects that the write stores as one value each, so that their members never merge with those of a
     /// concurrent write. A typed [`Collection`](crate::Collection) lists its nested structs and enums here.
+    #[doc(hidden)]
     pub indivisible: Indivisible,
 }
 

@@ -18,6 +18,7 @@ pub(super) const PREFIX: &str = "instances/";
 /// A service instance as discovery lists it: with the member that it runs on, and whether clients should use it. It is
 /// cheap to clone.
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct ListedInstance {
     /// The definition and the health.
     pub instance: Arc<Instance>,

@@ -95,7 +95,7 @@ impl Instances {
     }
 
     /// Registers an instance on this node, or replaces its instance with this id.
-    pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServiceError> {
+    pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, Error> {
         let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
@@ -107,7 +107,7 @@ impl Instances {
     }
 
     /// Removes an instance of any node, and returns it.
-    pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, ServiceError> {
+    pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, Error> {
         let (address, instance) = self.read(service, node, id)?;
         self.node.write_with(|_| vec![(address, Write::Delete)])?;
         self.node.wait_durable().await?;
@@ -116,14 +116,14 @@ impl Instances {
 
     /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
     /// have a TTL. Writes only if the health changes. If that write fails, the heartbeat still counts at this node.
-    pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServiceError> {
+    pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, Error> {
         let own = self.catalog().own.get(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
         let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
         let meant = checks.filter(|(_, (check, id))| check.ttl_ms.is_some() && check_id.is_none_or(|it| it == id));
         let indexes: Vec<_> = meant.map(|(index, _)| index).collect();
         if indexes.is_empty() {
             let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
-            return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")));
+            return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")).into());
         }
         // A failed write must not keep the heartbeat from the other checks.
         let mut written = Ok(());
@@ -140,17 +140,19 @@ impl Instances {
     }
 
     /// The instance of this node whose check has this id.
+    #[doc(hidden)]
     pub fn own_by_check(&self, check_id: &str) -> Option<Instance> {
         self.catalog().own.get_by_check(check_id).map(|own| own.current())
     }
 
     /// The names under which the instances of a service are registered. They differ only in case.
+    #[doc(hidden)]
     pub fn spellings(&self, service: &str) -> BTreeSet<String> {
         self.catalog().spellings(service)
     }
 
     /// The latest changes of an instance, oldest first.
-    pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
+    pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, Error> {
         let (address, _) = self.read(service, node, id)?;
         Ok(self.node.read_replica(|replica| events(replica, &address)))
     }
@@ -160,12 +162,13 @@ impl Instances {
     /// An instance is *available* if it is passing and its host is reachable. If that leaves none of the selected
     /// instances of a service, all passing ones are available: perhaps only this node is cut off, and not its clients.
     /// But a host that the voters have not reached for a minute is never available.
-    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, ServiceError> {
+    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, Error> {
         self.check_ready()?;
         Ok(self.catalog().list(service, tags))
     }
 
     /// The members, in the order of their names.
+    #[doc(hidden)]
     pub fn hosts(&self) -> Result<Vec<Arc<MemberHost>>, ServiceError> {
         self.check_ready()?;
         Ok(self.catalog().hosts.by_name.values().cloned().collect())
@@ -173,11 +176,13 @@ impl Instances {
 
     /// A number that rises when this part changes. It is never 0, and has a meaning only at this node. Read it before
     /// the instances, so that you miss no change.
+    #[doc(hidden)]
     pub fn index(&self, part: CatalogPart<'_>) -> u64 {
         self.catalog().index(part)
     }
 
     /// Waits until the index of this part differs from `index`. Fails if the node stops.
+    #[doc(hidden)]
     pub async fn changed(&self, part: CatalogPart<'_>, index: u64) -> Result<(), crate::Broken> {
         let mut changes = self.state().index.subscribe();
         let changed = async { while self.index(part) == index && changes.changed().await.is_ok() {} };

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use folkmoot_contract::{KnowledgeIndex, NearestQuery, Scope};
 use folkmoot_core::conflict::knowledge::Statement;
 use folkmoot_core::document::{Address, AddressError};
@@ -17,6 +18,7 @@ use super::state::{KnowledgeState, SharedKnowledge, with_state};
 use super::statement::{origins, read};
 use super::upkeep::check;
 use super::vectors::{ModelEmbedding, try_embed};
+use crate::Error;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
@@ -28,6 +30,7 @@ use crate::fleet::messages::{Messages, Sent, knowledge_message};
 /// The result of adding a statement to the knowledge that agents share: its id, the receipt of the write, and the
 /// existing statements that it repeats, contradicts or overlaps.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Added {
     /// The id of the item.
     pub id: String,
@@ -60,6 +63,17 @@ pub enum KnowledgeError {
     Broadcast(#[from] MessageError),
 }
 
+impl Classified for KnowledgeError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::Invalid(_) | Self::Address(_) => ErrorKind::Invalid,
+            Self::NotFound(_) => ErrorKind::NotFound,
+            Self::Write(error) => error.error_kind(),
+            Self::Broadcast(error) => error.error_kind(),
+        }
+    }
+}
+
 broken_as_write_error!(KnowledgeError);
 
 /// The shared knowledge of agents. The node finds duplicates and contradictions among the items.
@@ -83,6 +97,7 @@ impl Knowledge {
 
     /// The same handle, for a caller that may read only these documents. Other statements have no influence on its
     /// answers. Otherwise the caller could store guesses, and see which of them is disputed or superseded.
+    #[doc(hidden)]
     pub fn within(self, scopes: Option<&[Scope]>) -> Self {
         Self { scopes: scopes.map(Arc::from), ..self }
     }
@@ -92,6 +107,7 @@ impl Knowledge {
     }
 
     /// See [`Node::nearest`].
+    #[doc(hidden)]
     pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
         let embedder = self.shared.embedder.as_ref();
         find_nearest(&self.node, collection, query, embedder, self.superseded_in(collection)).await
@@ -103,16 +119,11 @@ impl Knowledge {
 
     /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
     /// node generates an id. Generated ids sort by creation time.
-    pub async fn add(
-        &self,
-        id: Option<String>,
-        fields: &Json,
-        durability: Durability,
-    ) -> Result<Added, KnowledgeError> {
+    pub async fn add(&self, id: Option<String>, fields: &Json, durability: Durability) -> Result<Added, Error> {
         let (item, write) = self.new_knowledge(id, fields).await?;
         self.node.record_created_id(&item.id);
         let receipt = self.node.write(vec![write], durability).await?;
-        with_findings(self, Sent { id: item.id, dropped: Vec::new(), receipt }).await
+        Ok(with_findings(self, Sent { id: item.id, dropped: Vec::new(), receipt }).await?)
     }
 
     /// Like [`Knowledge::add`]. The same transaction sends the item as a message, with a priority that follows
@@ -124,11 +135,11 @@ impl Knowledge {
         to: Recipient,
         token: Option<String>,
         durability: Durability,
-    ) -> Result<Added, KnowledgeError> {
+    ) -> Result<Added, Error> {
         let (item, write) = self.new_knowledge(id, fields).await?;
         let outgoing = OutgoingMessage { token, ..knowledge_message(&item, to) };
         let sent = Messages::of(&self.node).send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
-        with_findings(self, sent).await
+        Ok(with_findings(self, sent).await?)
     }
 
     async fn new_knowledge(&self, id: Option<String>, fields: &Json) -> Result<(Item, DocumentWrite), KnowledgeError> {
@@ -147,8 +158,8 @@ impl Knowledge {
 
     /// Compares an item with the current statements of its type. The closest match comes first. You can also pass an
     /// item that is not stored.
-    pub async fn similar(&self, mut item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
-        item.check()?;
+    pub async fn similar(&self, mut item: Item, options: Options) -> Result<Vec<Finding>, Error> {
+        item.check().map_err(KnowledgeError::from)?;
         if item.embedding.is_none()
             && let Some(vector) = try_embed(self, &item.content).await
         {
@@ -156,19 +167,20 @@ impl Knowledge {
             item.model = vector.model;
         }
         item.id = format!("{COLLECTION}/{}", item.id);
-        self.read(move |knowledge, state| {
-            describe(knowledge, state, &item.id, state.similar(knowledge, &item, &options))
-        })
-        .await
+        Ok(self
+            .read(move |knowledge, state| {
+                describe(knowledge, state, &item.id, state.similar(knowledge, &item, &options))
+            })
+            .await?)
     }
 
     /// Reads a stored item in the form that [`Knowledge::similar`] accepts.
-    pub fn get(&self, id: &str) -> Result<Item, KnowledgeError> {
+    pub fn get(&self, id: &str) -> Result<Item, Error> {
         let name = format!("{COLLECTION}/{id}");
         let shown = self.node.if_intact(|| read(&self.node, &name))?;
         let fields = shown.ok_or_else(|| KnowledgeError::NotFound(id.to_owned()))?.view.fields;
         let at_ms = origins(&self.node, &name, "content").get(&name).map_or(0, |(at_ms, _)| *at_ms);
-        let item = Item::from_json(id, at_ms, &Json::Object(fields.clone()))?;
+        let item = Item::from_json(id, at_ms, &Json::Object(fields.clone())).map_err(KnowledgeError::from)?;
         let (embedding, model) = ModelEmbedding::of(&fields, &item.content).map(|it| (it.embedding, it.model)).unzip();
         Ok(Item { embedding, model: model.flatten(), ..item })
     }

@@ -18,6 +18,7 @@ use super::state::{KnowledgeState, with_state};
 use super::statement::read;
 use super::upkeep::check;
 use super::vectors::{ModelEmbedding, try_embed};
+use crate::Error;
 
 /// A page ends when it has this many bytes of texts.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -33,38 +34,40 @@ const CHECKED_MAX: usize = 16;
 impl Knowledge {
     /// Returns a page of statements: first the items, then the observations. With a `text`, the best come first. A page
     /// can have fewer than `limit` statements even if it is not the last page.
-    pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
+    pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, Error> {
         let text = filter.text.as_deref().unwrap_or_default().trim().to_owned();
         let vector = try_embed(self, &text).await;
-        self.read(move |knowledge, state| {
-            let after = filter.after.as_deref().unwrap_or_default();
-            // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
-            let start = after.parse::<usize>().unwrap_or_default();
-            let found: Box<dyn Iterator<Item = StatementMatch<'_>>> = match text.is_empty() {
-                true => Box::new(selected(knowledge, state, &filter, after).map(|(it, _)| (it, None))),
-                false => Box::new(ranked(knowledge, state, &filter, &text, vector).into_iter().skip(start)),
-            };
-            let mut items = Vec::new();
-            let mut last = None::<&Statement>;
-            let mut bytes = 0;
-            for (statement, cosine) in found {
-                if items.len() == limit || bytes > PAGE_BYTES_MAX {
-                    let next =
-                        last.map(|it| if text.is_empty() { it.id.clone() } else { (start + items.len()).to_string() });
-                    return KnowledgeListing { items, next };
+        Ok(self
+            .read(move |knowledge, state| {
+                let after = filter.after.as_deref().unwrap_or_default();
+                // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
+                let start = after.parse::<usize>().unwrap_or_default();
+                let found: Box<dyn Iterator<Item = StatementMatch<'_>>> = match text.is_empty() {
+                    true => Box::new(selected(knowledge, state, &filter, after).map(|(it, _)| (it, None))),
+                    false => Box::new(ranked(knowledge, state, &filter, &text, vector).into_iter().skip(start)),
+                };
+                let mut items = Vec::new();
+                let mut last = None::<&Statement>;
+                let mut bytes = 0;
+                for (statement, cosine) in found {
+                    if items.len() == limit || bytes > PAGE_BYTES_MAX {
+                        let next = last
+                            .map(|it| if text.is_empty() { it.id.clone() } else { (start + items.len()).to_string() });
+                        return KnowledgeListing { items, next };
+                    }
+                    let mut item = shown(knowledge, state, &filter, statement);
+                    item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
+                    items.push(item);
+                    last = Some(statement);
+                    bytes += statement.content.len();
                 }
-                let mut item = shown(knowledge, state, &filter, statement);
-                item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
-                items.push(item);
-                last = Some(statement);
-                bytes += statement.content.len();
-            }
-            KnowledgeListing { items, next: None }
-        })
-        .await
+                KnowledgeListing { items, next: None }
+            })
+            .await?)
     }
 
     /// Tells which observations of a memory are superseded or disputed, and which entities fit the meaning of a text.
+    #[doc(hidden)]
     pub async fn review(&self, memory: &str, question: MemoryQuestion) -> Result<MemoryReview, KnowledgeError> {
         let prefix = format!("{memory}/{ENTITIES}");
         for name in question.check.iter().take(CHECKED_MAX) {

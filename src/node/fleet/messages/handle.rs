@@ -20,7 +20,7 @@ use crate::fleet::agents::Agents;
 use crate::runtime::callbacks;
 use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::WatchInterest;
-use crate::{DataSources, DocumentWrite, Receipt, WatchError};
+use crate::{DataSources, DocumentWrite, Error, Receipt, WatchError};
 
 /// A handle to the messages that workers and agents exchange through replicated mailboxes. It sends messages, reads and
 /// subscribes to inboxes, and acknowledges what was received.
@@ -33,6 +33,7 @@ pub struct Messages {
 /// The result of sending a message: its id, the receipt of the write, and the older messages that it pushed out of a
 /// full mailbox.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Sent {
     /// The id of the message.
     pub id: String,
@@ -59,6 +60,7 @@ impl Messages {
 
     /// Returns a handle that skips a message if `may_read` returns false for the sources of the data that it quotes.
     /// It also skips the message, and logs an error, if `may_read` panics or calls the node.
+    #[doc(hidden)]
     pub fn limited_to(self, may_read: impl Fn(&DataSources) -> bool + Send + Sync + 'static) -> Self {
         let may_read = move |about: &str| {
             callbacks::run_isolated(|| may_read(&DataSources::from(about))).unwrap_or_else(|fault| {
@@ -72,10 +74,10 @@ impl Messages {
     /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`OutgoingMessage::id`].
     ///
     /// If the sender is an agent of the message's task, the message is also its heartbeat.
-    pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, MessageError> {
+    pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, Error> {
         let heartbeat =
             outgoing.task.as_deref().and_then(|task| Agents::of(&self.node, task).heartbeat(&outgoing.from));
-        self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await
+        Ok(self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await?)
     }
 
     /// Sends a message in one transaction with `writes`. The result has `id`, or else the id of the message.
@@ -105,7 +107,7 @@ impl Messages {
     }
 
     /// Reads the next messages that neither `since` nor the stored acknowledgement covers. Changes nothing.
-    pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, MessageError> {
+    pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, Error> {
         check_names(inbox)?;
         let now = self.node.now();
         let page = inbox.read(&*self.node.inner.replica.read_intact()?, since, limit, &*self.may_read, now)?;
@@ -118,7 +120,7 @@ impl Messages {
     }
 
     /// Reads the messages of all agents of a task.
-    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, MessageError> {
+    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, Error> {
         let now = self.node.now();
         Ok(read_task(&*self.node.inner.replica.read_intact()?, task, since, limit, &*self.may_read, now))
     }
@@ -129,7 +131,7 @@ impl Messages {
         inbox: &Inbox,
         position: &Position,
         durability: Durability,
-    ) -> Result<Receipt, MessageError> {
+    ) -> Result<Receipt, Error> {
         check_names(inbox)?;
         let written = self.node.write_from_state(durability, |replica, _| {
             let write = inbox.plan_acknowledgement(replica, position)?;
@@ -142,12 +144,12 @@ impl Messages {
     ///
     /// It reads a message only when you ask for it. So a slow reader needs no queue, and an urgent message overtakes
     /// all waiting ones.
-    pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, MessageError> {
+    pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, Error> {
         check_names(&inbox)?;
         let mut watches = Vec::new();
         for prefix in inbox.prefixes()? {
             watches.push((
-                WatchRegistration::new(&self.node, &prefix, WatchInterest::Documents)?,
+                WatchRegistration::new(&self.node, &prefix, WatchInterest::Documents).map_err(MessageError::from)?,
                 self.node.inner.ring.newest_position(),
             ));
         }

@@ -13,7 +13,7 @@ use super::commands::NamedCommand;
 use super::targets::CheckTarget;
 use crate::data::DataNode;
 use crate::runtime::metrics::{Metric, gauge, labelled};
-use crate::{DocumentWrite, Missing, Receipt, WriteBody};
+use crate::{DocumentWrite, Error, Missing, Receipt, WriteBody};
 
 /// The settings that limit what the health checks of this node may do: the addresses that they may connect to, and the
 /// commands that they may run. Documents cannot change these settings.
@@ -58,7 +58,7 @@ impl Services {
     }
 
     /// Defines a service, or replaces its definition. The owner starts the first check within a second.
-    pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServiceError> {
+    pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, Error> {
         let address = address(name)?;
         let now = self.node.now();
         let edit = self.node.read_replica(|replica| plan_definition(replica, &address, spec, now))?;
@@ -67,35 +67,35 @@ impl Services {
     }
 
     /// Deletes the document of a service. This ends its checks.
-    pub async fn remove(&self, name: &str) -> Result<Receipt, ServiceError> {
+    pub async fn remove(&self, name: &str) -> Result<Receipt, Error> {
         let address = address(name)?;
         if !self.node.read_replica(|replica| is_service(replica, address.as_str())) {
-            return Err(ServiceError::NotFound(name.to_owned()));
+            return Err(ServiceError::NotFound(name.to_owned()).into());
         }
         Ok(self.node.write(vec![DocumentWrite::new(address, WriteBody::Delete)], Durability::Local).await?)
     }
 
     /// The service and its status, as this node knows them.
-    pub fn get(&self, name: &str) -> Result<Service, ServiceError> {
+    pub fn get(&self, name: &str) -> Result<Service, Error> {
         let address = address(name)?;
         let now = self.node.now();
-        read_service(&*self.node.inner.replica.read_intact()?, &address, now)
+        Ok(read_service(&*self.node.inner.replica.read_intact()?, &address, now)?)
     }
 
     /// The latest changes of a service, oldest first.
-    pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
-        self.node.if_intact(|| {
+    pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, Error> {
+        Ok(self.node.if_intact(|| {
             let address = address(name)?;
             let found = self
                 .node
                 .read_replica(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
             found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))
-        })?
+        })??)
     }
 
     /// Lists the services by name, starting after the name `after`. Also returns the value of `after` for the next
     /// page. A service with an invalid definition is left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), ServiceError> {
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), Error> {
         Ok(self.node.if_intact(|| {
             let documents = self.node.read_replica(names);
             let names = documents.iter().filter_map(|document| document.get(COLLECTION.len() + 1..));

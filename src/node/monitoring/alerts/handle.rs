@@ -158,6 +158,7 @@ impl Alerts {
     }
 
     /// Replaces the rules and the webhook. Alerts continue if their rules still exist.
+    #[doc(hidden)]
     pub fn configure(&self, settings: AlertSettings) {
         let mut state = self.alerting().state.lock();
         state.evaluator.set_rules(settings.rules);

@@ -1,5 +1,6 @@
 //! The errors of operations on checkpoints.
 
+use folkmoot_contract::base::error::{Classified, ErrorKind};
 use folkmoot_core::engine::checkpoint::CheckpointError;
 
 use crate::store::{EnvelopeError, READ_ONLY_ADVICE};
@@ -55,7 +56,22 @@ pub enum CheckpointsError {
     Broken(#[from] Broken),
 }
 
-pub(super) type Result<T> = std::result::Result<T, CheckpointsError>;
+impl Classified for CheckpointsError {
+    fn error_kind(&self) -> ErrorKind {
+        match self {
+            Self::NotFound(_) => ErrorKind::NotFound,
+            Self::NotReady(_) => ErrorKind::Unavailable,
+            Self::Refused(_) | Self::Location(_) | Self::NeedsKey(_) | Self::OlderEncryption(_) => {
+                ErrorKind::WrongState
+            }
+            Self::Unusable(_) => ErrorKind::Invalid,
+            Self::Full(_) | Self::ReadOnly(_) | Self::NoAnswer(_) | Self::Io { .. } => ErrorKind::Storage,
+            Self::Broken(_) => ErrorKind::Stopped,
+        }
+    }
+}
+
+pub(super) type Result<T, E = CheckpointsError> = std::result::Result<T, E>;
 
 impl CheckpointsError {
     pub(crate) fn from_envelope_error(file: &str, error: EnvelopeError) -> Self {

@@ -16,11 +16,11 @@ use super::error::{CheckpointsError, Result};
 use super::reader::{ChainReader, Export};
 use super::retention::expired_ids;
 use super::writer::{CheckpointWriter, OwnCheckpoints};
-use crate::Metric;
 use crate::data::DataNode;
 use crate::data::read::paginate;
 use crate::runtime::metrics::{counter, gauge};
 use crate::runtime::names::member_name;
+use crate::{Error, Metric};
 
 /// The handle that creates, lists, verifies, exports and deletes checkpoints (backups of the whole state). It covers
 /// all checkpoints in the node's backup directory or bucket, including those of other nodes.
@@ -43,7 +43,7 @@ impl Checkpoints {
 
     /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
     /// `wait`. The result names the members that did not answer.
-    pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
+    pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView, Error> {
         let node = self.node.clone();
         let writer = self.writer()?.clone();
         node.inner.wait_until(wait, || writer.check_can_checkpoint(&node).is_ok()).await;
@@ -52,11 +52,11 @@ impl Checkpoints {
         if full {
             series.chain = None;
         }
-        self.node.run_to_completion(async move { writer.create(&node, &mut series, Some(wait)).await }).await
+        Ok(self.node.run_to_completion(async move { writer.create(&node, &mut series, Some(wait)).await }).await?)
     }
 
     /// Lists checkpoints, the newest first. The page starts after the id `after`.
-    pub async fn list(&self, after: Option<&str>, limit: usize) -> Result<CheckpointPage> {
+    pub async fn list(&self, after: Option<&str>, limit: usize) -> Result<CheckpointPage, Error> {
         let destination = &self.writer()?.destination;
         let mut ids = destination.ids().await?;
         ids.retain(|id| after.is_none_or(|after| id.as_str() < after));
@@ -65,16 +65,17 @@ impl Checkpoints {
     }
 
     /// Describes a checkpoint without verifying it.
-    pub async fn get(&self, id: &str) -> Result<CheckpointView> {
-        self.writer()?.destination.describe_id(id).await
+    pub async fn get(&self, id: &str) -> Result<CheckpointView, Error> {
+        Ok(self.writer()?.destination.describe_id(id).await?)
     }
 
     /// Reads a checkpoint and its parents again, and makes all checks of a restore.
-    pub async fn verify(&self, id: &str) -> Result<CheckpointView> {
+    pub async fn verify(&self, id: &str) -> Result<CheckpointView, Error> {
         Ok(self.check(id, &mut *self.writer()?.series.lock().await).await?.0)
     }
 
     /// Verifies a checkpoint, and returns it as one full file. The file is never encrypted.
+    #[doc(hidden)]
     pub async fn export(&self, id: &str) -> Result<Export> {
         let (_, reading, header) = self.check(id, &mut *self.writer()?.series.lock().await).await?;
         Ok(reading.export(header))
@@ -101,7 +102,7 @@ impl Checkpoints {
     }
 
     /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint.
-    pub async fn forget(&self, request: &ForgetCheckpoints) -> Result<ForgottenCheckpoints> {
+    pub async fn forget(&self, request: &ForgetCheckpoints) -> Result<ForgottenCheckpoints, Error> {
         let writer = self.writer()?;
         let mut series = writer.series.lock().await;
         let cluster = self.node.inner.replica.read().cluster().map(|id| id.to_string()).unwrap_or_default();
@@ -163,6 +164,7 @@ impl Checkpoints {
 
     /// The time that this node needed for its last checkpoint, until the file was durable. It does not include the
     /// verification. `None` if the node has written no checkpoint since it started.
+    #[doc(hidden)]
     pub fn last_write_time(&self) -> Option<Duration> {
         self.writer().ok()?.health.lock().write_time
     }

@@ -216,7 +216,7 @@ impl ChainReader {
                 let _ = reply.send(piece);
                 resumed = Instant::now();
             }
-            Result::Ok(())
+            Ok::<_, CheckpointsError>(())
         };
         let decode = async { Ok(run_blocking(move || work(inputs)).await) };
         tokio::try_join!(serve, decode)?.1.map_err(|reason| self.unusable(&reason))

@@ -110,6 +110,7 @@ impl Source {
     }
 
     /// Restores the checkpoint into memory.
+    #[doc(hidden)]
     pub async fn load(&self) -> Result<(CheckpointView, Checkpoint)> {
         self.read(CheckpointChain::load).await
     }
@@ -120,6 +121,7 @@ impl Source {
     }
 
     /// Verifies the checkpoint, and returns it as one full file. The file is not encrypted.
+    #[doc(hidden)]
     pub async fn export(&self) -> Result<Export> {
         let (view, header) = self.read(CheckpointChain::verify).await?;
         Ok(self.destination.chain_reader(&view).await?.export(header))

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_node::{Error, ErrorKind};
 use parking_lot::Mutex;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
@@ -21,7 +22,7 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 /// The files do not contain a usable certificate and key. The message never quotes the files.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct CertificateError(String);
+struct CertificateError(String);
 
 /// The files of a certificate chain and of its private key.
 #[derive(Debug)]
@@ -42,8 +43,8 @@ struct State {
 
 impl CertificateFiles {
     /// Reads both PEM files. The chain starts with the certificate of the server.
-    pub fn load(chain: &Path, key: &Path) -> Result<Self, CertificateError> {
-        let certificate = read_pair(chain, key)?;
+    pub fn load(chain: &Path, key: &Path) -> Result<Self, Error> {
+        let certificate = read_pair(chain, key).map_err(|error| Error::new(ErrorKind::Invalid, error))?;
         if certificate.expires_s < UnixTime::now().as_secs() {
             tracing::warn!(
                 "the certificate in {} has expired: clients refuse it until you replace it",

@@ -13,5 +13,5 @@ mod issuer;
 #[cfg(test)]
 mod tests;
 
-pub use files::{CertificateError, CertificateFiles};
+pub use files::CertificateFiles;
 pub(crate) use handshake::Tls;
