@@ -33,7 +33,7 @@
 //!     vms.incr("vm-1", "restarts", 1).await?;
 //!     vms.update("vm-1", |vm| vm.power_state = "stopped".into()).await?;
 //!
-//!     assert_eq!(vms.get("vm-1")?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
+//!     assert_eq!(vms.get("vm-1").await?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
 //!     node.shutdown().await?;
 //!     Ok(())
 //! }
@@ -42,17 +42,67 @@
 //! To connect two nodes, see `examples/embed.rs`, and to use a node in another process, `examples/client.rs`. The
 //! manual in `docs/` explains the daemon and the HTTP API.
 //!
-//! # Handles
+//! # Where things are
 //!
-//! `Node` itself covers reading, writing and watching. For everything else you ask it for a handle, such as
-//! `node.tasks()`, which is cheap to create and to clone. Each handle has one error type, and a module with its types
-//! and an example.
+//! A `Node` runs inside your program, and a `Client` talks to a node in another process. Both give you the same
+//! [`Collection`], [`quorum::Lock`] and [`tasks::Queue`], and code that takes a [`Handle`] runs on either. For
+//! everything else you ask them for a handle, such as `node.vms()`, which is cheap to create and to clone. Each module
+//! has the types of one topic, and an example.
 //!
-//! A `Client` takes the same edits and specs, and has handles of the same names for tasks, VMs and workers. It reads
-//! and writes through `documents()`, and holds a lock or works on a queue through `failover()`.
+//! | topic | modules |
+//! |---|---|
+//! | data | [`document`], [`find`], `watch`, [`schemas`], [`conflicts`], [`history`] |
+//! | coordination | [`quorum`] for locks, [`tasks`], [`messages`], [`agents`], [`knowledge`], [`cache`] |
+//! | a fleet | [`workers`], [`capacity`], [`vms`], [`services`] |
+//! | running a node | [`cluster`], [`partitions`], `storage`, `alerts`, `tokens`, `testing` |
+//! | HTTP | `client`, `server`, and [`contract`] for the requests and responses |
+//!
+//! The audit, the advisor and the fencing of replicas are tools for operators, so they are only in the command line and
+//! the HTTP API.
 //!
 //! Structs of options may gain fields, so build them with `..Default::default()` or from their constructor. Some
 //! examples also need the crates `serde_json` and `futures`.
+//!
+//! # Errors
+//!
+//! The handles return one [`Error`], and each other error type converts into it. Match on its [`ErrorKind`] where your
+//! program can do something about a failure, and pass the rest on with `?`:
+//!
+//! ```
+//! use folkmoot::quorum::LockOptions;
+//! use folkmoot::tasks::TaskSpec;
+//! use folkmoot::{Error, ErrorKind, Handle};
+//!
+//! /// Returns false if another host is already at it.
+//! async fn start_backup(folkmoot: &Handle) -> Result<bool, Error> {
+//!     let options = LockOptions { wait: std::time::Duration::ZERO, ..LockOptions::of("ash") };
+//!     let guard = match folkmoot.lock("backup").acquire(&options).await {
+//!         Ok(guard) => guard,
+//!         Err(error) if error.kind() == ErrorKind::Held => return Ok(false),
+//!         Err(error) => return Err(error),
+//!     };
+//!     folkmoot.queue("backups").push(&TaskSpec::default()).await?;
+//!     guard.release().await?;
+//!     Ok(true)
+//! }
+//! # #[tokio::main] async fn main() -> Result<(), Error> {
+//! # let node = folkmoot::Node::builder().start().await?;
+//! # assert!(start_backup(&node.handle()).await?);
+//! # Ok(()) }
+//! ```
+//!
+//! # Cancellation
+//!
+//! You may drop any future, for example in `select!` or after a timeout. These rules hold unless a method says more:
+//!
+//! | if you drop | then |
+//! |---|---|
+//! | a read, a search, a wait, or the `next` of a stream | nothing has changed, and no event is lost |
+//! | a write, or a decision of the voters | it is applied once and completely, or not at all. You do not learn which |
+//! | a request for a lock or a task | it is withdrawn, and a late grant is released. It costs a task no attempt |
+//! | the release of a guard, or its report on a task | it goes on in the background |
+//! | a call with several writes, such as an import, a restore or the creation of a VM | some of them may be applied |
+//! | a request to run a VM | the voters may still grant the VM, which then stays taken until its lease ends |
 //!
 //! # Features
 //!
@@ -70,18 +120,16 @@
 
 pub use folkmoot_base::ParseError;
 pub use folkmoot_base::error::{Error, ErrorKind};
+pub use folkmoot_base::lock::FencingToken;
+pub use folkmoot_base::session::SessionToken;
 #[cfg(feature = "client")]
-#[doc(inline)]
-pub use folkmoot_client::{self as client, Client};
-#[doc(inline)]
-pub use folkmoot_contract as contract;
-pub use folkmoot_contract::Durability;
+pub use folkmoot_client::Client;
+pub use folkmoot_contract::{Consistency, Durability};
 #[cfg(feature = "node")]
-pub use folkmoot_core::engine::session::SessionToken;
+pub use folkmoot_fleet::write::Broken;
+pub use folkmoot_handles::{Collection, CollectionEvent, Handle, Written};
 #[cfg(feature = "node")]
-pub use folkmoot_fleet::write::{Broken, WriteError};
-#[cfg(feature = "node")]
-pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, TypedItems, WriteId};
+pub use folkmoot_node::{Builder, Node, Receipt, RunError, WriteId};
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use folkmoot_sim as sim;
@@ -104,23 +152,13 @@ pub use folkmoot_sim as sim;
 /// ```
 pub mod document {
     pub use folkmoot_base::address::{Address, AddressError};
-    pub use folkmoot_base::conflict::Sibling;
     pub use folkmoot_base::edit::Edit;
-    pub use folkmoot_base::lock::Reserved;
+    pub use folkmoot_base::session::Dropped;
     pub use folkmoot_contract::IdempotencyKey;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::document::{DocumentView, Indivisible, PlanError};
+    pub use folkmoot_core::document::DocumentView;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::session::Dropped;
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::repeats::Refusal as RepeatRefusal;
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::write::{DefinitionError, StorageTrouble};
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{
-        Behind, DocumentWrite, IdempotencyError, IfMatch, ImportError, Listed, Missing, Read, ResolvedDocument,
-        WriteBody,
-    };
+    pub use folkmoot_node::{Behind, DocumentWrite, IfMatch, Listed, Missing, Read, ResolvedDocument, WriteBody};
 }
 
 /// Searches for documents by their values, or by their embeddings.
@@ -139,10 +177,9 @@ pub mod document {
 /// # Ok(()) }
 /// ```
 pub mod find {
+    pub use folkmoot_handles::Query;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::query::{Filter, QueryError};
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{FindError, Found, Nearest, Paging, Query, VectorError};
+    pub use folkmoot_node::Nearest;
 }
 
 /// Streams of changes.
@@ -159,9 +196,7 @@ pub mod find {
 /// ```
 #[cfg(feature = "node")]
 pub mod watch {
-    pub use folkmoot_node::{
-        Change, DataSources, FilterEvent, FilterEvents, Position, TypedEvents, WatchError, WatchEvent,
-    };
+    pub use folkmoot_node::{Change, Position, WatchEvent};
 }
 
 /// The types of fields, and the rules that documents must keep.
@@ -177,55 +212,40 @@ pub mod watch {
 /// # Ok(()) }
 /// ```
 pub mod schemas {
-    pub use folkmoot_base::resolver::{Criterion, Settings};
     #[cfg(feature = "node")]
-    pub use folkmoot_contract::SchemaEffect;
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::crdt::{FieldKind, Overflow};
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::document::rule::{Class, Over, Rule};
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::document::{Field, Schema, SchemaError};
+    pub use folkmoot_core::document::{Schema, SchemaError};
     #[cfg(feature = "node")]
     pub use folkmoot_core::engine::schemas::Origin;
     #[cfg(feature = "node")]
     pub use folkmoot_node::Schemas;
 }
 
-/// Concurrent writes that do not merge, their policies, and the advisor. See also `examples/custom_resolver.rs`.
+/// Concurrent writes that do not merge, and how to resolve them. See also `examples/custom_resolver.rs`.
 ///
 /// ```
 /// use folkmoot::Durability;
-/// use folkmoot::conflicts::{ConflictFilter, Resolution};
+/// use folkmoot::conflicts::Resolution;
+/// use folkmoot::contract::ConflictFilter;
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
-/// let has_model = node.advisor().status().await?.on;
 /// let (page, _next) = node.conflicts().list(&ConflictFilter::default(), 100)?;
 /// for conflict in page.iter().filter(|conflict| !conflict.siblings.is_empty()) {
-///     if has_model {
-///         println!("the advisor recommends {:?}", node.advisor().explain(&conflict.id)?.advice);
-///     }
 ///     let first = Resolution::Choose(conflict.siblings[0].dot.clone());
 ///     node.conflicts().resolve(&conflict.id, &first, "ada", false, Durability::Local).await?;
 /// }
 /// # Ok(()) }
 /// ```
 pub mod conflicts {
-    pub use folkmoot_base::advisor::Case as AdvisorCase;
-    pub use folkmoot_base::conflict::{Advised, Class, Conflict, NoBase, Severity, Status};
-    pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
+    pub use folkmoot_base::conflict::{Class, Conflict, Severity, Sibling, Status};
     pub use folkmoot_base::resolver::Resolver;
-    pub use folkmoot_contract::{ConflictFilter, Criterion};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::conflict::advisor::TooFew;
+    pub use folkmoot_core::conflict::Case;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::conflict::{Case, parse_policy};
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{Advisor, AdvisorError, Conflicts, Resolution, ResolveError, Resolved};
+    pub use folkmoot_node::{Conflicts, Resolution, Resolved};
 }
 
-/// The members of a cluster, its key, and the replicas that have written to it.
+/// The members of a cluster, and its key.
 ///
 /// ```
 /// use folkmoot::Node;
@@ -237,19 +257,13 @@ pub mod conflicts {
 /// let oak = Node::builder().name("oak").join(ash.keys().invite()?.reveal()).start().await?;
 /// oak.wait_for(&ash.written_token(), std::time::Duration::from_secs(30)).await?;
 /// assert!(oak.cluster().status().members.iter().any(|member| member.name == "ash"));
-/// assert_eq!(oak.replicas().list(Some("ash"), None, 10)?.0.len(), 1);
 /// # Ok(()) }
 /// ```
 pub mod cluster {
-    pub use folkmoot_base::fence::{Fence, FenceState};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
+    pub use folkmoot_core::clock::{NodeId, ReplicaId};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::members::eviction::NotLost;
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{
-        Cluster, ClusterError, FenceError, JoinString, JoinStringError, Keys, KeysError, Replicas, Rotate,
-    };
+    pub use folkmoot_node::{Cluster, JoinString, Keys, Rotate};
 }
 
 /// Reports on network partitions, and faults for tests. The module `testing` has a whole cluster.
@@ -266,11 +280,8 @@ pub mod cluster {
 /// # Ok(()) }
 /// ```
 pub mod partitions {
-    pub use folkmoot_base::partitions::{
-        ConflictRef, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict, Side,
-    };
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Chaos, LinkFaults, PartitionError, Partitions};
+    pub use folkmoot_node::{Chaos, LinkFaults, Partitions};
 }
 
 /// A cluster inside one process, with partitions, for the tests of your program.
@@ -289,35 +300,29 @@ pub mod partitions {
 /// ```
 #[cfg(feature = "node")]
 pub mod testing {
-    pub use folkmoot_node::testing::{PartitionGuard, TestCluster, TestClusterError};
+    pub use folkmoot_node::testing::{PartitionGuard, TestCluster};
 }
 
 /// Locks and decided fields. They need a majority of the voters. See also `examples/fenced_resource.rs`.
 ///
 /// ```
-/// use std::time::Duration;
+/// use folkmoot::quorum::LockOptions;
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
-/// let lock = node.lock("backup");
-/// let grant = lock.acquire("ash", Duration::from_secs(30), Duration::ZERO).await?;
-/// // Pass `grant.token` to the resource that the lock protects.
-/// lock.release(grant.token).await?;
+/// let guard = node.lock("backup").acquire(&LockOptions::of("ash")).await?;
+/// println!("pass {} to the resource that the lock protects", guard.token());
+/// guard.release().await?;
 /// assert!(node.quorum().voters().is_voter);
 /// # Ok(()) }
 /// ```
 pub mod quorum {
     pub use folkmoot_base::keeper::Lost;
-    pub use folkmoot_base::lease::LeaseState;
-    pub use folkmoot_base::lock::{LockError, QuorumError};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::paxos::lock::RequestId;
+    pub use folkmoot_core::engine::paxos::Decision;
+    pub use folkmoot_handles::{Lock, LockGuard, LockOptions};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::paxos::{Decision, Take};
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::deciding::DecideError;
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{Decided, Grant, Lock, LockGuard, Quorum};
+    pub use folkmoot_node::{Decided, Quorum};
 }
 
 /// The access tokens of the HTTP API.
@@ -329,12 +334,13 @@ pub mod quorum {
 /// # let node = folkmoot::Node::builder().start().await?;
 /// let request = NewToken { name: "ci".into(), role: Role::Read, collections: None, ttl_ms: None, rate: None };
 /// let issued = node.access_tokens().create(request, "ada").await?;
-/// assert_eq!(node.access_tokens().check(&issued.secret)?.name, "ci");
+/// // Give `issued.secret` to the client. The node keeps only its hash.
+/// node.access_tokens().revoke(&issued.token.id, "ada").await?;
 /// # Ok(()) }
 /// ```
 #[cfg(feature = "node")]
 pub mod tokens {
-    pub use folkmoot_node::{AccessTokens, Issued, TokenRefusal, TokensError};
+    pub use folkmoot_node::{AccessTokens, Issued};
 }
 
 /// Past states of documents.
@@ -353,42 +359,11 @@ pub mod tokens {
 /// # Ok(()) }
 /// ```
 pub mod history {
-    pub use folkmoot_base::selection::Selection;
     pub use folkmoot_base::time::HybridTime;
     #[cfg(feature = "node")]
-    pub use folkmoot_core::history::archive::{ArchiveError, Retention};
+    pub use folkmoot_core::history::archive::Retention;
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
-}
-
-/// The signed log of conflicts and decisions.
-///
-/// ```
-/// use folkmoot::audit::Query;
-///
-/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # let node = folkmoot::Node::builder().start().await?;
-/// let page = node.audit().list(None, &Query { newest_first: true, limit: 10, ..Query::default() })?;
-/// for record in page.records {
-///     println!("{record:?}");
-/// }
-/// # Ok(()) }
-/// ```
-pub mod audit {
-    pub use folkmoot_base::audit::{
-        Count, FieldCount, Flapping, Kind, PairCount, Patterns, RecordLine, Summary, Verified,
-    };
-    pub use folkmoot_base::finding::{Finding, Report, Span};
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::audit::ChainImportError;
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::history::audit::export::ExportError;
-    #[cfg(feature = "node")]
-    pub use folkmoot_core::history::audit::{
-        Base, Hash, Head, ImportError, Imported, Page, Query, Record, SignedHead, Window,
-    };
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{Audit, AuditError};
+    pub use folkmoot_node::{History, Moment, PastPage};
 }
 
 /// The store of a node, and its backups.
@@ -407,9 +382,7 @@ pub mod audit {
 #[cfg(feature = "node")]
 pub mod storage {
     pub use folkmoot_node::store::StoreKind;
-    pub use folkmoot_node::{
-        CheckpointExport, CheckpointSource, Checkpoints, CheckpointsError, KeyRetention, Schedule,
-    };
+    pub use folkmoot_node::{CheckpointSource, Checkpoints, KeyRetention, Schedule};
 }
 
 /// Alerts, the health score, and metrics.
@@ -425,33 +398,32 @@ pub mod storage {
 /// ```
 #[cfg(feature = "node")]
 pub mod alerts {
-    pub use folkmoot_fleet::alerts::{RuleError, RuleSpec, Rules};
-    pub use folkmoot_node::{AlertSettings, AlertSettingsError, Alerts, Metric, MetricKind, Webhook};
+    pub use folkmoot_node::{Alerts, Metric, MetricKind};
 }
 
 /// Task queues. One worker at a time has a task. See also `examples/task_queue.rs`.
 ///
 /// ```
 /// use std::time::Duration;
-/// use folkmoot::tasks::{TaskSpec, TaskState};
+/// use folkmoot::tasks::{TaskSpec, TaskState, WorkOptions};
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
 /// let queue = node.queue("mail");
-/// let (id, _receipt) = queue.push(&TaskSpec { payload: "ada".into(), ..TaskSpec::default() }).await?;
-/// let claim = queue.claim("ash", Duration::from_secs(30), Duration::ZERO).await?.ok_or("the queue is empty")?;
-/// assert_eq!(node.tasks().start(&id, claim.grant.token).await?.state, TaskState::Running);
+/// let id = queue.push(&TaskSpec { payload: "ada".into(), ..TaskSpec::default() }).await?;
+/// let claim = queue.claim(&WorkOptions::of("ash"), Duration::from_secs(5)).await?.ok_or("the queue is empty")?;
+/// claim.complete("sent".into()).await?;
+/// assert_eq!(node.tasks().get(&id)?.state, TaskState::Done);
 /// # Ok(()) }
 /// ```
 pub mod tasks {
     pub use folkmoot_base::task_state::TaskState;
-    pub use folkmoot_base::tasks::{Blocker, Retention, RetentionChange, Task, TaskSpec};
+    pub use folkmoot_base::tasks::{Retention, RetentionChange, Task, TaskSpec};
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::tasks::queue_index::QueueActivity;
+    pub use folkmoot_fleet::tasks::TaskFilter;
+    pub use folkmoot_handles::{AttemptFailed, Claim, Queue, WorkOptions};
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::tasks::{Ended, TaskError, TaskFilter};
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
+    pub use folkmoot_node::{Depth, Tasks};
 }
 
 /// Virtual machines. One host at a time runs a VM. See also `examples/vm_failover.rs`.
@@ -466,17 +438,14 @@ pub mod tasks {
 /// vms.create("web", &VmSpec { cpus: 2, memory_mb: 1024, ..VmSpec::default() }).await?;
 /// let run = vms.run("web", "ash", Duration::from_secs(30), Duration::ZERO).await?;
 /// assert_eq!(vms.get("web")?.host.as_deref(), Some("ash"));
-/// vms.stop("web", "ash", run.grant.token).await?;
+/// vms.stop("web", "ash", run.grant.fencing_token()).await?;
 /// # Ok(()) }
 /// ```
 pub mod vms {
-    pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
+    pub use folkmoot_base::vms::{FailoverMode, VmSpec};
+    pub use folkmoot_contract::Vm;
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::leases::LeaseEnd;
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop};
-    #[cfg(feature = "node")]
-    pub use folkmoot_node::{VmRun, Vms};
+    pub use folkmoot_node::{Grant, VmGuard, VmRun, Vms};
 }
 
 /// Workers, their heartbeats and metrics, and the choice of a worker for a job.
@@ -493,10 +462,10 @@ pub mod vms {
 /// # Ok(()) }
 /// ```
 pub mod workers {
-    pub use folkmoot_base::metrics::{Metric, Ranking, Summary};
-    pub use folkmoot_base::workers::{Assignment, Candidate, Resources, Selector, Status, Worker, WorkerSpec};
+    pub use folkmoot_base::metrics::Ranking;
+    pub use folkmoot_base::workers::{Assignment, Resources, Selector, Status, Worker, WorkerSpec};
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::workers::{Needs, Withheld, WorkerError};
+    pub use folkmoot_fleet::workers::Needs;
     #[cfg(feature = "node")]
     pub use folkmoot_node::{WorkerFilter, Workers};
 }
@@ -514,9 +483,7 @@ pub mod workers {
 /// # Ok(()) }
 /// ```
 pub mod capacity {
-    pub use folkmoot_base::capacity::{Amounts, Placed, Reclaimed, Released};
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::capacity::{Capacity, CapacityError, Escrow, Freed, Placement, Right};
+    pub use folkmoot_base::capacity::{Amounts, Placed, Released};
     #[cfg(feature = "node")]
     pub use folkmoot_node::Capacities;
 }
@@ -533,15 +500,11 @@ pub mod capacity {
 /// # Ok(()) }
 /// ```
 pub mod services {
-    pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceHealth, InstanceSpec};
-    pub use folkmoot_base::services::{
-        BreakerState, Check, EventKind, Health, LastCheck, Service, ServiceEvent, ServiceSpec,
-    };
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::services::ServiceError;
+    pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceSpec};
+    pub use folkmoot_base::services::{Check, Service, ServiceSpec};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
-        CatalogPart, CheckSettings, CheckTarget, Instances, ListedInstance, MemberHost, NamedCommand, Services,
+        CheckSettings, CheckTarget, Instances, ListedInstance, MemberHost, NamedCommand, Services,
     };
 }
 
@@ -557,8 +520,6 @@ pub mod services {
 /// ```
 pub mod agents {
     pub use folkmoot_base::agents::{Agent, AgentChange};
-    #[cfg(feature = "node")]
-    pub use folkmoot_fleet::agents::AgentError;
     #[cfg(feature = "node")]
     pub use folkmoot_node::Agents;
 }
@@ -583,9 +544,7 @@ pub mod agents {
 pub mod messages {
     pub use folkmoot_base::messages::Priority;
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::messages::{
-        Delivery, Dropped, Inbox, Message, MessageError, OutgoingMessage, Page, Position, Recipient,
-    };
+    pub use folkmoot_fleet::messages::{Delivery, Dropped, Inbox, Message, OutgoingMessage, Page, Position, Recipient};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{InboxEvent, Messages, Sent};
 }
@@ -594,7 +553,7 @@ pub mod messages {
 ///
 /// ```
 /// use folkmoot::Durability;
-/// use folkmoot::knowledge::Class;
+/// use folkmoot::contract::knowledge::Class;
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
@@ -605,11 +564,11 @@ pub mod messages {
 /// # Ok(()) }
 /// ```
 pub mod knowledge {
-    pub use folkmoot_base::knowledge::{Class, Finding, Why};
+    pub use folkmoot_base::knowledge::Finding;
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::knowledge::{Invalid, Item, Options};
+    pub use folkmoot_fleet::knowledge::{Item, Options};
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Added, EmbedError, EmbeddingsEndpoint, Knowledge, KnowledgeError};
+    pub use folkmoot_node::{Added, EmbeddingsEndpoint, Knowledge};
 }
 
 /// A cache for the results of tools.
@@ -628,11 +587,50 @@ pub mod knowledge {
 /// # Ok(()) }
 /// ```
 pub mod cache {
-    pub use folkmoot_base::cache::{CacheStatistics, Stored};
+    pub use folkmoot_base::cache::Stored;
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::cache::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup};
+    pub use folkmoot_fleet::cache::{CacheLimits, EntryOptions, Hit, Invalidation, Key};
     #[cfg(feature = "node")]
     pub use folkmoot_node::Cache;
+}
+
+/// A client of the HTTP API, for programs that use a node in another process instead of embedding one.
+///
+/// ```no_run
+/// use folkmoot::Client;
+/// use folkmoot::client::{RequestOptions, WriteOptions};
+/// use folkmoot::document::Edit;
+///
+/// # #[tokio::main] async fn main() -> Result<(), folkmoot::Error> {
+/// let client = Client::new("127.0.0.1:7117")?;
+/// let documents = client.documents();
+/// let vm = "vms/vm-1".parse()?;
+///
+/// let edits = vec![Edit::set("power_state", "running"), Edit::incr("restarts", 1)];
+/// documents.edit(&vm, edits, &WriteOptions { upsert: true, ..WriteOptions::default() }).await?;
+/// println!("{:?}", documents.get(&vm, Default::default(), &RequestOptions::default()).await?.fields);
+/// # Ok(()) }
+/// ```
+///
+/// | to | use |
+/// |---|---|
+/// | work with your own types, locks and queues | [`Client::collection`], [`Client::lock`], [`Client::queue`] |
+/// | send single requests | a handle, such as [`Client::documents`] or [`Client::tasks`] |
+/// | send the requests of an operator, such as for the audit | [`Client::call`], with the types of [`contract`] |
+/// | connect to several nodes, with a token and TLS | [`Client::new`] with a client string, or a [`client::Target`] |
+/// | follow changes | [`Client::watch`] |
+/// | keep running while nodes fail | a [`client::Session`], which queues writes and resumes subscriptions at any node |
+///
+/// Single requests and sessions have errors of their own, which name the node and have its whole
+/// [`client::Problem`]. `?` converts them into an [`Error`].
+#[cfg(feature = "client")]
+pub mod client {
+    pub use folkmoot_client::{
+        AgentClient, Answer, Backoff, Body, CacheClient, CapacityClient, Change, ConflictClient, DocumentClient, Error,
+        HistoryClient, Inbox, InstanceClient, KnowledgeClient, MessageClient, Method, Pages, Pending, Problem,
+        RequestOptions, SchemaClient, ServiceClient, Session, SessionError, SessionOptions, Subscription, Target,
+        TaskClient, Trust, VmClient, Watch, WatchError, WatchOptions, WorkerClient, WriteOptions,
+    };
 }
 
 /// Serves the HTTP API, the WebSocket, MCP and the dashboard of your node.
@@ -649,9 +647,89 @@ pub mod cache {
 /// ```
 #[cfg(feature = "server")]
 pub mod server {
-    pub use folkmoot_server::{
-        ApiName, CertificateError, CertificateFiles, DnsDomain, DnsListeners, Listeners, Options, SocketFile, serve,
-    };
+    pub use folkmoot_server::{ApiName, CertificateFiles, Listeners, Options, serve};
+}
+
+/// The requests and responses of the HTTP API, from which its OpenAPI description is generated.
+///
+/// A `Client` sends and returns these types, and a `Node` returns the same reports. The inner modules have the parts of
+/// the responses. You read them through fields, and rarely need their names.
+///
+/// Responses gain fields in later versions, so end each pattern with `..`.
+pub mod contract {
+    #[doc(inline)]
+    pub use folkmoot_contract::*;
+
+    /// The parts of the advisor's explanations and ratings.
+    pub mod advisor {
+        pub use folkmoot_base::advisor::{Case, Kind, Severity};
+        pub use folkmoot_base::evaluation::{Bin, Evaluation, OfStrategy, Reliability};
+    }
+
+    /// The records of the audit, and the results of its checks.
+    pub mod audit {
+        pub use folkmoot_base::audit::{
+            Count, FieldCount, Flapping, PairCount, Patterns, RecordLine, Summary, Verified,
+        };
+        pub use folkmoot_base::finding::{Finding, Report, Span};
+    }
+
+    /// The counters of the cache.
+    pub mod cache {
+        pub use folkmoot_base::cache::CacheStatistics;
+    }
+
+    /// Policies, and the parts of a conflict that they decide.
+    pub mod conflicts {
+        pub use folkmoot_base::conflict::{Advised, NoBase};
+        pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
+        pub use folkmoot_base::resolver::Settings;
+    }
+
+    /// The parts of a finding about two items of knowledge.
+    pub mod knowledge {
+        pub use folkmoot_base::knowledge::{Class, Why};
+    }
+
+    /// The state of the lease of a lock, a task or a VM.
+    pub mod leases {
+        pub use folkmoot_base::lease::LeaseState;
+    }
+
+    /// The report on a network partition.
+    pub mod partitions {
+        pub use folkmoot_base::partitions::{
+            ConflictRef, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict, Side,
+        };
+    }
+
+    /// The fence of a replica.
+    pub mod replicas {
+        pub use folkmoot_base::fence::{Fence, FenceState};
+    }
+
+    /// The results of health checks.
+    pub mod services {
+        pub use folkmoot_base::check_answer::{Answer, CheckOutcome};
+        pub use folkmoot_base::instances::InstanceHealth;
+        pub use folkmoot_base::services::{BreakerState, EventKind, Health, LastCheck, ServiceEvent};
+    }
+
+    /// The reason why a task waits.
+    pub mod tasks {
+        pub use folkmoot_base::tasks::Blocker;
+    }
+
+    /// The parts of a VM.
+    pub mod vms {
+        pub use folkmoot_base::vms::{Crashes, Migration, Size, Stray};
+    }
+
+    /// The metrics of workers, and the candidates for a job.
+    pub mod workers {
+        pub use folkmoot_base::metrics::{Metric, Summary};
+        pub use folkmoot_base::workers::Candidate;
+    }
 }
 
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.

@@ -97,7 +97,10 @@ async fn a_node_that_is_cut_off_tells_an_applied_write_from_a_refused_one() -> R
         client.documents().edit(&address, edits(), &options),
     );
     assert_both(embedded, remote, ErrorKind::NotDurable, ProblemKind::NotReplicated);
-    assert_eq!(client.documents().get(&address, Default::default(), &RequestOptions::default()).await?.fields["runs"], 2);
+    assert_eq!(
+        client.documents().get(&address, Default::default(), &RequestOptions::default()).await?.fields["runs"],
+        2
+    );
 
     let has_lost_quorum = async {
         while node.quorum().voters().quorum {
