@@ -16,7 +16,8 @@ groups:
             second_cluster|old_key|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
             rolled_back|writes_waiting|store_repaired|history_failed|history_damaged|history_short|checkpoint_stale|\
             checkpoint_failed|skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|\
-            resolver_failed|vm_unconfirmed|vm_split|vm_down|service_unavailable|job_failed|job_missed|queue_stuck|\
+            resolver_failed|vm_unconfirmed|vm_split|vm_stray|vm_crashing|\
+            vm_down|service_unavailable|job_failed|job_missed|queue_stuck|\
             embeddings_failed|token_expiring|limit_near\
             )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 

@@ -148,7 +148,7 @@ impl Retention {
             return world.begin_flow(home, None, move |sim_host| async move {
                 record_implicit_heartbeat(
                     &sim_host,
-                    ImplicitHeartbeat { worker: &format!("auto-{draw}"), host: None, may_write: false },
+                    ImplicitHeartbeat { worker: &format!("auto-{draw}"), host: None, node: None, may_write: false },
                 );
             });
         };

@@ -64,3 +64,37 @@ pub struct Migration {
     /// The worker to which the VM moves.
     pub to: String,
 }
+
+/// A series of crashes of a VM. A crash begins a new series if the one before was over ten minutes ago.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Crashes {
+    /// The number of crashes in the series.
+    pub count: u32,
+    /// The time of the first crash, in milliseconds since the Unix epoch.
+    pub first_ms: u64,
+    /// The time of the last crash, in milliseconds since the Unix epoch.
+    pub last_ms: u64,
+    /// The worker of the last crash.
+    pub worker: String,
+    /// The fencing token of the run that crashed last.
+    pub token: u64,
+    /// What its supervisor saw.
+    pub cause: String,
+    /// True if the series has reached the limit, so that the VM stays stopped until an operator starts it.
+    pub gave_up: bool,
+}
+
+/// The reason why a VM may run on a worker although no supervisor can answer for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Stray {
+    /// Its process has survived SIGKILL, for example because it waits for a disk. The supervisor keeps trying.
+    Unkillable,
+    /// Its command succeeded at once, so it has probably left the VM to a daemon.
+    Detached,
+    /// Its libvirt domain runs, but no supervisor has started it.
+    Unleased,
+    /// Like `unleased`, but another worker has run the VM meanwhile. This copy's memory no longer fits the disk, so it
+    /// must end.
+    Duplicate,
+}

@@ -9,14 +9,16 @@ use folkmoot_core::clock::Millis;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 
+use crate::evacuation;
+
 /// The pause between two looks at the worker. Two looks in a row must find no work, because another node may have
 /// handed out work just before it learned of the drain.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Give a worker no new tasks, VMs or reservations, until `worker undrain`
 ///
-/// Its tasks run to their end. Its VMs run until you migrate or stop them. The worker stays drained when it restarts.
-/// A drain of a host also drains the workers on it, except those that you have registered.
+/// Its tasks run to their end. Its VMs run until you migrate or stop them, or use --migrate. The worker stays drained
+/// when it restarts. A drain of a host also drains the workers on it, except those that you have registered.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
     /// The worker's id
@@ -25,9 +27,13 @@ pub struct DrainArgs {
     /// Wait until the worker has no task and no VM. With a duration, exit with 1 if that takes longer
     #[arg(long, value_name = "DURATION")]
     wait: Option<Option<String>>,
+    /// Move its VMs, one at a time, each to the standby with the most room. If one has nowhere to go, nothing changes
+    #[arg(long)]
+    migrate: bool,
 }
 
-pub async fn drain(DrainArgs { id, mut wait }: DrainArgs, client: &Client, output: Output) -> Result<(), Error> {
+pub async fn drain(args: DrainArgs, client: &Client, output: Output) -> Result<(), Error> {
+    let DrainArgs { id, mut wait, migrate } = args;
     // In `--wait ID`, the parser takes the id for the duration.
     let id = id.or_else(|| wait.as_mut()?.take());
     let id = id.ok_or_else(|| Error::Usage("name the worker, as in `folkmoot worker drain w1 --wait`".to_owned()))?;
@@ -35,10 +41,14 @@ pub async fn drain(DrainArgs { id, mut wait }: DrainArgs, client: &Client, outpu
     let end = Deadline::after(limit.map_or(Duration::MAX, |limit| Duration::from_millis(limit.0)));
     let nodes = client.failover();
     let id = id.as_str();
+    let moves = if migrate { evacuation::plan(client, id, output).await? } else { Vec::new() };
     let receipt = match limit {
         Some(_) => nodes.within(end, |client: Client| async move { client.workers().drain(id).await }).await?,
         None => client.workers().drain(id).await?,
     };
+    for planned in &moves {
+        planned.carry_out(client, end, output).await?;
+    }
     if wait.is_none() {
         return output.either(&receipt, || format!("worker {id} gets no new work"));
     }
@@ -90,8 +100,8 @@ fn obstacle(id: &str, work: &WorkerWork) -> Option<String> {
         WorkerWork { tasks: 0, vms: 0, .. } => None,
         WorkerWork { vms: 0, .. } => Some(format!("worker {id} still has {tasks}")),
         _ => Some(format!(
-            "worker {id} still has {tasks} and {vms}. `folkmoot vm ls` lists the VMs, and `folkmoot vm migrate` moves \
-             one. If the worker is dead, report each stop with `folkmoot vm stop --worker --token`"
+            "worker {id} still has {tasks} and {vms}. `folkmoot vm ls` lists the VMs, and --migrate moves \
+             them. If the worker is dead, report each stop with `folkmoot vm stop --worker --token`"
         )),
     }
 }

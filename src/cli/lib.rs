@@ -24,6 +24,7 @@ mod daemon;
 mod doctor;
 mod drain;
 mod encryption;
+mod evacuation;
 mod flags;
 mod groups;
 mod history;

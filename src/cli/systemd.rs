@@ -30,6 +30,14 @@ pub fn ended(outcome: &Result<(), Error>) {
     send(&outcome.as_ref().map_or_else(|error| format!("failed: {error}"), |()| "stopped".to_owned()), None);
 }
 
+/// Shows that a supervisor works. systemd ends it if the next call takes longer than `limit`. Zero means no limit.
+pub async fn feed_watchdog(limit: Duration) {
+    let limit_us = u32::try_from(limit.as_micros()).unwrap_or(u32::MAX);
+    let states = [NotifyState::WatchdogUsec(limit_us), NotifyState::Watchdog];
+    // Sending blocks while systemd does not read its socket.
+    let _ = tokio::task::spawn_blocking(move || sd_notify::notify(&states)).await;
+}
+
 /// Reports the state of a running node.
 #[derive(Debug)]
 pub struct Reporter(Option<JoinHandle<()>>);

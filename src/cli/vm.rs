@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
-use folkmoot_client::Client;
+use folkmoot_client::{Client, Deadline};
 use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use folkmoot_core::engine::paxos::LeaseState;
-use folkmoot_fleet::vms::{FailoverMode, Migration, VmError, VmSpec};
+use folkmoot_fleet::vms::{FailoverMode, Migration, Stray, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
 use jiff::Timestamp;
@@ -23,7 +23,7 @@ const LOOK: Duration = Duration::from_millis(200);
 #[command(after_long_help = "\
 Examples:
   folkmoot vm create 7 --cpus 2 --memory-mb 2048 --disk root=10240
-  folkmoot vm run 7 --standby -- ./start-qemu  # on each host: one runs the VM, the others wait
+  folkmoot vm run 7 --standby --libvirt web  # on each host: one runs the VM, the others wait
   folkmoot vm migrate 7 --to oak
   folkmoot vm stop 7
   folkmoot vm start 7
@@ -56,6 +56,9 @@ pub enum VmCommand {
         key: IdempotencyKeyArg,
     },
     Run(job::VmRunArgs),
+    /// End the libvirt domain that a killed supervisor has left running (run by the systemd unit)
+    #[command(hide = true)]
+    EndLeftovers(Id),
     /// Renew the lease, after `vm run` without a command
     Renew(HoldArgs),
     /// Stop a VM until `vm start`, or report that it has ended on a worker
@@ -75,7 +78,7 @@ pub enum VmCommand {
         #[arg(long, hide = true, requires = "token")]
         supervisor: bool,
     },
-    /// Let a standby start the VM again, after `vm stop`
+    /// Let a standby start the VM again, after `vm stop` or too many crashes
     Start(Id),
     /// Move a VM: its supervisor stops it, and a standby on the next worker starts it
     ///
@@ -147,11 +150,16 @@ impl From<Mode> for FailoverMode {
 
 impl VmCommand {
     pub fn is_supervisor(&self) -> bool {
-        matches!(self, Self::Run(args) if !args.command.is_empty())
+        matches!(self, Self::Run(args) if args.is_supervisor())
     }
 }
 
 pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Output) -> Result<(), Error> {
+    // The settings of the node may be broken, and must not keep this from working.
+    if let VmCommand::EndLeftovers(Id { id }) = &command {
+        job::end_leftovers(id).await;
+        return Ok(());
+    }
     let client = api.client()?;
     let vms = client.vms();
     match command {
@@ -162,10 +170,15 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
             let client = client.with_idempotency_key(key.idempotency_key);
             output.either(&client.vms().create(&id, &spec).await?, || format!("created VM {id}"))
         }
-        VmCommand::Run(args) if !args.command.is_empty() => job::supervise(args, &api, &client, output).await,
+        VmCommand::EndLeftovers(_) => Ok(()),
+        VmCommand::Run(args) if args.is_supervisor() => job::supervise(args, &api, &client, output).await,
         VmCommand::Run(args) => {
             let job::VmRunArgs { id, lease, wait, .. } = &args;
-            let request = VmRunRequest { worker: args.worker(), lease_ms: lease.0, wait_ms: wait.0, supervisor: false };
+            let worker = match args.worker.clone() {
+                Some(worker) => worker,
+                None => job::own_name(&client.failover(), Deadline::after(Duration::ZERO), output).await?,
+            };
+            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: wait.0, supervisor: false };
             let run = vms.run(id, &request).await?;
             output.say(format!("{} runs VM {id} for {lease}, with this token", request.worker));
             output.either(&run, || run.token.to_string())
@@ -174,7 +187,7 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
             output.answer(vms.renew(&id, token).await?, |run| format!("renewed for {} ms", run.expires_in_ms))
         }
         VmCommand::Stop { id, worker: Some(worker), token: Some(token), supervisor } => {
-            let request = VmStopRequest { worker, token, supervisor };
+            let request = VmStopRequest { worker, token, supervisor, crash: None };
             let stopped = vms.stop(&id, &request).await?;
             let vm = if stopped.released { None } else { vms.get(&id).await.ok() };
             if let Some(vm) = vm.as_ref().filter(|vm| supervised_token(vm) == Some(token)) {
@@ -275,7 +288,9 @@ async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, E
         let is_ordered = |vm: &Vm| vm.keep_stopped || vm.migration.is_some();
         // With manual failover, a lost host keeps the VM.
         let is_lost = |vm: &Vm| !vm.failover.is_auto() && vm.condition.is_failing();
-        while vm.host == host && is_ordered(&vm) && vm.stale.is_empty() && !is_lost(&vm) {
+        // Its supervisor keeps the lease for as long as the VM survives.
+        let is_stuck = |vm: &Vm| vm.strays.values().any(|stray| *stray == Stray::Unkillable);
+        while vm.host == host && is_ordered(&vm) && vm.stale.is_empty() && !is_lost(&vm) && !is_stuck(&vm) {
             tokio::time::sleep(LOOK).await;
             vm = client.vms().get(&id).await?;
         }
@@ -324,7 +339,9 @@ fn cells(vm: &Vm) -> [String; 4] {
     let manual = Some(manual).filter(|_| !vm.failover.is_auto());
     let pin = vm.pinned_to.as_ref().map(|worker| format!("pinned to {worker}"));
     let notes = [vm.split.then_some("SPLIT"), kept, manual, pin.as_deref(), lease].into_iter().flatten();
-    let notes = Vec::from_iter(notes.map(str::to_owned).chain(unconfirmed(vm)));
+    let crashes = vm.crashes.iter().map(|crashes| format!("crashed {} times", crashes.count));
+    let strays = vm.strays.keys().map(|worker| format!("OUT OF CONTROL on {worker}"));
+    let notes = Vec::from_iter(strays.chain(notes.map(str::to_owned)).chain(crashes).chain(unconfirmed(vm)));
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 

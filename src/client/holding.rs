@@ -52,6 +52,11 @@ impl<'n> Holding<'n> {
         Self { failover: watch::Sender::new(failover), ..self }
     }
 
+    /// The mode of a supervised VM in the last answer.
+    pub fn failover(&self) -> FailoverMode {
+        *self.failover.borrow()
+    }
+
     /// The fencing token of the grant.
     pub fn token(&self) -> u64 {
         self.grant.token

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_base::lease::LeaseState;
-use folkmoot_base::vms::{FailoverMode, Migration, Size};
+use folkmoot_base::vms::{Crashes, FailoverMode, Migration, Size, Stray};
+use folkmoot_base::workers::Resources;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -74,6 +75,73 @@ pub struct VmStopRequest {
     /// worker.
     #[serde(default)]
     pub supervisor: bool,
+    /// The cause, if the VM has crashed. A VM that keeps crashing raises an alert, and stays stopped in the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crash: Option<String>,
+}
+
+/// Shows that a supervisor runs a VM, or waits for it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmHeartbeat {
+    /// The worker of the supervisor.
+    pub worker: String,
+    /// The name of its host. A drain of the host also drains this worker, unless it is registered.
+    pub host: String,
+    /// Set while the VM may run on this worker out of control.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stray: Option<Stray>,
+    /// True if this heartbeat does not promise that the standby could start the VM. See `is_called` in the answer.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchecked: bool,
+}
+
+/// A VM as its supervisor or a standby sees it.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct SupervisedVm {
+    /// The VM.
+    #[serde(flatten)]
+    pub vm: Vm,
+    /// True if a migration to this worker waits for a heartbeat without `unchecked`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_called: bool,
+    /// Set if another host has the VM under the same worker name. The heartbeat did not count, and the text says what
+    /// to do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namesake: Option<String>,
+}
+
+/// The standbys of a VM that are alive, and take work.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct VmStandbys {
+    /// The standby with the most room comes first.
+    pub standbys: Vec<VmStandby>,
+}
+
+/// A worker on which a standby waits for a VM.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct VmStandby {
+    /// The name of the worker.
+    pub worker: String,
+    /// The memory that other VMs and reservations leave of the worker's capacity, or else of its host's memory, in MiB.
+    /// It is negative if they take more, or if the node knows neither.
+    pub room_mb: i64,
+    /// The free amount of each resource that the worker's capacity limits.
+    pub free: Resources,
+}
+
+impl VmStandby {
+    /// A resource of which the worker has less than a VM of this size needs.
+    pub fn lacks(&self, size: Size) -> Option<&str> {
+        let needs = Resources::from(size);
+        self.free.0.iter().find(|(resource, free)| **free < needs.get(resource)).map(|(resource, _)| resource.as_str())
+    }
+
+    /// Subtracts resources that something else is about to use.
+    pub fn take(&mut self, used: &Resources) {
+        self.room_mb = self.room_mb.saturating_sub_unsigned(used.get("memory_mb"));
+        self.free = self.free.less(used);
+    }
 }
 
 /// The answer to stopping a VM.
@@ -161,8 +229,14 @@ pub struct Vm {
     pub snapshots: BTreeSet<String>,
     /// The names of the snapshots that were hidden. They cannot be used again.
     pub hidden_snapshots: BTreeSet<String>,
-    /// The restarts that clients have counted, over all nodes.
+    /// The restarts after crashes, and those that clients have counted.
     pub restarts: i64,
+    /// The series of crashes, while the VM keeps crashing or stays stopped because of it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub crashes: Option<Crashes>,
+    /// The workers on which the VM may run out of control. No other worker gets it meanwhile.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub strays: BTreeMap<String, Stray>,
     /// The workers that report that they run the VM.
     pub running_on: BTreeSet<String>,
     /// The fencing token of each worker that reports that it runs the VM.
@@ -187,7 +261,7 @@ pub struct Vm {
 }
 
 /// A page of VMs, in the order of their ids.
-pub type Vms = Page<Vm>;
+pub type VmPage = Page<Vm>;
 
 /// The state of a VM in one word. If several apply, the first one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -88,6 +88,8 @@ impl Classified for VmError {
             Self::NotFound(_) => ErrorKind::NotFound,
             Self::Exists(_) => ErrorKind::PreconditionFailed,
             Self::Runs { .. } | Self::Manual { .. } | Self::Pinned { .. } | Self::NotSilent { .. } => ErrorKind::Held,
+            Self::Namesake { .. } | Self::Stray { .. } => ErrorKind::Held,
+            Self::NoRoom { .. } => ErrorKind::NoRoom,
             Self::NotRunBy { .. } => ErrorKind::NotHolder,
             Self::KeptStopped(_) | Self::Withheld(_) => ErrorKind::WrongState,
             Self::Decide(error) => error.error_kind(),

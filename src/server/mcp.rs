@@ -92,7 +92,9 @@ impl InProcess {
         if !matches!(operation.permission, Permission::Needs(Role::Read, _)) {
             self.has_written.store(true, Ordering::Relaxed);
         }
-        operation.serve(&self.req.api, self.req.caller.clone(), self.req.turn.for_tool(), request).await
+        operation
+            .serve(&self.req.api, self.req.caller.clone(), self.req.remote, self.req.turn.for_tool(), request)
+            .await
     }
 }
 

@@ -9,6 +9,7 @@
 //! | [`clock`] | the clock of leases |
 //! | [`descendants`] | finds and signals the processes of a command |
 //! | [`files`] | caches, inodes, mounts, and the limit of open files |
+//! | [`foreign`] | finds and signals a process that another program has started |
 //! | [`inspection`] | what the doctor reads about another process |
 //! | [`memory`] | the memory of the host, and huge pages |
 //! | [`process`] | the resources that a process uses, and the name of this one |
@@ -18,6 +19,7 @@
 pub mod clock;
 pub mod descendants;
 pub mod files;
+pub mod foreign;
 pub mod inspection;
 pub mod memory;
 pub mod process;

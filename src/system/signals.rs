@@ -1,6 +1,7 @@
 //! Signals, and the terminal that sends them.
 
 use std::fs::File;
+use std::io;
 use std::process::Command;
 
 use rustix::io::Errno;
@@ -26,6 +27,16 @@ pub fn ignored(signals: &[Signal]) -> Vec<Signal> {
 pub fn continue_after_parent() {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_parent_process_death_signal(Some(Signal::CONT));
+}
+
+/// Holds back the signals that end or reload a program, or lets them through again. A program that executes itself has
+/// no handlers for a moment, so it holds them back until it has installed new ones.
+pub fn hold_back(is_held: bool) -> io::Result<()> {
+    use nix::sys::signal::SigSet;
+    use nix::sys::signal::Signal::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+
+    let signals = SigSet::from_iter([SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2]);
+    Ok(if is_held { signals.thread_block() } else { signals.thread_unblock() }?)
 }
 
 /// True if this process has a controlling terminal. The kernel detaches a closed terminal before it sends SIGHUP.

@@ -1,11 +1,15 @@
 //! Starts the commands of users.
 
+mod domain_guard;
 pub mod guard;
+pub mod libvirt;
 pub mod protocol;
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
+use std::path::Path;
 
+use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::{WaitOptions, wait};
 
@@ -20,6 +24,17 @@ pub fn cannot_run(program: &OsStr, error: &io::Error) -> (u8, String) {
         _ => "",
     };
     (code, format!("cannot run `{}`: {error}{advice}", program.display()))
+}
+
+/// Fails like [`cannot_run`] if the program does not exist, or is not executable.
+pub fn check_program(program: &OsStr) -> Result<(), (u8, String)> {
+    let check = |path: &Path| access(path, Access::EXEC_OK);
+    let checked = match std::env::var_os("PATH") {
+        _ if program.as_encoded_bytes().contains(&b'/') => check(Path::new(program)),
+        Some(path) if !std::env::split_paths(&path).any(|dir| dir.join(program).exists()) => Err(Errno::NOENT),
+        _ => Ok(()),
+    };
+    checked.map_err(|error| cannot_run(program, &error.into()))
 }
 
 /// Collects the processes that a dead guard has left to this process. Call it only while no guard runs.

@@ -109,6 +109,11 @@ impl Relay {
     }
 }
 
+/// Catches SIGUSR1, which reloads the supervisor of a VM.
+pub fn listen_for_reload() -> Result<Signal, Error> {
+    listen((Number::USR1, ())).map(|(signal, ())| signal)
+}
+
 /// The first process of a container ignores every signal for which it has no handler. So Ctrl-C and
 /// `docker stop` would not end a command. Call this only for a command that does not listen for signals itself.
 pub fn end_at_signal_in_container() -> Result<(), Error> {

@@ -87,7 +87,7 @@ impl Program {
     pub async fn start(&mut self, node: usize, api: &str) -> Result<Child, Error> {
         let failed = |error| Error::Failed(format!("cannot start the command: {error}"));
         let (process, mut guard, printed) = start_guard(node, api).map_err(failed)?;
-        guard.send(&Assignment { command: self.words.clone(), report: None }).await;
+        guard.send(&Assignment { command: self.words.clone(), vm: None }).await;
         let (orders, received) = mpsc::channel(1);
         let (ends, ended) = watch::channel(None);
         let lines = Arc::<Mutex<Lines>>::default();
@@ -249,7 +249,7 @@ async fn follow(mut guard: Channel, mut orders: mpsc::Receiver<Order>) -> Ending
     loop {
         tokio::select! {
             report = guard.receive::<Report>() => match report {
-                Some(Report::Starting | Report::Started(_)) => {}
+                Some(Report::Starting | Report::Started(_) | Report::Stuck) => {}
                 Some(Report::Ended { ending, .. }) => return ending,
                 None => return Ending::GuardDied,
             },

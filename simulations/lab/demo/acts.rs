@@ -141,7 +141,7 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let claim =
         "elm has not reported a stop, so all three nodes list a conflict: the VM may run on two hosts".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(1)));
-    elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token, supervisor: false }).await?;
+    elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token, supervisor: false, crash: None }).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
     let claim = "after elm reports the stop, the conflict is over on all three nodes".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, of_vms).await?, lists(0)));

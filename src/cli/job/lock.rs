@@ -20,9 +20,8 @@ use folkmoot_terminal::signals::Relay;
 use futures::FutureExt;
 use rustix::process::Signal;
 
-use super::holder::{Connection, Job, JobOutcome, LOCK, PERIOD, cannot_start, parse_lease, writes_variable};
+use super::holder::{Connection, Job, JobOutcome, LOCK, PERIOD, cannot_start, own_name, parse_lease, writes_variable};
 use super::once::{Once, Start};
-use crate::config::host_name;
 use crate::lock::warn_of_writes;
 
 // The exit codes of `lock run` and `vm run`. They are high, because commands use the low codes, as with `timeout`.
@@ -77,7 +76,7 @@ pub struct LockRunArgs {
     /// tenth of this time to end
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
-    /// The holder's name, which is shown to other users [default: the name of this host]
+    /// The holder's name, which is shown to other users [default: the name of this host's node]
     #[arg(long)]
     holder: Option<String>,
     /// The program and its arguments. No shell reads them
@@ -87,11 +86,20 @@ pub struct LockRunArgs {
 
 pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let nodes = client.failover();
-    let holder = args.holder.clone().unwrap_or_else(host_name);
+    let mut signals = Relay::listen()?;
+    let wait_until = Deadline::after(Duration::from_millis(args.wait.0));
+    let holder = match args.holder.clone() {
+        Some(holder) => holder,
+        None => tokio::select! {
+            name = own_name(&nodes, wait_until, output) => match name {
+                Ok(name) => name,
+                Err(error) => return exit_with(Err(error), output),
+            },
+            signal = signals.end() => return exit_with(Ok(code_of(signal)), output),
+        },
+    };
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
     let once = once.transpose()?;
-    let signals = Relay::listen()?;
-    let wait_until = Deadline::after(Duration::from_millis(args.wait.0));
     let connection = Connection { flags: api, client };
     let mut runner = Runner {
         args: &args,
@@ -109,6 +117,9 @@ pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Outpu
 /// Gives an error one of the high exit codes, so that it differs from the codes of commands.
 pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
     let code = code.unwrap_or_else(|error| {
+        if let Error::Exited(code) = error {
+            return code;
+        }
         output.say(error.message());
         match &error {
             Error::Client(refusal) if refusal.status() == Some(423) => HELD,
@@ -238,7 +249,7 @@ impl<'a> Runner<'a> {
         let stderr = Stdio::inherit();
         let node = &self.connection.variables(self.nodes, api);
         let uses_terminal = has_terminal();
-        let job = Job { command, variables, node, stdin, stdout, stderr, uses_terminal, report: None };
+        let job = Job { command, variables, node, stdin, stdout, stderr, uses_terminal, vm: None };
         let orders = async_stream::stream! {
             loop {
                 let signal = signals.next().await;

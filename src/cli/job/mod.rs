@@ -1,5 +1,5 @@
 //! Runs the commands of users under a lease: `lock run` (`lock`, `once`), `queue work` (`queue`, `result`) and
-//! `vm run` (`vm`, `standby`).
+//! `vm run` (`vm`, `standby`, `reload`).
 //!
 //! Three processes take part. The *holder* is the `folkmoot` process that the user has started. It renews the lease
 //! (`holder`). Its child is the *guard* (`terminal/children/guard.rs`), and the child of the guard is the user's
@@ -12,12 +12,13 @@ mod holder;
 mod lock;
 mod once;
 mod queue;
+mod reload;
 mod result;
 mod standby;
 mod vm;
 
-pub use holder::{TASK, TASK_FENCING_TOKEN, VARIABLES};
+pub use holder::{TASK, TASK_FENCING_TOKEN, VARIABLES, own_name};
 pub use lock::{LockRunArgs, run};
 pub use once::list_runs;
 pub use queue::{WorkArgs, work};
-pub use vm::{VmRunArgs, supervise};
+pub use vm::{VmRunArgs, end_leftovers, supervise};

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 use super::holder::{
     ATTEMPT, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN, cannot_start,
-    parse_lease, writes_variable,
+    own_name, parse_lease, writes_variable,
 };
 use super::result::{Captured, payload_file, results_file};
 use crate::config::host_name;
@@ -76,7 +76,7 @@ pub struct WorkArgs {
     /// tenth of this time to end
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
-    /// The worker's name [default: the name of this host]
+    /// The worker's name [default: the name of this host's node]
     #[arg(long)]
     worker: Option<String>,
     /// The program and its arguments. No shell reads them
@@ -95,13 +95,20 @@ enum Stage {
 
 pub async fn work(args: WorkArgs, api: &ApiArg, client: &Client, output: Output) -> Result<(), Error> {
     let mut signals = Relay::listen()?;
+    let nodes = client.failover();
+    let name = match args.worker.clone() {
+        Some(name) => name,
+        None => tokio::select! {
+            name = own_name(&nodes, Deadline::after(Duration::MAX), output) => name?,
+            _ = signals.end() => return Ok(()),
+        },
+    };
     let request = QueueClaimRequest {
-        worker: args.worker.clone().unwrap_or_else(host_name),
+        worker: name,
         lease_ms: args.lease.as_millis() as u64,
         wait_ms: CLAIM_WAIT.as_millis() as u64,
         host: Some(host_name()),
     };
-    let nodes = client.failover();
     let connection = Connection { flags: api, client };
     let stage = watch::Sender::new(Stage::Working);
     let worker = Worker {
@@ -295,7 +302,7 @@ impl Worker<'_> {
             stdout: stdout.0.into_blocking_fd().map_err(cannot_start)?.into(),
             stderr: stderr.0.into_blocking_fd().map_err(cannot_start)?.into(),
             uses_terminal: false,
-            report: None,
+            vm: None,
         };
         let stop = futures::stream::once(async {
             tokio::select! {

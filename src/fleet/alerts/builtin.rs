@@ -29,7 +29,7 @@ pub struct BuiltInAlert {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltInAlert; 44] = [
+pub static BUILT_INS: [BuiltInAlert; 46] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -133,6 +133,12 @@ pub static BUILT_INS: [BuiltInAlert; 44] = [
     state("vm_split", Critical, Work, "Several live workers report that they run one VM")
         .after(9)
         .advise("End the VM on the worker that does not own it, and report that with `folkmoot vm stop`"),
+    // A supervisor that finds its domain running takes it over within this time, if the VM is free.
+    state("vm_stray", Critical, Work, "A VM may run where no supervisor controls it")
+        .after(5)
+        .advise("End the VM on that worker, and report that with `folkmoot vm stop`"),
+    state("vm_crashing", Warning, Work, "A VM keeps crashing, or stays stopped because of its crashes")
+        .advise("Read the output of its supervisor, and remove the cause. Then run `folkmoot vm start`"),
     // A standby gets some time to take over.
     state("vm_down", Warning, Work, "A VM should run, but no worker has its lease")
         .after(10)

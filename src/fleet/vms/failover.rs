@@ -22,6 +22,7 @@ use folkmoot_core::engine::paxos::{Decision, QuorumError};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
+use super::namesakes::origin_field;
 use super::running::{ORDER_ATTEMPTS_MAX, address};
 use super::{FailoverMode, Vm, VmCaller, VmError, Vms};
 use crate::deciding::{DecideError, decide, read_decided};
@@ -52,7 +53,10 @@ pub(super) fn free_and_pin(fields: &Map<String, Json>, caller: VmCaller, worker:
     let unchanged = |field: &str| (field.to_owned(), fields.get(field).filter(|value| !value.is_null()).cloned());
     let mut decision = Vm::free(worker, token);
     decision.tests.push(unchanged(VM_FAILOVER));
-    if mode_in(fields) == FailoverMode::Manual {
+    if mode_in(fields) != FailoverMode::Manual {
+        // Only a pin gives the worker's name a meaning after its stop.
+        decision.set.push(origin_field(None));
+    } else {
         let target = fields.get("migration").and_then(|migration| migration["to"].as_str());
         decision.tests.push(unchanged("migration"));
         decision.set.push(pin_field(target.or((caller == VmCaller::Supervisor).then_some(worker))));

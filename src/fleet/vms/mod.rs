@@ -6,6 +6,10 @@
 //! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
 //! | `failover` | decided by a quorum | while it is set, no worker takes the VM from its host: see `failover` |
 //! | `pinned_to` | decided by a quorum | while it is set, only this worker gets the VM: see `failover` |
+//! | `origin` | decided by a quorum | no second host acts as the VM's worker: see `namesakes` |
+//! | `standbys` | `orset`, of workers | each start empties it: see `supervision` |
+//! | `crashes` | `lww` | a long series of crashes stops the VM: see `supervision` |
+//! | `strays` | `map`, by worker | no other worker gets the VM meanwhile: see `supervision` |
 //! | `lease_ended` | `lww` | tells the members that do not vote: see `upkeep` |
 //! | `standby_call` | `lww` | asks the target of a migration whether it has a standby |
 //! | `power_state` | `contested`, `running` over `paused` over `stopped` | another node's write does not stop a running VM |
@@ -19,7 +23,9 @@
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
 mod failover;
+mod namesakes;
 pub mod running;
+mod supervision;
 mod upkeep;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,13 +33,15 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use failover::VmRenewer;
-pub use folkmoot_base::vms::{FailoverMode, Migration, Size, VmSpec};
+pub use folkmoot_base::vms::{Crashes, FailoverMode, Migration, Size, Stray, VmSpec};
 use folkmoot_core::document::collections::VM_LEASE_ENDED;
 use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine::paxos::{Decision, LeaseState, Take};
+pub use namesakes::Origin;
 pub use running::{VmCaller, VmRun, VmStop, Vms};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
+pub use supervision::Heartbeat;
 
 use super::name::{NameError, check_name, shortened};
 use crate::broken_as_write_error;
@@ -113,6 +121,14 @@ pub struct Vm {
     pub failover: FailoverMode,
     /// The only worker that may start the VM. It is set only with manual failover, while the VM has no host.
     pub pinned_to: Option<String>,
+    /// The worker that got the VM last, and the host from which it asked.
+    pub origin: Option<Origin>,
+    /// The workers on which a standby has waited for the VM since its last start.
+    pub standbys: BTreeSet<String>,
+    /// The last series of crashes, unless an operator has stopped or started the VM since.
+    pub crashes: Option<Crashes>,
+    /// The workers on which the VM may run out of control. No other worker gets it meanwhile.
+    pub strays: BTreeMap<String, Stray>,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by its name.
@@ -123,7 +139,7 @@ pub struct Vm {
     pub snapshots: BTreeSet<String>,
     /// The names of the snapshots that were hidden. They cannot be used again.
     pub hidden_snapshots: BTreeSet<String>,
-    /// The restarts that clients have counted, over all nodes.
+    /// The restarts after crashes, and those that clients have counted.
     pub restarts: i64,
     /// The hosts that report that they run the VM. If there are several, the VM has a split brain.
     pub running_on: BTreeSet<String>,
@@ -239,9 +255,54 @@ pub enum VmError {
     /// No standby waits for the VM on this worker.
     #[error(
         "no standby for this VM answers on `{0}`: check the name with `folkmoot worker ls`, and start one there with \
-         `folkmoot vm run --standby`"
+         `folkmoot vm run --standby`. If one runs, its output says why it cannot start the VM"
     )]
     NoStandby(String),
+    /// The target of the migration has too little free capacity.
+    #[error(
+        "VM `{id}` needs {needed} of `{resource}`, but only {free} are free on `{worker}`: choose another worker, or \
+         make room there first"
+    )]
+    NoRoom {
+        /// The name of the VM.
+        id: String,
+        /// The name of the target.
+        worker: String,
+        /// `cpus` or `memory_mb`.
+        resource: String,
+        /// The amount that the VM needs.
+        needed: u64,
+        /// The amount that is free.
+        free: u64,
+    },
+    /// Another host has the VM under the same worker name.
+    #[error(
+        "another host ({host}) has VM `{id}` as the worker `{worker}`: give each host its own `name`, or each \
+         supervisor its own --worker. If that host is gone, {advice}"
+    )]
+    Namesake {
+        /// The name of the VM.
+        id: String,
+        /// The name that both hosts use.
+        worker: String,
+        /// The other host, as in [`Origin::host`].
+        host: String,
+        /// The command that frees the VM from the other host.
+        advice: String,
+    },
+    /// The VM may run on a worker, out of the control of any supervisor.
+    #[error(
+        "VM `{id}` may still run on `{worker}`, where no supervisor controls it. Make sure that it has ended there. \
+         Then run `folkmoot vm stop {id} --worker {worker} --token {token}`"
+    )]
+    Stray {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
+        /// Its fencing token, or 0 if it has none.
+        token: u64,
+    },
     /// The caller does not run the VM. Nothing was changed.
     #[error("`{worker}` does not run VM `{id}` under the token {token}; nothing was changed")]
     NotRunBy {
@@ -317,6 +378,10 @@ impl Vm {
             keep_stopped: fields.get("keep_stopped").and_then(Json::as_bool).unwrap_or_default(),
             failover: mode,
             pinned_to: pinned_to.map(str::to_owned),
+            origin: fields.get(namesakes::ORIGIN).and_then(|json| Origin::deserialize(json).ok()),
+            standbys: names(supervision::STANDBYS).map(str::to_owned).collect(),
+            crashes: fields.get(supervision::CRASHES).and_then(|json| Crashes::deserialize(json).ok()),
+            strays: supervision::strays_in(map(supervision::STRAYS)),
             size: fields.get("size").and_then(|json| Size::deserialize(json).ok()),
             disks: map("disks").into_iter().filter_map(|(disk, mb)| Some((disk, mb.as_u64()?))).collect(),
             network: map("network").into_iter().collect(),
@@ -487,7 +552,8 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
     let of_run = ["running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
-    for field in ["host", "migration", failover::PINNED_TO, "standby_call"].into_iter().chain(of_run) {
+    let of_hosts = ["host", "migration", failover::PINNED_TO, namesakes::ORIGIN];
+    for field in of_hosts.into_iter().chain(of_run).chain(supervision::FIELDS) {
         fields.remove(field);
     }
     fields
@@ -504,7 +570,8 @@ pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
         Edit::SetKey { field: "running_under".into(), key: worker.to_owned(), value: token.into() },
     ];
     let forget = |host: &String| Edit::UnsetKey { field: "supervised_under".into(), key: host.clone() };
-    anew.into_iter().chain(runs).chain(vm.last_supervised_on.iter().map(forget)).collect()
+    let forgotten = vm.last_supervised_on.iter().map(forget);
+    anew.into_iter().chain(runs).chain(forgotten).chain(supervision::after_start(vm, worker)).collect()
 }
 
 /// Returns the edits that mark the VM as stopped on a host. The power state stays unchanged if another host
@@ -517,6 +584,7 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     if vm.running_on.iter().all(|host| host == worker) {
         edits.push(Edit::Set { field: "power_state".into(), value: Power::Stopped.name().into() });
     }
+    edits.extend(supervision::after_stop(vm, worker));
     edits
 }
 

@@ -6,13 +6,16 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::failover::{free_and_pin, mode_in, pin_field};
-use super::{COLLECTION, FailoverMode, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
+use super::namesakes::origin_field;
+use super::supervision::end_of_stray;
+use super::{
+    COLLECTION, FailoverMode, Migration, Origin, Stray, Vm, VmError, check_worker, migration_decision, started, stopped,
+};
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::host::{Host, read_fields};
@@ -21,18 +24,13 @@ use crate::workers::admit;
 use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request reads the local document of the VM.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval at which a waiting request asks the voters, while the VM's document names the same host.
 const QUORUM_READ_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// An order is repeated if the VM changes its host at the same moment. That rarely happens twice in a row.
 pub(super) const ORDER_ATTEMPTS_MAX: usize = 4;
-/// The field with the worker whose standby must answer, until it has.
-const STANDBY_CALL: &str = "standby_call";
-/// The longest wait for the answer of a standby. A standby reads its VM twice a second, but after a run of its own, it
-/// pauses for a second.
-const STANDBY_WAIT: Duration = Duration::from_secs(5);
 
 /// Says whether a request to start a VM, or the report of its stop, comes from the program that supervises the VM or
 /// from somebody else. The difference matters, because only the supervisor knows for sure that the VM has ended.
@@ -51,11 +49,14 @@ pub enum VmCaller {
 pub struct Vms<H> {
     /// The real or simulated node that runs the operations.
     pub host: H,
+    /// The address of the caller, unless it runs on the host of this node.
+    remote: Option<String>,
 }
 
 /// The permission for a worker to run a VM, with its lease and its fencing token. Pass the token to each resource that
 /// the VM writes to, such as a disk. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct VmRun<T> {
     /// The name of the VM.
     pub id: String,
@@ -82,7 +83,20 @@ pub struct VmStop {
 impl<H: Host> Vms<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
-        Self { host }
+        Self { host, remote: None }
+    }
+
+    /// Makes a handle for a caller on another host, which has this address.
+    pub fn for_remote(self, remote: Option<String>) -> Self {
+        Self { remote, ..self }
+    }
+
+    pub(super) fn origin_of(&self, worker: &str) -> Origin {
+        let host = match &self.remote {
+            Some(address) => format!("address {address}"),
+            None => format!("node {}", self.host.read_replica(|replica| replica.id().node)),
+        };
+        Origin { worker: worker.to_owned(), host }
     }
 
     /// Asks a quorum to let this worker run the VM for the duration `lease`. If another worker runs the VM, the call
@@ -170,6 +184,8 @@ impl<H: Host> Vms<H> {
         admit(&self.host, worker).await?;
         let _moving = self.host.escrow_accounts().mark_starting(&document_name(id));
         let vm = self.get(id)?;
+        vm.check_strays(|other, stray| other != worker || stray == Stray::Duplicate)?;
+        vm.check_origin(caller, &self.origin_of(worker))?;
         let placed = self.reserve_capacity(&vm, worker).await?;
         let run = self.take(caller, id, worker, lease).await;
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
@@ -258,7 +274,7 @@ impl<H: Host> Vms<H> {
         if self.host.planted(Mutant::StateBeforeLock) {
             self.write(&address, started(&self.get(id)?, worker, 0)).await?;
         }
-        let decided = self.claim(&address, worker, lease).await?;
+        let decided = self.claim(caller, &address, worker, lease).await?;
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
         let mut edits = started(&self.get(id)?, worker, grant.token);
         if caller == VmCaller::Supervisor {
@@ -277,11 +293,21 @@ impl<H: Host> Vms<H> {
         Ok(VmRun { id: id.to_owned(), worker: worker.to_owned(), lease, grant, failover })
     }
 
-    async fn claim(&self, address: &Address, worker: &str, lease: Duration) -> Result<Decided<H::Time>, VmError> {
+    async fn claim(
+        &self,
+        caller: VmCaller,
+        address: &Address,
+        worker: &str,
+        lease: Duration,
+    ) -> Result<Decided<H::Time>, VmError> {
         let id = address.id().to_owned();
+        let origin = self.origin_of(worker);
         let mut vm = self.get(address.id())?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.new_request_id() });
+            claim.set.push(origin_field(Some(&origin)));
+            // This node may not have heard that another host has got the VM under this name.
+            claim.tests.extend((!vm.failover.is_auto()).then(|| origin_field(vm.origin.as_ref())));
             claim.tests.truncate(if self.host.planted(Mutant::ManualTakenOver) { 1 } else { usize::MAX });
             match decide(&self.host, self.host.new_request_id(), address, &claim).await {
                 Err(DecideError::Held { holder, token, .. }) => {
@@ -294,6 +320,7 @@ impl<H: Host> Vms<H> {
                 decided => return Ok(decided?),
             }
             vm = Vm::of(&id, &read_decided(&self.host, address).await?.fields, Vec::new());
+            vm.check_origin(caller, &origin)?;
             if let Some(host) = vm.host.clone().filter(|host| host != worker && !vm.failover.is_auto()) {
                 let token = read_lock(&self.host, address.as_str()).await?.token;
                 return Err(VmError::Manual { id, worker: host, token });
@@ -351,6 +378,12 @@ impl<H: Host> Vms<H> {
         is_silent: bool,
     ) -> Result<VmStop, VmError> {
         let address = address(id)?;
+        let known = self.get(id)?;
+        // A copy that nobody has started under a lease has no token, and no lock to release.
+        if let Some(edit) = end_of_stray(&known, worker).filter(|_| !known.running_on.contains(worker)) {
+            self.write(&address, vec![edit]).await?;
+            return Ok(VmStop { unreleased: None });
+        }
         let lock = read_lock(&self.host, address.as_str()).await;
         let vm = self.get(id)?;
         let holder = |lock: &Lock| lock.held.as_ref().map(|held| held.holder.clone());
@@ -429,13 +462,13 @@ impl<H: Host> Vms<H> {
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
     /// Needs a quorum. The call does not wait for the VM.
     pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmError> {
-        self.get(id)?;
+        self.get(id)?.check_strays(|_, stray| !is_stopped && stray == Stray::Detached)?;
         let address = address(id)?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let lock = read_lock(&self.host, address.as_str()).await?;
             let order = keep_stopped_decision(lock.held.is_some().then_some(lock.token), is_stopped);
             match decide(&self.host, self.host.new_request_id(), &address, &order).await {
-                Ok(_) => return Ok(()),
+                Ok(_) => return self.forget_crashes(id),
                 Err(DecideError::Held { .. } | DecideError::NotHolder { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -452,40 +485,13 @@ impl<H: Host> Vms<H> {
         let decision = match (&vm.pinned_to, token) {
             // Without a token, the voters refuse if a worker has got the VM meanwhile.
             (Some(_), 0) => {
-                Decision { set: vec![pin_field(Some(to)), ("migration".to_owned(), None)], ..Decision::default() }
+                let set = vec![pin_field(Some(to)), ("migration".to_owned(), None), origin_field(None)];
+                Decision { set, ..Decision::default() }
             }
             _ => migration_decision(&migration, token),
         };
         decide(&self.host, self.host.new_request_id(), &address(id)?, &decision).await?;
         Ok(migration)
-    }
-
-    /// Fails unless a standby on this worker waits for the VM. Call this before the migration of a supervised VM,
-    /// because its supervisor stops it at once.
-    pub async fn ping_standby(&self, id: &str, worker: &str) -> Result<(), VmError> {
-        let address = address(id)?;
-        let deadline = self.host.monotonic_now() + STANDBY_WAIT;
-        let call = |replica: &Replica| replica.view(address.as_str())?.fields.remove(STANDBY_CALL);
-        self.host.edit(&address, vec![Edit::Set { field: STANDBY_CALL.into(), value: worker.into() }])?;
-        while self.host.read_replica(call).is_some() {
-            if self.host.monotonic_now() >= deadline {
-                self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])?;
-                return Err(VmError::NoStandby(worker.to_owned()));
-            }
-            self.host.sleep(POLL_INTERVAL).await;
-        }
-        Ok(())
-    }
-
-    /// Shows that a standby on this worker waits for the VM, if [`Vms::ping_standby`] asks for that.
-    pub fn answer_standby_ping(&self, id: &str, worker: &str) {
-        let Ok(address) = address(id) else { return };
-        let is_called = |(fields, _): (Map<String, Json>, _)| fields.get(STANDBY_CALL).is_some_and(|it| it == worker);
-        if read_fields(&self.host, &address).is_some_and(is_called)
-            && let Err(error) = self.host.edit(&address, vec![Edit::Unset { field: STANDBY_CALL.into() }])
-        {
-            tracing::warn!(id, worker, %error, "cannot tell that a standby waits for the VM");
-        }
     }
 
     /// The VM as this node knows it.
@@ -513,7 +519,7 @@ impl<H: Host> Vms<H> {
 }
 
 /// Sets or clears `keep_stopped`. A stop also cancels a migration. `token` is that of the current host, if any.
-fn keep_stopped_decision(token: Option<u64>, is_stopped: bool) -> Decision {
+pub(super) fn keep_stopped_decision(token: Option<u64>, is_stopped: bool) -> Decision {
     let mut set = vec![("keep_stopped".to_owned(), is_stopped.then_some(Json::Bool(true)))];
     set.extend(is_stopped.then(|| ("migration".to_owned(), None)));
     Decision { token, set, ..Decision::default() }

@@ -27,6 +27,8 @@ pub struct ImplicitHeartbeat<'a> {
     pub worker: &'a str,
     /// The host that the worker names.
     pub host: Option<&'a str>,
+    /// The name of this node, if the worker runs on its host. The name of the host does not tell that among clones.
+    pub node: Option<&'a str>,
     /// True if the caller may write the worker's document. Others cannot keep a registered worker alive, and cannot
     /// move a worker to another host: that would lift a drain.
     pub may_write: bool,
@@ -50,7 +52,7 @@ impl ImplicitHeartbeat<'_> {
     }
 
     fn mark(&self, replica: &Replica) -> Edit {
-        let node = self.host.and_then(|host| node_on(replica, host));
+        let node = self.host.and_then(|host| node_on(replica, host)).or(self.node);
         Edit::Set { field: FIELD.into(), value: json!({ "host": self.host, "node": node }) }
     }
 }

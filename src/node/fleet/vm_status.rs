@@ -6,36 +6,43 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
 use folkmoot_fleet::presence::PresenceFields;
-use folkmoot_fleet::vms::{Power, VmError};
+use folkmoot_fleet::vms::Power;
 use folkmoot_fleet::{Host, vms, workers};
 
-use crate::Vms;
 use crate::cluster::lag::silent_since_ms;
 use crate::data::DataNode;
 use crate::data::read::paginate;
 use crate::fleet::workers::Workers;
+use crate::{Error, Vms};
 
 /// A summary has this many examples. Its counts are complete.
 const FAILING_MAX: usize = 5;
 
 impl Vms {
-    /// A VM with its condition.
-    pub fn status(&self, id: &str) -> Result<Vm, VmError> {
-        Ok(VmStatusReader::of(&self.0.host).status(self.get(id)?))
+    /// The VM as this node knows it.
+    pub fn get(&self, id: &str) -> Result<Vm, Error> {
+        Ok(VmStatusReader::of(&self.0.host).status(self.0.get(id)?))
     }
 
-    /// Lists the wanted VMs with their conditions, sorted by id. Starts after the id `after`.
+    /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`, and also returns the value of
+    /// `after` for the next page.
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), Error> {
+        self.statuses(|_| true, after, limit)
+    }
+
+    /// Like [`Vms::list`], for the VMs that pass a test.
+    #[doc(hidden)]
     pub fn statuses(
         &self,
         is_wanted: impl Fn(&Vm) -> bool,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Vm>, Option<String>), VmError> {
+    ) -> Result<(Vec<Vm>, Option<String>), Error> {
         Ok(self.0.host.if_intact(|| paginate(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))?)
     }
 
     /// Counts the VMs by their conditions. This call visits every VM.
-    pub fn summary(&self) -> Result<VmSummary, VmError> {
+    pub fn summary(&self) -> Result<VmSummary, Error> {
         Ok(self.0.host.if_intact(|| {
             let mut summary = VmSummary::default();
             for vm in self.all_statuses(None) {
@@ -53,7 +60,7 @@ impl Vms {
     /// The VMs with these ids, unless they are gone.
     pub(crate) fn statuses_of(&self, ids: &[String]) -> Vec<Vm> {
         let mut hosts = LazyCell::new(|| VmStatusReader::of(&self.0.host));
-        ids.iter().filter_map(|id| Some(hosts.status(self.get(id).ok()?))).collect()
+        ids.iter().filter_map(|id| Some(hosts.status(self.0.get(id).ok()?))).collect()
     }
 
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {
@@ -92,7 +99,8 @@ impl<'a> VmStatusReader<'a> {
         let unreachable = hosts.filter(|host| self.is_unreachable(host) || is_silent(host)).cloned().collect();
         let former = vm.running_on.iter().filter(|worker| vm.host.iter().any(|host| host != *worker));
         let unconfirmed = former.filter_map(|worker| self.silence(&vm, worker)).collect();
-        status_of(vm, unreachable, unconfirmed)
+        let crashes = vm.crash_loop(self.node.wall_ms()).cloned();
+        Vm { crashes, ..status_of(vm, unreachable, unconfirmed) }
     }
 
     /// The worker with the beginning of its silence, unless something suggests that it still runs the VM.
@@ -159,6 +167,8 @@ fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>, unconfirmed: BTre
         snapshots,
         hidden_snapshots,
         restarts,
+        crashes: None,
+        strays: vm.strays,
         running_on,
         running_under,
         supervised_on,

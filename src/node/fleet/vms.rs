@@ -36,7 +36,7 @@ impl Vms {
     /// The workflows for a client of the API. `remote` is its address, unless it runs on the host of this node.
     #[doc(hidden)]
     pub fn for_client(self, remote: Option<IpAddr>) -> vms::Vms<DataNode> {
-        self.0.for_remote(remote)
+        self.0.for_remote(remote.map(|address| address.to_string()))
     }
 
     /// Creates a VM that no host runs yet. This needs no quorum, unless its failover is manual.
@@ -195,6 +195,8 @@ impl Vms {
         if vm.keep_stopped && vm.host.is_some() {
             return Err(VmError::KeptStopped(id.to_owned()).into());
         }
+        // No worker could start the VM again.
+        vm.check_strays(|_, _| true)?;
         self.check_room(&vm, to)?;
         if vm.supervised_on.contains(&from) {
             let workers = Workers::of(&self.0.host);

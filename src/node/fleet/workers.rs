@@ -163,7 +163,10 @@ impl Workers {
         let is_on_it =
             |(name, resolved): (String, ResolvedDocument)| self.worker(&name, &resolved).hosts().any(|host| host == id);
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
-            record_implicit_heartbeat(&self.node, ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true });
+            record_implicit_heartbeat(
+                &self.node,
+                ImplicitHeartbeat { worker: id, host: None, node: None, may_write: true },
+            );
         }
         self.edit(id, |worker| change_status(worker, Status::Draining)).await
     }

@@ -70,7 +70,7 @@ impl Caller {
             }
             return Ok(Self::Token(Arc::new(token)));
         }
-        let is_direct = || !headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()));
+        let is_direct = || !is_forwarded(headers);
         let is_local = match via {
             _ if api.options.insecure => return Ok(Self::Trusted),
             Via::Socket => is_direct(),
@@ -102,6 +102,11 @@ impl Caller {
         let detail = format!("the token {} expired or was revoked during this request. {HOW_TO_GET_ONE}", token.id);
         Err(Problem::new(Kind::BadToken, detail))
     }
+}
+
+/// True if a proxy has passed the request on.
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()))
 }
 
 pub(crate) fn no_token() -> Problem {

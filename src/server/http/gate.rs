@@ -57,7 +57,7 @@ pub(crate) async fn gate(
             (Err(problem), _) => Err(problem),
             (Ok(caller), Some(operation)) => {
                 let turn = RequestPermit::new(activity, &caller);
-                let outcome = without_panic(pin!(operation.serve(&api, caller, turn, request))).await;
+                let outcome = without_panic(pin!(operation.serve(&api, caller, channel.remote, turn, request))).await;
                 // The handler may have read the state that a panic left behind.
                 api.node.data().supervisor().check_intact().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
             }

@@ -41,7 +41,7 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    pub fn check<B>(&self, Channel { via, is_tls }: Channel, request: &Request<B>) -> Result<(), Problem> {
+    pub fn check<B>(&self, Channel { via, is_tls, .. }: Channel, request: &Request<B>) -> Result<(), Problem> {
         let uri = request.uri();
         let headers = request.headers();
         if !is_tls && !self.insecure && !matches!(via, Via::Socket | Via::Loopback) {
@@ -185,7 +185,7 @@ mod tests {
         Hosts { is_open, insecure: false, configured, own: Some("worker-1".to_owned()) }
     }
 
-    const LOOPBACK: Channel = Channel { via: Via::Loopback, is_tls: false };
+    const LOOPBACK: Channel = Channel { via: Via::Loopback, is_tls: false, remote: None };
 
     fn request(host: &str, origin: Option<&str>) -> Request<()> {
         let mut request = Request::get("/v1/peers").header(header::HOST, host).body(()).unwrap();
@@ -198,17 +198,17 @@ mod tests {
     }
 
     fn ask_with_tls(host: &str, origin: Option<&str>) -> Option<Kind> {
-        let channel = Channel { via: Via::Network, is_tls: true };
+        let channel = Channel { via: Via::Network, is_tls: true, remote: None };
         hosts(true).check(channel, &request(host, origin)).err().map(|problem| problem.kind())
     }
 
     #[test]
     fn plain_http_from_the_network_needs_the_insecure_setting() {
-        let network = Channel { via: Via::Network, is_tls: false };
+        let network = Channel { via: Via::Network, is_tls: false, remote: None };
         let plain = request("localhost", None);
         assert_eq!(hosts(true).check(network, &plain).unwrap_err().kind(), Kind::TlsRequired);
         assert!(Hosts { insecure: true, ..hosts(true) }.check(network, &plain).is_ok());
-        assert!(hosts(true).check(Channel { via: Via::Socket, is_tls: false }, &plain).is_ok());
+        assert!(hosts(true).check(Channel { via: Via::Socket, is_tls: false, remote: None }, &plain).is_ok());
     }
 
     #[test]

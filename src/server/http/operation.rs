@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::body::{self, Accepted, JSON, Received};
-use super::caller::Caller;
+use super::caller::{Caller, is_forwarded};
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
@@ -345,6 +346,8 @@ pub(crate) struct ParsedRequest {
     pub node: Node,
     pub api: Arc<Api>,
     pub caller: Caller,
+    /// The address of the client, if it is not on the host of this node.
+    pub remote: Option<IpAddr>,
     pub params: Params,
     pub headers: HeaderMap,
     /// The clock that the client sent with this request.
@@ -358,6 +361,11 @@ pub(crate) struct ParsedRequest {
 }
 
 impl ParsedRequest {
+    /// The name of this node, if the client runs on its host.
+    pub fn own_node(&self) -> Option<&str> {
+        (self.remote.is_none() && !is_forwarded(&self.headers)).then(|| self.node.name())
+    }
+
     /// The first name in the path.
     pub fn name(&self) -> &str {
         self.path.first().map_or("", String::as_str)
@@ -496,10 +504,11 @@ impl Operation {
         &'static self,
         api: &Arc<Api>,
         caller: Caller,
+        remote: Option<IpAddr>,
         turn: RequestPermit,
         request: Request,
     ) -> HandlerResult<Response> {
-        let outcome = lazy_timeout(self.time_max, pin!(self.run(api, caller, turn, request))).await;
+        let outcome = lazy_timeout(self.time_max, pin!(self.run(api, caller, remote, turn, request))).await;
         let outcome = outcome.unwrap_or_else(|| {
             let detail = format!(
                 "no answer within {} s. A write may have been applied. If it had an idempotency key, repeat it with \
@@ -515,6 +524,7 @@ impl Operation {
         &'static self,
         api: &Arc<Api>,
         caller: Caller,
+        remote: Option<IpAddr>,
         turn: RequestPermit,
         request: Request,
     ) -> HandlerResult<Response> {
@@ -567,6 +577,7 @@ impl Operation {
             node,
             api: api.clone(),
             caller,
+            remote,
             params,
             headers,
             clock,

@@ -23,6 +23,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 pub(crate) struct Stream {
     pub transport: Transport,
     via: Via,
+    remote: Option<IpAddr>,
     /// It is set when the TLS handshake is complete.
     session: OnceLock<Mutex<Box<ServerConnection>>>,
 }
@@ -49,11 +50,12 @@ impl Stream {
         // Send answers at once: waiting for more data would only delay them.
         let _ = socket.set_nodelay(true);
         let via = socket.local_addr().map_or(Via::Network, |local| via(local.ip(), peer.ip()));
-        Self { transport: Transport::Tcp(socket), via, session: OnceLock::new() }
+        let remote = (via == Via::Network).then(|| peer.ip().to_canonical());
+        Self { transport: Transport::Tcp(socket), via, remote, session: OnceLock::new() }
     }
 
     pub fn unix(socket: UnixStream) -> Self {
-        Self { transport: Transport::Unix(socket), via: Via::Socket, session: OnceLock::new() }
+        Self { transport: Transport::Unix(socket), via: Via::Socket, remote: None, session: OnceLock::new() }
     }
 
     /// Waits for the first byte. If it starts a TLS handshake, returns the address that the client connected to.
@@ -73,7 +75,7 @@ impl Stream {
     }
 
     pub fn channel(&self) -> Channel {
-        Channel { via: self.via, is_tls: self.session.get().is_some() }
+        Channel { via: self.via, is_tls: self.session.get().is_some(), remote: self.remote }
     }
 
     /// Reads at most `wanted` bytes into `buf`, and returns their number. Returns 0 at the end of the stream.

@@ -16,4 +16,6 @@ pub(crate) enum Via {
 pub(crate) struct Channel {
     pub via: Via,
     pub is_tls: bool,
+    /// The address of the client, if the connection comes from the network.
+    pub remote: Option<std::net::IpAddr>,
 }

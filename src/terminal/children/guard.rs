@@ -1,6 +1,7 @@
 //! The guard: the parent of a command. It stops the command unless the holder keeps moving the deadline.
 //!
-//! While the command runs, the guard uses no network and prints nothing, so nothing can block it.
+//! While the command runs, the guard uses no network and prints nothing, so nothing can block it. If its VM is a
+//! libvirt domain, `domain_guard` does the work.
 
 use std::ffi::OsString;
 use std::io;
@@ -17,8 +18,8 @@ use folkmoot_system::process::{program, rename};
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::cannot_run;
-use super::protocol::{Assignment, Channel, Ending, Order, Report};
+use super::protocol::{Assignment, Channel, Ending, Order, Report, VmAssignment};
+use super::{cannot_run, domain_guard};
 use crate::exit::Error;
 use crate::signals::Relay;
 
@@ -28,6 +29,8 @@ pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const NAME: &str = "lease-guard";
 /// The pause between two rounds of SIGKILL. A process may have started another one during the last round.
 pub const KILL_AGAIN: Duration = Duration::from_millis(50);
+/// A process that survives SIGKILL for this long is stuck. Freeing the memory of a large guest takes a few seconds.
+pub const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// Without a subreaper or a process group, the guard finds only the orphans that it has seen with their parents.
 const REMEMBER_EVERY: Duration = Duration::from_millis(250);
 /// The deadline of a command that has none.
@@ -74,37 +77,56 @@ pub async fn guard(args: GuardArgs) -> Result<(), Error> {
 async fn run(args: GuardArgs) -> io::Result<()> {
     adopt_orphans()?;
     huge_pages::resume();
-    let children = unix::signal(SignalKind::child())?;
     let (mut holder, stdin) = Channel::to_holder()?;
-    let Some(Assignment { command, report }) = holder.receive().await else { return Ok(()) };
+    let Some(Assignment { command, vm }) = holder.receive().await else { return Ok(()) };
     let stop_at = Duration::from_millis(args.stop_at_ms);
     let grace = Duration::from_millis(args.grace_ms);
     holder.send(&Report::Starting).await;
-    let started = if boot_time() < stop_at { start(&command, args.terminal, stdin) } else { Err(Ending::NotStarted) };
-    let ended = match started {
-        Ok(command) => {
-            holder.send(&Report::Started(command.as_raw_pid())).await;
-            let mut all = Descendants::default();
-            all.follow(command);
-            let guard = Guard {
-                command,
-                all,
-                has_group: !args.terminal,
-                stop_at,
-                grace,
-                ended: None,
-                kill_at: None,
-                is_stopped: false,
-            };
-            guard.watch(&mut holder, children).await
+    let began = boot_time();
+    let (ending, had_leftovers) = match vm.as_ref().and_then(|vm| vm.domain.as_ref()) {
+        _ if began >= stop_at => (Ending::NotStarted, false),
+        Some(domain) => {
+            // Leave the group of the holder, so that Ctrl-Z does not pause the guard.
+            let _ = setpgid(None, None);
+            (domain_guard::guard(domain, &mut holder, stop_at, grace).await, false)
         }
-        Err(ending) => Report::Ended { ending, had_leftovers: false },
+        None => guard_command(&command, &args, stdin, &mut holder).await?,
     };
-    holder.send(&ended).await;
-    let Some(report) = report else { return Ok(()) };
+    let is_verified = |vm: &VmAssignment| vm.domain.is_some() || !ending.suggests_daemon(boot_time() - began);
+    let vm = vm.filter(is_verified);
+    holder.send(&Report::Ended { ending, had_leftovers }).await;
+    let Some(VmAssignment { report, .. }) = vm else { return Ok(()) };
     tokio::time::sleep(HOLDER_TIME).await;
     // The holder is dead or paused. Without the variable, nobody takes this process for a part of the command.
     Err(Command::new(program()?).arg0(NAME).args(report).env_remove(FENCING_TOKEN).stdout(Stdio::null()).exec())
+}
+
+/// Returns when no process of the command is left. The second result is that of [`Report::Ended`].
+async fn guard_command(
+    words: &[OsString],
+    args: &GuardArgs,
+    stdin: OwnedFd,
+    holder: &mut Channel,
+) -> io::Result<(Ending, bool)> {
+    let children = unix::signal(SignalKind::child())?;
+    let command = match start(words, args.terminal, stdin) {
+        Ok(command) => command,
+        Err(ending) => return Ok((ending, false)),
+    };
+    holder.send(&Report::Started(command.as_raw_pid())).await;
+    let mut all = Descendants::default();
+    all.follow(command);
+    let guard = Guard {
+        command,
+        all,
+        has_group: !args.terminal,
+        stop_at: Duration::from_millis(args.stop_at_ms),
+        grace: Duration::from_millis(args.grace_ms),
+        ended: None,
+        kill_at: None,
+        is_stopped: false,
+    };
+    Ok(guard.watch(holder, children).await)
 }
 
 fn start(words: &[OsString], uses_terminal: bool, stdin: OwnedFd) -> Result<Pid, Ending> {
@@ -141,8 +163,9 @@ struct Guard {
 
 impl Guard {
     /// Returns when no process of the command is left.
-    async fn watch(mut self, holder: &mut Channel, mut children: unix::Signal) -> Report {
+    async fn watch(mut self, holder: &mut Channel, mut children: unix::Signal) -> (Ending, bool) {
         let mut has_holder = true;
+        let mut is_stuck = false;
         loop {
             let wake_at = match self.reap() {
                 true if !self.has_group && self.all.remember() => self.enforce().min(boot_time() + REMEMBER_EVERY),
@@ -150,6 +173,10 @@ impl Guard {
                 false if self.all.has_orphans() => self.enforce().min(boot_time() + KILL_AGAIN),
                 false => break,
             };
+            if !is_stuck && self.kill_at.is_some_and(|kill_at| boot_time() >= kill_at + STUCK_AFTER) {
+                is_stuck = true;
+                holder.send(&Report::Stuck).await;
+            }
             tokio::select! {
                 biased;
                 order = holder.receive::<Order>(), if has_holder => {
@@ -166,7 +193,7 @@ impl Guard {
             Some((_, Some(signal))) => Ending::Signalled(signal as u8),
             _ => Ending::Stopped,
         };
-        Report::Ended { ending, had_leftovers: self.kill_at.is_some() && !self.is_stopped }
+        (ending, self.kill_at.is_some() && !self.is_stopped)
     }
 
     /// Collects the children that have ended. Returns true if a child is left.

@@ -3,11 +3,14 @@
 //! The stdin of the guard is a Unix socket to the holder. The holder first sends the stdin of the command over this
 //! socket. Each later message is a line of JSON. The first line has the program and its arguments. They are not
 //! arguments of the guard, because `pkill -9 -f PROGRAM` would then kill both the holder and the guard.
+//!
+//! After an upgrade, a reloaded supervisor talks to the guard of the earlier version. So never change an [`Order`] or a
+//! [`Report`].
 
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -19,12 +22,28 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
+use super::libvirt::Domain;
+
+/// A VM's command that succeeds within this time has probably left the VM to a daemon.
+const DETACH_TIME: Duration = Duration::from_secs(10);
+/// A reloaded supervisor gets the most files: the stdin of its command, and the socket to its guard.
+const FILES_MAX: usize = 2;
+
 /// The first message to the guard.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Assignment {
     pub command: Vec<OsString>,
-    /// Arguments for `folkmoot` that report the end of the command, if the holder cannot.
-    pub report: Option<Vec<String>>,
+    /// Set if the guard runs a VM.
+    pub vm: Option<VmAssignment>,
+}
+
+/// What the guard of a VM must know besides its command.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct VmAssignment {
+    /// The guard runs this domain instead of a command.
+    pub domain: Option<Domain>,
+    /// Arguments for `folkmoot` that report the stop of the VM, if the holder cannot.
+    pub report: Vec<String>,
 }
 
 /// A later message to the guard.
@@ -46,6 +65,8 @@ pub enum Report {
     Starting,
     /// The id of the first process. Where the holder cannot adopt the processes of a dead guard, it needs this id.
     Started(i32),
+    /// A process has survived SIGKILL for some seconds. The guard keeps trying.
+    Stuck,
     /// No process of the command is left. `had_leftovers` is true if the guard stopped processes that the command left
     /// behind.
     Ended { ending: Ending, had_leftovers: bool },
@@ -69,6 +90,13 @@ pub enum Ending {
     GuardDied,
 }
 
+impl Ending {
+    /// True if a VM's command that has ended like this, after running for this time, has probably left its VM running.
+    pub fn suggests_daemon(&self, ran_for: Duration) -> bool {
+        *self == Self::Exited(0) && ran_for < DETACH_TIME
+    }
+}
+
 /// One end of the socket.
 #[derive(Debug)]
 pub struct Channel(Lines<BufReader<tokio::net::UnixStream>>);
@@ -76,28 +104,20 @@ pub struct Channel(Lines<BufReader<tokio::net::UnixStream>>);
 impl Channel {
     /// Returns the holder's end of the socket, and the stdin of the guard. `stdin` is for the command.
     pub fn to_guard(stdin: OwnedFd) -> io::Result<(Self, OwnedFd)> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let files = [stdin.as_fd()];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&files));
-        rustix::net::sendmsg(&ours, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
-        Ok((Self::on(ours)?, theirs.into()))
+        let (ours, theirs) = send_files(&[stdin.as_fd()])?;
+        Ok((Self::on(ours)?, theirs))
     }
 
     /// Returns the guard's end of the socket, and the stdin of the command.
     pub fn to_holder() -> io::Result<(Self, OwnedFd)> {
-        let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        rustix::net::recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
-        let stdin = control.drain().find_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-            _ => None,
-        });
-        let stdin = stdin.ok_or(io::ErrorKind::InvalidData)?;
-        fcntl_setfd(&stdin, FdFlags::CLOEXEC)?;
+        let (socket, files) = receive_files()?;
+        let stdin = files.into_iter().next().ok_or(io::ErrorKind::InvalidData)?;
         Ok((Self::on(socket)?, stdin))
+    }
+
+    /// A second descriptor of this end, for [`Channel::on`] in the next program of this process.
+    pub fn socket(&mut self) -> io::Result<OwnedFd> {
+        self.0.get_ref().get_ref().as_fd().try_clone_to_owned()
     }
 
     /// Errors are ignored. If the other process has ended, [`Channel::receive`] shows it.
@@ -111,8 +131,34 @@ impl Channel {
         serde_json::from_str(&self.0.next_line().await.ok()??).ok()
     }
 
-    fn on(socket: UnixStream) -> io::Result<Self> {
+    pub fn on(socket: UnixStream) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         Ok(Self(BufReader::new(tokio::net::UnixStream::from_std(socket)?).lines()))
     }
+}
+
+/// Returns both ends of a new socket. A program whose stdin is the second one gets the files from [`receive_files`].
+pub fn send_files(files: &[BorrowedFd<'_>]) -> io::Result<(UnixStream, OwnedFd)> {
+    let (ours, theirs) = UnixStream::pair()?;
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(files));
+    rustix::net::sendmsg(&ours, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok((ours, theirs.into()))
+}
+
+/// Returns the socket that is the stdin of this process, and the files that came through it.
+pub fn receive_files() -> io::Result<(UnixStream, Vec<OwnedFd>)> {
+    let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    rustix::net::recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::empty())?;
+    let mut files = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(received) = message {
+            files.extend(received);
+        }
+    }
+    files.iter().try_for_each(|file| fcntl_setfd(file, FdFlags::CLOEXEC))?;
+    Ok((socket, files))
 }

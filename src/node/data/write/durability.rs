@@ -52,7 +52,11 @@ async fn await_storage(
 ) -> Result<(), WriteError> {
     let stored = wait.await;
     // A write that the last flush has saved succeeds, even if its writer sees that only after the shutdown.
-    if stored.is_ok() { node.inner.supervisor.check_no_bug()? } else { node.inner.supervisor.check_intact()? }
+    if stored.is_ok() {
+        node.inner.supervisor.check_no_bug()?
+    } else {
+        node.inner.supervisor.check_intact()?
+    }
     stored.map_err(WriteError::NotDurable)
 }
 

@@ -13,13 +13,14 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
-use folkmoot_fleet::vms::{self, ONE_HOST, Vm};
+use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Stray, Vm};
 use serde_json::json;
 
 use super::inspection::{condition, shell_quote, to_timestamp};
 use crate::cluster::access::{AccessTokens, TOKENS_MAX};
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
+use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
 
 /// The number of conflicts to visit while writers wait.
@@ -111,10 +112,62 @@ pub(super) fn inspect_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
         let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended{manual}");
         // A worker that has reported the stop without a quorum still has the lease, but no entry in `running_under`.
         let token = vm.running_under.get(worker).copied().or(vm.lease_ended.map(|end| end.token));
-        let advice = format!("{}, and start a supervisor", report_stop(id, worker, token));
+        let warning = earlier_host(monitor, &vm, worker).unwrap_or_default();
+        let advice = format!("{warning}{}, and start a supervisor", report_stop(id, worker, token));
         Some(with_hosts(condition("vm_down", id, text, advice), &[worker]))
     };
-    Some(all.filter_map(|vm| if vm.is_expired() { expired(vm) } else { not_started(&vm) }).collect())
+    let wall_ms = monitor.node.wall_ms();
+    // A VM in a crash loop is down between its runs, which is no news.
+    let trouble = |vm: Vm| match (vm.strays.first_key_value(), vm.crash_loop(wall_ms)) {
+        (Some((worker, stray)), _) => Some(out_of_control(&vm, worker, *stray)),
+        _ if vm.is_expired() => expired(vm),
+        (_, Some(crashes)) => Some(crashing(&vm.id, crashes)),
+        _ => not_started(&vm),
+    };
+    Some(all.filter_map(trouble).collect())
+}
+
+/// Warns if the worker's name now belongs to another host than the one that got the VM.
+fn earlier_host(monitor: &Monitor, vm: &Vm, worker: &str) -> Option<String> {
+    let ran_at = vm.origin.as_ref().filter(|origin| origin.worker == worker)?.node()?;
+    let now_at = Workers::of(&monitor.node).get(worker).ok()?.node?;
+    (now_at != ran_at).then(|| format!("The VM ran on an earlier host called {worker}, with the node {ran_at}. "))
+}
+
+fn out_of_control(vm: &Vm, worker: &str, stray: Stray) -> Condition {
+    let id = &vm.id;
+    let report = report_stop(id, worker, vm.running_under.get(worker).copied());
+    let (cause, advice) = match stray {
+        Stray::Unkillable => (
+            "its process has survived SIGKILL",
+            format!("Check the storage of {worker}, or turn that host off. If you turn it off: {report}"),
+        ),
+        Stray::Detached => (
+            "its command ended at once, and has probably left it to a daemon",
+            format!("{report}. Use --libvirt or a command that stays in the foreground, and run `folkmoot vm start`"),
+        ),
+        Stray::Unleased => (
+            "its libvirt domain runs there without a lease",
+            format!("The supervisor on {worker} says why it does not take it over. If none runs there: {report}"),
+        ),
+        Stray::Duplicate => (
+            "a second copy of its libvirt domain runs there without a lease",
+            format!("End it there with `virsh destroy`, and check the disk. If no standby runs there: {report}"),
+        ),
+    };
+    let text = format!("the VM {id} may run on {worker} out of control, so no other worker gets it: {cause}");
+    with_hosts(condition("vm_stray", id, text, advice), &[worker])
+}
+
+fn crashing(id: &str, Crashes { count, worker, cause, gave_up, .. }: &Crashes) -> Condition {
+    let outcome = if *gave_up { ", and stays stopped" } else { "" };
+    let text = format!("the VM {id} has crashed {count} times in a row{outcome}. On {worker}, it {cause}");
+    let advice = format!(
+        "Read the output of the supervisor on {worker}, and remove the cause. Then run `folkmoot vm start {0}`. To \
+         leave the VM off, run `folkmoot vm stop {0}`",
+        shell_quote(id)
+    );
+    with_hosts(condition("vm_crashing", id, text, advice), &[worker])
 }
 
 fn not_started(vm: &Vm) -> Option<Condition> {
@@ -137,7 +190,8 @@ fn not_started(vm: &Vm) -> Option<Condition> {
             let last = last?;
             (
                 format!("it has ended on {last}"),
-                format!("Read the output of the supervisor on {last}, and start it again"),
+                "Start a supervisor on a worker that has room and is not drained. One that runs says why it waits"
+                    .to_owned(),
             )
         }
     };

@@ -49,6 +49,8 @@ function facts(vm) {
     Network: pairs(vm.network) && code(pairs(vm.network)),
     Snapshots: names(vm.snapshots),
     Restarts: `${vm.restarts}`,
+    Crashes: vm.crashes && `${vm.crashes.count} in a row. On ${vm.crashes.worker}, it ${vm.crashes.cause}`,
+    'Out of control on': names(Object.keys(vm.strays ?? {})),
   };
   return html`<dl>${Object.entries(all).map(([term, value]) => value && html`<dt>${term}</dt><dd>${value}</dd>`)}</dl>`;
 }

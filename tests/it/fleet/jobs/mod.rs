@@ -1,6 +1,7 @@
 //! `lock run`, `queue work` and `vm run`: commands that run under a lease.
 
 mod heal;
+mod libvirt;
 mod lock;
 mod nights;
 mod qemu;

@@ -71,8 +71,9 @@ async fn text(supervisor: &Background, words: &str) {
 #[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
 async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
     let site = Site::new("codes").await;
-    let variables = "vm run ID --worker ash -- printenv FOLKMOOT_VM FOLKMOOT_WORKER FOLKMOOT_FENCING_TOKEN";
-    assert_eq!(site.cli(variables).await.ok(), "codes\nash\n1\n");
+    let variables = "vm run ID --worker ash -- printenv FOLKMOOT_VM FOLKMOOT_WORKER FOLKMOOT_FENCING_TOKEN MISSING";
+    let printed = site.cli(variables).await;
+    assert_eq!((printed.code, printed.stdout.as_str()), (Some(1), "codes\nash\n1\n"));
     assert_eq!(site.cli("vm run ID -- false").await.code, Some(1));
     assert_eq!(site.cli("vm run ID --standby -- no-such-program").await.code, Some(127));
     assert!(site.cli("vm run ID -- qemu -daemonize").await.failed(2).contains("foreground"));
@@ -86,12 +87,156 @@ async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
     ash.signal(Signal::TERM);
     ash.ended().await.ok();
     assert!(!site.has_guest());
-    assert_eq!(site.cli("vm ls").await.rows(), "codes\tstopped\t-\t-\n");
+    assert_eq!(site.cli("vm ls").await.rows(), "codes\tstopped\t-\tcrashed 2 times\n");
 
     // A new VM does not inherit the stop of a deleted one.
-    for words in ["vm stop ID", "rm vms/ID", "vm create ID --cpus 1 --memory-mb 1", "vm run ID -- true"] {
+    for words in ["vm stop ID", "rm vms/ID", "vm create ID --cpus 1 --memory-mb 1"] {
         site.cli(words).await.ok();
     }
+    assert_eq!(site.cli("vm run ID -- false").await.code, Some(1));
+}
+
+#[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
+async fn a_command_that_succeeds_at_once_keeps_the_vm_from_all_other_hosts() {
+    let site = Site::new("daemon").await;
+    assert!(site.cli("vm run ID -- virsh start web").await.failed(2).contains("--libvirt"));
+    let mut ash = site.supervisor("ash --standby", "until [ -e gate ]; do sleep 0.05; done", "starts").await;
+    let oak = site.supervisor("oak --standby", GUEST, "ash has VM").await;
+    std::fs::write(site.cluster.dir().join("gate"), "").unwrap();
+    let report = "vm stop daemon --worker ash --token 1";
+    assert!(ash.ended().await.failed(2).contains(report));
+    text(&oak, "stays stopped").await;
+    assert!(site.cli("vm ls").await.rows().contains("OUT OF CONTROL on ash"));
+    assert!(site.cli("vm start ID").await.failed(6).contains(report));
+
+    // A new supervisor finds no process of the command, which proves nothing.
+    site.cluster[0].http.shows("/v1/vms/daemon", |vm| vm["host"].is_null()).await;
+    let again = site.supervisor("ash --standby", GUEST, "stays stopped").await;
+    site.runs_on(&["ash"]).await;
+    drop(again);
+    site.cli(report).await.ok();
+    site.cli("vm start ID").await.ok();
+    site.line("oak.pids").await;
+}
+
+#[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
+async fn a_vm_that_keeps_crashing_raises_an_alert_and_stays_down_until_a_start() {
+    let site = Site::new("crashes").await;
+    let http = &site.cluster[0].http;
+    for _ in 0..4 {
+        assert_eq!(site.cli("vm run ID -- false").await.code, Some(1));
+    }
+    assert_eq!(http.get("/v1/vms/crashes").await.ok()["restarts"], 4);
+    http.shows("/v1/alerts", |list| list["alerts"].to_string().contains("has crashed 4 times in a row. On")).await;
+
+    // The series began two minutes ago.
+    let mut crashes = http.get("/v1/vms/crashes").await.ok()["crashes"].clone();
+    crashes["first_ms"] = json!(crashes["first_ms"].as_u64().unwrap() - 120_000);
+    site.cluster[0].cli(&["patch", "vms/crashes", &json!({ "crashes": crashes }).to_string()]).await.ok();
+    let ash = site.supervisor("ash --standby", &format!("[ -e repaired ] || exit 3; {GUEST}"), "exit code 3").await;
+    text(&ash, "stays stopped until `folkmoot vm start crashes`").await;
+    let only_alert = "has crashed 5 times in a row, and stays stopped. On ash, it has ended with exit code 3";
+    http.shows("/v1/alerts", |list| list["alerts"][0].to_string().contains(only_alert) && list["alerts"][1].is_null())
+        .await;
+
+    std::fs::write(site.cluster.dir().join("repaired"), "").unwrap();
+    site.cli("vm start ID").await.ok();
+    site.line("ash.pids").await;
+    http.shows("/v1/alerts", |list| list["alerts"] == json!([])).await;
+}
+
+#[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
+async fn a_reloaded_supervisor_keeps_its_guest_and_its_lease() {
+    let site = Site::new("reloads").await;
+    let mut ash = site.supervisor("ash", SLOW_GUEST, "starts").await;
+    site.line("token").await;
+    for count in 1..=2 {
+        ash.signal(Signal::USR1);
+        eventually("the reload", async || ash.stderr(), |said| said.matches("keeps running").count() == count).await;
+    }
+    stays(Duration::from_secs(4), async || assert!(site.has_guest())).await;
+    std::fs::write(site.cluster.dir().join("gate"), "").unwrap();
+    site.cli("vm stop ID").await.ok();
+    site.line("clean").await;
+    ash.ended().await.ok();
+    assert_eq!(site.line("token").await, "1");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn vms_go_to_the_standby_with_the_most_room_and_never_stop_for_a_move_that_cannot_succeed() {
+    let site = Site::new("rooms").await;
+    let http = &site.cluster[0].http;
+    site.cli("vm create rooms2 --cpus 1 --memory-mb 3").await.ok();
+    site.cli("patch vms/ID {\"size\":{\"cpus\":1,\"memory_mb\":4}}").await.ok();
+    let supervise = |id: &str, worker: &str| {
+        let words = format!("vm run {id} --standby --worker {worker}");
+        Background::start(&site.cluster[0], site.cluster.dir(), &words, "exec sleep 600")
+    };
+    let host_of = async |id: &str| http.get(&format!("/v1/vms/{id}")).await.ok()["host"].clone();
+    let has_standbys = async |id: &str, count: usize| {
+        http.shows(&format!("/v1/vms/{id}/standbys"), |it| it["standbys"].as_array().unwrap().len() == count).await
+    };
+    let mut supervisors = Vec::new();
+    for id in ["rooms", "rooms2"] {
+        site.cli(&format!("vm stop {id}")).await.ok();
+    }
+    for (worker, memory_mb) in [("tiny", 2), ("small", 5), ("large", 20)] {
+        site.cli(&format!("worker register {worker} --cpus 8 --memory-mb {memory_mb}")).await.ok();
+        supervisors.extend(["rooms", "rooms2"].map(|id| supervise(id, worker)));
+    }
+    for id in ["rooms", "rooms2"] {
+        has_standbys(id, 2).await;
+        site.cli(&format!("vm start {id}")).await.ok();
+        http.shows(&format!("/v1/vms/{id}"), |vm| vm["power"] == "running").await;
+        assert_eq!(host_of(id).await, "large");
+        has_standbys(id, 1).await;
+    }
+
+    assert!(site.cli("vm migrate ID --to tiny").await.stderr.contains("needs 4 of `memory_mb`, but only 2 are free"));
+    // Each VM fits on `small`, but not both.
+    assert!(site.cli("worker drain large --migrate").await.failed(1).contains("VM rooms2 cannot move"));
+    assert_eq!(http.get("/v1/workers/large").await.ok()["status"], "active");
+    assert!(supervisors.iter().all(|supervisor| !supervisor.stderr().contains("stopping")));
+
+    site.cli("worker register spare --cpus 8 --memory-mb 4").await.ok();
+    supervisors.push(supervise("rooms2", "spare"));
+    has_standbys("rooms2", 2).await;
+    site.cli("worker drain large --migrate --wait").await.ok();
+    assert_eq!([host_of("rooms").await, host_of("rooms2").await], ["small", "spare"]);
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for several leases"]
+async fn a_worker_is_its_node_and_a_second_host_cannot_use_its_name() {
+    let site = Site { cluster: Cluster::voting(3).await, id: "clones" };
+    site.cli("vm create ID --cpus 1 --memory-mb 1 --failover manual").await.ok();
+    let name = site.cluster[0].http.get("/v1/cluster").await.ok()["name"].as_str().unwrap().to_owned();
+    let dir = site.cluster.dir();
+    // The guest hides its variables, because another host could not see them either.
+    let guest = "echo $$ $PPID > $FOLKMOOT_WORKER.pids; exec env -i sleep 60";
+    let mut first = Background::start(&site.cluster[0], dir, "vm run clones --standby --lease 3s", guest);
+    let pids = site.line(&format!("{name}.pids")).await;
+    site.cluster[1].http.shows("/v1/vms/clones", |vm| vm["running_on"] == json!([name])).await;
+    let words = format!("vm run clones --standby --lease 3s --worker {name}");
+    let second = Background::start(&site.cluster[1], dir, &words, "echo > twice; exec sleep 60");
+    text(&second, "give each host its own `name`").await;
+
+    first.signal(Signal::STOP);
+    site.cluster[1].http.shows("/v1/vms/clones", |vm| vm["condition"] == "expired").await;
+    let refused = site.cluster[2].cli(&["vm", "run", "clones", "--worker", &name]).await;
+    assert!(refused.failed(6).contains("another host"));
+    stays(Duration::from_secs(3), async || assert!(!dir.join("twice").exists())).await;
+
+    // After a power cut, the host itself may go on.
+    pids.split_whitespace().rev().for_each(kill);
+    first.signal(Signal::KILL);
+    let rebooted = Background::start(&site.cluster[0], dir, "vm run clones --standby --lease 3s", guest);
+    text(&rebooted, "starts VM").await;
+    assert!(!dir.join("twice").exists());
 }
 
 #[tokio::test]
