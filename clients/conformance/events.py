@@ -118,7 +118,7 @@ async def workers_and_vms(cluster: Cluster, client: Driver) -> None:
         if order == "stop":
             await client.call("vms.stop", name)
         else:
-            await client.call("vms.migrate", name, "oak", token=tokens[0]["token"])
+            await client.call("vms.migrate", name, "ash", token=tokens[0]["token"])
         expect((await client.result(running)).get("error"), "lock-lost", f"{client.name}: the end after {order}")
         await reaches(node, f"/v1/vms/{name}", running_on=[], disks={"root": 8})
         await client.call("vms.start", name)
@@ -129,6 +129,7 @@ async def workers_and_vms(cluster: Cluster, client: Driver) -> None:
     running = client.send("run_vm", tokens.append, name=name, lease_ms=6_000)
     await until(f"{client.name}: the VM starts", lambda: len(tokens), 1)
     worker = (await client.call("vms.stop", name))["host"]
+    expect(worker, "oak", f"{client.name}: the default worker is the node")
     await client.result(running)
     await reaches(node, f"/v1/vms/{name}", host=None, pinned_to=worker)
     await client.ok("close")
