@@ -18,6 +18,8 @@ use folkmoot_terminal::output::Output;
 const LOOK: Duration = Duration::from_millis(200);
 /// A stopped VM starts again within this time: its target has one lease, and then any standby may take it.
 const ARRIVAL_TIME: Duration = Duration::from_secs(120);
+/// A VM has arrived if it runs for this long. A start that fails is reported as a crash within this time.
+const TRIAL_TIME: Duration = Duration::from_secs(8);
 
 /// The move of one VM.
 pub struct Move {
@@ -105,24 +107,33 @@ impl Move {
         let Self { vm: id, from, token, to } = self;
         let failure = |cause: String| Error::Failed(format!("{cause}. Worker {from} stays drained"));
         let has_left = |vm: &Vm| vm.running_under.get(from) != Some(token);
-        if has_left(&client.vms().get(id).await?) {
+        let before = client.vms().get(id).await?;
+        if has_left(&before) {
             return Ok(());
         }
         let order = client.vms().migrate(id, &VmMigration { token: *token, to: to.clone() }).await;
         order.map_err(|error| failure(format!("cannot move VM {id} to {to}: {}", error.cause())))?;
         output.say(format!("moving VM {id} from {from} to {to}"));
         let mut stopped_at = None;
+        let mut started_at = None;
         loop {
             tokio::time::sleep(LOOK).await;
             let vm = client.vms().get(id).await?;
             let runs_elsewhere = vm.host.as_ref().is_some_and(|host| host != from && vm.running_on.contains(host));
-            if runs_elsewhere || vm.keep_stopped {
+            if vm.restarts > before.restarts || vm.strays.keys().any(|worker| worker != from) {
+                return Err(failure(format!(
+                    "VM {id} has failed after its move to {to}: read the supervisor's output"
+                )));
+            }
+            started_at = runs_elsewhere.then(|| started_at.unwrap_or_else(boot_time));
+            if started_at.is_some_and(|at| boot_time() >= at + TRIAL_TIME) || vm.keep_stopped {
                 return Ok(());
             }
             if has_left(&vm) || vm.condition.is_failing() || !vm.strays.is_empty() {
                 stopped_at.get_or_insert_with(boot_time);
             }
-            if end.has_passed() || stopped_at.is_some_and(|at| boot_time() > at + ARRIVAL_TIME) {
+            let is_late = end.has_passed() || stopped_at.is_some_and(|at| boot_time() > at + ARRIVAL_TIME);
+            if is_late && started_at.is_none() {
                 return Err(failure(format!("VM {id} has not arrived on {to}: see `folkmoot vm show {id}`")));
             }
         }

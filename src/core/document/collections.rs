@@ -116,8 +116,8 @@ pub static ALL: [BuiltinCollection; 25] = [
 ];
 
 /// The fields of a VM that say whether and where it runs. Its hosts write them, except for the last one.
-pub const VM_FIELDS_OF_HOST: [&str; 5] =
-    ["power_state", "running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
+pub const VM_FIELDS_OF_HOST: [&str; 7] =
+    ["power_state", "running_on", "running_under", "running_from", "supervised_under", "strays", VM_LEASE_ENDED];
 
 /// The field in which a voter records that the lease of a VM has ended.
 pub const VM_LEASE_ENDED: &str = "lease_ended";

@@ -6,7 +6,7 @@
 //! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
 //! | `failover` | decided by a quorum | while it is set, no worker takes the VM from its host: see `failover` |
 //! | `pinned_to` | decided by a quorum | while it is set, only this worker gets the VM: see `failover` |
-//! | `origin` | decided by a quorum | no second host acts as the VM's worker: see `namesakes` |
+//! | `granted_to` | decided by a quorum | no second host acts as the VM's worker: see `namesakes` |
 //! | `standbys` | `orset`, of workers | each start empties it: see `supervision` |
 //! | `crashes` | `lww` | a long series of crashes stops the VM: see `supervision` |
 //! | `strays` | `map`, by worker | no other worker gets the VM meanwhile: see `supervision` |
@@ -19,6 +19,7 @@
 //! | `snapshots`, `hidden_snapshots` | `gset` | added and hidden, never removed |
 //! | `running_on` | `orset`, of hosts | two hosts at once are a critical conflict |
 //! | `running_under` | `map` of `max`, by host | the token under which each host runs the VM |
+//! | `running_from` | `map`, by host | tells hosts with one name apart: see `namesakes` |
 //! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM or ran it last |
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
@@ -145,6 +146,8 @@ pub struct Vm {
     pub running_on: BTreeSet<String>,
     /// The token under which each host in `running_on` runs the VM.
     pub running_under: BTreeMap<String, u64>,
+    /// The [`Origin::host`] of each host in `running_on`, unless version 0.4 has started the VM there.
+    pub running_from: BTreeMap<String, String>,
     /// The hosts in `running_on` where a supervisor runs the VM.
     pub supervised_on: BTreeSet<String>,
     /// The hosts where a supervisor has stopped the VM, if nobody has started it since.
@@ -389,6 +392,7 @@ impl Vm {
             hidden_snapshots: hidden,
             restarts: fields.get("restarts").and_then(Json::as_i64).unwrap_or_default(),
             running_on: names("running_on").map(str::to_owned).collect(),
+            running_from: namesakes::hosts_in(map(namesakes::RUNNING_FROM)),
             supervised_on: supervised.into_iter().map(|(host, _)| host).collect(),
             last_supervised_on: ended.into_iter().map(|(host, _)| host).collect(),
             running_under: tokens.into_iter().filter_map(|(host, of)| Some((host, of.as_u64()?))).collect(),
@@ -524,7 +528,7 @@ impl Vm {
 }
 
 /// Fields that only the host of a VM writes, or a voter on its behalf.
-pub const OF_ITS_HOST: [&str; 5] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
+pub const OF_ITS_HOST: [&str; 7] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn has_host(fields: &Map<String, Json>) -> bool {
@@ -551,7 +555,7 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if has_host(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
-    let of_run = ["running_on", "running_under", "supervised_under", VM_LEASE_ENDED];
+    let of_run = ["running_on", "running_under", namesakes::RUNNING_FROM, "supervised_under", VM_LEASE_ENDED];
     let of_hosts = ["host", "migration", failover::PINNED_TO, namesakes::ORIGIN];
     for field in of_hosts.into_iter().chain(of_run).chain(supervision::FIELDS) {
         fields.remove(field);
@@ -580,6 +584,9 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     let mut edits = vec![Edit::Remove { field: "running_on".into(), value: worker.into() }];
     if vm.running_under.contains_key(worker) {
         edits.push(Edit::UnsetKey { field: "running_under".into(), key: worker.to_owned() });
+    }
+    if vm.running_from.contains_key(worker) {
+        edits.push(Edit::UnsetKey { field: namesakes::RUNNING_FROM.into(), key: worker.to_owned() });
     }
     if vm.running_on.iter().all(|host| host == worker) {
         edits.push(Edit::Set { field: "power_state".into(), value: Power::Stopped.name().into() });

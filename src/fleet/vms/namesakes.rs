@@ -7,12 +7,17 @@
 //! A request from the node's own host comes from that node, and any other from its IP address. Both outlast a reboot,
 //! and both differ between cloned hosts, which often share their host name and their machine id.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use serde_json::{Value as Json, json};
+use serde_json::{Map, Value as Json, json};
 
 use super::{Vm, VmCaller, VmError};
 
-pub(super) const ORIGIN: &str = "origin";
+/// The decided field with the [`Origin`] of the last grant.
+pub(super) const ORIGIN: &str = "granted_to";
+/// The field that keeps the host of each run until its stop is reported, which can be after the next grant.
+pub(super) const RUNNING_FROM: &str = "running_from";
 
 /// A worker, and the host from which it has asked for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,26 +28,27 @@ pub struct Origin {
     pub host: String,
 }
 
-impl Origin {
-    /// The id of the host's node, unless the host uses the node of another.
-    pub fn node(&self) -> Option<&str> {
-        self.host.strip_prefix("node ")
-    }
-}
-
 /// The decided field with this origin, or with none.
 pub(super) fn origin_field(origin: Option<&Origin>) -> (String, Option<Json>) {
     (ORIGIN.to_owned(), origin.map(|origin| json!(origin)))
 }
 
+pub(super) fn hosts_in(map: Map<String, Json>) -> BTreeMap<String, String> {
+    map.into_iter().filter_map(|(worker, host)| Some((worker, host.as_str()?.to_owned()))).collect()
+}
+
 impl Vm {
+    /// The host that has got the VM last under this worker name, if that still matters.
+    pub fn host_of(&self, worker: &str) -> Option<&str> {
+        let granted = self.origin.as_ref().filter(|origin| origin.worker == worker).map(|origin| &origin.host);
+        granted.or(self.running_from.get(worker)).map(String::as_str)
+    }
+
     /// Fails if the VM belongs to another host with the same worker name. With automatic failover, only a supervisor
     /// draws conclusions from its name, so other callers may come from anywhere.
     pub fn check_origin(&self, caller: VmCaller, asking: &Origin) -> Result<(), VmError> {
         let Origin { worker, host } = asking;
-        let Some(other) = self.origin.as_ref().filter(|known| known.worker == *worker && known.host != *host) else {
-            return Ok(());
-        };
+        let Some(other) = self.host_of(worker).filter(|known| known != host) else { return Ok(()) };
         if self.failover.is_auto() && caller == VmCaller::Other {
             return Ok(());
         }
@@ -55,6 +61,6 @@ impl Vm {
         } else {
             return Ok(());
         };
-        Err(VmError::Namesake { id, worker: worker.clone(), host: other.host.clone(), advice })
+        Err(VmError::Namesake { id, worker: worker.clone(), host: other.to_owned(), advice })
     }
 }

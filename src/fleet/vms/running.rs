@@ -11,7 +11,7 @@ use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::failover::{free_and_pin, mode_in, pin_field};
-use super::namesakes::origin_field;
+use super::namesakes::{RUNNING_FROM, origin_field};
 use super::supervision::end_of_stray;
 use super::{
     COLLECTION, FailoverMode, Migration, Origin, Stray, Vm, VmError, check_worker, migration_decision, started, stopped,
@@ -277,6 +277,8 @@ impl<H: Host> Vms<H> {
         let decided = self.claim(caller, &address, worker, lease).await?;
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
         let mut edits = started(&self.get(id)?, worker, grant.token);
+        let Origin { worker: key, host } = self.origin_of(worker);
+        edits.push(Edit::SetKey { field: RUNNING_FROM.into(), key, value: host.into() });
         if caller == VmCaller::Supervisor {
             let key = worker.to_owned();
             let value = grant.token.into();

@@ -57,7 +57,7 @@ async fn contest(cluster: &TestCluster, id: &str, values: [i64; 2]) {
     cluster.settle().await.unwrap();
 }
 
-/// Checks that the node works, that the conflict of `notes/bad` waits for a person, and that an alert names the resolver.
+/// Checks that the node works, that the conflict of `notes/bad` stays open, and that an alert names the resolver.
 async fn assert_contained(node: &Node, fault: &str) {
     assert!(node.conflicts().wait_until_current(PATIENCE).await && node.conflicts().wait_until_checked(PATIENCE).await);
     let (conflicts, _) = node.conflicts().list(&ConflictFilter::default(), 10).unwrap();
@@ -256,11 +256,17 @@ async fn a_shutdown_ends_all_watches_and_waits() {
             async { assert_fails(node.tasks().finished(&BTreeSet::from(["t".to_owned()])).await, cause) },
             async { assert_fails(instances.changed(CatalogPart::All, instances.index(CatalogPart::All)).await, cause) },
             async { assert_fails::<()>(Err(node.cluster().refused().await), cause) },
-            async { assert!(lock.acquire(&LockOptions { lease: LEASE, wait: LONG, ..LockOptions::of("bob") }).await.is_err()) },
+            async {
+                let options = LockOptions { lease: LEASE, wait: LONG, ..LockOptions::of("bob") };
+                assert!(lock.acquire(&options).await.is_err());
+            },
             async { assert!(vms.run("db", "oak", LEASE, LONG).await.is_err()) },
             async { assert!(!node.broken().await.is_bug()) },
             work,
-            async { assert!(queue.work(&WorkOptions::of("cleo"), pending(), |_| async { Ok(json!(1)) }).await.is_err()) },
+            async {
+                let worked = queue.work(&WorkOptions::of("cleo"), pending(), |_| async { Ok(json!(1)) }).await;
+                assert!(worked.is_err());
+            },
             async { node.shutdown().await.unwrap() },
         );
     };

@@ -81,7 +81,10 @@ async fn nobody_keeps_waiting_for_a_dropped_node() {
             biased;
             async { assert_eq!(watch.next().await, None) },
             async { assert_dropped(filtered.collect::<Vec<_>>().await.pop().unwrap()) },
-            async { assert!(lock.acquire(&LockOptions { lease, wait: LONG, ..LockOptions::of("bob") }).await.is_err()) },
+            async {
+                let options = LockOptions { lease, wait: LONG, ..LockOptions::of("bob") };
+                assert!(lock.acquire(&options).await.is_err());
+            },
             async { assert!(queue.claim(&WorkOptions { lease, ..WorkOptions::of("bob") }, LONG).await.is_err()) },
             async { assert_dropped::<()>(Err(cluster.refused().await)) },
             guard.lost(),

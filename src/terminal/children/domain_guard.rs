@@ -3,7 +3,7 @@
 //! The domain starts paused, and the guest runs only once the guard can kill its process. So a start that a slow
 //! libvirtd carries out after the end of the lease writes nothing. The deadline never waits for libvirtd.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, RefCell};
 use std::future::pending;
 use std::time::Duration;
 
@@ -19,6 +19,11 @@ use super::protocol::{Channel, Ending, Order, Report};
 
 /// QEMU may have to allocate all memory of a large guest first.
 const START_TIME: Duration = Duration::from_secs(120);
+/// But its process appears within this time, unless libvirtd hangs.
+const SPAWN_TIME: Duration = Duration::from_secs(30);
+/// An operator may restart the domain with `virsh`, which gives it a new process. So the guard keeps the VM on this
+/// host for this time after a process has ended unasked.
+const RETURN_TIME: Duration = Duration::from_secs(5);
 /// A guest that is still booting does not notice its power button, so the guard presses it again after this time.
 const PRESS_AGAIN: Duration = Duration::from_secs(10);
 /// The guard notices the end of a guest within this time.
@@ -32,13 +37,16 @@ pub(super) async fn guard(domain: &Domain, holder: &mut Channel, stop_at: Durati
         Ok(mark) => mark,
         Err(error) => return failed(format!("cannot take control of domain `{}`: {error}", domain.name)),
     };
-    let run = Run { domain, mark, qemu: OnceCell::new(), must_stop: watch::Sender::new(false) };
+    let must_stop = watch::Sender::new(false);
+    let run = Run { domain, mark, qemu: RefCell::new(None), is_starting: Cell::new(false), must_stop };
     let ending = tokio::select! {
         biased;
         () = run.until_kill(holder, stop_at, grace) => Ending::Stopped,
         ending = run.live() => ending.unwrap_or_else(failed),
     };
-    let Some(qemu) = run.qemu.get() else { return ending };
+    // An unanswered start may have left a paused process.
+    let unfinished = || domain.process().ok().flatten().filter(|_| run.is_starting.get());
+    let Some(qemu) = run.qemu.take().or_else(unfinished) else { return ending };
     let mut stuck_at = Some(boot_time() + STUCK_AFTER);
     while !qemu.has_ended() {
         let _ = qemu.signal(Signal::KILL);
@@ -58,7 +66,9 @@ struct Run<'a> {
     domain: &'a Domain,
     mark: MarkFile<'a>,
     /// Set before the guest may run.
-    qemu: OnceCell<ForeignProcess>,
+    qemu: RefCell<Option<ForeignProcess>>,
+    /// True until libvirtd has answered the start.
+    is_starting: Cell<bool>,
     /// True once the guest should shut down.
     must_stop: watch::Sender<bool>,
 }
@@ -86,30 +96,12 @@ impl Run<'_> {
     /// Starts the domain, or takes over one that runs. Returns when its process has ended, or with the reason why the
     /// guest has not started.
     async fn live(&self) -> Result<Ending, String> {
-        let name = self.domain.name.as_str();
-        let cannot_control = |error| format!("cannot control the process of domain `{name}`: {error}");
-        let running = self.domain.process().map_err(cannot_control)?;
-        let is_adopted = running.is_some();
-        let qemu = match running {
-            Some(qemu) => qemu,
-            None => {
-                self.mark.write(None).map_err(cannot_control)?;
-                virsh(&["start", "--paused", "--domain", name], START_TIME).await.map_err(|error| error.to_string())?;
-                let started = self.domain.process().map_err(cannot_control)?;
-                started.ok_or_else(|| format!("the process of domain `{name}` has ended at once"))?
+        let is_adopted = self.adopt()?;
+        if !is_adopted {
+            self.start_paused().await?;
+            if *self.must_stop.borrow() {
+                return Ok(Ending::Stopped);
             }
-        };
-        // SIGCONT is harmless, and shows whether a security module would refuse SIGKILL.
-        if let Err(error) = qemu.signal(Signal::CONT) {
-            if !is_adopted {
-                let _ = self.on_domain("destroy").await;
-            }
-            return Err(cannot_control(error));
-        }
-        let qemu = self.qemu.get_or_init(|| qemu);
-        self.mark.write(Some(qemu)).map_err(cannot_control)?;
-        if !is_adopted && *self.must_stop.borrow() {
-            return Ok(Ending::Stopped);
         }
         let control = async {
             // A domain that already runs refuses to resume.
@@ -119,15 +111,67 @@ impl Run<'_> {
             }
             pending().await
         };
-        let end = async {
-            while !qemu.has_ended() {
-                sleep(LOOK).await;
-            }
-        };
         tokio::select! {
             biased;
-            () = end => Ok(Ending::Exited(0)),
+            ended = self.until_end() => ended.map(|()| Ending::Exited(0)),
             cause = control => Err(cause),
+        }
+    }
+
+    async fn start_paused(&self) -> Result<(), String> {
+        let name = self.domain.name.as_str();
+        self.mark.write(None).map_err(|error| self.cannot_control(&error))?;
+        self.is_starting.set(true);
+        let no_process = async {
+            sleep(SPAWN_TIME).await;
+            if !matches!(self.domain.process(), Ok(None)) {
+                pending::<()>().await;
+            }
+        };
+        let words = ["start", "--paused", "--domain", name];
+        tokio::select! {
+            started = virsh(&words, START_TIME) => started.map_err(|error| error.to_string())?,
+            () = no_process => return Err(format!("libvirtd has started no process in {} s", SPAWN_TIME.as_secs())),
+        };
+        self.is_starting.set(false);
+        match self.adopt() {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(format!("the process of domain `{name}` has ended at once")),
+            Err(cause) => {
+                let _ = self.on_domain("destroy").await;
+                Err(cause)
+            }
+        }
+    }
+
+    /// Takes control of the domain's process. Returns false if it has none.
+    fn adopt(&self) -> Result<bool, String> {
+        let adopt = || {
+            let Some(qemu) = self.domain.process()? else { return Ok(false) };
+            // SIGCONT is harmless, and shows whether a security module would refuse SIGKILL.
+            qemu.signal(Signal::CONT)?;
+            self.mark.write(Some(&qemu))?;
+            self.qemu.replace(Some(qemu));
+            Ok(true)
+        };
+        adopt().map_err(|error| self.cannot_control(&error))
+    }
+
+    fn cannot_control(&self, error: &std::io::Error) -> String {
+        format!("cannot control the process of domain `{}`: {error}", self.domain.name)
+    }
+
+    /// Returns when the domain's process has ended, and no other has followed it.
+    async fn until_end(&self) -> Result<(), String> {
+        let mut seen_at = boot_time();
+        loop {
+            sleep(LOOK).await;
+            let has_ended = self.qemu.borrow().as_ref().is_none_or(ForeignProcess::has_ended);
+            if !has_ended || self.adopt()? {
+                seen_at = boot_time();
+            } else if *self.must_stop.borrow() || boot_time() >= seen_at + RETURN_TIME {
+                return Ok(());
+            }
         }
     }
 

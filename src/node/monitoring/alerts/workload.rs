@@ -129,7 +129,7 @@ pub(super) fn inspect_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
 
 /// Warns if the worker's name now belongs to another host than the one that got the VM.
 fn earlier_host(monitor: &Monitor, vm: &Vm, worker: &str) -> Option<String> {
-    let ran_at = vm.origin.as_ref().filter(|origin| origin.worker == worker)?.node()?;
+    let ran_at = vm.host_of(worker)?.strip_prefix("node ")?;
     let now_at = Workers::of(&monitor.node).get(worker).ok()?.node?;
     (now_at != ran_at).then(|| format!("The VM ran on an earlier host called {worker}, with the node {ran_at}. "))
 }

@@ -1,8 +1,8 @@
 //! Three hosts, each with its own libvirtd, keep one guest running on a shared disk, through faults.
 //!
-//! The guest is the witness, and knows nothing of Folkmoot. It numbers its boots on the disk, and notes there if it still
-//! runs after the next boot (`libvirt/guest.s`). The disk is `shareable`, so that no lock of QEMU hides a second copy. A
-//! host is a set of namespaces, and a power cut kills its processes, so nothing here affects the real machine.
+//! The guest is the witness, and knows nothing of Folkmoot. It numbers its boots on the disk, and notes there if it
+//! still runs after the next boot (`libvirt/guest.s`). The disk is `shareable`, so that no lock of QEMU hides a second
+//! copy. A host is a set of namespaces, and a power cut kills its processes, so the real machine is not affected.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
@@ -122,6 +122,12 @@ async fn orders(fleet: &mut Fleet) {
     fleet.sh(old.host, &format!("kill -KILL {QEMU}"));
     let new = fleet.successor("a crash", old).await;
     assert_eq!(fleet.ask(new.host, "vm show web").unwrap()["restarts"], 1);
+
+    let old = fleet.settled().await;
+    fleet.sh(old.host, "virsh destroy web && sleep 1 && virsh start web");
+    let new = fleet.successor("a restart by hand", old).await;
+    assert_eq!(new.host, old.host);
+    fleet.undisturbed("a restart by hand", new).await;
 }
 
 /// The steps of the package: it replaces the program, reloads the supervisors, and restarts the node.

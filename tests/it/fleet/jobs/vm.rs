@@ -108,6 +108,7 @@ async fn a_command_that_succeeds_at_once_keeps_the_vm_from_all_other_hosts() {
     assert!(ash.ended().await.failed(2).contains(report));
     text(&oak, "stays stopped").await;
     assert!(site.cli("vm ls").await.rows().contains("OUT OF CONTROL on ash"));
+    site.cli("put vms/ID {\"note\":1}").await.ok();
     assert!(site.cli("vm start ID").await.failed(6).contains(report));
 
     // A new supervisor finds no process of the command, which proves nothing.
@@ -237,6 +238,24 @@ async fn a_worker_is_its_node_and_a_second_host_cannot_use_its_name() {
     let rebooted = Background::start(&site.cluster[0], dir, "vm run clones --standby --lease 3s", guest);
     text(&rebooted, "starts VM").await;
     assert!(!dir.join("twice").exists());
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for a lease"]
+async fn a_second_host_with_the_same_name_does_not_confirm_the_stop_of_the_first() {
+    let site = Site { cluster: Cluster::voting(3).await, id: "twins" };
+    site.cli("vm create ID --cpus 1 --memory-mb 1").await.ok();
+    let mut first = site.supervisor("ash", "echo $$ $PPID > ash.pids; exec env -i sleep 60", "starts").await;
+    let pids = site.line("ash.pids").await;
+    let (guest, guard) = pids.split_once(' ').unwrap();
+    first.signal(Signal::STOP);
+    kill(guard);
+    let _oak = site.supervisor("oak --standby", GUEST, "starts").await;
+    site.cluster[1].http.shows("/v1/vms/twins", |vm| vm["running_on"] == json!(["ash", "oak"])).await;
+    let second = Background::start(&site.cluster[1], site.cluster.dir(), "vm run twins --standby --worker ash", GUEST);
+    text(&second, "another host").await;
+    site.runs_on(&["ash", "oak"]).await;
+    kill(guest);
 }
 
 #[tokio::test]
