@@ -158,7 +158,7 @@ async fn the_majority_takes_over_a_vm_after_the_lease_and_a_split_brain_is_detec
     let (token, asked) = cut_off_the_owner(&cluster).await;
     cluster[0].without_quorum().await;
     let vm = minority.get("/v1/vms/7").await.ok();
-    assert_eq!((&vm["stale"], &vm["lease"]), (&json!(["granted_to", "host"]), &json!("unknown")));
+    assert_eq!((&vm["stale"], &vm["lease"]), (&json!(["host", "granted_to"]), &json!("unknown")));
     run(minority, "yew", CUT_LEASE_MS, 0).await.refused(503, "no-quorum");
 
     let taken = run(majority, "oak", 600_000, 20_000).await.ok();
