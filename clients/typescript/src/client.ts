@@ -95,7 +95,7 @@ export class Client {
     this.tasks = new Tasks(this, this.#nodes, this.#session);
     this.workers = new Workers(this, this.#nodes);
     this.vms = new Vms(this, this.#nodes);
-    platform.attach?.(this.#nodes.closing.signal, this.#nodes.holders.stopping.signal);
+    platform.attach?.(this.#nodes.closing.signal);
   }
 
   /**
@@ -247,6 +247,7 @@ export class Client {
    * Yields `enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `synced`, then each change.
    * At `synced`, your documents show one state of a node. With `marks`, it comes again after each group of changes.
    * It continues after a broken connection, also at another node. It ends when `signal` aborts or the client is closed.
+   * It throws `Unavailable` if the client has 1,000 open subscriptions already, or in a browser, if the page has 100.
    */
   subscribe<F = Fields>(
     prefix: string,

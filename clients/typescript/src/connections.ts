@@ -1,6 +1,6 @@
 // Bounds the connections of a client, and keeps some of them free for the requests that must not wait.
 
-import { scope, sleep } from "./retry.js";
+import { onAbort, scope, sleep } from "./retry.js";
 
 /** A request queues only behind those of its own lane, so that a flood of reads cannot cost a lease. */
 export type Lane = "calls" | "leases" | "probes";
@@ -11,7 +11,22 @@ export interface Limits {
   /** The requests that run at once, at each node. */
   lanes: Record<Lane, number>;
   waits: Record<WaitKind, Waits>;
+  /** Each subscription keeps a WebSocket, at one node at a time. */
+  subscriptions: Places;
 }
+
+/** In Node, the requests of one kind that may wait at a node, and those that may poll meanwhile. */
+const WAITING_MAX = 128;
+const POLLING_MAX = 8;
+
+/** The connections of a client in Node to one node, without its WebSockets. They are 401, and a node accepts 2,048. */
+export const CONNECTIONS_MAX: Record<Lane | "none", number> = {
+  calls: 64,
+  leases: 56,
+  probes: 8,
+  // Both kinds of waits, and the one request that carries the queued writes.
+  none: 2 * (WAITING_MAX + POLLING_MAX) + 1,
+};
 
 /** After a poll that got nothing, its place stays empty for this time. */
 const POLL_PAUSE_MS = 250;
@@ -21,7 +36,7 @@ export class Places {
   private free: number[];
   private waiting = new Set<(place: number) => void>();
 
-  constructor(count: number) {
+  constructor(readonly count: number) {
     this.free = [...Array(count).keys()];
   }
 
@@ -37,11 +52,10 @@ export class Places {
     return new Promise((resolve) => {
       const end = (place?: number) => {
         this.waiting.delete(end);
-        signal.removeEventListener("abort", onAbort);
+        stopListening();
         resolve(place);
       };
-      const onAbort = () => end();
-      signal.addEventListener("abort", onAbort);
+      const stopListening = onAbort(signal, () => end());
       this.waiting.add(end);
     });
   }
@@ -105,11 +119,12 @@ export class Waits {
   }
 }
 
-/** At one node, these are at most 128 + 2 * (128 + 8) = 400 requests. A node accepts 2,048 connections. */
 export function limitsOfNode(): Limits {
+  const waits = () => new Waits(WAITING_MAX, POLLING_MAX);
   return {
-    lanes: { calls: 64, leases: 56, probes: 8 },
-    waits: { locks: new Waits(128, 8), others: new Waits(128, 8) },
+    lanes: CONNECTIONS_MAX,
+    waits: { locks: waits(), others: waits() },
+    subscriptions: new Places(1_000),
   };
 }
 
@@ -119,6 +134,8 @@ export function limitsOfBrowser(): Limits {
   return {
     lanes: { calls: 6, leases: 6, probes: 2 },
     waits: { locks: waits("locks"), others: waits("others") },
+    // WebSockets do not count among the six, but beyond about 200, a browser refuses them without a reason.
+    subscriptions: new Places(100),
   };
 }
 

@@ -1,12 +1,12 @@
 // The entry point for Node. It uses undici, because the built-in `fetch` takes no CA, and Node 20 has no WebSocket.
 
-import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import type { TLSSocket } from "node:tls";
 import * as undici from "undici";
 
 import * as portable from "./client.js";
+import { CONNECTIONS_MAX } from "./connections.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
@@ -38,7 +38,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
   // An agent forgets a WebSocket. If its node is frozen, it would never close, and keep the program running.
   const sockets = new Set<Socket>();
 
-  function newAgent(socketPath: string | undefined): undici.Agent {
+  function newAgent(socketPath: string | undefined, connections?: number): undici.Agent {
     const connector = undici.buildConnector({ ...trust, socketPath, timeout: CONNECT_TIMEOUT_MS });
     const connect: typeof connector = (options, callback) =>
       connector(options, (failure, socket) => {
@@ -50,18 +50,23 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
         unconnected.add(error);
         callback(error, null);
       });
-    return new undici.Agent({ connect });
+    return new undici.Agent({ connect, connections });
   }
 
-  function route(url: string) {
+  /**
+   * Each pool has its own limit. A limit on requests is not enough: undici frees a connection only a moment after its
+   * answer, and would open another one for the next request.
+   */
+  function route(url: string, pool: string, connections?: number) {
     const socketPath = /^unix:(.+)/s.exec(url)?.[1];
-    if (!agents.has(url)) agents.set(url, newAgent(socketPath));
-    return { base: socketPath ? "http://localhost" : url, dispatcher: agents.get(url)! };
+    const key = `${pool} ${url}`;
+    if (!agents.has(key)) agents.set(key, newAgent(socketPath, connections));
+    return { base: socketPath ? "http://localhost" : url, dispatcher: agents.get(key)! };
   }
 
   return {
-    fetch(url, init, node) {
-      const { base, dispatcher } = route(node);
+    fetch(url, init, node, lane) {
+      const { base, dispatcher } = route(node, lane, CONNECTIONS_MAX[lane]);
       // On this host, compression would only cost time.
       const headers = { "accept-encoding": isLocal(base) ? "identity" : "gzip", ...(init.headers as object) };
       return undici.fetch(base + url.slice(node.length), { ...(init as object), headers, dispatcher }) as Promise<any>;
@@ -76,15 +81,13 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
       return new Untrusted(`cannot trust ${url}: ${cause.message}. ${advice}`, { cause });
     },
     socket(url, headers) {
-      const { base, dispatcher } = route(url);
+      const { base, dispatcher } = route(url, "subscriptions");
       return new undici.WebSocket(socketUrl(base), { headers, dispatcher }) as any;
     },
     needsLogin: false,
     hasUnixSockets: true,
     delayExit,
-    attach(closing, stopping) {
-      // Each open request and subscription listens to these signals.
-      setMaxListeners(0, closing, stopping);
+    attach(closing) {
       closing.addEventListener("abort", () => [...agents.values(), ...sockets].forEach((it) => void it.destroy()));
     },
   };

@@ -26,8 +26,8 @@ const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign|results|schemas\/[
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
-  /** `url` starts with `node`, the address of its node. */
-  fetch(url: string, init: RequestInit, node: string): Promise<Response>;
+  /** `url` starts with `node`, the address of its node. Requests of different lanes should share no connection. */
+  fetch(url: string, init: RequestInit, node: string, lane: Lane | "none"): Promise<Response>;
   /** Returns an error if `failure` proves that nothing was sent. */
   unsent(url: string, failure: unknown): Unavailable | undefined;
   socket(url: string, headers: Record<string, string>): WebSocket;
@@ -36,8 +36,8 @@ export interface Platform {
   hasUnixSockets: boolean;
   /** The default suits Node. */
   limits?: Limits;
-  /** Gets the signals that abort when the client is closed, and when its handlers must stop. */
-  attach?(closing: AbortSignal, stopping: AbortSignal): void;
+  /** Gets the signal that aborts when the client is closed. */
+  attach?(closing: AbortSignal): void;
   /** Calls `listener` if the program is told to end. The program ends after you have called the result. */
   delayExit?(listener: (isUrgent: boolean) => void): () => void;
 }
@@ -173,14 +173,16 @@ export class Nodes {
     const [url, attempt] = [this.urls[node]!, scope([this.closing.signal, signal], timeoutMs)];
     const headers = { ...this.headers, ...request.headers, ...(clock === undefined ? {} : { [CLOCK]: clock }) };
     const init = { method: request.method, body: request.body, headers, signal: attempt.signal };
-    const places = this.placesOf(node, request);
+    const { lane = "calls" } = request;
+    const places = this.placesOf(node, lane);
     const place = places && (places.tryTake() ?? (await places.take(attempt.signal)));
     if (places && place === undefined) {
       throw new Unavailable(`all connections to ${url} were busy, so the request was not sent: send fewer at once`);
     }
     let response: Response, body: any;
     try {
-      response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" }, url);
+      const uncached: RequestInit = { ...init, redirect: "manual", cache: "no-store" };
+      response = await this.platform.fetch(url + request.path, uncached, url, lane);
       body = await response.text();
       const media = response.ok ? response.headers.get("content-type") : null;
       if (media?.startsWith("application/json")) body = parse(body);
@@ -365,7 +367,7 @@ export class Nodes {
     );
   }
 
-  private placesOf(node: number, { lane = "calls" }: Request): Places | undefined {
+  private placesOf(node: number, lane: Lane | "none"): Places | undefined {
     if (lane === "none") return undefined;
     const key = `${node} ${lane}`;
     if (!this.lanes.has(key)) this.lanes.set(key, new Places(this.limits.lanes[lane]));

@@ -6,7 +6,7 @@
 import { Refused, Unavailable, temporary } from "./errors.js";
 import { type Nodes, type Request, request } from "./nodes.js";
 import type { ApiObject } from "./resources.js";
-import { type Session, scope } from "./retry.js";
+import { type Session, onAbort, scope } from "./retry.js";
 
 /** One request can wait for this many tasks. */
 const IDS_MAX = 1_000;
@@ -36,15 +36,14 @@ export class Results {
   waitFor(id: string, signal?: AbortSignal): Promise<ApiObject> {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
-      const onAbort = () => waiter.reject(signal?.reason);
+      const stopListening = onAbort(signal, () => waiter.reject(signal?.reason));
       const leaving = (settle: (outcome: any) => void) => (outcome: unknown) => {
-        signal?.removeEventListener("abort", onAbort);
+        stopListening();
         this.waiters.delete(waiter);
         if (!this.waiters.size) this.round?.end.abort();
         settle(outcome);
       };
       const waiter: Waiter = { id, resolve: leaving(resolve), reject: leaving(reject) };
-      signal?.addEventListener("abort", onAbort);
       this.waiters.add(waiter);
       this.onChange();
       if (!this.round) void this.serve();

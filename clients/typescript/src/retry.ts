@@ -139,11 +139,33 @@ export function scope(parents: (AbortSignal | undefined)[], ms?: number): AbortC
   const abort = () => controller.abort();
   // A timer fires at once if its time is too long.
   const timer = ms === undefined || ms >= 2 ** 31 ? undefined : setTimeout(abort, Math.max(ms, 0));
+  const links = parents.map((parent) => onAbort(parent, abort));
   controller.signal.addEventListener("abort", () => {
     clearTimeout(timer);
-    for (const parent of parents) parent?.removeEventListener("abort", abort);
+    for (const stopListening of links) stopListening();
   });
-  for (const parent of parents) parent?.addEventListener("abort", abort);
   if (parents.some((parent) => parent?.aborted)) abort();
   return controller;
+}
+
+/** What `onAbort` calls for each signal. */
+const listenersOf = new WeakMap<AbortSignal, { listeners: Set<() => void>; callAll: () => void }>();
+
+/**
+ * Calls `listener` when `signal` aborts, unless you have called the result. Many calls can share one signal, and Node
+ * warns of a leak if it has more than ten listeners. So the signal itself gets only one.
+ */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  if (!signal) return () => {};
+  if (!listenersOf.has(signal)) {
+    const listeners = new Set<() => void>();
+    listenersOf.set(signal, { listeners, callAll: () => listeners.forEach((call) => call()) });
+  }
+  const { listeners, callAll } = listenersOf.get(signal)!;
+  if (!listeners.size) signal.addEventListener("abort", callAll);
+  listeners.add(listener);
+  return () => {
+    listeners.delete(listener);
+    if (!listeners.size) signal.removeEventListener("abort", callAll);
+  };
 }

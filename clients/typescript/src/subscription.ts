@@ -1,10 +1,11 @@
 // Subscriptions. Each has its own WebSocket, so a slow reader never delays another subscription.
 
+import type { Places } from "./connections.js";
 import type { Document, Fields } from "./documents.js";
 import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js";
 import { parse, stringify } from "./json.js";
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
-import { type Session, scope } from "./retry.js";
+import { type Session, onAbort, scope } from "./retry.js";
 
 const FEWER_BYTES = { deltas: true, gzip: true };
 /** A generator that is dropped halfway never runs its `finally`. */
@@ -44,6 +45,8 @@ export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<
 
 export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: AbortSignal) {
   const life = scope([nodes.closing.signal, signal]);
+  if (life.signal.aborted) return;
+  takePlace(nodes.limits.subscriptions, life);
   const owner = {};
   dropped.register(owner, life, owner);
   let [node, retry, since] = [nodes.current, nodes.retry(life.signal, session), options.since as string | undefined];
@@ -84,6 +87,17 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
     dropped.unregister(owner);
     life.abort();
   }
+}
+
+/** Keeps a place until `life` aborts. It does not wait for one, because the other subscriptions may never end. */
+function takePlace(places: Places, life: AbortController): void {
+  const place = places.tryTake();
+  if (place === undefined) {
+    life.abort();
+    const advice = "end one, or subscribe to a shorter prefix that covers several";
+    throw new Unavailable(`${places.count} subscriptions are open, which is the limit: ${advice}`);
+  }
+  onAbort(life.signal, () => places.give(place));
 }
 
 /** The frames of one connection. An event is acknowledged when the caller asks for the next frame. */

@@ -10,7 +10,7 @@ import { endsWithin } from "./holders.js";
 import type { Priority } from "./messages.js";
 import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, isRead, request } from "./nodes.js";
 import { DocumentQueues, QueuedCall, detectsNesting } from "./ordering.js";
-import { type Session, scope } from "./retry.js";
+import { type Session, onAbort, scope } from "./retry.js";
 import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 
 /**
@@ -127,12 +127,11 @@ export class Writes {
 
   /** A write that a node may have received stays in the backlog, so that the later ones keep their order. */
   private withdrawOnAbort(write: Write, signal: AbortSignal): void {
-    const onAbort = () => {
+    const stopListening = onAbort(signal, () => {
       if (this.backlog.sent.has(write)) write.reject(abortedTooLate(signal));
       else if (this.backlog.has(write)) this.backlog.remove(write).reject(signal.reason);
-    };
-    signal.addEventListener("abort", onAbort);
-    void write.ended.then(() => signal.removeEventListener("abort", onAbort));
+    });
+    void write.ended.then(stopListening);
   }
 
   private async sendAll(): Promise<void> {

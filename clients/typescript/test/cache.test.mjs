@@ -1,14 +1,12 @@
 // Tests the cache against a fake node. Run `tsc` first.
 
 import assert from "node:assert/strict";
-import { setMaxListeners } from "node:events";
 import test from "node:test";
 import { setImmediate } from "node:timers/promises";
 
 import { Client } from "../dist/client.js";
 
 test("at most 32 lookups wait, and only one for each key", async () => {
-  setMaxListeners(1_000);
   const waiting = new Set();
   let [most, repeated] = [0, 0];
   async function fetch(_url, { body }) {

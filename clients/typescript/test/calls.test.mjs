@@ -3,7 +3,7 @@
 
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
-import { once, setMaxListeners } from "node:events";
+import { once } from "node:events";
 import { createInterface } from "node:readline";
 import test, { after } from "node:test";
 
@@ -16,9 +16,6 @@ const flags = ["--json", "cluster", "--nodes=1", "--exit-with-parent"];
 const cluster = spawn(process.env.FOLKMOOT_PROGRAM ?? "folkmoot", flags, { env, stdio: ["pipe", "pipe", "inherit"] });
 const [started] = await once(createInterface({ input: cluster.stdout }), "line");
 const url = JSON.parse(started).nodes[0].api;
-
-// The entry point for Node does this for its clients, but these tests need their own `fetch`.
-setMaxListeners(0);
 
 after(async () => {
   cluster.stdin.end();

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
-import { once } from "node:events";
+import { getEventListeners, once } from "node:events";
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 import test from "node:test";
@@ -69,14 +69,62 @@ test("a flood of reads opens a bounded number of connections, and holds up no re
   let answer;
   const answered = new Promise((resolve) => (answer = resolve));
   const { client, server } = await fake(t, ({ url }) => (url.startsWith("/v1/docs/") ? answered : { token: 7 }));
-  let connections = 0;
-  server.on("connection", () => connections++);
+  // Otherwise a pause of this process would end idle connections, and their successors would count too.
+  server.keepAliveTimeout = 10 * LIMIT.timeout;
+  const connections = new Set();
+  server.on("connection", (socket) => connections.add(socket));
+  const ofLock = new Set();
+  server.on("request", ({ url, socket }) => url.startsWith("/v1/locks/") && ofLock.add(socket));
   const reads = Array.from({ length: 1_000 }, (_, n) => client.get(`a/${n}`));
   await client.lock("l").run(() => {});
   answer({ fields: {} });
   await Promise.all(reads);
-  // A connection is not free at the very moment at which its answer ends, so each of the 64 reads can have two.
-  assert.ok(connections <= 2 * 64 + 2, `${connections} connections`);
+  assert.equal(connections.size - ofLock.size, 64);
+});
+
+test("calls that share a signal put one listener on it, and leave none", LIMIT, async (t) => {
+  const { client } = await fake(t, never);
+  const stop = new AbortController();
+  const { signal } = stop;
+  const calls = Array.from({ length: 100 }, (_, n) => [
+    client.get(`a/${n}`, { signal }),
+    client.put(`b/${n}`, {}, { signal }),
+    client.tasks.result(`t${n}`, { signal }),
+  ]).flat();
+  const outcomes = Promise.allSettled(calls);
+  await sleep(0);
+  assert.equal(getEventListeners(signal, "abort").length, 1);
+  stop.abort();
+  assert.ok((await outcomes).every(({ reason }) => reason === signal.reason));
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
+
+test("a subscription beyond the limit fails, until another one has ended", LIMIT, async (t) => {
+  let opened = 0;
+  function socket() {
+    opened++;
+    const fake = { send() {}, close() {} };
+    const frames = ['{"type":"hello"}', '{"type":"event"}'];
+    queueMicrotask(() => frames.forEach((data) => fake.onmessage({ data })));
+    return fake;
+  }
+  const client = new Portable({ nodes: "http://127.0.0.1:1" }, { socket });
+  t.after(() => client.close());
+  const subscribe = (signal) => client.events({ kind: "alerts", signal });
+  const stop = new AbortController();
+  const open = [subscribe(stop.signal), ...Array.from({ length: 999 }, () => subscribe())];
+  await Promise.all(open.map((events) => events.next()));
+  const full = { name: "Unavailable", message: /1000 subscriptions are open/ };
+  await assert.rejects(client.subscribe("a").next(), full);
+  await assert.rejects(client.inbox("ash").subscribe().next(), full);
+  assert.equal(opened, 1_000);
+
+  stop.abort();
+  await open.pop().return();
+  open.push(subscribe(), subscribe());
+  for (const events of open.slice(-2)) assert.equal((await events.next()).done, false);
+  await assert.rejects(subscribe().next(), full);
+  await Promise.all(open.map((events) => events.return()));
 });
 
 test("idle workers beyond the limit still get their tasks", LIMIT, async (t) => {

@@ -3,7 +3,7 @@
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
-import { once, setMaxListeners } from "node:events";
+import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
@@ -22,9 +22,6 @@ const cluster = spawn(PROGRAM, flags, { env, stdio: ["pipe", "pipe", "inherit"] 
 const [started] = await once(createInterface({ input: cluster.stdout }), "line");
 const urls = JSON.parse(started).nodes.map((node) => node.api);
 const command = (...words) => promisify(execFile)(PROGRAM, ["cluster", `--dir=${directory}`, ...words], { env });
-
-// The entry point for Node does this for its clients, but these tests need their own `fetch`.
-setMaxListeners(0);
 
 after(async () => {
   cluster.stdin.end();
