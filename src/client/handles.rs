@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
@@ -150,11 +151,33 @@ impl Remote {
         session.put(address, fields, options)?.await
     }
 
+    async fn upsert(
+        &self,
+        address: &Address,
+        edits: Vec<Edit>,
+        indivisible: Indivisible,
+        options: &WriteOptions,
+    ) -> Result<Receipt, SessionError> {
+        let session = self.session();
+        let options = options.with_upsert(true);
+        let ops = json!(Body::ops_of(edits)?);
+        if !indivisible.is_empty() {
+            let body = Body::typed(&json!({ "ops": ops, "indivisible": indivisible }));
+            match session.patch(address, body, &options)?.receipt().await {
+                // The node runs 0.4, as in `put`.
+                Err(SessionError::Refused(problem)) if problem.status == 415 => {}
+                written => return written,
+            }
+        }
+        session.patch(address, Body::operations(ops), &options)?.receipt().await
+    }
+
     /// The current name of each field that the schema has renamed. It is empty if the token may not read the schema.
     async fn renamed_fields(&self, collection: &str) -> Result<BTreeMap<String, String>, SessionError> {
-        let schema: CollectionSchema = match self.get(&format!("/v1/schemas/{}", segment(collection)?)).await {
+        let path = format!("/v1/schemas/{}", segment(collection)?);
+        let schema: CollectionSchema = match self.session().nodes.read_through_outage(path).await {
             Err(SessionError::Refused(problem)) if matches!(problem.status, 403 | 404) => return Ok(BTreeMap::new()),
-            schema => schema?,
+            answer => parse(&answer?)?,
         };
         let mut renamed = BTreeMap::new();
         for (name, field) in schema.definition["fields"].as_object().into_iter().flatten() {
@@ -221,9 +244,9 @@ impl Backend for Remote {
                     self.put(&address, fields, indivisible, &options).await?
                 }
                 Write::Edit(edits) => session.edit(&address, edits, &options)?.await?,
-                Write::Upsert(edits, idempotency_key) => {
+                Write::Upsert(edits, indivisible, idempotency_key) => {
                     options.request = RequestOptions { idempotency_key, ..options.request };
-                    session.edit(&address, edits, &options.with_upsert(true))?.receipt().await?
+                    self.upsert(&address, edits, indivisible, &options).await?
                 }
                 Write::Delete => session.delete(&address, &options)?.await?,
             };

@@ -43,6 +43,9 @@ const OLDER_DATA: &str = "no reachable node has everything that was read before:
 
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections. Their concurrent
 /// writes of documents also share requests, and each write still gets its own result.
+///
+/// **Create a new client in each tokio runtime.** Its collections and queues send their writes from a task of the
+/// runtime that first used them. Those writes wait while nobody drives that runtime, and fail once it has ended.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(super) connection: Connection,
@@ -100,17 +103,20 @@ impl Body {
 
     /// The same edits that a node takes. Fails if JSON cannot hold the value of one.
     pub fn edits(edits: Vec<Edit>) -> Result<Self, Error> {
+        Ok(Self::operations(json!(Self::ops_of(edits)?)))
+    }
+
+    pub(super) fn ops_of(edits: Vec<Edit>) -> Result<Vec<Op>, Error> {
         let to_op = |edit| match edit {
             Edit::NotJson { field, cause } => {
                 Err(Error::Value(format!("field `{field}` cannot take this value: {cause}")))
             }
             edit => Ok(Op::from(edit)),
         };
-        let ops: Vec<Op> = edits.into_iter().map(to_op).collect::<Result<_, _>>()?;
-        Ok(Self::operations(json!(ops)))
+        edits.into_iter().map(to_op).collect()
     }
 
-    /// A put or an update of a typed collection, with the objects that must stay whole.
+    /// A write of a typed collection, with the objects that must stay whole.
     pub(super) fn typed(value: &Value) -> Self {
         Self::of("application/vnd.folkmoot.typed+json", value.to_string())
     }

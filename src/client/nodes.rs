@@ -155,6 +155,20 @@ impl Nodes {
         }
     }
 
+    /// Like [`Nodes::ask`], but waits through an outage as a queued write does. It is for the reads of an update.
+    pub(super) async fn read_through_outage(&self, path: String) -> Result<Answer, SessionError> {
+        let request = Request::get(path);
+        let mut retry = self.retry();
+        loop {
+            match self.ask(&request).await {
+                Err(error) if error.is_temporary() && !error.is_lasting() && !*self.is_closed.borrow() => {
+                    retry.pause(&error).await;
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
     /// True if a node other than `besides` answers. Otherwise this host may be offline.
     pub(super) async fn any_answers(&self, besides: Option<usize>) -> bool {
         let others = (0..self.clients.len()).filter(|node| Some(*node) != besides);

@@ -25,6 +25,8 @@ use super::{Answer, Error, Priority, SessionError, shared};
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
 /// One write gets at most this many new tickets. Only a load balancer makes so many stale.
 const RENEWALS_MAX: usize = 8;
+const RUNTIME_ENDED: &str = "the tokio runtime that first used this client or session has ended, so nothing was \
+                             written: create a new `Client` in each runtime";
 
 /// The result of a queued write. If you drop it, the write stays in the queue.
 #[derive(Debug)]
@@ -107,7 +109,7 @@ impl Writes {
 
     /// Changes the backlog, and wakes the sender.
     fn modify<T>(&self, change: impl FnOnce(&mut Backlog) -> Result<T, SessionError>) -> Result<T, SessionError> {
-        let mut outcome = Err(SessionError::Unavailable("the runtime of the session has stopped".to_owned()));
+        let mut outcome = Err(SessionError::Invalid(RUNTIME_ENDED.to_owned()));
         if !self.wake.is_closed() {
             self.backlog.send_modify(|backlog| outcome = change(backlog));
             let _ = self.wake.try_send(());

@@ -16,7 +16,7 @@ use futures_util::stream::BoxStream;
 use json_patch::Patch;
 use serde_json::{Map, Value as Json};
 
-use crate::background::{Caller, InFlight, detached};
+use crate::background::{Caller, InFlight, Operation, detached};
 use crate::{Claim, CollectionEvent, Error, FencingToken, Handle, LockOptions, Query, WorkOptions, Written};
 
 /// The result of a call on a backend.
@@ -37,6 +37,17 @@ pub trait Backend: Send + Sync {
 
     /// The releases and withdrawals that run in the background.
     fn cleanups(&self) -> InFlight;
+
+    /// Completes when an embedded node begins to shut down, or has stopped. Returns the error for its callers.
+    fn stopping(&self) -> BoxFuture<'_, Error> {
+        Box::pin(std::future::pending())
+    }
+
+    /// The shutdown of an embedded node waits a moment for the drop of this value. Each guard has one, and so has each
+    /// request for a guard.
+    fn delay_shutdown(&self) -> Option<Operation> {
+        None
+    }
 
     /// Completes when the writes that have begun so far have their results.
     fn pending_writes(&self) -> BoxFuture<'_, ()>;
@@ -110,7 +121,7 @@ pub enum Write {
     /// Edits a document that exists.
     Edit(Vec<Edit>),
     /// Edits a document, and creates it if it is missing. A repeat with the same key changes nothing.
-    Upsert(Vec<Edit>, Option<IdempotencyKey>),
+    Upsert(Vec<Edit>, Indivisible, Option<IdempotencyKey>),
     /// Deletes a document that exists.
     Delete,
 }
@@ -145,8 +156,8 @@ pub async fn guard_claim(
     lease: Duration,
     request: impl Future<Output = Result<ClaimedTask, Error>> + Send + 'static,
 ) -> Result<Claim, Error> {
-    let cleanups = handle.0.cleanups();
-    let claim = detached(cleanups, |_| async move { Ok(Claim::keep(handle.0, request.await?, lease)) }).await?;
+    let backend = handle.0.clone();
+    let claim = detached(&*handle.0, |_| async move { Ok(Claim::keep(backend, request.await?, lease)) }).await?;
     Ok(claim.delivered())
 }
 

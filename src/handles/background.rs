@@ -7,8 +7,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::sync::{oneshot, watch};
 
+use crate::backend::Backend;
 use crate::{Error, ErrorKind};
 
 /// The longest pause before a request is repeated. It is short, because a lease may be running out.
@@ -90,16 +92,22 @@ impl Drop for Operation {
     }
 }
 
-/// Runs `request` to its end, even if this future is dropped. The request then counts among `cleanups`, and its result
-/// is dropped.
-pub(crate) async fn detached<T, F>(cleanups: InFlight, request: impl FnOnce(Caller) -> F) -> Result<T, Error>
+/// Runs `request` to its end, even if this future is dropped, or fails because the node stops. The request then counts
+/// among the cleanups of `backend`, and its result is dropped.
+pub(crate) async fn detached<T, F>(backend: &dyn Backend, request: impl FnOnce(Caller) -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>> + Send + 'static,
     T: Send + 'static,
 {
+    // This is dropped last, so a shutdown sees the cleanup that the departure begins.
+    let _delay = backend.delay_shutdown();
+    let mut stopping = backend.stopping();
+    if let Some(error) = tokio::task::coop::unconstrained(&mut stopping).now_or_never() {
+        return Err(error);
+    }
     let (_presence, caller) = Caller::present();
     let (reply, replied) = oneshot::channel();
-    let departure = Departure { cleanups, cleanup: Arc::default() };
+    let departure = Departure { cleanups: backend.cleanups(), cleanup: Arc::default() };
     let cleanup = departure.cleanup.clone();
     let request = request(caller);
     tokio::spawn(async move {
@@ -107,7 +115,11 @@ where
         drop(reply.send(request.await));
         drop(cleanup);
     });
-    replied.await.unwrap_or_else(|_| Err(runtime_stopped()))
+    tokio::select! {
+        biased;
+        error = stopping => Err(error),
+        reply = replied => reply.unwrap_or_else(|_| Err(runtime_stopped())),
+    }
 }
 
 /// Begins a cleanup when the caller leaves. It lasts until the request has ended too.
@@ -140,8 +152,6 @@ pub async fn pause() {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
 
     #[test]

@@ -32,7 +32,7 @@ use serde_json::Value as Json;
 
 use self::difference::TypedUpdate;
 use self::flatten::{EnumSearch, serialized_fields};
-use self::shape::{SerdeKind, SerdeShape};
+use self::shape::{SerdeKind, SerdeShape, indivisible_in_edits};
 use crate::backend::{Backend, CurrentName, Fields, Write};
 use crate::{Error, ErrorKind, Query};
 
@@ -53,7 +53,8 @@ const IS_ENUM: &str = "a document cannot be an enum or flatten one, because conc
 /// Reads and watches are safe to cancel. A write that you cancel is applied once and completely, or not at all, and you
 /// do not learn which. So repeat a cancelled increment only with [`Collection::edit_once`].
 ///
-/// Through a client, a write waits in a queue for as long as no node answers, and stays there if you cancel it.
+/// Through a client, a write waits in a queue for as long as no node answers, and stays there if you cancel it. An
+/// update waits too, but reaches that queue only after it has read the document.
 pub struct Collection<T> {
     backend: Arc<dyn Backend>,
     name: Arc<str>,
@@ -191,14 +192,18 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     }
 
     /// Edits single fields: increments, elements of sets, keys of maps. Creates the document if it does not exist.
+    ///
+    /// An object that you set is one value, unless `T` has a map or a `serde_json::Value` in that place.
     pub async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Written, Error> {
-        self.write(id, Write::Upsert(edits, None)).await
+        let indivisible = indivisible_in_edits::<T>(&edits);
+        self.write(id, Write::Upsert(edits, indivisible, None)).await
     }
 
     /// Like [`Collection::edit`], but a repeat with the same key and the same edits changes nothing. Another node
     /// recognises the repeat only if it has received the first write, and by default, keys expire after a day.
     pub async fn edit_once(&self, key: &IdempotencyKey, id: &str, edits: Vec<Edit>) -> Result<Written, Error> {
-        self.write(id, Write::Upsert(edits, Some(key.clone()))).await
+        let indivisible = indivisible_in_edits::<T>(&edits);
+        self.write(id, Write::Upsert(edits, indivisible, Some(key.clone()))).await
     }
 
     /// Deletes the document. Fails with [`ErrorKind::NotFound`] if it does not exist.

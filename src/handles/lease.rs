@@ -41,7 +41,12 @@ pub(crate) struct Lease {
     state: watch::Sender<State>,
     cleanups: InFlight,
     /// `None` once the lease was told to end.
-    orders: Mutex<Option<oneshot::Sender<EndOrder>>>,
+    orders: Mutex<Option<Orders>>,
+}
+
+struct Orders {
+    sender: oneshot::Sender<EndOrder>,
+    _shutdown_delay: Option<Operation>,
 }
 
 #[derive(Debug)]
@@ -50,6 +55,7 @@ struct State {
     expires: Duration,
     lost: Option<Lost>,
     is_cancelled: bool,
+    is_node_stopping: bool,
 }
 
 struct EndOrder {
@@ -62,8 +68,9 @@ impl Lease {
     /// Starts to renew a grant whose lease has this `length`.
     pub(crate) fn keep(backend: Arc<dyn Backend>, kind: Kind, name: &str, grant: Grant, length: Duration) -> Self {
         let Grant { token, expires, writes_may_be_missing, leased } = grant;
-        let state = watch::Sender::new(State { expires, lost: None, is_cancelled: false });
-        let (orders, ordered) = oneshot::channel();
+        let state = watch::Sender::new(State { expires, lost: None, is_cancelled: false, is_node_stopping: false });
+        let (sender, ordered) = oneshot::channel();
+        let orders = Orders { sender, _shutdown_delay: backend.delay_shutdown() };
         let cleanups = backend.cleanups();
         let name = name.to_owned();
         let holder = Holder { backend, kind, name, token, length, leased: leased.clone(), state: state.clone() };
@@ -102,6 +109,10 @@ impl Lease {
         self.state.borrow().is_cancelled
     }
 
+    pub(crate) fn is_node_stopping(&self) -> bool {
+        self.state.borrow().is_node_stopping
+    }
+
     pub(crate) async fn cancelled(&self) {
         let _ = self.state.subscribe().wait_for(|state| state.is_cancelled).await;
     }
@@ -110,7 +121,7 @@ impl Lease {
     pub(crate) fn end(&self, end: End) -> impl Future<Output = Result<(), Error>> + Send + use<> {
         let (reply, replied) = oneshot::channel();
         if let Some(orders) = self.orders.lock().unwrap_or_else(PoisonError::into_inner).take() {
-            let _ = orders.send(EndOrder { end, reply, cleanup: self.cleanups.begin() });
+            let _ = orders.sender.send(EndOrder { end, reply, cleanup: self.cleanups.begin() });
         }
         async move { replied.await.unwrap_or_else(|_| Err(runtime_stopped())) }
     }
@@ -135,10 +146,13 @@ impl Holder {
             let warns = !self.flush(&order.end).await;
             Some((order, warns))
         };
+        let keeping = async {
+            tokio::join!(self.renew_until_lost(), self.notice_cancellation(), self.notice_stop(), pending::<()>())
+        };
         let flushed = tokio::select! {
             biased;
             flushed = flushed => flushed,
-            _ = async { tokio::join!(self.renew_until_lost(), self.notice_cancellation(), pending::<()>()) } => None,
+            _ = keeping => None,
         };
         let Some((EndOrder { end, mut reply, cleanup }, warns)) = flushed else { return };
         let given_up = async {
@@ -175,6 +189,16 @@ impl Holder {
     async fn notice_cancellation(&self) {
         self.leased.cancelled().await;
         self.state.send_modify(|state| state.is_cancelled = true);
+    }
+
+    /// Only tells the guard. The lease must not end before the guard says so, because its work may still be running.
+    async fn notice_stop(&self) {
+        let cause = LockError::Invalid(self.backend.stopping().await.to_string());
+        self.state.send_modify(|state| {
+            let left = state.expires.saturating_sub(boot_time());
+            state.lost.get_or_insert(Lost::RunsOut { left_ms: left.as_millis() as u64, cause });
+            state.is_node_stopping = true;
+        });
     }
 
     /// Returns false if some writes are still pending.

@@ -77,7 +77,7 @@ impl Lock {
             let lease = Lease::keep(backend, Kind::Lock, &name, grant, options.lease);
             Ok(LockGuard { name, lease, end: End::Unused })
         };
-        let mut guard = detached(self.backend.cleanups(), request).await?;
+        let mut guard = detached(&*self.backend, request).await?;
         guard.end = End::Release;
         if guard.writes_may_be_missing() {
             tracing::warn!(lock = self.name, "{WRITES_MAY_BE_MISSING}");
@@ -162,7 +162,7 @@ impl LockGuard {
     }
 
     /// Completes when you must stop your work. If the lease cannot be renewed, a fifth of it is still left at that
-    /// moment. It is safe to cancel.
+    /// moment. It also completes as soon as an embedded node stops. It is safe to cancel.
     pub async fn lost(&self) -> Lost {
         self.lease.lost().await
     }

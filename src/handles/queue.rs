@@ -116,7 +116,7 @@ impl Queue {
                 NextTask::Drained(cause) => Offer::Drained(cause),
             })
         };
-        detached(self.backend.cleanups(), request).await
+        detached(&*self.backend, request).await
     }
 }
 
@@ -180,7 +180,8 @@ impl Claim {
         self.lease.check()
     }
 
-    /// Completes when another worker has the task, or will soon be able to take it. It is safe to cancel.
+    /// Completes when another worker has the task, or will soon be able to take it, and as soon as an embedded node
+    /// stops. Stop your work and drop the guard. It is safe to cancel.
     pub async fn lost(&self) -> Lost {
         self.lease.lost().await
     }

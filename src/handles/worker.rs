@@ -39,7 +39,10 @@ impl Queue {
     ///
     /// After `stop` has completed, the handler has 5 s to finish. Then the worker gives the task back, and that attempt
     /// does not count. Nor does one that fails meanwhile. The loop waits through outages, so it fails only if its
-    /// request is refused or its embedded node has stopped.
+    /// request is refused or its embedded node stops.
+    ///
+    /// `Node::shutdown` drops the handler's future at once, and gives the task back without counting the attempt. If
+    /// the handler has passed its claim on, for example to a thread, the task is given back only when that drops it.
     ///
     /// It is safe to cancel if the handler is: the task is given back in the background.
     pub async fn work<F: Future<Output = Result<Json, AttemptFailed>>>(
@@ -62,6 +65,10 @@ impl Queue {
                 end = attempt(&current.0, &handler) => end,
                 () = stop.clone().then(|()| sleep(FINISH_TIME)) => current.0.unfinished(),
             };
+            if current.0.lease.is_node_stopping() && matches!(end, End::Release | End::Failed { retry: true, .. }) {
+                // The drop of the claim gives the task back, and the next request fails with the cause.
+                continue;
+            }
             if matches!(end, End::Failed { retry: true, .. }) && timeout(STOP_LAG, stop.clone()).await.is_ok() {
                 end = End::Release;
             }
@@ -85,7 +92,10 @@ struct CurrentTask(Arc<Claim>);
 
 impl Drop for CurrentTask {
     fn drop(&mut self) {
-        drop(self.0.lease.end(self.0.unfinished()));
+        // Whoever shares the claim has only just been told of the shutdown, and may still be working.
+        if !self.0.lease.is_node_stopping() {
+            drop(self.0.lease.end(self.0.unfinished()));
+        }
     }
 }
 

@@ -36,8 +36,10 @@ use crate::{
     Workers, WriteError, net,
 };
 
+/// A shutdown gives the holders of locks and tasks this long to stop their work and drop their guards.
+const GUARD_WAIT: Duration = Duration::from_secs(1);
 /// A shutdown waits this long for the releases of dropped guards. Without a quorum, they would take much longer.
-const CLEANUP_WAIT: Duration = Duration::from_secs(1);
+const CLEANUP_WAIT: Duration = Duration::from_secs(2);
 
 /// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until its last clone is dropped.
 ///
@@ -48,7 +50,7 @@ const CLEANUP_WAIT: Duration = Duration::from_secs(1);
 /// destination of the checkpoints.
 ///
 /// Handles, watches and lock guards do not keep the node running. After the shutdown or the drop, reads, writes and
-/// waits fail, watches end, and a guard reports its lock as lost before the lease ends.
+/// waits fail, watches end, and the guard of a lock or a task reports it as lost.
 #[derive(Clone)]
 pub struct Node {
     parts: Arc<NodeInner>,
@@ -165,7 +167,7 @@ impl Node {
 
     /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
     /// neighbours. Afterwards all watches and waits have ended, and reads and writes fail. Further calls return the
-    /// same result. If you drop the future, the node still refuses writes, and the next call finishes the stop.
+    /// same result. If you drop the future, the node stays partly stopped, and the next call finishes the stop.
     ///
     /// A voter first hands its vote to another member, if one can take it. That takes a second or two, and at most 5 s.
     /// A node that is only dropped keeps its vote.
@@ -173,16 +175,24 @@ impl Node {
     /// Fails if the disk may lack some writes, because it has failed or the node is broken. The node has stopped all
     /// the same. Writes that it has confirmed as saved are safe, unless the error says that the store is damaged.
     ///
-    /// If you have just dropped a guard, its release first gets up to 1 s more.
+    /// Before all this, it ends [`Queue::work`] and [`Lock::run`], and the guards of locks and tasks report them as
+    /// lost. It waits up to 1 s for the guards to be dropped, and up to 2 s for their releases, which cost a task no
+    /// attempt. A guard that you keep is not released, because your work may still run, so its lease runs out.
     pub async fn shutdown(&self) -> Result<(), RunError> {
         self.parts.stopped.get_or_init(|| self.stop()).await.clone()
     }
 
     async fn stop(&self) -> Result<(), RunError> {
         let DataNode { inner, state, .. } = self.data();
+        // The guards still need the node for their releases.
+        state.is_shutting_down.send_replace(true);
+        if tokio::time::timeout(GUARD_WAIT, state.guards.clone().wait_with_successors()).await.is_err() {
+            tracing::warn!("a guard outlives the shutdown: its lock or task stays taken until its lease ends");
+        }
+        if tokio::time::timeout(CLEANUP_WAIT, state.cleanups.clone().wait_with_successors()).await.is_err() {
+            tracing::warn!("a release outlasts the shutdown: its lock or task may stay until its lease ends");
+        }
         let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
-        // A guard that was dropped just now still needs the node for its release.
-        let _ = tokio::time::timeout(CLEANUP_WAIT, state.cleanups.clone().wait_with_successors()).await;
         // The flush comes first, so that no note is saved after this wait.
         let notes = tokio::time::timeout(STEP_WAIT, async { drop(state.saving.lock().await) });
         let (saved, _, ()) = tokio::join!(biased; inner.flush_before_stop(), notes, hand_over_vote(self.data()));
@@ -239,6 +249,7 @@ impl Node {
     /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
     /// built-in collections do not allow.
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, Error> {
+        self.data().check_replicas(durability)?;
         Ok(self.data().write(writes, durability).await?)
     }
 
@@ -263,6 +274,7 @@ impl Node {
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, Error> {
+        self.data().check_replicas(durability)?;
         Ok(write_once(self.data(), key, writes, durability).await?)
     }
 

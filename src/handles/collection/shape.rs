@@ -9,8 +9,9 @@ use std::any::type_name;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use folkmoot_contract::base::edit::Edit;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, Error as _, Expected, MapAccess, Visitor};
-use serde_json::{Error, Map, Value as Json};
+use serde_json::{Error, Map, Value as Json, json};
 
 use crate::backend::Indivisible;
 
@@ -106,6 +107,26 @@ impl SerdeShape {
             path.pop();
         }
     }
+}
+
+/// The indivisible objects among the values that `edits` set in a document of the type `T`.
+///
+/// An edit has lost the type of its value. So we read a document that has only this value. That usually fails for lack
+/// of other fields, but only after the shape of the value is recorded.
+pub(super) fn indivisible_in_edits<T: DeserializeOwned>(edits: &[Edit]) -> Indivisible {
+    let mut found = Vec::new();
+    for edit in edits {
+        let (mut path, value) = match edit {
+            Edit::Set { field, value } if value.is_object() => (vec![field.clone()], value),
+            Edit::SetKey { field, key, value } if value.is_object() => (vec![field.clone(), key.clone()], value),
+            _ => continue,
+        };
+        let document = path.iter().rfold(value.clone(), |inner, name| json!({ name: inner }));
+        let shape = SerdeShape::of::<T>(&document);
+        let shape = path.iter().fold(&shape, |outer, name| outer.member(name));
+        shape.find_indivisible(value, &mut path, &mut found);
+    }
+    found
 }
 
 /// Deserializes `value` as `serde_json` does, and records its shape.
@@ -247,7 +268,6 @@ mod tests {
     use std::collections::HashMap;
 
     use serde::{Deserialize, Serialize};
-    use serde_json::json;
 
     use super::*;
 

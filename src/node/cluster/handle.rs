@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use folkmoot_contract::{CATCHING_UP, NO_CLUSTER, SHOWS_DISCARDED};
+use folkmoot_contract::base::error::Error;
+use folkmoot_contract::{CATCHING_UP, Durability, NO_CLUSTER, SHOWS_DISCARDED};
 use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
 
@@ -99,16 +100,8 @@ impl MembershipHandle {
         self.node.inner.io.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
     }
 
-    /// See [`Cluster::member_count`].
-    pub fn member_count(&self) -> Option<usize> {
-        let replica = self.node.inner.replica.read();
-        let others = replica.members().present().filter(|member| *member != self.node.inner.id.node);
-        replica.membership().has_caught_up().then(|| 1 + others.count())
-    }
-
-    /// See [`Cluster::copies_max`].
-    pub fn copies_max(&self) -> Option<usize> {
-        let replica = self.node.inner.replica.read();
-        replica.membership().has_caught_up().then(|| replica.membership().copies_max())
+    /// See [`Cluster::check_replicas`].
+    pub fn check_replicas(&self, durability: Durability) -> Result<(), Error> {
+        self.node.check_replicas(durability)
     }
 }

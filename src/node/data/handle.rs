@@ -69,6 +69,10 @@ pub(crate) struct DataState {
     pub pending_writes: InFlight,
     /// The releases and withdrawals that dropped guards and futures have left. A shutdown waits for them.
     pub cleanups: InFlight,
+    /// The guards of locks and tasks, and the requests for them. A shutdown waits a moment for their end.
+    pub guards: InFlight,
+    /// Tells the guards that a shutdown has begun, while the node can still release their leases.
+    pub is_shutting_down: tokio::sync::watch::Sender<bool>,
     pub(super) open_group: OpenCommitGroup,
     pub(super) update_locks: UpdateLocks,
     pub(super) training: TrainingLock,
@@ -101,6 +105,8 @@ impl DataState {
             tables: UpkeepState::default(),
             pending_writes: InFlight::default(),
             cleanups: InFlight::default(),
+            guards: InFlight::default(),
+            is_shutting_down: tokio::sync::watch::Sender::new(false),
             conflicts: ConflictTracker::default(),
             dir,
             saving: Arc::default(),

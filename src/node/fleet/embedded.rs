@@ -19,7 +19,7 @@ use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
     self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, Stored, Write,
 };
-use folkmoot_handles::background::{Caller, InFlight, is_temporary, pause};
+use folkmoot_handles::background::{Caller, InFlight, Operation, is_temporary, pause};
 use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -53,6 +53,21 @@ impl Backend for Embedded {
         self.0.state.cleanups.clone()
     }
 
+    fn stopping(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async move {
+            let mut is_shutting_down = self.0.state.is_shutting_down.subscribe();
+            let begun = async { _ = is_shutting_down.wait_for(|has_begun| *has_begun).await };
+            match self.0.supervisor().while_intact(begun).await {
+                Ok(()) => Error::new(ErrorKind::Stopped, "this node is shutting down"),
+                Err(stopped) => stopped.into(),
+            }
+        })
+    }
+
+    fn delay_shutdown(&self) -> Option<Operation> {
+        Some(self.0.state.guards.begin())
+    }
+
     fn pending_writes(&self) -> BoxFuture<'_, ()> {
         self.0.state.pending_writes.wait().boxed()
     }
@@ -79,13 +94,15 @@ impl Backend for Embedded {
                 DocumentWrite { create_only: true, indivisible, ..plain(WriteBody::Put(fields)) }
             }
             Write::Edit(edits) => plain(WriteBody::Edits(edits)),
-            Write::Upsert(edits, given_key) => {
+            Write::Upsert(edits, indivisible, given_key) => {
                 key = given_key;
-                DocumentWrite { missing: Missing::Create, ..plain(WriteBody::Edits(edits)) }
+                let indivisible = indivisible.into_iter().collect();
+                DocumentWrite { missing: Missing::Create, indivisible, ..plain(WriteBody::Edits(edits)) }
             }
             Write::Delete => plain(WriteBody::Delete),
         };
         Box::pin(async move {
+            self.0.check_replicas(durability)?;
             let _pending = self.0.state.pending_writes.begin();
             Ok(written(match key {
                 Some(key) => Box::pin(write_once(&self.0, &key, vec![write], durability)).await?,
@@ -96,6 +113,7 @@ impl Backend for Embedded {
 
     fn update<'a>(&'a self, address: Address, plan: PlanUpdate<'a>, durability: Durability) -> Reply<'a, Written> {
         Box::pin(async move {
+            self.0.check_replicas(durability)?;
             let _pending = self.0.state.pending_writes.begin();
             let change = |resolved: Option<ResolvedDocument>| {
                 let missing = || Error::new(ErrorKind::NotFound, format!("{address} does not exist"));

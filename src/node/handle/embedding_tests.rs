@@ -252,7 +252,7 @@ async fn a_shutdown_ends_all_watches_and_waits() {
             messages.count(),
             async { assert_fails(filtered.collect::<Vec<_>>().await.pop().unwrap(), cause) },
             async { assert_fails(node.wait_for(&unknown, LONG).await, cause) },
-            async { assert_fails(node.write(Vec::new(), Durability::Replicas(2)).await, cause) },
+            async { assert_fails(node.data().write(Vec::new(), Durability::Replicas(2)).await, cause) },
             async { assert_fails(node.tasks().finished(&BTreeSet::from(["t".to_owned()])).await, cause) },
             async { assert_fails(instances.changed(CatalogPart::All, instances.index(CatalogPart::All)).await, cause) },
             async { assert_fails::<()>(Err(node.cluster().refused().await), cause) },

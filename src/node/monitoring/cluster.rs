@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::{GateView, Lag, OwnLag, Rotation, Voters};
+use folkmoot_contract::{Durability, GateView, Lag, OwnLag, Rotation, Voters};
 use folkmoot_core::clock::NodeId;
 
 use crate::Error;
@@ -39,17 +39,10 @@ impl Cluster {
         self.members.set_allowed(nodes)
     }
 
-    /// The number of members, including this node. `None` until this node has caught up with its cluster.
+    /// Fails if the cluster has too few members for `durability`. All ephemeral members together count as one copy.
     #[doc(hidden)]
-    pub fn member_count(&self) -> Option<usize> {
-        self.members.member_count()
-    }
-
-    /// The highest `N` that `replicas:N` can reach. All ephemeral members together count as one copy. `None` until this
-    /// node has caught up with its cluster.
-    #[doc(hidden)]
-    pub fn copies_max(&self) -> Option<usize> {
-        self.members.copies_max()
+    pub fn check_replicas(&self, durability: Durability) -> Result<(), Error> {
+        self.members.check_replicas(durability)
     }
 
     /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the

@@ -625,19 +625,9 @@ impl Operation {
     }
 }
 
-/// Refuses a durability that the cluster is too small for. The write would be applied, and then fail after a long wait.
 fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Problem> {
-    let Some(Durability::Replicas(wanted @ 2..)) = durability else { return Ok(()) };
-    let Some(members) = node.cluster().copies_max().filter(|members| *members < usize::from(wanted)) else {
-        return Ok(());
-    };
-    let ephemeral =
-        if node.cluster().member_count() > Some(members) { ", as all ephemeral members count as one" } else { "" };
-    let detail = format!(
-        "`replicas:{wanted}` needs {wanted} members, but the cluster has {members}{ephemeral}; nothing was written. \
-         Choose a lower number"
-    );
-    Err(Problem::new(Kind::BadParameter, detail).with("parameter", DURABILITY.name))
+    let checked = node.cluster().check_replicas(durability.unwrap_or_default());
+    checked.map_err(|error| Problem::new(Kind::BadParameter, error.to_string()).with("parameter", DURABILITY.name))
 }
 
 /// A JSON answer that moves the session's clock to `clock`.

@@ -1,7 +1,7 @@
 //! Converts between the JSON types of the API and the node's own types.
 
 pub(crate) use folkmoot_contract::Indexed;
-use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Splice, Verb};
+use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, PATCH_OPS_MAX, Splice, Verb};
 use folkmoot_core::document::Indivisible;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
@@ -104,7 +104,7 @@ pub(crate) fn update(steps: Vec<UpdateStep>) -> json_patch::Patch {
     json_patch::Patch(steps.into_iter().map(|UpdateStep(step)| step).collect())
 }
 
-/// A validated put or update of a typed collection.
+/// A validated put, update or edit of a typed collection.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "TypedBody")]
 pub(crate) struct TypedWrite {
@@ -117,20 +117,22 @@ pub(crate) struct TypedWrite {
 struct TypedBody {
     fields: Option<serde_json::Map<String, serde_json::Value>>,
     steps: Option<Vec<UpdateStep>>,
+    ops: Option<Indexed<Op, PATCH_OPS_MAX>>,
     indivisible: Vec<Vec<String>>,
 }
 
 impl TryFrom<TypedBody> for TypedWrite {
     type Error = &'static str;
 
-    fn try_from(TypedBody { fields, steps, indivisible }: TypedBody) -> Result<Self, Self::Error> {
+    fn try_from(TypedBody { fields, steps, ops, indivisible }: TypedBody) -> Result<Self, Self::Error> {
         if indivisible.iter().any(|path| !(1..=INDIVISIBLE_DEPTH_MAX).contains(&path.len())) {
             return Err("each path in `indivisible` must lead from a field to an object of the document");
         }
-        let body = match (fields, steps) {
-            (Some(fields), None) => WriteBody::Put(fields),
-            (None, Some(steps)) => WriteBody::Update(update(steps)),
-            _ => return Err("a typed write has either `fields` or `steps`"),
+        let body = match (fields, steps, ops) {
+            (Some(fields), None, None) => WriteBody::Put(fields),
+            (None, Some(steps), None) => WriteBody::Update(update(steps)),
+            (None, None, Some(ops)) => WriteBody::Edits(edits(ops)),
+            _ => return Err("a typed write has exactly one of `fields`, `steps` and `ops`"),
         };
         Ok(Self { body, indivisible: indivisible.into_iter().collect() })
     }

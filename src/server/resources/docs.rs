@@ -110,8 +110,8 @@ pub(crate) fn operations(api: &mut Operations) {
              the clients sends the type `application/vnd.folkmoot.update+json` with If-Match: a JSON Patch whose \
              steps `add` and `remove` members of objects. It writes only the values that then differ, and is \
              refused if it would change a counter. Typed collections send `application/vnd.folkmoot.typed+json`: the \
-             `fields` of a put or the `steps` of an update, and in `indivisible` the paths of the objects to store \
-             as one value each.",
+             `fields` of a put, the `steps` of an update or the `ops` of an edit, and in `indivisible` the paths of \
+             the objects to store as one value each.",
         )
         .takes(&[&DURABILITY, &UPSERT, &DIFF, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])

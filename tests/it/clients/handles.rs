@@ -24,11 +24,11 @@ use crate::harness::LIMIT;
 /// No test lasts this long, so only a release can free a lock or a task.
 const LEASE: Duration = Duration::from_secs(3_600);
 
-fn lock_options(holder: &str) -> LockOptions {
+pub(super) fn lock_options(holder: &str) -> LockOptions {
     LockOptions { lease: LEASE, wait: LIMIT, ..LockOptions::of(holder) }
 }
 
-fn work_options() -> WorkOptions {
+pub(super) fn work_options() -> WorkOptions {
     WorkOptions { lease: LEASE, ..WorkOptions::of("ada") }
 }
 
@@ -40,12 +40,12 @@ pub(super) async fn client_of(node: &Node) -> Client {
 }
 
 /// The two ways to use a node, each with a name for its documents, locks and queues.
-async fn both(node: &Node) -> [(&'static str, Handle); 2] {
+pub(super) async fn both(node: &Node) -> [(&'static str, Handle); 2] {
     [("embedded", node.handle()), ("remote", client_of(node).await.handle())]
 }
 
 /// Three voters, and a last member that does not vote.
-async fn cluster() -> TestCluster {
+pub(super) async fn cluster() -> TestCluster {
     TestCluster::start_with(4, |index, node| if index == 3 { node.ephemeral(true) } else { node }).await.unwrap()
 }
 
@@ -113,11 +113,11 @@ async fn assert_lock(handle: &Handle, name: &str, holder: Option<&str>, cut: Cut
     assert_eq!((lock.holder.as_deref(), lock.waiting), (holder, Vec::new()), "{name}, {cut:?}");
 }
 
-async fn push(handle: &Handle, queue: &str, max_attempts: u32) -> String {
+pub(super) async fn push(handle: &Handle, queue: &str, max_attempts: u32) -> String {
     handle.queue(queue).push(&TaskSpec { max_attempts, backoff_ms: 0, ..TaskSpec::default() }).await.unwrap()
 }
 
-async fn claim(handle: &Handle, queue: &str) -> Claim {
+pub(super) async fn claim(handle: &Handle, queue: &str) -> Claim {
     handle.queue(queue).claim(&work_options(), LIMIT).await.unwrap().expect("the queue has a task")
 }
 
@@ -392,6 +392,93 @@ async fn concurrent_typed_writes_through_clients_keep_an_enum_whole_and_merge_a_
         assert!(phases.contains(&job.phase), "{id}: {job:?}");
         assert_eq!(Vec::from_iter(job.labels.keys()), ["a", "b"], "{id}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_edits_keep_an_enum_whole_and_merge_a_map() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Plan {
+        phase: Phase,
+        labels: BTreeMap<String, u32>,
+        steps: BTreeMap<String, Phase>,
+        first: Job,
+    }
+    let cluster = TestCluster::start(2).await.unwrap();
+    let [a, b] = cluster.nodes() else { unreachable!() };
+    let running = Phase::Running { percent: 1 };
+    let first = Job { phase: running.clone(), labels: BTreeMap::new() };
+    let old = Plan { phase: running, labels: BTreeMap::new(), steps: BTreeMap::new(), first };
+    let phases = [Phase::Done { code: 0 }, Phase::Failed { why: "disk".into() }];
+    for ((way, here), (_, there)) in both(a).await.into_iter().zip(both(b).await) {
+        let here = here.collection::<Plan>(way).unwrap();
+        let there = there.collection::<Plan>(way).unwrap();
+        here.put("old", &old).await.unwrap();
+        cluster.settle().await.unwrap();
+        let cut = cluster.partition(&[&[a], &[b]]);
+        for ((plans, label), phase) in [(&here, "a"), (&there, "b")].into_iter().zip(&phases) {
+            let edits = |last| {
+                let labels = Edit::set("labels", BTreeMap::from([(label, 1)]));
+                vec![Edit::set("phase", phase), labels, Edit::set("steps", BTreeMap::from([("x", phase)])), last]
+            };
+            plans.edit("old", edits(Edit::set_key("first", "phase", phase))).await.unwrap();
+            let first = Job { phase: phase.clone(), labels: BTreeMap::new() };
+            let key = format!("{way}-{label}").parse().unwrap();
+            for is_repeat in [false, true] {
+                let written = plans.edit_once(&key, "new", edits(Edit::set("first", &first))).await.unwrap();
+                assert_eq!(written.replayed, is_repeat, "{way}");
+            }
+        }
+        drop(cut);
+        cluster.settle().await.unwrap();
+        for id in ["old", "new"] {
+            let plan = here.get(id).await.expect(way).unwrap();
+            for phase in [&plan.phase, &plan.steps["x"], &plan.first.phase] {
+                assert!(phases.contains(phase), "{way}, {id}: {plan:?}");
+            }
+            assert_eq!(Vec::from_iter(plan.labels.keys()), ["a", "b"], "{way}, {id}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_cannot_keep_objects_whole_still_gets_the_edits() {
+    use axum::http::{HeaderMap, StatusCode};
+    use axum::routing::{get, patch};
+
+    let (sender, mut received) = tokio::sync::mpsc::channel(1);
+    let answer_as_version_0_4 = move |headers: HeaderMap, body: String| async move {
+        if headers["content-type"] == "application/vnd.folkmoot.typed+json" {
+            let problem = json!({ "type": "urn:folkmoot:problem:no", "title": "No", "status": 415 });
+            return (StatusCode::UNSUPPORTED_MEDIA_TYPE, problem.to_string());
+        }
+        sender.send(body).await.unwrap();
+        (StatusCode::OK, json!({ "dot": null, "clock": "", "durability": "local" }).to_string())
+    };
+    let routes = axum::Router::new()
+        .route("/v1/docs/jobs/j", patch(answer_as_version_0_4))
+        .route("/v1/ticket", get(async || r#"{"ticket":"t"}"#));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let jobs = Client::new(&listener.local_addr().unwrap().to_string()).unwrap().collection::<Job>("jobs").unwrap();
+    tokio::spawn(async { axum::serve(listener, routes).await });
+    jobs.edit("j", vec![Edit::set("phase", Phase::Done { code: 1 })]).await.unwrap();
+    let ops: Value = serde_json::from_str(&received.try_recv().unwrap()).unwrap();
+    assert_eq!(ops, json!([{ "field": "phase", "set": { "Done": { "code": 1 } } }]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_replicas_than_members_are_refused_in_both_ways() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    let node = &cluster.nodes()[0];
+    for (way, handle) in both(node).await {
+        let pairs = handle.collection::<Pair>(way).unwrap().durability(Durability::Replicas(2));
+        pairs.put("p", &Pair::default()).await.unwrap();
+        let pairs = pairs.durability(Durability::Replicas(3));
+        for outcome in [pairs.incr("p", "left", 1).await, pairs.update("p", |pair| pair.right = 1).await] {
+            assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Invalid, "{way}");
+        }
+        assert_eq!(pairs.get("p").await.unwrap(), Some(Pair::default()), "{way}");
+    }
+    assert_eq!(node.write(Vec::new(), Durability::Replicas(3)).await.unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[tokio::test(flavor = "multi_thread")]

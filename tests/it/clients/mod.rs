@@ -4,6 +4,7 @@ pub mod causal;
 pub mod conformance;
 pub mod errors;
 pub mod handles;
+mod handles_at_a_stop;
 pub mod proxy;
 pub mod python;
 pub mod repeats;

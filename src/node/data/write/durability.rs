@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
+use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_core::clock::Clock;
 use folkmoot_core::engine::{AwaitedDurability, Replica};
 
@@ -16,6 +17,26 @@ const REPLICAS_WAIT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum time to wait for the local disk. After that, the write reports that its outcome is unknown.
 const DISK_WAIT: Duration = Duration::from_secs(30);
+
+impl DataNode {
+    /// Refuses a durability that the cluster is too small for. The write would be applied, and then fail after a long
+    /// wait. A node that has not caught up does not know the size of its cluster, and refuses nothing.
+    pub(crate) fn check_replicas(&self, durability: Durability) -> Result<(), Error> {
+        let Durability::Replicas(wanted @ 2..) = durability else { return Ok(()) };
+        let replica = self.inner.replica.read();
+        let copies = replica.membership().copies_max();
+        if !replica.membership().has_caught_up() || copies >= usize::from(wanted) {
+            return Ok(());
+        }
+        let members = 1 + replica.members().present().filter(|member| *member != self.inner.id.node).count();
+        let ephemeral = if members > copies { ", as all ephemeral members count as one" } else { "" };
+        let message = format!(
+            "`replicas:{wanted}` needs {wanted} members, but the cluster has {copies}{ephemeral}; nothing was written. \
+             Choose a lower number"
+        );
+        Err(Error::new(ErrorKind::Invalid, message))
+    }
+}
 
 pub(super) fn awaited(durability: Durability) -> AwaitedDurability {
     match durability {

@@ -42,7 +42,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
             async { assert_eq!(watch.next().await, None) },
             async { assert_broken(filtered.collect::<Vec<_>>().await.pop().unwrap()) },
             async { assert_broken(node.wait_for(&token, LONG).await) },
-            async { assert_broken(node.write(Vec::new(), Durability::Replicas(2)).await) },
+            async { assert_broken(node.data().write(Vec::new(), Durability::Replicas(2)).await) },
             async { assert_broken(lock.acquire(&LockOptions { lease, wait: LONG, ..LockOptions::of("bob") }).await) },
             async { assert_broken(queue.claim(&WorkOptions { lease, ..WorkOptions::of("bob") }, LONG).await) },
             async { plant(&node) },
