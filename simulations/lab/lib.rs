@@ -6,6 +6,7 @@
 //! | `cluster` | a local cluster, with faults by hand |
 //! | `documents` | reads collections and writes batches over HTTP |
 //! | `demo` | a partition and how it heals, in 10 s |
+//! | `source` | the built-in scenarios, and scenario files |
 //! | `sim` | the deterministic simulator |
 //! | `chaos` | the simulator's scenarios on real processes, in network namespaces |
 //! | `trace` | a recorded trace of a production cluster |
@@ -18,6 +19,7 @@ pub mod driver;
 mod percentile;
 pub mod processes;
 pub mod sim;
+mod source;
 pub mod trace;
 
 pub use percentile::percentile_ms;

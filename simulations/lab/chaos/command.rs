@@ -11,7 +11,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many};
 use serde_json::json;
 
-use crate::chaos::input::{Setting, Source, list_built_in};
+use crate::chaos::input::Setting;
 use crate::chaos::program::Guards;
 use crate::chaos::report::{ChaosReport, Series, is_page};
 use crate::chaos::run::{Options, run};
@@ -19,13 +19,14 @@ use crate::cluster::directory;
 use crate::driver::namespace;
 use crate::processes::until_signal;
 use crate::sim::file;
+use crate::source::{Source, list_built_in};
 
 /// Test your program on real nodes, with faults
 ///
 /// Starts a cluster, and runs COMMAND once for each node. It gets the address of its node in $FOLKMOOT_API, and the name
 /// in $FOLKMOOT_NODE. The time of the scenario begins when each copy has sent a request. After the faults, the nodes
 /// settle. The exit code is 9 if the command fails, if a rule of a schema, an invariant or an expectation is broken, or
-/// if nothing was written during the faults.
+/// if nothing was written during the faults. Writes that lose against concurrent ones fail no run, but are counted.
 ///
 /// A worker that never ends gets SIGTERM 2 s after the last fault. If your command must end by itself, use --wait.
 /// Without COMMAND, the workload of the scenario tests Folkmoot itself. Only faults of single packets need root.

@@ -1,7 +1,5 @@
 //! Reads the scenario of a run, and refuses each part that real processes cannot run or judge.
 
-use std::path::Path;
-
 use folkmoot_core::clock::Millis;
 use folkmoot_sim::fault::{FaultKind, name_of};
 use folkmoot_sim::scenario::{Cluster, DiskTimes, Expectation, Network};
@@ -10,20 +8,7 @@ use folkmoot_sim::{Scenario, ScenarioError};
 use folkmoot_terminal::exit::Error;
 
 use crate::chaos::timeline::FLAP_MS_MIN;
-
-macro_rules! built_in {
-    ($($name:literal),*) => { &[$(($name, include_str!(concat!("../../builtin/", $name, ".toml")))),*] };
-}
-
-/// The name and the text of each scenario in the program.
-const BUILT_IN: &[(&str, &str)] = built_in!["split-brain", "no-quorum", "restarts", "pauses", "leader"];
-
-/// The text of a scenario, and the name that the user gave for it.
-#[derive(Debug)]
-pub struct Source {
-    pub name: String,
-    pub text: String,
-}
+use crate::source::Source;
 
 /// What the command line adds to a scenario.
 #[derive(Debug, Default)]
@@ -38,30 +23,7 @@ pub struct Setting {
 /// The keys of a part of a scenario, such as `fault.0.kind`, and what is wrong with it.
 type Refusal = (String, String);
 
-/// A line for each built-in scenario.
-pub fn list_built_in() -> String {
-    let line = |(name, text): &(&str, &str)| {
-        let about = text.lines().find_map(|line| line.strip_prefix("about = ")).unwrap_or_default();
-        format!("  {name:13}{}\n", about.trim_matches('"'))
-    };
-    BUILT_IN.iter().map(line).collect()
-}
-
 impl Source {
-    pub fn read(path: &Path) -> Result<Self, Error> {
-        let name = path.display().to_string();
-        if let Some((_, text)) = BUILT_IN.iter().find(|(known, _)| *known == name) {
-            return Ok(Self { name, text: (*text).to_owned() });
-        }
-        match std::fs::read_to_string(path) {
-            Ok(text) => Ok(Self { name, text }),
-            Err(error) => Err(Error::Usage(format!(
-                "cannot read {name}: {error}. Name a TOML file, or one of these scenarios:\n{}",
-                list_built_in()
-            ))),
-        }
-    }
-
     /// The scenario as it runs on real processes. If no workload runs, its `rate` is 0.
     pub fn scenario(&self, setting: &Setting) -> Result<Scenario, Error> {
         let wrong = |ScenarioError { line, cause }| Error::Usage(format!("{}:{line}: {cause}", self.name));
@@ -222,7 +184,10 @@ fn refused_expectation(scenario: &Scenario) -> Option<Refusal> {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
+    use crate::source::{BUILT_IN, list_built_in};
 
     fn read(more: &str, setting: &Setting) -> Result<Scenario, String> {
         let source = Source { name: "x.toml".into(), text: format!("version = 1\nname = \"x\"\n{more}") };

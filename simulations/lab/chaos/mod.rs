@@ -3,7 +3,7 @@
 //! | | |
 //! |---|---|
 //! | [`command`] | the command line |
-//! | [`input`] | the built-in scenarios, and the parts of a scenario that are refused |
+//! | [`input`] | the parts of a scenario that are refused |
 //! | [`run`] | one run, from the first node to the verdicts. Start reading here |
 //! | [`timeline`] | the faults of a scenario as steps in real time |
 //! | [`stage`] | the nodes: it passes the steps to the driver |
@@ -11,6 +11,7 @@
 //! | [`observer`] | looks at the nodes during the run |
 //! | [`logs`] | the leases and the waiting requests in the logs of the nodes |
 //! | [`invariants`], [`expectations`] | the checks that the scenario asks for |
+//! | [`overruled`] | counts the writes of the command that lost against concurrent ones |
 //! | [`evidence`] | the documents and writes for the story of a failure |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
 //! | [`lockers`], [`deciders`] | the workloads `lock` and `decide`, and their oracles |
@@ -34,6 +35,7 @@ mod invariants;
 mod lockers;
 mod logs;
 mod observer;
+mod overruled;
 mod program;
 mod report;
 mod run;

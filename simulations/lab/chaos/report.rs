@@ -12,11 +12,15 @@ use serde_json::{Value as Json, json};
 
 use crate::chaos::clients::History;
 use crate::chaos::contest_record::ContestMetrics;
+use crate::chaos::overruled::Overruled;
 use crate::chaos::timeline::{Timeline, entry};
 use crate::chaos::verdict::Verdict;
 use crate::driver::switch::Statistics;
 use crate::percentile_ms;
 use crate::sim::page;
+
+const NO_INVARIANT: &str = "there was no invariant to check. To test your data too, add an [[invariant]] to a copy \
+                            of the scenario (`--print` shows its text)";
 
 #[derive(Debug, Default, Serialize)]
 pub struct ChaosReport {
@@ -32,6 +36,10 @@ pub struct ChaosReport {
     pub writes: u64,
     /// The conflicts that the nodes list at the end.
     pub conflicts: usize,
+    /// The writes of the command that lost against concurrent ones. `None` without a command.
+    pub overruled: Option<Overruled>,
+    /// The number of invariants in the scenario.
+    pub invariants: usize,
     /// The next five fields are about the workload of the scenario.
     pub acknowledged: usize,
     pub refused: u64,
@@ -71,6 +79,7 @@ impl ChaosReport {
             seed: plan.seed,
             nodes: plan.scenario.cluster.nodes,
             links: timeline.network.clone(),
+            invariants: plan.scenario.invariants.len(),
             plan: plan.clone(),
             ..Self::default()
         }
@@ -118,6 +127,7 @@ impl ChaosReport {
         let mut lab = json!(self);
         let plan = &self.plan;
         lab["checks"] = lab["verdicts"].take();
+        lab["notes"] = json!(self.notes());
         json!({
             "scenario": self.scenario,
             "about": plan.scenario.about,
@@ -140,7 +150,8 @@ impl ChaosReport {
     pub fn line(&self, number: u64) -> String {
         let wrong: Vec<_> = self.wrong().map(|verdict| verdict.oracle.as_str()).collect();
         let verdict = if wrong.is_empty() { "ok".to_owned() } else { format!("FAILED: {}", wrong.join(", ")) };
-        let figures = self.contest.as_ref().map_or(String::new(), |figures| format!(": {}", figures.text()));
+        let figures = self.contest.iter().map(ContestMetrics::text).chain(self.overruled.iter().map(Overruled::text));
+        let figures: String = figures.map(|text| format!(": {text}")).collect();
         format!("repeat {number:>3}, seed {:>3}: {verdict}{figures}", self.seed)
     }
 
@@ -156,8 +167,13 @@ impl ChaosReport {
             lines.push(format!("  {result:6}  {oracle} ({checked} checked)"));
             lines.extend(wrong.iter().flat_map(|text| text.lines()).map(|line| format!("            {line}")));
         }
+        lines.extend(self.notes());
         lines.extend(self.story.iter().map(|story| format!("\n{story}")));
         lines.join("\n")
+    }
+
+    fn notes(&self) -> Vec<String> {
+        self.overruled.iter().flat_map(|overruled| notes(overruled, self.invariants)).collect()
     }
 
     fn figures(&self) -> Vec<String> {
@@ -185,6 +201,15 @@ impl ChaosReport {
         lines.extend(self.contest.iter().map(ContestMetrics::text));
         lines
     }
+}
+
+/// What the checks leave open about the user's command. Without these lines, a pass would promise too much.
+fn notes(overruled: &Overruled, invariants: usize) -> Vec<String> {
+    let mut notes = vec![overruled.text()];
+    if invariants == 0 {
+        notes.push(NO_INVARIANT.to_owned());
+    }
+    notes
 }
 
 /// True if the report at this path is a page, and not JSON.
@@ -246,6 +271,10 @@ impl Series {
                 "\n  {figure:38} min {min_ms:>8.1} ms, p50 {p50_ms:>8.1} ms, max {max_ms:>8.1} ms, of {count}"
             );
         }
+        if let Some(first) = self.repeats.first().filter(|report| report.overruled.is_some()) {
+            let overruled = Overruled::sum(self.repeats.iter().filter_map(|report| report.overruled.as_ref()));
+            text += &format!("\n{}", notes(&overruled, first.invariants).join("\n"));
+        }
         text
     }
 }
@@ -284,6 +313,20 @@ mod tests {
         assert!(!page.contains("<b>is"), "the text of a finding is escaped");
         let json = json!(report());
         assert_eq!((&json["acknowledged"], &json["entries"]), (&json!(1), &Json::Null));
+    }
+
+    #[test]
+    fn each_form_of_the_report_says_what_a_pass_leaves_open() {
+        let run = |invariants| {
+            let overruled = Some(Overruled { writes: 2, ..Overruled::default() });
+            ChaosReport { overruled, invariants, ..ChaosReport::default() }
+        };
+        for text in [run(0).text(), run(0).page(), Series::of("x", vec![run(0)]).text()] {
+            assert!(text.contains("2 writes of the command were overruled") && text.contains("no invariant"), "{text}");
+        }
+        let series = Series::of("x", vec![run(1), run(1)]).text();
+        assert!(series.contains("4 writes of the command") && !series.contains("invariant"), "{series}");
+        assert!(!ChaosReport::default().text().contains("invariant"), "the workload has its own checks");
     }
 
     #[test]

@@ -28,6 +28,7 @@ use crate::chaos::input::has_clients;
 use crate::chaos::invariants::{self, Invariants};
 use crate::chaos::logs;
 use crate::chaos::observer::Observer;
+use crate::chaos::overruled::Overruled;
 use crate::chaos::program::{Guards, Program};
 use crate::chaos::report::ChaosReport;
 use crate::chaos::stage::Stage;
@@ -479,6 +480,9 @@ impl<'a> Director<'a> {
         let conflicts = invariants::conflicts(&first.client).await?;
         verdicts.extend(invariants::check_rules(&first, scenario, &conflicts, (*began, self.run.now_us())).await?);
         self.report.conflicts = conflicts.len();
+        if !self.run.options.command.is_empty() {
+            self.report.overruled = Some(Overruled::count(&stage.driver, scenario, *began).await);
+        }
         let recorder = &clients.recorder;
         let not_joined = &self.not_joined;
         let leases = &self.run.leases();

@@ -12,6 +12,7 @@ use folkmoot_terminal::signals::Signals;
 
 use crate::sim::file::Read;
 use crate::sim::{many, one};
+use crate::source::list_built_in;
 use crate::trace::TraceFiles;
 
 /// Run the deterministic simulator.
@@ -20,12 +21,15 @@ use crate::trace::TraceFiles;
 /// decides everything else. The simulator runs the same replica code as a real node, in virtual time, and checks the
 /// invariants after every step.
 #[derive(Debug, Clone, Args)]
-#[command(after_long_help = "\
+#[command(after_long_help = format!("\
+Built-in scenarios:
+{}
 Examples:
+  folkmoot sim run split-brain --seeds 1..10
   folkmoot sim run simulations  # every scenario, its own seeds
   folkmoot sim run simulations/everything-at-once.toml --seeds 1..5000
   folkmoot sim replay simulations/split-brain-heals.toml --seed 13
-  folkmoot sim report simulations/split-brain-heals.toml --seed 13 --out run.html")]
+  folkmoot sim report simulations/split-brain-heals.toml --seed 13 --out run.html", list_built_in()))]
 pub struct SimArgs {
     #[command(subcommand)]
     command: SimCommand,
@@ -89,8 +93,8 @@ fn quoted(path: &Path) -> String {
 /// A scenario and the seed to run it with.
 #[derive(Debug, Clone, Args)]
 pub struct OneRun {
-    /// The scenario
-    #[arg(value_name = "SCENARIO.toml")]
+    /// A TOML file, or a built-in scenario: split-brain, no-quorum, restarts, pauses or leader
+    #[arg(value_name = "SCENARIO")]
     pub scenario: PathBuf,
     /// The seed
     #[arg(long, value_name = "N")]

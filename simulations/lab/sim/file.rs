@@ -8,7 +8,9 @@ use folkmoot_sim::Scenario;
 use folkmoot_sim::workload::Recording;
 use folkmoot_terminal::exit::Error;
 
-/// A scenario and the path of its file.
+use crate::source::{Source, built_in};
+
+/// A scenario, and the path of its file or its built-in name.
 #[derive(Debug, Clone)]
 pub struct Read {
     pub path: PathBuf,
@@ -32,7 +34,7 @@ impl Read {
 
 /// Reads a scenario, or every scenario of a directory, sorted by file name.
 pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
-    if !path.is_dir() {
+    if built_in(path).is_some() || !path.is_dir() {
         return Ok(vec![read_simulated(path)?]);
     }
     let listed = fs::read_dir(path).map_err(|error| unreadable(path, &error))?;
@@ -47,8 +49,7 @@ pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
 
 /// Reads a scenario that the simulator can run.
 pub(super) fn read_simulated(path: &Path) -> Result<Read, Error> {
-    let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
-    let scenario = Scenario::parse_simulated(&text)
+    let scenario = Scenario::parse_simulated(&Source::read(path)?.text)
         .map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
     Ok(Read { path: path.to_owned(), scenario })
 }

@@ -34,8 +34,8 @@ use crate::sim::file::Read;
 /// the run early, with a summary of the seeds that were run.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// Scenarios, or directories of them
-    #[arg(value_name = "SCENARIO.toml", required = true)]
+    /// TOML files, directories of them, or built-in scenarios: split-brain, no-quorum, restarts, pauses or leader
+    #[arg(value_name = "SCENARIO", required = true)]
     scenarios: Vec<PathBuf>,
     /// The first and the last seed to run, like 1..5000 [default: the seeds in the scenario]
     #[arg(long, value_name = "FIRST..LAST", value_parser = parse_seeds)]

@@ -54,6 +54,33 @@ async fn a_worker_that_never_ends_passes_and_its_expectations_are_checked() {
     assert!(ended.stderr.contains("node-3 | hello from node-3.\n"), "{}", ended.stderr);
     assert!(junit.contains("failures=\"0\"") && report["acknowledged"] == 0, "{junit}{report}");
     assert_eq!(report.to_string().matches("expected: ").count(), 4, "{report}");
+    assert_eq!(report["overruled"]["writes"], 0, "{report}");
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_run_that_passes_counts_each_overruled_write_once() {
+    // One node of each side writes both fields of `jobs/1`, so one write loses. The sides agree about `jobs/2`.
+    let script = r#"until "$F" status --json | grep -q '"partitioned": *true'; do sleep 0.2; done
+        [ $FOLKMOOT_NODE = node-3 ] && exec sleep 600
+        "$F" put jobs/1 "{\"owner\":\"$FOLKMOOT_NODE\",\"host\":\"$FOLKMOOT_NODE\"}"
+        "$F" put jobs/2 '{"owner":"nobody"}'; sleep 600"#;
+    let (ended, report, _) = chaos(&SPLIT.replace("4s", "12s"), &[], script).await;
+    ended.ok();
+    let expected = serde_json::json!({ "writes": 1, "documents": 1, "examples": ["jobs/1"], "is_partial": false });
+    assert_eq!(report["overruled"], expected);
+    assert_eq!(report["invariants"], 0);
+}
+
+#[tokio::test]
+#[ignore = "slow: simulates five scenarios"]
+async fn the_simulator_runs_each_built_in_scenario() {
+    let names = ["split-brain", "no-quorum", "restarts", "pauses", "leader"];
+    let ended = run_with_input(&[&["sim", "run", "--seeds", "1"], &names[..]].concat(), &[], "", LIMIT).await;
+    assert!(ended.ok().contains("5 seeds, 0 failed"), "{ended:?}");
+    run_with_input(&["sim", "replay", "leader", "--seed", "1"], &[], "", LIMIT).await.ok();
+    let wrong = run_with_input(&["sim", "run", "splitbrain"], &[], "", LIMIT).await;
+    assert!(names.iter().all(|name| wrong.failed(2).contains(name)), "{wrong:?}");
 }
 
 #[tokio::test]

@@ -52,7 +52,10 @@ function Verdict() {
   const [tone, title, text] = story ? ['bad', `A check failed${place}`, story.text]
     : failed.length ? ['bad', `${failed.length} of ${lab.checks.length} checks failed`, failed[0].wrong[0]]
     : ['good', 'All checks passed', equal];
-  return html`<div class="verdict ${tone}"><h2>${title}</h2><p>${text}</p><p class="muted">${facts()}</p></div>`;
+  const notes = (lab?.notes ?? []).map((note) => html`<p>${note[0].toUpperCase()}${note.slice(1)}.</p>`);
+  return html`<div class="verdict ${tone}">
+    <h2>${title}</h2><p>${text}</p>${notes}<p class="muted">${facts()}</p>
+  </div>`;
 }
 
 /** The documents of the failure, the writes that led to it, and the faults between them. */
