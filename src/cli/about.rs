@@ -1,6 +1,6 @@
-//! `config`, `completions` and `version`.
+//! `config`, `config completions` and `--version`.
 
-use clap::{Args, CommandFactory, Subcommand};
+use clap::{Args, Command, CommandFactory, Subcommand};
 use clap_complete::Shell;
 use folkmoot_node::net::ProtocolRange;
 use folkmoot_terminal::api::ApiArg;
@@ -101,8 +101,22 @@ pub struct CompletionsArgs {
 pub fn completions(args: &CompletionsArgs, output: Output) -> Result<(), Error> {
     // Generate the script in memory first. The generator panics if its writer fails, and stdout may be a closed pipe.
     let mut script = Vec::new();
-    clap_complete::generate(args.shell, &mut Cli::command(), "folkmoot", &mut script);
+    clap_complete::generate(args.shell, &mut without_hidden(&Cli::command()), "folkmoot", &mut script);
     output.line(Block(String::from_utf8_lossy(&script).into_owned()))
+}
+
+/// Copies what completion needs of a command. The generator would also offer the hidden subcommands.
+fn without_hidden(command: &Command) -> Command {
+    // clap wants a static name, and the process ends right after this.
+    let name: &'static str = command.get_name().to_owned().leak();
+    let mut shown: Vec<_> = command.get_subcommands().filter(|below| !below.is_hide_set()).collect();
+    shown.sort_by_key(|below| below.get_display_order());
+    Command::new(name)
+        .about(command.get_about().cloned().unwrap_or_default())
+        .version(command.get_version().map(|_| env!("CARGO_PKG_VERSION")))
+        .args(command.get_arguments())
+        .groups(command.get_groups())
+        .subcommands(shown.into_iter().map(without_hidden))
 }
 
 const PROFILE: &str = if cfg!(debug_assertions) { "debug" } else { "release" };

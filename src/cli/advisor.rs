@@ -20,34 +20,43 @@ use crate::shared_args::RemoteArgs;
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot conflicts advisor show           # show its state and its model
-  folkmoot conflicts advisor train          # train a model and use it on all nodes
-  folkmoot conflicts advisor eval           # show its accuracy on decisions it did not train on
-  folkmoot conflicts advisor explain 4f0c…  # show its advice on a conflict, and the reasons
+  folkmoot conflicts advisor show             # show its state and its model
+  folkmoot conflicts advisor train            # train a model and use it on all nodes
+  folkmoot conflicts advisor show --accuracy  # measure it on decisions that it did not train on
+  folkmoot conflicts advisor show 4f0c…       # show its advice on a conflict, and the reasons
 
 The advisor needs 50 decisions for a training. Until then it is off.
 
-Exit codes: 1 if the advisor is off or has too few decisions (train, eval, explain), 4 if the
-conflict does not exist (explain).")]
+Exit codes: 1 if the advisor has too few decisions to train, to measure or to advise, and 4 if the
+conflict does not exist.")]
 pub enum AdvisorCommand {
-    /// Show the state of the advisor, and its model
-    Show,
+    /// Show the state of the advisor and its model, its accuracy, or its advice on a conflict
+    Show {
+        /// Show the advice on this conflict, and the reasons for it. Give its id, or the first digits
+        #[arg(value_name = "CONFLICT")]
+        id: Option<String>,
+        /// Show the accuracy of the advice, measured on decisions that were not used for training
+        #[arg(long, conflicts_with = "id")]
+        accuracy: bool,
+    },
     /// Train a model on all recorded decisions, and use it at all nodes
     Train {
         /// The name to record as the author of the model [default: $USER]
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// Show the accuracy of the advice, measured on decisions that were not used for training
+    /// The former spelling of `conflicts advisor show --accuracy`
+    #[command(hide = true)]
     Eval,
-    /// Show the advice on a conflict, and the reasons for it
+    /// The former spelling of `conflicts advisor show CONFLICT`
+    #[command(hide = true)]
     Explain {
         /// The conflict's id, or its first digits
         id: String,
     },
 }
 
-/// The output of `eval`. A rating is null if there are too few decisions.
+/// The output of `show --accuracy`. A rating is null if there are too few decisions.
 #[derive(Serialize)]
 struct Ratings {
     evaluation: Option<AdvisorRating>,
@@ -57,12 +66,12 @@ struct Ratings {
 pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
-        AdvisorCommand::Show => output.answer(client.advisor().status().await?, shown),
+        AdvisorCommand::Show { id: None, accuracy: false } => output.answer(client.advisor().status().await?, shown),
         AdvisorCommand::Train { by } => {
             let trained = client.advisor().train(&By { by: Some(actor_name(by)) }).await?;
             output.either(&trained, || model(&trained.model))
         }
-        AdvisorCommand::Eval => {
+        AdvisorCommand::Show { id: None, accuracy: true } | AdvisorCommand::Eval => {
             let Advisor { why, model, evaluation, since, .. } = client.advisor().status().await?;
             if let Some(why) = why {
                 return Err(Error::Failed(format!("nothing to evaluate: {why}")));
@@ -77,7 +86,7 @@ pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, ou
                 Block(format!("{earlier}\n{since}"))
             })
         }
-        AdvisorCommand::Explain { id } => {
+        AdvisorCommand::Show { id: Some(id), .. } | AdvisorCommand::Explain { id } => {
             let conflict = whole(&client, &id, &[IdSource::Listed]).await?;
             output.answer(client.advisor().explain(&AdvisorQuestion { conflict }).await?, explained)
         }

@@ -18,7 +18,7 @@ Examples:
   folkmoot agent join build-7 ada --role lead
   folkmoot agent set build-7 ada --state testing --data '{\"shard\":3}'
   folkmoot agent ls build-7
-  folkmoot agent heartbeat build-7 ada
+  folkmoot agent set build-7 ada  # only a heartbeat
   folkmoot agent leave build-7 ada")]
 pub enum AgentCommand {
     /// Join a task, or come back to it
@@ -29,7 +29,7 @@ pub enum AgentCommand {
         #[arg(long)]
         role: Option<String>,
     },
-    /// Change the state, the role or the data of an agent
+    /// Change the state, the role or the data of an agent. Without options, only send a heartbeat
     Set {
         #[command(flatten)]
         agent: AgentArgs,
@@ -43,7 +43,8 @@ pub enum AgentCommand {
         #[arg(long, value_name = "JSON", default_value = "{}")]
         data: String,
     },
-    /// Send a heartbeat
+    /// The former spelling of `agent set TASK AGENT`
+    #[command(hide = true)]
     Heartbeat(AgentArgs),
     /// Show an agent
     Show(AgentArgs),
@@ -79,7 +80,9 @@ pub async fn agent(RemoteArgs { api, command }: RemoteArgs<AgentCommand>, output
         }
         AgentCommand::Set { agent: AgentArgs { task, agent }, state, role, data } => {
             let change = AgentChange { state, role, data: input::fields(&data)?.into_iter().collect() };
-            output.either(&agents.change(&task, &agent, &change).await?, || format!("{agent} is updated"))
+            let is_heartbeat = change.state.is_none() && change.role.is_none() && change.data.is_empty();
+            let now = if is_heartbeat { "alive" } else { "updated" };
+            output.either(&agents.change(&task, &agent, &change).await?, || format!("{agent} is {now}"))
         }
         AgentCommand::Heartbeat(AgentArgs { task, agent }) => {
             let receipt = agents.change(&task, &agent, &AgentChange::default()).await?;

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use folkmoot_lab::{chaos, cluster, demo, sim};
 use folkmoot_node::runtime::huge_pages;
@@ -14,9 +15,10 @@ use folkmoot_terminal::signals::end_at_signal_in_container;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 
+use crate::overview::Layout;
 use crate::shared_args::RemoteArgs;
 use crate::{
-    about, cache, checkpoint, config, flags, groups, history, keys, lock, ls, mcp, members, message, nearest, overview,
+    about, cache, checkpoint, config, flags, groups, history, keys, lock, ls, mcp, members, message, nearest,
     partition, read, run as node, schema, secrets, service, status, task, template, token, top, transfer, usage, vm,
     watch, write,
 };
@@ -29,16 +31,22 @@ one object. The flags --api, --connect-file and --ca-file choose the node. They
 can stand before or after the command.
 
 The name of a document is collection/id, as in vms/vm-1. An id can contain
-slashes. A value on the command line is read as JSON if it is valid JSON, else
+slashes. DOCUMENTS is one name, a collection (vms), all names below a slash
+(config/app/), or a pattern in which a star stands for any text ('vms/eu-*').
+'=NAME' is one document, even if it has a star or ends with a slash.
+
+A value on the command line is read as JSON if it is valid JSON, else
 as text. A value that begins with `{`, `[{`, `[[` or `[\"` must be valid JSON.
 A DURATION has a unit: 500ms, 30s, 10m, 2h or 7d. A TIME is a point in time:
-14:03, yesterday or -2h. Data goes to stdout, messages to stderr.
+14:03, yesterday, or 2h for two hours ago. Data goes to stdout, messages to
+stderr. With --json, an error is one object on the last line of stderr.
 
 Exit codes:
-  0 success           4 not found                     7 no quorum
-  1 failure           5 conflict or unmet condition   8 damaged data
-  2 wrong usage       6 denied, or held by another    9 a test found a fault
-  3 no node answers                                   141 stdout was closed
+  0 success           5 conflict or unmet condition   9   a test found a fault
+  1 failure           6 denied, or held by another    10  --wait has run out
+  2 wrong usage       7 no quorum                     11  the task has failed
+  3 no node answers   8 damaged data                  141 stdout was closed
+  4 not found
 
 Start here:
   folkmoot demo  # start three nodes and split their network, in 10 s
@@ -55,13 +63,13 @@ Start here:
 #[command(
     name = "folkmoot",
     version,
-    help_template = overview::template::<Command>(),
+    arrange_commands(),
     after_long_help = AFTER,
     max_term_width = 110,
     arg_required_else_help = true
 )]
 pub struct Cli {
-    /// Print data as JSON
+    /// Print data and errors as JSON
     #[arg(long, global = true, help_heading = "Global")]
     json: bool,
     #[command(subcommand)]
@@ -88,12 +96,10 @@ enum Command {
     Nearest(nearest::NearestArgs),
     Put(write::PutArgs),
     Patch(write::PatchArgs),
-    /// Delete a document.
+    /// Delete documents.
     ///
-    /// The history keeps the document: `folkmoot restore` brings it back.
-    // Users of etcd and Redis type `del`.
-    #[command(alias = "del")]
-    Rm(write::WriteArgs),
+    /// The history keeps them, so `folkmoot restore` brings them back.
+    Rm(super::rm::RmArgs),
     Incr(write::IncrArgs),
     #[command(subcommand)]
     Set(write::SetCommand),
@@ -101,9 +107,11 @@ enum Command {
     Schema(RemoteArgs<schema::SchemaCommand>),
     History(Box<history::HistoryArgs>),
     Restore(history::RestoreArgs),
+    Timeline(Box<super::audit::TimelineArgs>),
     Conflicts(RemoteArgs<groups::Conflicts>),
     Lock(RemoteArgs<lock::LockCommand>),
-    /// List the voters, and check whether this node reaches a majority.
+    /// The former spelling of `members ls --voters`
+    #[command(hide = true)]
     Voters(ApiArg),
     Vm(RemoteArgs<vm::VmCommand>),
     Task(RemoteArgs<task::TaskCommand>),
@@ -129,7 +137,8 @@ enum Command {
     Guard(guard::GuardArgs),
     #[command(subcommand)]
     Config(groups::ConfigGroup),
-    /// Print the version
+    /// The former spelling of `folkmoot --version`
+    #[command(hide = true)]
     Version,
 }
 
@@ -140,12 +149,13 @@ pub fn main() -> ExitCode {
     let program = Cli::command();
     let arguments = flags::move_behind_command(&program, std::env::args_os());
     let texts = || Vec::from_iter(arguments.iter().map(|argument| argument.to_string_lossy().into_owned()));
-    let fail = |message: Block| {
+    let is_node = arguments.get(1).is_some_and(|command| command == "run");
+    let fail = |json: bool, error: &Error, message: Block| {
         // If `run` has failed before it had its settings, it has not chosen the format of its log yet.
-        if arguments.get(1).is_some_and(|command| command == "run") {
+        if is_node {
             log::choose_json(config::asks_for_json_log(&texts()));
         }
-        Output { json: false }.say_error(message);
+        Output { json }.say_failure(error, message);
     };
     let cli = match program.try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -154,14 +164,23 @@ pub fn main() -> ExitCode {
         Err(error) if error.use_stderr() => {
             let arguments = texts();
             let text = usage::explain(&Cli::command(), &error, &arguments);
-            fail(Block(secrets::hide_in_usage_error(&text, arguments.into_iter())));
+            let text = secrets::hide_in_usage_error(&text, arguments.into_iter());
+            let error = Error::Usage(text.strip_prefix("error: ").unwrap_or(&text).to_owned());
+            fail(flags::asks_for_json(std::env::args_os()), &error, Block(text));
             return ExitCode::from(2);
+        }
+        Err(version) if version.kind() == ErrorKind::DisplayVersion && std::env::args_os().any(|it| it == "--json") => {
+            Cli { json: true, command: Command::Version }
         }
         Err(help) => help.exit(),
     };
+    // The stderr of a node is its log, whose format is a setting.
+    let json = cli.json && !is_node;
     let Err(error) = run(cli) else { return ExitCode::SUCCESS };
-    if !matches!(error, Error::PipeClosed | Error::Exited(_)) {
-        fail(error.message());
+    match error {
+        Error::PipeClosed => {}
+        Error::Exited(_) if !json => {}
+        _ => fail(json, &error, error.message()),
     }
     ExitCode::from(error.code())
 }
@@ -208,7 +227,10 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
     ) {
         config::warnings_about(&config::environment()).into_iter().for_each(|warning| output.say(warning));
     }
-    start(command, output).await
+    match start(command, output).await {
+        Ok(()) => Ok(()),
+        Err(error) => Err(cluster::with_advice(error).await),
+    }
 }
 
 /// Each future is boxed. One future for all commands would contain the state and the drop code of each.
@@ -228,13 +250,14 @@ fn start(command: Command, output: Output) -> LocalBoxFuture<'static, Result<(),
         Command::Ls(args) => ls::ls(args, output).boxed_local(),
         Command::Put(args) => write::put(args, output).boxed_local(),
         Command::Patch(args) => write::patch(args, output).boxed_local(),
-        Command::Rm(args) => write::rm(args, output).boxed_local(),
+        Command::Rm(args) => super::rm::rm(args, output).boxed_local(),
         Command::Incr(args) => write::incr(args, output).boxed_local(),
         Command::Set(write::SetCommand::Add(args)) => write::add(args, output).boxed_local(),
         Command::Set(write::SetCommand::Rm(args)) => write::remove(args, output).boxed_local(),
         Command::Watch(args) => watch::watch(args, output).boxed_local(),
         Command::Schema(args) => schema::schema(args, output).boxed_local(),
         Command::History(args) => history::history(*args, output).boxed_local(),
+        Command::Timeline(args) => super::audit::timeline(*args, output).boxed_local(),
         Command::Restore(args) => history::restore(args, output).boxed_local(),
         Command::Conflicts(args) => groups::conflicts(args, output).boxed_local(),
         Command::Lock(args) => lock::lock(args, output).boxed_local(),

@@ -19,7 +19,7 @@ Examples:
   folkmoot worker capacity show ash
   folkmoot worker capacity ls
   folkmoot worker capacity give-back ash  # give back what this node does not use
-  folkmoot worker capacity reclaim ash 12D3KooW…/0f3a…  # `show` lists the replicas with rights
+  folkmoot worker capacity give-back ash --replica 12D3KooW…/0f3a…  # `show` lists the replicas
 
 Each node has a right to a part of the limits, and reserves within it without asking other nodes. If
 it needs more and reaches no quorum, the exit code is 7.")]
@@ -51,9 +51,17 @@ pub enum CapacityCommand {
         #[arg(value_name = "NAME")]
         thing: String,
     },
-    /// Give back the unused part of this node's right to a worker's capacity
-    GiveBack(WorkerArg),
-    /// Take back the rights of a replica that is gone. Needs a quorum
+    /// Give back the unused part of this node's right to a worker's capacity, or the rights of a lost replica
+    GiveBack {
+        /// The worker
+        worker: String,
+        /// Take back the rights of this replica, which is gone. `folkmoot members replica ls` shows its id. Needs a
+        /// quorum
+        #[arg(long, value_name = "ID")]
+        replica: Option<String>,
+    },
+    /// The former spelling of `worker capacity give-back --replica`
+    #[command(hide = true)]
     Reclaim {
         /// The worker
         worker: String,
@@ -74,7 +82,7 @@ pub struct WorkerArg {
 
 pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, output: Output) -> Result<(), Error> {
     let client = match command {
-        CapacityCommand::GiveBack(_) => api.client_of_one_node()?,
+        CapacityCommand::GiveBack { replica: None, .. } => api.client_of_one_node()?,
         _ => api.client()?,
     };
     let capacity = client.capacity();
@@ -98,10 +106,10 @@ pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, 
                 Release::Freed => format!("released {thing} on {worker}"),
             })
         }
-        CapacityCommand::GiveBack(WorkerArg { worker }) => {
+        CapacityCommand::GiveBack { worker, replica: None } => {
             output.answer(capacity.give_back(&worker).await?, |given| format!("gave back {}", list_of(&given.given)))
         }
-        CapacityCommand::Reclaim { worker, replica } => {
+        CapacityCommand::GiveBack { worker, replica: Some(replica) } | CapacityCommand::Reclaim { worker, replica } => {
             output.answer(capacity.reclaim(&worker, replica).await?, |reclaimed| {
                 let freed = list_of(&reclaimed.freed);
                 let settled = reclaimed.settled.len();

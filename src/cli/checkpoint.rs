@@ -4,7 +4,6 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::CheckpointContents;
@@ -22,6 +21,7 @@ use tempfile::NamedTempFile;
 
 use crate::encryption::EncryptionKeyArg;
 use crate::history::print_diffs;
+use crate::selection::Documents;
 use crate::shared_args::RemoteArgs;
 
 /// Create and check the backups of a cluster.
@@ -35,7 +35,7 @@ use crate::shared_args::RemoteArgs;
 Examples:
   folkmoot checkpoint create
   folkmoot checkpoint ls /mnt/backup/folkmoot
-  folkmoot checkpoint verify s3://backups/folkmoot
+  folkmoot checkpoint show --verify s3://backups/folkmoot
   folkmoot checkpoint export \"$(folkmoot checkpoint create)\" before-upgrade.checkpoint
   folkmoot checkpoint rm --keep-last 3 --keep-daily 7 --dry-run")]
 pub enum CheckpointCommand {
@@ -44,7 +44,7 @@ pub enum CheckpointCommand {
         /// Write the whole state, not only the changes since the last checkpoint
         #[arg(long)]
         full: bool,
-        /// The maximum time to wait for the other members [default: 5s]
+        /// The maximum time to wait for the writes of the members that the node reaches [default: 5s]
         #[arg(long, value_name = "DURATION")]
         wait: Option<Millis>,
     },
@@ -55,9 +55,16 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         key: EncryptionKeyArg,
     },
-    /// Describe a checkpoint
-    Show(Named),
-    /// Read a checkpoint, and check that it is intact. The exit code is 8 if it is not
+    /// Describe a checkpoint, or check that it is intact
+    Show {
+        #[command(flatten)]
+        named: Named,
+        /// Read the whole checkpoint, and check that it is intact. The exit code is 8 if it is not
+        #[arg(long)]
+        verify: bool,
+    },
+    /// The former spelling of `checkpoint show --verify`
+    #[command(hide = true)]
     Verify(Named),
     /// Show the documents and fields that differ between two checkpoints
     Diff {
@@ -65,8 +72,9 @@ pub enum CheckpointCommand {
         from: String,
         /// The later checkpoint
         to: String,
-        /// Compare only documents whose names begin with this text, as in vms/. A star stands for any text
-        prefix: Option<String>,
+        /// A document (vms/vm-1), a collection (vms), a prefix (config/app/) or a pattern ('vms/eu-*')
+        #[arg(value_name = "DOCUMENTS", default_value = "*")]
+        documents: Documents,
         #[command(flatten)]
         key: EncryptionKeyArg,
     },
@@ -133,32 +141,32 @@ pub async fn checkpoint(
 ) -> Result<(), Error> {
     match command {
         CheckpointCommand::Create { full, wait } => {
-            let request = NewCheckpoint { full, wait_ms: wait.map(|wait| wait.0) };
-            let view = api.client()?.checkpoints().create(&request).await?;
+            let view = create(&api, full, wait, output).await?;
             output.say(format!("wrote and verified {}", summary(&view)));
             output.answer(view, |view| view.id.clone())
         }
         CheckpointCommand::Ls { location, key } => list(&api, location, &key, output).await,
-        CheckpointCommand::Show(Named { checkpoint, key }) => {
+        CheckpointCommand::Show { named: Named { checkpoint, key }, verify: false } => {
             let view = match is_checkpoint_id(&checkpoint) {
                 true => api.client()?.checkpoints().get(&checkpoint).await?,
                 false => source(&checkpoint, key.read()?.as_deref())?.describe().await?,
             };
             show(&view, output)
         }
-        CheckpointCommand::Verify(Named { checkpoint, key }) => {
+        CheckpointCommand::Show { named: Named { checkpoint, key }, verify: true }
+        | CheckpointCommand::Verify(Named { checkpoint, key }) => {
             let view = match is_checkpoint_id(&checkpoint) {
                 true => api.client()?.checkpoints().verify(&checkpoint).await?,
                 false => source(&checkpoint, key.read()?.as_deref())?.verify().await?,
             };
             output.answer(view, |view| format!("intact: {}", summary(view)))
         }
-        CheckpointCommand::Diff { from, to, prefix, key } => {
+        CheckpointCommand::Diff { from, to, documents, key } => {
             let key = key.read()?;
             let key = key.as_deref();
             let from = CheckpointContents::of(load(&api, &from, key).await?);
             let to = CheckpointContents::of(load(&api, &to, key).await?);
-            diff(&from, &to, &NamePattern::new(&prefix.unwrap_or_default()), output)
+            diff(&from, &to, &documents, output)
         }
         CheckpointCommand::Rm(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
@@ -167,6 +175,22 @@ pub async fn checkpoint(
             rescue(&store, &file, key.read()?.as_deref(), output).await
         }
     }
+}
+
+/// A node writes the checkpoint when the wait of one request ends. If `wait` is longer, a later one may be complete.
+async fn create(api: &ApiArg, full: bool, wait: Option<Millis>, output: Output) -> Result<CheckpointView, Error> {
+    let client = api.client()?;
+    let checkpoints = client.checkpoints();
+    let Some(wait) = wait else { return Ok(checkpoints.create(&NewCheckpoint { full, wait_ms: None }).await?) };
+    let ask = async |wait_ms| {
+        let round = crate::wait::deadline(Millis(wait_ms));
+        let view = checkpoints.create(&NewCheckpoint { full, wait_ms: Some(wait_ms) }).await?;
+        // The node does not wait for a member that it cannot reach.
+        let is_final = view.missing.is_empty() || !round.has_passed();
+        Ok((view, is_final))
+    };
+    let (view, _) = crate::wait::in_rounds(crate::wait::deadline(wait), output, ask, |(_, is_final)| *is_final).await?;
+    Ok(view)
 }
 
 /// Chooses the state for `folkmoot run --restore`.
@@ -247,16 +271,18 @@ fn show(view: &CheckpointView, output: Output) -> Result<(), Error> {
     output.either(view, || Block::from(table))
 }
 
-fn diff(from: &CheckpointContents, to: &CheckpointContents, names: &NamePattern, output: Output) -> Result<(), Error> {
+fn diff(from: &CheckpointContents, to: &CheckpointContents, names: &Documents, output: Output) -> Result<(), Error> {
     let mut from = from.documents(names.start()).peekable();
     let mut to = to.documents(names.start()).peekable();
+    let mut is_found = false;
     while let Some(name) = from.peek().into_iter().chain(to.peek()).map(|(name, _)| name).min().cloned() {
         let [before, after] = [&mut from, &mut to].map(|side| Some(side.next_if(|(next, _)| *next == name)?.1));
-        if names.matches(&name) && !is_internal(&name) {
+        if names.contains(&name) && !is_internal(&name) {
             print_diffs(DocumentDiff::between(&name, before.as_ref(), after.as_ref()).as_slice(), output)?;
+            is_found = true;
         }
     }
-    Ok(())
+    names.advice_if_missing().filter(|_| !is_found).map(Error::Nothing).map_or(Ok(()), Err)
 }
 
 async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Error> {

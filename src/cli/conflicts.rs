@@ -6,7 +6,7 @@ use clap::Subcommand;
 use folkmoot_client::{Client, Document, Pages};
 use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
 use folkmoot_core::clock::{Millis, ReplicaId};
-use folkmoot_core::conflict::knowledge::{is_knowledge_conflict, statements};
+use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::conflict::{Class, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
@@ -16,7 +16,9 @@ use folkmoot_terminal::output::{Block, Output, Table, brief, each, word, word_of
 use serde_json::Value;
 
 use self::values::Hosts;
+pub(super) use self::values::written;
 use crate::input;
+use crate::selection::{self, Documents};
 use crate::shared_args::RemoteArgs;
 
 /// List and resolve conflicts: by hand, by policy, or with advice.
@@ -28,12 +30,13 @@ use crate::shared_args::RemoteArgs;
 #[command(after_long_help = "\
 Examples:
   folkmoot conflicts ls --status open
+  folkmoot conflicts ls --status resolved                 # what people and the voters have decided
   folkmoot conflicts show vms/vm-1                        # the values, with hosts and times
   folkmoot conflicts resolve vms/vm-1 --choose 2          # choose a value by its number
   folkmoot conflicts resolve ID --choose oak              # choose the value of the host oak
   folkmoot conflicts resolve ID --value '\"h2\"'            # write another value
   folkmoot conflicts resolve ID --resolver max --dry-run  # show the result of a resolver
-  folkmoot conflicts reopen ID                            # undo the decision
+  folkmoot conflicts undo ID --decision                   # undo the decision
   folkmoot conflicts undo ID                              # restore the overruled value or document
   folkmoot conflicts ledger vms/vm-1                      # list concurrent values of a document
   folkmoot conflicts undo REPLICA:SEQ                     # restore one of them
@@ -42,17 +45,20 @@ You can shorten an ID to its first digits, at least four, if only one conflict h
 If a document has only one conflict, you can give its name instead of an ID.
 Exit code 5: some conflicts wait for a decision (ls --check).")]
 pub enum ConflictsCommand {
-    /// List conflicts
+    /// List conflicts: who wrote what, what won, and why
     Ls {
-        /// Only conflicts with this status
-        #[arg(long, value_parser = Status::ALL.map(Status::name))]
+        /// Only conflicts of this document (vms/vm-1), collection (vms), prefix (config/app/) or pattern ('vms/eu-*')
+        #[arg(value_name = "DOCUMENTS")]
+        documents: Option<Documents>,
+        /// Only conflicts with this status. Without it, those that a person or the voters have resolved are left out
+        #[arg(long, value_parser = [&Status::ALL.map(Status::name)[..], &[Conflict::RESOLVED]].concat())]
         status: Option<String>,
         /// Only conflicts of this severity
         #[arg(long, value_parser = Severity::ALL.map(Severity::name))]
         severity: Option<String>,
-        /// Only conflicts of this collection
-        #[arg(long, value_parser = input::collection)]
-        collection: Option<String>,
+        /// The spelling of version 0.4 for DOCUMENTS
+        #[arg(long, hide = true, conflicts_with = "documents")]
+        collection: Option<Documents>,
         /// Only conflicts whose newest value is at least this old
         #[arg(long, value_name = "DURATION")]
         older_than: Option<Millis>,
@@ -93,7 +99,8 @@ pub enum ConflictsCommand {
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// Undo a decision, so that the conflict is open again
+    /// The former spelling of `conflicts undo --decision`
+    #[command(hide = true)]
     Reopen {
         /// The conflict's id, or its first digits
         id: String,
@@ -101,7 +108,9 @@ pub enum ConflictsCommand {
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// Restore an overruled value, or a deleted document with the edit that lost against its deletion
+    /// Restore an overruled value or a deleted document, or take back a decision
+    ///
+    /// A deleted document comes back with the edit that lost against its deletion.
     Undo {
         /// The conflict's id, the name of a document, or the write id (dot) of the value to restore
         #[arg(value_name = "ID|DOCUMENT|DOT")]
@@ -109,6 +118,9 @@ pub enum ConflictsCommand {
         /// The write id (dot) of the value to restore. Use it if several values were overruled
         #[arg(long, value_name = "DOT")]
         dot: Option<String>,
+        /// Take back the decision on the conflict with this id, so that the conflict is open again
+        #[arg(long, conflicts_with = "dot")]
+        decision: bool,
         /// The name to record as the author of this change [default: $USER]
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
@@ -116,7 +128,7 @@ pub enum ConflictsCommand {
     /// List concurrent values that this node saw, and the outcome of each
     Ledger {
         /// Only values of this document
-        #[arg(value_name = "DOCUMENT")]
+        #[arg(value_name = "DOCUMENT", value_parser = selection::one)]
         document: Option<Address>,
         /// The maximum number of values to list
         #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
@@ -128,12 +140,15 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
     let client = api.client()?;
     let conflicts = client.conflicts();
     match command {
-        ConflictsCommand::Ls { status, severity, collection, older_than, check } => {
+        ConflictsCommand::Ls { documents, status, severity, collection, older_than, check } => {
+            let is_resolved = status.as_deref() == Some(Conflict::RESOLVED);
             let status = Status::ALL.into_iter().find(|known| Some(known.name()) == status.as_deref());
             let severity = Severity::ALL.into_iter().find(|known| Some(known.name()) == severity.as_deref());
             let older_than_ms = older_than.map(|age| age.0);
+            let documents = documents.or(collection);
+            let collection = documents.as_ref().and_then(Documents::collection).map(str::to_owned);
             let filter = ConflictFilter { status, severity, collection, older_than_ms, ..ConflictFilter::default() };
-            list(&client, filter, check, output).await
+            list(&client, documents.as_ref(), filter, is_resolved, check, output).await
         }
         ConflictsCommand::Show { id } => show(&client, &id, output).await,
         ConflictsCommand::Resolve { id, choose, value, resolver, criteria, order, dry_run, by } => {
@@ -151,14 +166,14 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             let request = Resolution { choose, value, resolver, criteria, order, by: Some(actor_name(by)) };
             output.answer(conflicts.resolve(&id, &request, dry_run).await?, wrote)
         }
-        ConflictsCommand::Reopen { id, by } => {
+        ConflictsCommand::Undo { id, by, decision: true, .. } | ConflictsCommand::Reopen { id, by } => {
             let id = whole(&client, &id, &[IdSource::Decided, IdSource::Listed]).await?;
             output.answer(conflicts.reopen(&id, &By { by: Some(actor_name(by)) }).await?, |now| match &now.conflict {
                 Some(id) => format!("opened again, as the new conflict {id}"),
                 None => "opened again, as a new conflict: find it with `folkmoot conflicts ls`".to_owned(),
             })
         }
-        ConflictsCommand::Undo { id, dot, by } => {
+        ConflictsCommand::Undo { id, dot, by, decision: false } => {
             let id = only(&client, &id).await?;
             output.answer(conflicts.undo(&id, &Undo { dot, by: Some(actor_name(by)) }).await?, wrote)
         }
@@ -181,33 +196,43 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
     }
 }
 
-async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: Output) -> Result<(), Error> {
+async fn list(
+    client: &Client,
+    documents: Option<&Documents>,
+    mut filter: ConflictFilter,
+    is_resolved: bool,
+    check: bool,
+    output: Output,
+) -> Result<(), Error> {
     if check && client.conflicts().check().await?.behind {
         let message = "the node has not checked all its writes within 30 s: try again when it has less to do";
         return Err(Error::Failed(message.to_owned()));
     }
     let mut waiting = 0;
-    let mut table =
-        Table::new(["ID", "STATUS", "SEVERITY", "CLASS", "DOCUMENT", "FIELD OR RULE", "VALUE OR CAUSE", "BY"])
-            .wrap(&[6, 7]);
+    let hosts = if output.json { Hosts::default() } else { Hosts::of(client).await? };
+    let head = ["ID", "STATUS", "SEVERITY", "CLASS", "DOCUMENT", "FIELD OR RULE", "RESULT", "WHAT HAPPENED"];
+    let mut table = Table::new(head).wrap(&[6, 7]);
     let page = async |after| {
         filter.after = after;
-        client.conflicts().list(&filter, 1_000).await.map(|page| Page { items: page.items, next: page.next })
+        let page = match is_resolved {
+            true => client.conflicts().list_resolved(&filter, 1_000).await?,
+            false => client.conflicts().list(&filter, 1_000).await?,
+        };
+        Ok(Page { items: page.items, next: page.next })
     };
     let show = |item: Conflict| {
-        waiting += u32::from(item.status != Status::Settled.name());
-        let resolver = item.resolver.as_deref().unwrap_or_default();
-        let by = item.policy.as_ref().map_or_else(|| resolver.to_owned(), |policy| format!("{resolver} ({policy})"));
-        let value = item.value.as_ref().filter(|value| !value.is_null()).map(brief);
-        let pair = statements(&item.siblings).filter(|_| is_knowledge_conflict(&item.document));
-        let value = pair.map(|pair| pair.map(|it| brief(it.sentence())).join(" / ")).or(value);
-        let value = match (value, &item.cause) {
-            (Some(value), Some(cause)) => format!("{value} ({cause})"),
-            (value, cause) => value.or_else(|| cause.clone()).unwrap_or_default(),
-        };
+        let mut involved = std::iter::once(&item.document).chain(&item.others);
+        if documents.is_some_and(|documents| !involved.any(|name| documents.contains(name))) {
+            return Ok(());
+        }
+        waiting += u32::from(!is_resolved && item.status != Status::Settled.name());
+        let result = values::result(&item);
+        let writes = hosts.writes(&item);
+        let why = values::why(&item);
+        let story = if writes.is_empty() { why } else { format!("{writes}. {why}") };
         let Conflict { id, status, severity, class, document, .. } = &item;
         let id = id.get(..LISTED_ID_LEN).unwrap_or(id);
-        output.row(&mut table, &item, [id, status, severity, class, document, place(&item), &value, &by])
+        output.row(&mut table, &item, [id, status, severity, class, document, place(&item), &result, &story])
     };
     each(page, show).await?;
     output.table(table.if_empty("no conflicts"))?;
@@ -239,7 +264,7 @@ fn is_document(typed: &str) -> bool {
 
 /// The conflicts that involve a document. Fails if there are none.
 async fn of_document(client: &Client, name: &str) -> Result<Vec<Conflict>, Error> {
-    let address = Address::parse(name).map_err(|error| Error::Usage(error.to_string()))?;
+    let address = selection::one(name).map_err(Error::Usage)?;
     let mut filter = ConflictFilter { document: Some(address.to_string()), ..ConflictFilter::default() };
     let mut found = Vec::new();
     loop {
@@ -251,7 +276,10 @@ async fn of_document(client: &Client, name: &str) -> Result<Vec<Conflict>, Error
         }
     }
     if found.is_empty() {
-        let message = format!("{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values");
+        let message = format!(
+            "{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values, and \
+             `folkmoot conflicts ls --status resolved` what people and the voters have decided"
+        );
         return Err(Error::Nothing(message));
     }
     found.sort_by(|a, b| place(a).cmp(place(b)));

@@ -1,4 +1,4 @@
-//! `folkmoot members connections`: the summary of a node's WebSockets.
+//! `folkmoot members peers --clients`: the summary of a node's WebSockets.
 
 use folkmoot_client::Client;
 use folkmoot_contract::SocketSummary;

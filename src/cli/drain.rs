@@ -15,7 +15,7 @@ use crate::evacuation;
 /// handed out work just before it learned of the drain.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Give a worker no new tasks, VMs or reservations, until `worker undrain`
+/// Give a worker no new tasks, VMs or reservations, until you end the drain with --undo
 ///
 /// Its tasks run to their end. Its VMs run until you migrate or stop them, or use --migrate. The worker stays drained
 /// when it restarts. A drain of a host also drains the workers on it, except those that you have registered.
@@ -24,19 +24,25 @@ pub struct DrainArgs {
     /// The worker's id
     #[arg(required_unless_present = "wait")]
     id: Option<String>,
-    /// Wait until the worker has no task and no VM. With a duration, exit with 1 if that takes longer
+    /// Wait until the worker has no task and no VM. With a duration, exit with 10 if that takes longer
     #[arg(long, value_name = "DURATION")]
     wait: Option<Option<String>>,
     /// Move its VMs, one at a time, each to the standby with the most room. If one has nowhere to go, nothing changes
     #[arg(long)]
     migrate: bool,
+    /// End the drain, so that the worker gets new work again
+    #[arg(long, conflicts_with_all = ["wait", "migrate"])]
+    undo: bool,
 }
 
 pub async fn drain(args: DrainArgs, client: &Client, output: Output) -> Result<(), Error> {
-    let DrainArgs { id, mut wait, migrate } = args;
+    let DrainArgs { id, mut wait, migrate, undo } = args;
     // In `--wait ID`, the parser takes the id for the duration.
     let id = id.or_else(|| wait.as_mut()?.take());
     let id = id.ok_or_else(|| Error::Usage("name the worker, as in `folkmoot worker drain w1 --wait`".to_owned()))?;
+    if undo {
+        return output.either(&client.workers().undrain(&id).await?, || format!("worker {id} gets work again"));
+    }
     let limit = wait.clone().flatten().map(|text| text.parse::<Millis>()).transpose().map_err(Error::Usage)?;
     let end = Deadline::after(limit.map_or(Duration::MAX, |limit| Duration::from_millis(limit.0)));
     let nodes = client.failover();
@@ -80,7 +86,7 @@ async fn wait_until_idle(
         }
         if let Some(obstacle) = obstacle {
             if let Some(limit) = limit.filter(|_| end.has_passed()) {
-                return Err(Error::Failed(format!("after {limit}, {obstacle}. The worker stays drained")));
+                return Err(Error::TimedOut(format!("after {limit}, {obstacle}. The worker stays drained")));
             }
             if obstacle != said {
                 output.say(format!("waiting: {obstacle}"));

@@ -48,7 +48,16 @@ pub async fn invite(args: InviteArgs, output: Output) -> Result<(), Error> {
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
     /// Show the number and the fingerprint of the key, and which key each member has. Prints no secret
-    Show,
+    #[command(after_long_help = "\
+Examples:
+  folkmoot keys show --ca > ca.pem
+  curl --cacert ca.pem https://10.0.0.5:7117/healthz")]
+    Show {
+        /// Print the certificate of the authority (CA) that signs the certificates of all nodes. curl and browsers need
+        /// it for TLS, but a client string already has it
+        #[arg(long)]
+        ca: bool,
+    },
     /// Replace the key on all members, while they run. Needs a quorum.
     ///
     /// Earlier join strings stop working. A member that is unreachable now needs a new string from `folkmoot invite`.
@@ -58,15 +67,17 @@ pub enum KeysCommand {
         #[arg(long)]
         ca: bool,
     },
-    Ca(ca::CaArgs),
+    /// The former spelling of `keys show --ca`
+    #[command(hide = true)]
+    Ca,
 }
 
 pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
-        KeysCommand::Show => output.answer(client.keys().status().await?, shown),
+        KeysCommand::Show { ca: false } => output.answer(client.keys().status().await?, shown),
         KeysCommand::Rotate { ca } => output.answer(client.keys().rotate(ca).await?, |done| Block(rotated(done))),
-        KeysCommand::Ca(_) => ca::ca(&client, output).await,
+        KeysCommand::Show { ca: true } | KeysCommand::Ca => ca::ca(&client, output).await,
     }
 }
 

@@ -1,6 +1,7 @@
 //! `knowledge`: facts that agents share, and the duplicates and contradictions among them.
 
 use clap::Subcommand;
+use folkmoot_client::Client;
 use folkmoot_contract::{KnowledgeFilter, KnowledgeItem, KnowledgeQuestion, Page};
 use folkmoot_fleet::knowledge::Finding;
 use folkmoot_terminal::exit::Error;
@@ -20,9 +21,9 @@ Examples:
   folkmoot agent knowledge add 'The gateway of rack A is 10.0.0.1' --source agent-3 --confidence 0.9
   folkmoot agent knowledge add 'Rack B loses power at noon' --urgency 2 --broadcast all
   folkmoot agent knowledge ls --text gateway
-  folkmoot agent knowledge similar 'The gateway of rack A is 10.0.0.2'
-  folkmoot agent knowledge similar --id 0198c…
-  folkmoot conflicts ls --collection knowledge")]
+  folkmoot agent knowledge ls --similar 'The gateway of rack A is 10.0.0.2'
+  folkmoot agent knowledge ls --similar-id 0198c…
+  folkmoot conflicts ls knowledge")]
 pub enum KnowledgeCommand {
     /// Add an item, and show what it repeats or contradicts
     Add {
@@ -54,7 +55,7 @@ pub enum KnowledgeCommand {
         #[command(flatten)]
         key: IdempotencyKeyArg,
     },
-    /// List items, and the observations in the memory of agents
+    /// List items and the observations in the memory of agents, or find duplicates and contradictions
     Ls {
         /// Only items of this type
         #[arg(long = "type", value_name = "TYPE")]
@@ -68,8 +69,15 @@ pub enum KnowledgeCommand {
         /// Also list the items that a decision has superseded
         #[arg(long)]
         superseded: bool,
+        /// List the items that this text repeats or contradicts. It is compared with facts, unless you give --type
+        #[arg(long, value_name = "TEXT", conflicts_with_all = ["source", "text", "superseded"])]
+        similar: Option<String>,
+        /// List the items that the item with this id repeats or contradicts
+        #[arg(long, value_name = "ID", conflicts_with_all = ["kind", "source", "text", "superseded", "similar"])]
+        similar_id: Option<String>,
     },
-    /// Compare a text or an item with the stored items, and list duplicates and contradictions
+    /// The former spelling of `agent knowledge ls --similar`
+    #[command(hide = true)]
     Similar {
         /// The text to compare
         #[arg(required_unless_present = "id", conflicts_with = "id")]
@@ -101,7 +109,10 @@ pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>
             }
             Ok(())
         }
-        KnowledgeCommand::Ls { kind, source, text, superseded } => {
+        KnowledgeCommand::Ls { kind, similar, similar_id, .. } if similar.is_some() || similar_id.is_some() => {
+            list_similar(&client, similar, similar_id, kind.unwrap_or_else(|| "fact".to_owned()), output).await
+        }
+        KnowledgeCommand::Ls { kind, source, text, superseded, .. } => {
             let mut filter = KnowledgeFilter { kind, source, text, superseded, memory: None, after: None };
             let page = async |after| {
                 filter.after = after;
@@ -114,15 +125,24 @@ pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>
             let table = Table::new(["ID", "TYPE", "SOURCE", "STATUS", "CONTENT"]).wrap(&[4]).if_empty("no items");
             output.list(table, page, |_| false, cells).await
         }
-        KnowledgeCommand::Similar { content, id, kind } => {
-            let kind = content.is_some().then_some(kind);
-            let question = KnowledgeQuestion { id, kind, content, ..KnowledgeQuestion::default() };
-            let table = Table::new(["CLASS", "SCORE", "ITEM", "REASON"]).wrap(&[3]).if_empty("no similar items");
-            let similar = knowledge.similar(&question).await?;
-            similar.index.warning.into_iter().for_each(|warning| output.say(warning));
-            output.rows(table, &similar.findings, cells)
-        }
+        KnowledgeCommand::Similar { content, id, kind } => list_similar(&client, content, id, kind, output).await,
     }
+}
+
+/// Compares a text of the type `kind`, or else the item with this id, with the stored items.
+async fn list_similar(
+    client: &Client,
+    content: Option<String>,
+    id: Option<String>,
+    kind: String,
+    output: Output,
+) -> Result<(), Error> {
+    let kind = content.is_some().then_some(kind);
+    let question = KnowledgeQuestion { id, kind, content, ..KnowledgeQuestion::default() };
+    let table = Table::new(["CLASS", "SCORE", "ITEM", "REASON"]).wrap(&[3]).if_empty("no similar items");
+    let similar = client.knowledge().similar(&question).await?;
+    similar.index.warning.into_iter().for_each(|warning| output.say(warning));
+    output.rows(table, &similar.findings, cells)
 }
 
 /// Parses a number from 0 to 1. Refuses NaN, because JSON has no NaN and the node would get null.

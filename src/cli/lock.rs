@@ -1,4 +1,4 @@
-//! `lock` and `voters`: locks, and the nodes that grant them.
+//! `lock` and `members ls --voters`: locks, and the nodes that grant them.
 
 use clap::Subcommand;
 use folkmoot_client::view::ClusterView;
@@ -10,11 +10,11 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, each};
 
 use crate::conflicts::actor_name;
-use crate::shared_args::{HoldArgs, Id, RemoteArgs, describe_id};
-use crate::{job, shared_args};
+use crate::shared_args::{HoldArgs, RemoteArgs, describe_id};
+use crate::{job, shared_args, wait};
 
-const NOT_A_VOTER: &str = "this node is not a voter, so it cannot list the locks: ask a node that `folkmoot voters` \
-                           lists, or name a lock in `folkmoot lock show`";
+const NOT_A_VOTER: &str = "this node is not a voter, so it cannot list the locks: ask a node that \
+                           `folkmoot members ls --voters` lists, or name a lock in `folkmoot lock show`";
 
 /// Acquire, renew and release cluster-wide locks.
 ///
@@ -26,7 +26,7 @@ const NOT_A_VOTER: &str = "this node is not a voter, so it cannot list the locks
 Examples:
   folkmoot lock run backup -- ./backup.sh   # holds the lock while the command runs
   folkmoot lock acquire backup --lease 30s  # prints the token; exit code 6: somebody else holds it
-  folkmoot lock acquire backup --wait 20s   # waits up to 20 s if somebody else holds it
+  folkmoot lock acquire backup --wait 10m   # waits up to 10 minutes if somebody else holds it
   folkmoot lock renew backup --token 5
   folkmoot lock release backup --token 5
   folkmoot lock show backup
@@ -38,14 +38,8 @@ Without a quorum, every change is refused with exit code 7.")]
 #[command(mut_subcommands = describe_id("NAME", "The lock's name"))]
 pub enum LockCommand {
     Run(job::LockRunArgs),
-    /// List the periods of `lock run --once`, and how their runs ended
-    #[command(after_long_help = "\
-Examples:
-  folkmoot lock runs backup
-  folkmoot lock runs backup --json | jq 'select(.state != \"done\")'
-
-The states are running, done, failed, stopped and unknown.
-A run is unknown if its holder has lost the lock without reporting the end.")]
+    /// The former spelling of `lock show --runs`
+    #[command(hide = true)]
     Runs {
         /// The lock's name
         name: String,
@@ -60,7 +54,7 @@ A run is unknown if its holder has lost the lock without reporting the end.")]
         /// The length of the lease
         #[arg(long, value_name = "DURATION", default_value = "30s")]
         lease: Millis,
-        /// The maximum time to wait if somebody else holds the lock (up to 30s)
+        /// The maximum time to wait for the lock, for a node, and for a quorum
         #[arg(long, value_name = "DURATION", default_value = "0s")]
         wait: Millis,
         /// A request id of 32 random hex digits. If you repeat the command with the same id, you get the same token
@@ -79,8 +73,21 @@ A run is unknown if its holder has lost the lock without reporting the end.")]
     },
     /// List the locks that somebody holds. The node must be a voter
     Ls,
-    /// Show the holder of a lock, and the number of waiting clients
-    Show(Id),
+    /// Show the holder of a lock and the number of waiting clients, or its past runs
+    #[command(after_long_help = "\
+Examples:
+  folkmoot lock show backup
+  folkmoot lock show backup --runs --json | jq 'select(.state != \"done\")'
+
+The states of a run are running, done, failed, stopped and unknown.
+A run is unknown if its holder has lost the lock without reporting the end.")]
+    Show {
+        /// The lock's name
+        name: String,
+        /// List the periods of `lock run --once`, and how their runs ended
+        #[arg(long)]
+        runs: bool,
+    },
 }
 
 pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: Output) -> Result<(), Error> {
@@ -88,10 +95,13 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
     let locks = client.locks();
     match command {
         LockCommand::Run(args) => job::run(args, &api, &client, output).await,
-        LockCommand::Runs { name } => job::list_runs(&name, &client, output).await,
+        LockCommand::Show { name, runs: true } | LockCommand::Runs { name } => {
+            job::list_runs(&name, &client, output).await
+        }
         LockCommand::Acquire { name, holder, lease, wait, request } => {
-            let request = LockRequest { holder: actor_name(holder), lease_ms: lease.0, wait_ms: wait.0, request };
-            let grant = locks.acquire(&name, &request).await?;
+            let request = LockRequest { holder: actor_name(holder), lease_ms: lease.0, wait_ms: 0, request };
+            let acquire = async |wait_ms| locks.acquire(&name, &LockRequest { wait_ms, ..request.clone() }).await;
+            let grant = wait::in_rounds(wait::deadline(wait), output, acquire, |_| true).await?;
             warn_of_writes(grant.writes_may_be_missing, output);
             if grant.writes_may_be_missing {
                 output.say("if the data is right, end this warning with `folkmoot lock release --dismiss-warning`");
@@ -109,7 +119,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
             };
             output.either(&released, || format!("{id} is free"))
         }
-        LockCommand::Show(Id { id }) => output.rows(table(), &[locks.get(&id).await?], cells),
+        LockCommand::Show { name, runs: false } => output.rows(table(), &[locks.get(&name).await?], cells),
         LockCommand::Ls => {
             let mut table = table();
             let mut is_voter = true;

@@ -13,22 +13,27 @@ use crate::conflicts::actor_name;
 use crate::keys::rotated;
 use crate::shared_args::RemoteArgs;
 use crate::status::{address_list, closed_gate, member_addresses};
-use crate::{connections, replica};
+use crate::{connections, lock, replica};
 
 /// Manage the nodes of the cluster, their votes and their replicas.
 ///
-/// To add a member, use `folkmoot invite`. To check the quorum, use `folkmoot voters`.
+/// To add a member, use `folkmoot invite`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   folkmoot members ls
+  folkmoot members ls --voters   # checks the quorum
   folkmoot members show oak
   folkmoot members peers         # shows why this node cannot reach another one
   folkmoot members leave --yes   # removes this node
   folkmoot members rm oak --yes  # removes a node that is lost")]
 pub enum MembersCommand {
     /// List the members, and mark the voters
-    Ls,
+    Ls {
+        /// List only the voters, and check whether this node reaches a majority of them
+        #[arg(long)]
+        voters: bool,
+    },
     /// Show a member
     Show {
         /// The node id or the name of the member
@@ -60,7 +65,7 @@ pub enum MembersCommand {
     /// higher than all old ones. The audit records the recovery. A node without the cluster's data refuses.
     /// With a client string, name the node with --api.
     Recover {
-        /// The version of the list of voters, as `folkmoot --json voters` shows it
+        /// The version of the list of voters, as `folkmoot --json members ls --voters` shows it
         #[arg(long, value_name = "N")]
         version: u64,
     },
@@ -75,10 +80,14 @@ pub enum MembersCommand {
         yes: bool,
     },
     /// List this node's links to other nodes, with their traffic and their last error
-    Peers,
-    /// Count the WebSocket connections and subscriptions of this node.
-    ///
-    /// Also shows how many clients are slow, why connections have ended, and the numbers for each token.
+    Peers {
+        /// Show its WebSocket clients instead: their number, their subscriptions, which of them are slow, and why
+        /// connections have ended
+        #[arg(long)]
+        clients: bool,
+    },
+    /// The former spelling of `members peers --clients`
+    #[command(hide = true)]
     Connections,
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
@@ -90,7 +99,8 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
         _ => api.client()?,
     };
     match command {
-        MembersCommand::Ls => {
+        MembersCommand::Ls { voters: true } => lock::voters(api, output).await,
+        MembersCommand::Ls { voters: false } => {
             let view = client.cluster_view().await?;
             let voters = client.members().voters().await?;
             let mut members: Vec<_> = view.members.iter().map(|member| Member::new(member, &voters)).collect();
@@ -139,11 +149,13 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             };
             output.either(&gate, || "the gate is open".to_owned())
         }
-        MembersCommand::Peers => {
+        MembersCommand::Peers { clients: false } => {
             let table = Table::new(["NAME", "NODE", "LINK", "IN", "OUT", "ADDRESSES", "LAST ERROR"]).wrap(&[5, 6]);
             output.rows(table.if_empty("this node has no peers"), &client.members().peers().await?.peers, peer_cells)
         }
-        MembersCommand::Connections => connections::connections(&client, output).await,
+        MembersCommand::Peers { clients: true } | MembersCommand::Connections => {
+            connections::connections(&client, output).await
+        }
         MembersCommand::Replica(command) => replica::replica(command, client, output).await,
     }
 }

@@ -27,7 +27,7 @@ Examples:
   folkmoot message ls ash --group builders        # prints a position for `ack`
   folkmoot message ls ash --group builders --ack  # prints the messages, and acknowledges them
   folkmoot message ls --task build-7              # prints all messages among the agents of a task
-  folkmoot message watch ash --ack                # also waits for new messages")]
+  folkmoot message ls ash --watch --ack           # also waits for new messages")]
 pub enum MessageCommand {
     /// Send a message, and print its id
     Send {
@@ -63,14 +63,16 @@ pub enum MessageCommand {
         name: Option<String>,
         #[command(flatten)]
         inbox: InboxArgs,
-        /// The maximum number of messages to list
-        #[arg(long, value_name = "N", default_value_t = 100)]
-        #[arg(value_parser = clap::value_parser!(u64).range(1..=PAGE_MAX as u64))]
-        limit: u64,
+        /// The maximum number of messages to list [default: 100, or no limit with --watch]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+        limit: Option<u64>,
+        /// Then wait for new messages. Each line has the priority, the sender, the mailbox, the body and the kind, if
+        /// any. Tabs separate them
+        #[arg(long, requires = "name")]
+        watch: bool,
     },
-    /// Like `ls`, and then wait for new messages
-    ///
-    /// Each line has the priority, the sender, the mailbox, the body and the kind, if any. Tabs separate them.
+    /// The former spelling of `message ls --watch`
+    #[command(hide = true)]
     Watch {
         /// The receiver. It gets the messages to this name and to all
         #[arg(value_parser = receiver)]
@@ -103,7 +105,7 @@ pub struct InboxArgs {
     #[arg(long)]
     task: Option<String>,
     /// Skip the messages up to this position
-    #[arg(long, value_name = "POSITION")]
+    #[arg(long, value_name = "POSITION", value_parser = position, allow_hyphen_values = true)]
     since: Option<String>,
     /// Acknowledge the messages after printing them
     #[arg(long, requires = "name")]
@@ -113,6 +115,14 @@ pub struct InboxArgs {
 fn ttl(text: &str) -> Result<Millis, String> {
     let ttl: Millis = text.parse()?;
     if (1..=TTL_MS_MAX).contains(&ttl.0) { Ok(ttl) } else { Err("choose a time from 1ms to 30d".to_owned()) }
+}
+
+/// Elsewhere, `--since` also takes a time. But a mailbox is not ordered by time.
+fn position(text: &str) -> Result<String, String> {
+    match crate::time::wall_ms(text) {
+        Ok(_) => Err("a mailbox is read from a position, which `folkmoot message ls` prints, not from a time".into()),
+        Err(_) => Ok(text.to_owned()),
+    }
 }
 
 fn receiver(text: &str) -> Result<String, String> {
@@ -146,9 +156,15 @@ pub async fn message(RemoteArgs { api, command }: RemoteArgs<MessageCommand>, ou
             say_if_dropped(&sent.dropped, output);
             output.answer(sent, |sent| sent.id.clone())
         }
-        MessageCommand::Ls { name, inbox, limit } => list(&client, name.as_deref(), &inbox, limit, output).await,
-        MessageCommand::Watch { name, inbox, limit } => {
+        MessageCommand::Ls { name: Some(name), inbox, limit, watch: true }
+        | MessageCommand::Watch { name, inbox, limit } => {
             watch(&client, &name, &inbox, limit.unwrap_or(u64::MAX), output).await
+        }
+        MessageCommand::Ls { limit: Some(limit), .. } if limit > PAGE_MAX as u64 => {
+            Err(Error::Usage(format!("--limit can be at most {PAGE_MAX}, unless you add --watch")))
+        }
+        MessageCommand::Ls { name, inbox, limit, .. } => {
+            list(&client, name.as_deref(), &inbox, limit.unwrap_or(100), output).await
         }
         MessageCommand::Ack { name, position, task } => {
             let receipt = client.messages().acknowledge(&name, &Acknowledgement { position, task }).await?;

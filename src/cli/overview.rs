@@ -1,15 +1,29 @@
-//! The list of commands in `folkmoot --help`, grouped by what people want to do.
+//! The lists of commands in `folkmoot -h` and `folkmoot --help`, grouped by what people want to do.
 
-use clap::{Command, Subcommand};
+use clap::Command;
 
+/// The commands for the first day, which `folkmoot -h` shows.
+const FIRST_PAGE: [(&str, &[&str]); 4] = [
+    ("Run a cluster", &["demo", "run", "invite", "status"]),
+    ("Read and write documents", &["get", "ls", "put", "patch", "rm", "watch"]),
+    ("Look back and undo", &["timeline", "history", "restore", "conflicts"]),
+    ("Coordinate hosts", &["lock", "task"]),
+];
+
+const ELSEWHERE: &str = "\
+`folkmoot --help` lists all commands, also those for members, backups, VMs,
+services, AI agents and tests. `folkmoot COMMAND --help` explains one of them.
+Wherever there is `ls` or `rm`, you can also type `list` or `delete`.";
+
+/// All commands, which `folkmoot --help` shows.
 const GROUPS: [(&str, &[&str]); 9] = [
-    ("Run a node", &["run", "config", "version"]),
-    ("Manage members and access", &["members", "voters", "invite", "keys", "token"]),
+    ("Run a node", &["run", "config"]),
+    ("Manage members and access", &["members", "invite", "keys", "token"]),
     (
         "Read and write documents",
         &["get", "ls", "nearest", "put", "patch", "rm", "incr", "set", "watch", "schema", "export", "import"],
     ),
-    ("Look back and undo", &["history", "restore", "checkpoint"]),
+    ("Look back and undo", &["timeline", "history", "restore", "checkpoint"]),
     ("Coordinate hosts", &["lock", "vm", "task", "queue", "worker", "service", "template", "message", "cache"]),
     ("Connect AI agents", &["mcp", "agent"]),
     ("Resolve conflicts", &["conflicts", "partition"]),
@@ -17,21 +31,54 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("Try and test", &["demo", "cluster", "sim", "chaos"]),
 ];
 
-/// Builds the help template. It is needed because clap cannot group commands.
-pub fn template<C: Subcommand>() -> String {
-    let program = C::augment_subcommands(Command::new("folkmoot"));
+/// Sets up the help and the aliases of the whole program. It is a trait, so that `#[command(…)]` can call it.
+pub trait Layout {
+    fn arrange_commands(self) -> Self;
+}
+
+impl Layout for Command {
+    /// clap cannot group commands, so the lists take the place of the text before the help.
+    fn arrange_commands(self) -> Self {
+        let first_page = format!("{}\n\n{ELSEWHERE}", list(&self, &FIRST_PAGE));
+        let all = list(&self, &GROUPS);
+        let heading = *self.get_styles().get_header();
+        let head = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
+        self.help_template(format!("{head}{heading}Options:{heading:#}\n{{options}}{{after-help}}"))
+            .before_help(first_page)
+            .before_long_help(all)
+            .mut_subcommands(|command| add_aliases(set_order(command)))
+    }
+}
+
+/// The man page and the completions list the commands in the order of the groups.
+fn set_order(command: Command) -> Command {
+    let mut names = GROUPS.iter().flat_map(|(_, names)| names.iter());
+    let place = names.position(|name| *name == command.get_name());
+    command.display_order(place.unwrap_or(usize::MAX))
+}
+
+fn add_aliases(command: Command) -> Command {
+    let aliases: &[&str] = match command.get_name() {
+        "ls" => &["list"],
+        // Users of etcd and Redis type `del`.
+        "rm" => &["delete", "del"],
+        _ => &[],
+    };
+    command.aliases(aliases).mut_subcommands(add_aliases)
+}
+
+fn list(program: &Command, groups: &[(&str, &[&str])]) -> String {
     let heading = program.get_styles().get_header();
     let literal = program.get_styles().get_literal();
-    let mut groups = String::new();
-    for (title, names) in GROUPS {
-        groups += &format!("{heading}{title}:{heading:#}\n");
+    let mut text = String::new();
+    for (title, names) in groups {
+        text += &format!("{heading}{title}:{heading:#}\n");
         for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
-            groups += &format!("  {literal}{:<11}{literal:#}  {}\n", command.get_name(), summary(command));
+            text += &format!("  {literal}{:<11}{literal:#}  {}\n", command.get_name(), summary(command));
         }
-        groups += "\n";
+        text += "\n";
     }
-    let head = "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\n";
-    format!("{head}{groups}{heading}Options:{heading:#}\n{{options}}{{after-help}}")
+    text.trim_end().to_owned()
 }
 
 /// The first sentence of the command's own description.

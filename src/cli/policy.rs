@@ -25,7 +25,7 @@ use crate::shared_args::RemoteArgs;
 #[command(after_long_help = "\
 Examples:
   folkmoot conflicts policy test policies.toml cases.toml  # test it on examples; needs no node
-  folkmoot conflicts policy preview policies.toml          # show its effect on current conflicts
+  folkmoot conflicts policy test policies.toml             # show its effect on current conflicts
   folkmoot conflicts policy put vms policies.toml
   folkmoot conflicts policy ls
 
@@ -53,14 +53,16 @@ pub enum PolicyCommand {
     },
     /// Remove a policy, on all nodes
     Rm(PolicyName),
-    /// Test a policy on example conflicts. Needs no node
+    /// Test a policy on example conflicts, or show which current conflicts it would resolve differently
     Test {
         /// The policy, as TOML
         policy: PathBuf,
-        /// The conflicts and the expected results, as TOML
-        cases: PathBuf,
+        /// The conflicts and the expected results, as TOML. With this file, no node is needed [default: the current
+        /// conflicts]
+        cases: Option<PathBuf>,
     },
-    /// Show which current conflicts a policy would resolve differently
+    /// The former spelling of `conflicts policy test POLICY`
+    #[command(hide = true)]
     Preview {
         /// The policy, as TOML
         file: PathBuf,
@@ -104,8 +106,10 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
             let receipt = api.client()?.documents().delete(&name, &WriteOptions::default()).await?;
             output.either(&receipt, || format!("policy {} is removed", name.id()))
         }
-        PolicyCommand::Test { policy, cases } => api.refuse_flags().and_then(|()| test(&policy, &cases, output)),
-        PolicyCommand::Preview { file } => {
+        PolicyCommand::Test { policy, cases: Some(cases) } => {
+            api.refuse_flags().and_then(|()| test(&policy, &cases, output))
+        }
+        PolicyCommand::Test { policy: file, cases: None } | PolicyCommand::Preview { file } => {
             let client = api.client()?;
             let policy = read(&file)?;
             preview(&client, &policy, output).await

@@ -23,7 +23,7 @@ Examples:
   folkmoot members replica fence 4f2c --seq 1200
   folkmoot members replica show 4f2c           # show how much is quarantined
   folkmoot members replica release 4f2c
-  folkmoot members replica discard 4f2c --yes  # discard its quarantined writes")]
+  folkmoot members replica release 4f2c --discard --yes  # discard its quarantined writes")]
 pub enum ReplicaCommand {
     /// List the replicas. For each replica, show its fence and its last write that reached this node
     Ls {
@@ -44,9 +44,19 @@ pub enum ReplicaCommand {
         #[arg(long)]
         seq: Option<u64>,
     },
-    /// Apply the quarantined writes, and let the replica continue
-    Release(Decision),
-    /// Discard the quarantined writes permanently
+    /// End a quarantine: apply its writes and let the replica continue, or discard the writes
+    Release {
+        #[command(flatten)]
+        decision: Decision,
+        /// Discard the quarantined writes permanently, instead of applying them
+        #[arg(long)]
+        discard: bool,
+        /// Really discard the writes. Without this option, --discard only shows what would happen
+        #[arg(long, requires = "discard")]
+        yes: bool,
+    },
+    /// The former spelling of `members replica release --discard`
+    #[command(hide = true)]
     Discard {
         #[command(flatten)]
         decision: Decision,
@@ -85,11 +95,15 @@ pub async fn replica(command: ReplicaCommand, client: Client, output: Output) ->
         ReplicaCommand::Fence { decision: Decision { id, reason }, seq } => {
             replicas.fence(&id, &by, &NewFence { seq, reason }).await?
         }
-        ReplicaCommand::Release(Decision { id, reason }) => replicas.release(&id, &by, reason).await?,
-        ReplicaCommand::Discard { decision: Decision { id, reason }, yes: true } => {
+        ReplicaCommand::Release { decision: Decision { id, reason }, discard: false, .. } => {
+            replicas.release(&id, &by, reason).await?
+        }
+        ReplicaCommand::Release { decision: Decision { id, reason }, discard: true, yes: true }
+        | ReplicaCommand::Discard { decision: Decision { id, reason }, yes: true } => {
             replicas.discard(&id, &by, reason).await?
         }
-        ReplicaCommand::Discard { decision: Decision { id, .. }, yes: false } => {
+        ReplicaCommand::Release { decision: Decision { id, .. }, discard: true, yes: false }
+        | ReplicaCommand::Discard { decision: Decision { id, .. }, yes: false } => {
             output.say(Block(format!(
                 "{}\nThis would discard the quarantined writes permanently, and all writes that only its node has. \
                  That node then copies the state of the others. To do it, add --yes",

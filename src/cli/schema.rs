@@ -24,7 +24,7 @@ use crate::shared_args::RemoteArgs;
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot schema check jobs jobs.toml  # finds errors, and documents that do not fit
+  folkmoot schema put jobs jobs.toml --dry-run  # finds errors, and documents that do not fit
   folkmoot schema put jobs jobs.toml
   folkmoot schema show jobs > jobs.toml
   folkmoot schema ls
@@ -34,7 +34,7 @@ A schema:
   ttl_delete = true  # deletes a document when its fields with ttl_ms have expired
 
   [fields.attempts]
-  type = \"pncounter\"
+  type = \"counter\"
   default = 0  # for documents that lack the field
   renamed_from = [\"tries\"]  # its former names, which still work
 
@@ -54,10 +54,17 @@ pub enum SchemaCommand {
         /// Put it even if it deletes documents, or if many documents break its rules
         #[arg(long)]
         force: bool,
+        /// Change nothing. Check the schema, list the documents that do not fit it, and count those it would delete
+        #[arg(long)]
+        dry_run: bool,
+        /// With --dry-run, check only the file. Needs no node
+        #[arg(long, requires = "dry_run")]
+        offline: bool,
     },
     /// Remove a schema, on all nodes. The documents stay
     Rm(CollectionArg),
-    /// Check a schema, list the existing documents that do not fit it, and count those that it would delete. Changes nothing
+    /// The former spelling of `schema put --dry-run`
+    #[command(hide = true)]
     Check {
         #[command(flatten)]
         schema: SchemaFile,
@@ -93,7 +100,7 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
         SchemaCommand::Show(CollectionArg { collection }) => {
             show(api.client()?.schemas().get(&collection).await?, output)
         }
-        SchemaCommand::Put { schema: file, force } => {
+        SchemaCommand::Put { schema: file, force, dry_run: false, .. } => {
             let definition = file.read()?.to_json();
             let client = api.client()?;
             let receipt = match force {
@@ -110,7 +117,8 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
             };
             output.either(&receipt, || format!("the schema of {collection} is removed"))
         }
-        SchemaCommand::Check { schema: file, offline } => {
+        SchemaCommand::Put { schema: file, dry_run: true, offline, .. }
+        | SchemaCommand::Check { schema: file, offline } => {
             let schema = file.read()?;
             output.say(format!("the schema is valid: {}", summary(&schema.to_json())));
             if offline { Ok(()) } else { check_documents(&api.client()?, &file.collection, schema, output).await }

@@ -38,14 +38,14 @@ Examples:
   folkmoot service ls
   folkmoot service ls web --available --watch
   folkmoot service show web --check  # fails unless web is available
-  folkmoot service events web
+  folkmoot service show web --events
   folkmoot service rm web")]
 pub enum ServiceCommand {
     /// Register an instance on this host, or define a service outside the fleet
     Add(Box<AddArgs>),
     /// List the services and the instances with their health
     Ls(ServiceLsArgs),
-    /// Show the definition and the status of a service
+    /// Show the definition and the status of a service, or its last changes
     Show {
         /// The name of the service
         name: String,
@@ -53,8 +53,18 @@ pub enum ServiceCommand {
         /// check confirms this. One available instance is enough
         #[arg(long)]
         check: bool,
+        /// List the last changes of the service, or of its instances
+        #[arg(long, conflicts_with = "check")]
+        events: bool,
+        /// Only the changes of the instance with this id
+        #[arg(long, requires = "events")]
+        id: Option<String>,
+        /// Only the changes of the instances on this node
+        #[arg(long, requires = "events")]
+        node: Option<String>,
     },
-    /// List the last changes of a service, or of its instances
+    /// The former spelling of `service show --events`
+    #[command(hide = true)]
     Events(InstanceChoice),
     /// Report the health of this host's instance, if it has a --ttl
     Heartbeat {
@@ -216,7 +226,10 @@ pub async fn service(RemoteArgs { api, command }: RemoteArgs<ServiceCommand>, ou
             None => define(&client, args.spec()?, output).await,
         },
         ServiceCommand::Ls(args) => list(&client, args, output).await,
-        ServiceCommand::Show { name, check } => match show(&client, &name, output).await? {
+        ServiceCommand::Show { name, events: true, id, node, .. } => {
+            events(&client, &InstanceChoice { name, id, node }, output).await
+        }
+        ServiceCommand::Show { name, check, .. } => match show(&client, &name, output).await? {
             false if check => Err(Error::Failed(format!("service {name} is not available"))),
             _ => Ok(()),
         },

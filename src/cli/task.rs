@@ -53,10 +53,12 @@ impl TaskSpecArgs {
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot task create t1 --queue mail --payload '{\"to\":\"ada\"}'
+  folkmoot task create --queue mail --payload '{\"to\":\"ada\"}'  # prints the id of the new task
+  folkmoot task create t1 --queue mail                # with an id that you choose
   folkmoot task create t2 --after t1                  # blocked until t1 is done
   folkmoot task claim t1 --worker ash --lease 30s     # prints the token; exit code 6: it is taken
-  folkmoot task start t1 --token 5
+  folkmoot task claim --queue mail --worker ash       # prints the id, the token and the payload
+  folkmoot task progress t1 --token 5                 # the task is running
   folkmoot task progress t1 60 --token 5
   folkmoot task renew t1 --token 5                    # reports if the task has to be cancelled
   folkmoot task complete t1 --token 5 --result '{\"sent\":true}'
@@ -64,16 +66,17 @@ Examples:
   folkmoot task give-back t1 --token 5
   folkmoot task cancel t1
   folkmoot task ls --queue mail --state failed        # the tasks that failed permanently
-  folkmoot task retry t1                              # `queue retry` retries all of a queue
+  folkmoot task retry t1
+  folkmoot task retry --queue mail                    # retries all its failed tasks
 
 Without a quorum, no worker can claim a task, and the exit code is 7.
-`folkmoot queue claim` hands out the next task of a queue.")]
+`folkmoot queue work` claims tasks, runs a command for each, and reports the results.")]
 #[command(mut_subcommands = describe_id("ID", "The task's id"))]
 pub enum TaskCommand {
-    /// Create a task
+    /// Add a task to a queue
     Create {
-        /// The new task's id
-        id: String,
+        /// The new task's id. Without it, the command makes an id and prints it
+        id: Option<String>,
         /// The queue of the new task
         #[arg(long, default_value = "default")]
         queue: String,
@@ -82,24 +85,35 @@ pub enum TaskCommand {
         #[command(flatten)]
         key: IdempotencyKeyArg,
     },
-    /// Claim a task for a worker, and print the token
+    /// Claim a task for a worker, or the next task of a queue, and print the token
+    ///
+    /// With --queue, it prints the task's id, the token and the payload. If the queue has no task to hand out, or the
+    /// worker is drained, it prints nothing and exits with 4.
     Claim {
         /// The task's id
-        id: String,
+        #[arg(required_unless_present = "queue", conflicts_with_all = ["queue", "wait"])]
+        id: Option<String>,
+        /// Claim the next task of this queue: the oldest of those with the highest priority
+        #[arg(long)]
+        queue: Option<String>,
         #[command(flatten)]
         claim: ClaimArgs,
+        /// The maximum time to wait for a task of the queue
+        #[arg(long, value_name = "DURATION", default_value = "0s")]
+        wait: Millis,
     },
     /// Renew the lease, and show whether the task has to be cancelled
     Renew(HoldArgs),
-    /// Report that the worker has started the task
+    /// The former spelling of `task progress ID --token TOKEN`
+    #[command(hide = true)]
     Start(HoldArgs),
-    /// Report the worker's progress, as JSON
+    /// Report that the worker has started the task, or how far it has come
     Progress {
         /// The task's id
         id: String,
-        /// The progress, as any JSON value
-        #[arg(value_name = "JSON")]
-        progress: String,
+        /// The progress, as any JSON value. Without it, the command reports the start of the task
+        #[arg(value_name = "JSON", required_unless_present = "token")]
+        progress: Option<String>,
         /// The token of the claim. With it, a quorum refuses the report if the worker has lost the task [default:
         /// the token of the surrounding `queue work`]
         #[arg(long)]
@@ -134,13 +148,21 @@ pub enum TaskCommand {
     },
     /// Cancel a task. If a worker has claimed the task, the worker is asked to stop
     Cancel(Id),
-    /// Put a failed or cancelled task back into its queue
-    Retry(Id),
+    /// Put a failed or cancelled task back into its queue, or all failed tasks of a queue
+    Retry {
+        /// The task's id
+        #[arg(required_unless_present = "queue", conflicts_with = "queue")]
+        id: Option<String>,
+        /// Retry all failed tasks of this queue. `folkmoot task ls --queue QUEUE --state failed` lists them
+        #[arg(long)]
+        queue: Option<String>,
+    },
     /// Show a task
     Show {
         /// The task's id
         id: String,
-        /// Wait up to this long until the task is done, failed or cancelled. Otherwise exit with 4
+        /// Wait up to this long until the task has finished. The exit code is 0 if it is done, 11 if it has failed or
+        /// is cancelled, and 10 if the time has run out
         #[arg(long, value_name = "DURATION")]
         wait: Option<Millis>,
     },
@@ -161,11 +183,15 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
     let tasks = client.tasks();
     let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, task.state));
     match command {
-        TaskCommand::Create { id, queue, spec, key } => {
+        TaskCommand::Create { id: None, queue, spec, key } => push(client, queue, spec, key, output).await,
+        TaskCommand::Create { id: Some(id), queue, spec, key } => {
             let client = client.with_idempotency_key(key.idempotency_key);
             output.either(&client.tasks().create(&id, &spec.of(queue)?).await?, || format!("created task {id}"))
         }
-        TaskCommand::Claim { id, claim: ClaimArgs { worker, lease } } => {
+        TaskCommand::Claim { id: None, queue, claim, wait } => {
+            claim_next(&client, queue.unwrap_or_default(), claim, wait, output).await
+        }
+        TaskCommand::Claim { id: Some(id), claim: ClaimArgs { worker, lease }, .. } => {
             let request = TaskClaimRequest { worker, lease_ms: lease.0 };
             let claim = tasks.claim(&id, &request).await?;
             warn_of_writes(claim.writes_may_be_missing, output);
@@ -177,7 +203,8 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             format!("renewed for {} ms{cancel}", renewed.expires_in_ms)
         }),
         TaskCommand::Start(HoldArgs { id, token }) => tell(tasks.start(&id, token).await?),
-        TaskCommand::Progress { id, progress, token } => {
+        TaskCommand::Progress { id, progress: None, token } => tell(tasks.start(&id, token.unwrap_or_default()).await?),
+        TaskCommand::Progress { id, progress: Some(progress), token } => {
             let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
             let inherited = inherited.filter(|_| token.is_none()).and_then(|token| token.parse().ok());
             let request = TaskProgress { token: token.or(inherited), progress: input::value(&progress)? };
@@ -206,8 +233,15 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             }
             state => format!("task {id} is {state}; it is cancelled when its worker learns of it"),
         }),
-        TaskCommand::Retry(Id { id }) => tell(tasks.retry(&id).await?),
-        TaskCommand::Show { id, wait: Some(wait) } => output.pretty(&finished(&client, &id, wait, output).await?),
+        TaskCommand::Retry { id: Some(id), .. } => tell(tasks.retry(&id).await?),
+        TaskCommand::Retry { id: None, queue } => {
+            retry_failed(client.queues(), &queue.unwrap_or_default(), output).await
+        }
+        TaskCommand::Show { id, wait: Some(wait) } => {
+            let task = finished(&client, &id, wait, output).await?;
+            output.pretty(&task)?;
+            outcome(&task)
+        }
         TaskCommand::Show { id, wait: None } => output.pretty(&tasks.get(&id).await?),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
@@ -245,15 +279,29 @@ async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Re
             return Ok(task);
         }
         if end.has_passed() {
-            let advice = format!("`folkmoot task show {id}` tells whether it exists");
-            let reason = answer.stalled.remove(id).unwrap_or(advice);
-            return Err(Error::Nothing(format!("task {id} has not finished within {wait}: {reason}")));
+            // This fails with "not found" if the task has not appeared in all that time.
+            let task = nodes.within(end, |client: Client| async move { client.tasks().get(id).await }).await?;
+            if task.state.is_finished() && task.stale.is_empty() {
+                return Ok(task);
+            }
+            let reason = answer.stalled.remove(id).unwrap_or_else(|| format!("it is {}", task.state));
+            return Err(Error::TimedOut(format!("task {id} has not finished within {wait}: {reason}")));
         }
         for warning in reports.news(answer.stalled) {
             output.say(format!("warning: {warning}"));
         }
         round_ms = AWAIT_ROUND_MS;
     }
+}
+
+/// Fails unless a finished task is done.
+fn outcome(Task { id, state, error, .. }: &Task) -> Result<(), Error> {
+    let end = match (state, error) {
+        (TaskState::Done, _) => return Ok(()),
+        (TaskState::Failed, Some(error)) => format!("has failed: {}", brief(error)),
+        _ => format!("is {state}"),
+    };
+    Err(Error::TaskFailed(format!("task {id} {end}. `folkmoot task retry {id}` puts it back into its queue")))
 }
 
 fn cells(task: &Task) -> [String; 7] {
@@ -275,24 +323,23 @@ pub(super) fn line(task: &Task) -> String {
     format!("{id}\t{queue}\t{state}\t{attempt}/{max_attempts}\t{worker}\t{error}")
 }
 
-/// Add tasks to queues, and claim the next task. Tasks with a higher priority come first. Among tasks of equal
-/// priority, the oldest comes first
+/// Run a command for the tasks of a queue, and manage queues
+///
+/// A queue exists as soon as it has a task. Tasks with a higher priority come first. Among tasks of equal priority, the
+/// oldest comes first.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot queue push mail --payload '{\"to\":\"ada\"}'  # prints the id of the new task
-  folkmoot queue claim mail --worker ash --wait 10s  # prints the task's id, token and payload
-  folkmoot queue work mail -- ./send.sh              # runs the command for each task
-  folkmoot queue show mail
+  folkmoot queue work mail -- ./send.sh  # runs the command for each task
   folkmoot queue ls
-  folkmoot queue retry mail                          # retries all its failed tasks
+  folkmoot queue ls mail
   folkmoot queue set mail --retention 1h --failed-retention 30d
 
-Report the result of a claimed task with `folkmoot task complete`, `fail` or `give-back`. If the
-queue has no task to hand out, or the worker is drained, `claim` prints nothing and exits with 4.")]
+To add, claim and retry the tasks of a queue, see `folkmoot task --help`.")]
 #[command(mut_subcommands = describe_id("QUEUE", "The queue's name"))]
 pub enum QueueCommand {
-    /// Add a task to a queue, and print the task's id
+    /// The former spelling of `task create --queue QUEUE`
+    #[command(hide = true)]
     Push {
         /// The queue's name
         queue: String,
@@ -301,24 +348,28 @@ pub enum QueueCommand {
         #[command(flatten)]
         key: IdempotencyKeyArg,
     },
-    /// Get the next task for a worker
+    /// The former spelling of `task claim --queue QUEUE`
+    #[command(hide = true)]
     Claim {
         /// The queue's name
         queue: String,
         #[command(flatten)]
         claim: ClaimArgs,
-        /// The maximum time to wait for a task (up to 30s)
+        /// The maximum time to wait for a task, for a node, and for a quorum
         #[arg(long, value_name = "DURATION", default_value = "0s")]
         wait: Millis,
     },
     Work(job::WorkArgs),
-    /// Show how many tasks are in each state
+    /// The former spelling of `queue ls QUEUE`
+    #[command(hide = true)]
     Show(Id),
     /// List the queues, with their tasks and their retention
-    Ls,
-    /// Put all failed tasks of a queue back into it
-    ///
-    /// `folkmoot task ls --queue QUEUE --state failed` lists them, with their errors.
+    Ls {
+        /// Show only how many tasks of this queue are in each state
+        queue: Option<String>,
+    },
+    /// The former spelling of `task retry --queue QUEUE`
+    #[command(hide = true)]
     Retry(Id),
     /// Set how long a queue keeps finished tasks
     ///
@@ -332,6 +383,9 @@ pub enum QueueCommand {
         /// Delete failed tasks after this time. A new queue has 7d
         #[arg(long, value_name = "DURATION")]
         failed_retention: Option<Millis>,
+        /// Do not ask if a shorter time applies to several finished tasks
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -339,34 +393,26 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
     let client = api.client()?;
     let queues = client.queues();
     match command {
-        QueueCommand::Push { queue, spec, key } => {
-            let client = client.with_idempotency_key(key.idempotency_key);
-            output.answer(client.queues().push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
-        }
-        QueueCommand::Claim { queue, claim: ClaimArgs { worker, lease }, wait } => {
-            let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: wait.0, host: None };
-            let claim = match queues.claim(&queue, &request).await? {
-                QueueClaim::Claimed(claim) => claim,
-                QueueClaim::Nothing { drained, .. } => {
-                    let reason = drained.unwrap_or_else(|| format!("queue {queue} has no task to hand out"));
-                    return Err(Error::Nothing(reason));
-                }
-            };
-            warn_of_writes(claim.writes_may_be_missing, output);
-            output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
-        }
+        QueueCommand::Push { queue, spec, key } => push(client, queue, spec, key, output).await,
+        QueueCommand::Claim { queue, claim, wait } => claim_next(&client, queue, claim, wait, output).await,
         QueueCommand::Work(args) => job::work(args, &api, &client, output).await,
-        QueueCommand::Show(Id { id }) => output.answer(queues.get(&id).await?, counts),
+        QueueCommand::Ls { queue: Some(id) } | QueueCommand::Show(Id { id }) => {
+            output.answer(queues.get(&id).await?, counts)
+        }
         QueueCommand::Retry(Id { id }) => retry_failed(queues, &id, output).await,
-        QueueCommand::Set { queue, retention, failed_retention } => {
+        QueueCommand::Set { queue, retention, failed_retention, force } => {
             let [retention_ms, failed_retention_ms] = [retention, failed_retention].map(|time| Some(time?.0));
-            queues.set_retention(&queue, &RetentionChange { retention_ms, failed_retention_ms }).await?;
+            let change = RetentionChange { retention_ms, failed_retention_ms };
+            if !force {
+                confirm_retention(&queues.get(&queue).await?, &change, output)?;
+            }
+            queues.set_retention(&queue, &change).await?;
             output.answer(queues.get(&queue).await?, |now| {
                 let [done, failed] = retentions(now.retention);
                 format!("queue {queue} keeps done and cancelled tasks for {done}, and failed tasks for {failed}")
             })
         }
-        QueueCommand::Ls => {
+        QueueCommand::Ls { queue: None } => {
             let queues = queues.list().await?;
             let table = Table::new(["QUEUE", "TASKS", "RETENTION"]).wrap(&[1]).if_empty("no queue has a task");
             output.rows(table, &queues.items, |queue| {
@@ -376,6 +422,39 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
             Ok(())
         }
     }
+}
+
+async fn push(
+    client: Client,
+    queue: String,
+    spec: TaskSpecArgs,
+    key: IdempotencyKeyArg,
+    output: Output,
+) -> Result<(), Error> {
+    let client = client.with_idempotency_key(key.idempotency_key);
+    output.answer(client.queues().push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
+}
+
+async fn claim_next(
+    client: &Client,
+    queue: String,
+    claim: ClaimArgs,
+    wait: Millis,
+    output: Output,
+) -> Result<(), Error> {
+    let ClaimArgs { worker, lease } = claim;
+    let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: 0, host: None };
+    let ask = async |wait_ms| client.queues().claim(&queue, &QueueClaimRequest { wait_ms, ..request.clone() }).await;
+    let is_final = |answer: &QueueClaim| !matches!(answer, QueueClaim::Nothing { drained: None, .. });
+    let claim = match crate::wait::in_rounds(crate::wait::deadline(wait), output, ask, is_final).await? {
+        QueueClaim::Claimed(claim) => claim,
+        QueueClaim::Nothing { drained, .. } => {
+            let reason = drained.unwrap_or_else(|| format!("queue {queue} has no task to hand out"));
+            return Err(Error::Nothing(reason));
+        }
+    };
+    warn_of_writes(claim.writes_may_be_missing, output);
+    output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
 }
 
 /// Goes through the ids once. So a task that fails again meanwhile is not retried twice.
@@ -394,6 +473,23 @@ async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> R
         output.say(format!("skipped {} that somebody else retried, deleted or cancelled", many(total.skipped, "task")));
     }
     output.either(&total, || format!("retried {} of queue {queue}", many(total.retried, "failed task")))
+}
+
+/// Asks if a shorter retention applies to several finished tasks. Only the voters know how old these are.
+fn confirm_retention(queue: &QueueView, change: &RetentionChange, output: Output) -> Result<(), Error> {
+    let is_shortened = |state: TaskState| match state {
+        TaskState::Done | TaskState::Cancelled => {
+            change.retention_ms.is_some_and(|ms| ms < queue.retention.retention_ms)
+        }
+        TaskState::Failed => change.failed_retention_ms.is_some_and(|ms| ms < queue.retention.failed_retention_ms),
+        _ => false,
+    };
+    let count: u64 = queue.tasks.iter().filter(|(state, _)| is_shortened(**state)).map(|(_, count)| count).sum();
+    if count <= 1 {
+        return Ok(());
+    }
+    let plan = format!("this would delete {count} finished tasks sooner, and at once if they are old enough");
+    crate::deletion::confirm(&plan, "To shorten the retention, add --force", output)
 }
 
 /// Formats the retention of done tasks and of failed tasks, each in the largest unit that is exact.

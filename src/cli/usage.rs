@@ -4,53 +4,34 @@ use clap::Command;
 use clap::error::{ContextKind, ErrorKind};
 
 use crate::flags::CONNECTION;
+use crate::guesses;
 
 /// An error shows at most this many examples.
 const EXAMPLES_MAX: usize = 3;
-
-/// Commands that people guess, and the commands that do this job.
-const GUESSES: [(&str, &str); 8] = [
-    ("evict", "members rm"),
-    ("members evict", "members rm"),
-    ("token revoke", "token rm"),
-    ("token show", "token ls"),
-    ("lock rm", "lock release"),
-    ("task rm", "rm tasks/ID"),
-    ("vm rm", "rm vms/ID"),
-    ("worker rm", "rm workers/ID"),
-];
 
 /// The text for an error. `arguments` must have the names of the commands first.
 pub(super) fn explain(root: &Command, error: &clap::Error, arguments: &[String]) -> String {
     let path = named_commands(root, arguments);
     let name = path.iter().fold("folkmoot".to_owned(), |name, command| format!("{name} {}", command.get_name()));
     let rest = arguments.get(path.len() + 1..).unwrap_or_default();
+    let meant = guesses::meant(root, &path, rest, error.kind() == ErrorKind::InvalidSubcommand);
+    let meant = (!meant.is_empty()).then(|| format!("You may mean:\n  folkmoot {}", meant.join("\n  folkmoot ")));
     let own = match error.kind() {
-        ErrorKind::InvalidSubcommand => elsewhere(root, &name, rest, path.is_empty()),
+        ErrorKind::InvalidSubcommand => rest
+            .first()
+            .zip(meant.as_ref())
+            .map(|(typed, meant)| format!("error: `{name}` has no subcommand '{typed}'. {meant}")),
         ErrorKind::UnknownArgument => unusable_flag(path.last().unwrap_or(&root), &name, error),
         _ => None,
     };
     let mut text = own.unwrap_or_else(|| error.render().to_string().trim_end().to_owned());
+    if error.kind() != ErrorKind::InvalidSubcommand {
+        text.extend(meant.map(|meant| format!("\n\n{meant}")));
+    } else if path.is_empty() {
+        text += "\n\n`folkmoot --help` lists all commands.";
+    }
     text.extend(hint(&path, &name, error.kind()).map(|hint| format!("\n\n{hint}")));
     text
-}
-
-/// Says where an unknown subcommand exists. It accepts the singular for the plural, and the reverse.
-fn elsewhere(root: &Command, name: &str, rest: &[String], is_top: bool) -> Option<String> {
-    let typed = rest.first()?;
-    let unknown = format!("error: `{name}` has no subcommand '{typed}'. You may mean:");
-    let line = format!("{name} {typed}");
-    if let Some((_, command)) = GUESSES.iter().find(|(guess, _)| line.strip_prefix("folkmoot ") == Some(guess)) {
-        return Some(format!("{unknown}\n  folkmoot {command}"));
-    }
-    let mut found = descendants(root);
-    found.retain(|(_, command)| command.get_name().trim_end_matches('s') == typed.trim_end_matches('s'));
-    // Inside a group, a verb that many other groups have is no help.
-    if found.is_empty() || !is_top && found.len() > 1 {
-        return None;
-    }
-    let places: String = found.iter().map(|(place, _)| format!("\n  folkmoot {place}")).collect();
-    Some(unknown + &places)
 }
 
 fn unusable_flag(command: &Command, name: &str, error: &clap::Error) -> Option<String> {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use clap::{Subcommand, ValueEnum};
-use folkmoot_client::{Client, Deadline};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use folkmoot_client::Client;
 use folkmoot_contract::{Vm, VmDisk, VmFailover, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{FailoverMode, Migration, Stray, VmError, VmSpec};
@@ -27,8 +27,8 @@ Examples:
   folkmoot vm migrate 7 --to oak
   folkmoot vm stop 7
   folkmoot vm start 7
-  folkmoot vm grow 7 root 20480
-  folkmoot vm snapshot 7 before-upgrade
+  folkmoot vm set 7 --disk root=20480
+  folkmoot vm set 7 --snapshot before-upgrade
 
 Without a quorum, no VM starts or moves, and only those with manual failover keep running.")]
 #[command(mut_subcommands = describe_id("ID", "The VM's id"))]
@@ -93,7 +93,9 @@ pub enum VmCommand {
         #[arg(long, value_name = "WORKER")]
         to: String,
     },
-    /// Choose what happens to a VM whose host cannot renew its lease. Needs a quorum
+    Set(SetArgs),
+    /// The former spelling of `vm set --failover`
+    #[command(hide = true)]
     Failover {
         /// The new mode. A supervisor follows it within a sixth of its lease
         mode: Mode,
@@ -104,7 +106,8 @@ pub enum VmCommand {
         #[arg(long, conflicts_with = "id")]
         all: bool,
     },
-    /// Add a disk, or make one larger
+    /// The former spelling of `vm set --disk`
+    #[command(hide = true)]
     Grow {
         /// The VM's id
         id: String,
@@ -113,7 +116,8 @@ pub enum VmCommand {
         /// The new size in MiB
         size_mb: u64,
     },
-    /// Add a snapshot, or hide one
+    /// The former spelling of `vm set --snapshot`
+    #[command(hide = true)]
     Snapshot {
         /// The VM's id
         id: String,
@@ -129,6 +133,33 @@ pub enum VmCommand {
     Show(Id),
     /// List the VMs
     Ls,
+}
+
+/// Change a VM: its failover, a disk, or a snapshot
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("change").required(true))]
+pub struct SetArgs {
+    /// The VM's id
+    #[arg(required_unless_present = "all")]
+    id: Option<String>,
+    /// What happens if its host cannot renew the lease. A supervisor follows the new mode within a sixth of its lease.
+    /// Needs a quorum
+    #[arg(long, value_name = "MODE", group = "change")]
+    failover: Option<Mode>,
+    /// Change the failover of all VMs
+    #[arg(long, conflicts_with_all = ["id", "disk", "snapshot"])]
+    all: bool,
+    /// Add a disk with this size in MiB, or make one larger
+    #[arg(long, value_name = "ID=MIB", value_parser = amount, group = "change")]
+    disk: Option<(String, u64)>,
+    /// Add a snapshot with this name
+    #[arg(long, value_name = "NAME", group = "change")]
+    snapshot: Option<String>,
+    /// Hide the snapshot instead
+    #[arg(long, conflicts_with_all = ["failover", "disk"])]
+    hide: bool,
+    #[command(flatten)]
+    key: IdempotencyKeyArg,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -174,12 +205,14 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
         VmCommand::Run(args) if args.is_supervisor() => job::supervise(args, &api, &client, output).await,
         VmCommand::Run(args) => {
             let job::VmRunArgs { id, lease, wait, .. } = &args;
+            let end = crate::wait::deadline(*wait);
             let worker = match args.worker.clone() {
                 Some(worker) => worker,
-                None => job::own_name(&client.failover(), Deadline::after(Duration::ZERO), output).await?,
+                None => job::own_name(&client.failover(), end, output).await?,
             };
-            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: wait.0, supervisor: false };
-            let run = vms.run(id, &request).await?;
+            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: 0, supervisor: false };
+            let ask = async |wait_ms| vms.run(id, &VmRunRequest { wait_ms, ..request.clone() }).await;
+            let run = crate::wait::in_rounds(end, output, ask, |_| true).await?;
             output.say(format!("{} runs VM {id} for {lease}, with this token", request.worker));
             output.either(&run, || run.token.to_string())
         }
@@ -220,31 +253,24 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
                 }
             })
         }
-        VmCommand::Failover { mode, id: Some(id), .. } => set_failover(&client, &id, mode, output).await,
-        VmCommand::Failover { mode, .. } => {
-            let mut after = None;
-            loop {
-                let page = vms.list(after).await?;
-                for vm in &page.items {
-                    set_failover(&client, &vm.id, mode, output).await?;
-                }
-                after = page.next;
-                if after.is_none() {
-                    return Ok(());
-                }
-            }
-        }
-        VmCommand::Grow { id, disk, size_mb } => {
+        VmCommand::Set(SetArgs { id, failover: Some(mode), .. }) | VmCommand::Failover { mode, id, .. } => match id {
+            Some(id) => set_failover(&client, &id, mode, output).await,
+            None => set_failover_of_all(&client, mode, output).await,
+        },
+        VmCommand::Set(SetArgs { id: Some(id), disk: Some((disk, size_mb)), .. })
+        | VmCommand::Grow { id, disk, size_mb } => {
             let request = VmDisk { disk, size_mb };
             let receipt = vms.grow_disk(&id, &request).await?;
             output.either(&receipt, || format!("disk {} of VM {id} has {size_mb} MiB", request.disk))
         }
-        VmCommand::Snapshot { id, name, hide, key } => {
+        VmCommand::Set(SetArgs { id: Some(id), snapshot: Some(name), hide, key, .. })
+        | VmCommand::Snapshot { id, name, hide, key } => {
             let request = VmSnapshot { name, hidden: hide };
             let receipt = client.with_idempotency_key(key.idempotency_key).vms().snapshot(&id, &request).await?;
             let state = if hide { "hidden" } else { "recorded" };
             output.either(&receipt, || format!("snapshot {} of VM {id} is {state}", request.name))
         }
+        VmCommand::Set(_) => Err(Error::Usage("name a VM, and give --failover, --disk or --snapshot".to_owned())),
         VmCommand::Show(Id { id }) => {
             let vm = vms.get(&id).await?;
             if vm.split {
@@ -256,6 +282,20 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
         VmCommand::Ls => {
             let table = Table::new(["ID", "POWER", "WORKER", "NOTE"]).if_empty("no VMs");
             output.list(table, async |after| vms.list(after).await, |vm| !vm.stale.is_empty(), cells).await
+        }
+    }
+}
+
+async fn set_failover_of_all(client: &Client, mode: Mode, output: Output) -> Result<(), Error> {
+    let mut after = None;
+    loop {
+        let page = client.vms().list(after).await?;
+        for vm in &page.items {
+            set_failover(client, &vm.id, mode, output).await?;
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(());
         }
     }
 }

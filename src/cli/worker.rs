@@ -24,20 +24,26 @@ Examples:
   folkmoot worker heartbeat w1 --running t-1,t-2
   folkmoot worker ls --active --labels zone=eu
   folkmoot worker assign --cpus 2 --memory-mb 2048 --labels zone=eu  # lists the best worker first
-  folkmoot worker publish w1 queue=3 tokens_per_s=41.5
+  folkmoot worker update w1 queue=3 tokens_per_s=41.5
   folkmoot worker metrics queue
   folkmoot worker assign --by queue --limit 1                        # prefers a short queue
   folkmoot worker drain w1 --wait                                    # waits until it has no work
-  folkmoot worker undrain w1
+  folkmoot worker drain w1 --undo
   folkmoot worker leave w1")]
 #[command(mut_subcommands = describe_id("ID", "The worker's id"))]
 pub enum WorkerCommand {
     /// Register a worker with its capacity and labels
     Register(WorkerSpecArgs),
-    /// Change a worker's capacity and labels. This does not count as a heartbeat
+    /// Change a worker's capacity and labels, or publish its metrics. This does not count as a heartbeat
     ///
     /// If you give any resource, give all of them: they replace the whole capacity. Other labels stay.
-    Update(WorkerSpecArgs),
+    Update {
+        #[command(flatten)]
+        spec: WorkerSpecArgs,
+        /// A metric and its value, which is stale after 15 s. `NAME=` removes the metric
+        #[arg(value_name = "METRIC=NUMBER", value_parser = metric)]
+        metrics: Vec<(String, Option<f64>)>,
+    },
     /// Send a heartbeat
     Heartbeat {
         /// The worker's id
@@ -47,7 +53,8 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "TASKS", value_delimiter = ',')]
         running: Option<Vec<String>>,
     },
-    /// Publish metrics of a worker. They are stale after 15 s. This does not count as a heartbeat
+    /// The former spelling of `worker update ID METRIC=NUMBER`
+    #[command(hide = true)]
     Publish {
         /// The worker's id
         id: String,
@@ -66,7 +73,8 @@ pub enum WorkerCommand {
         labels: Option<String>,
     },
     Drain(DrainArgs),
-    /// Let a drained worker get new work again
+    /// The former spelling of `worker drain --undo`
+    #[command(hide = true)]
     Undrain(Id),
     /// Report that a worker is gone
     Leave(Id),
@@ -195,9 +203,16 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
             let (id, spec) = args.spec(output);
             tell(workers.register(&id, &spec).await?, &id, "is registered")
         }
-        WorkerCommand::Update(args) => {
-            let (id, spec) = args.spec(output);
-            tell(workers.update(&id, &spec).await?, &id, "is updated")
+        WorkerCommand::Update { spec, metrics } => {
+            let (id, spec) = spec.spec(output);
+            if metrics.is_empty() {
+                return tell(workers.update(&id, &spec).await?, &id, "is updated");
+            }
+            if spec.capacity.is_some() || !spec.labels.is_empty() {
+                workers.update(&id, &spec).await?;
+            }
+            let request = PublishedMetrics { metrics: metrics.into_iter().collect() };
+            tell(workers.publish(&id, &request).await?, &id, "has new metrics")
         }
         WorkerCommand::Heartbeat { id, running } => {
             let running_tasks = running.map(|tasks| tasks.into_iter().filter(|task| !task.is_empty()).collect());

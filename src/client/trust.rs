@@ -62,7 +62,9 @@ fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
     let certificates = CertificateDer::pem_reader_iter(io::Read::take(file, CA_FILE_BYTES_MAX));
     roots.add_parsable_certificates(certificates.map_while(Result::ok));
     if roots.is_empty() {
-        return Err(Error::Address(format!("{shown} has no certificate in PEM format; `folkmoot keys ca` prints one")));
+        return Err(Error::Address(format!(
+            "{shown} has no certificate in PEM format; `folkmoot keys show --ca` prints one"
+        )));
     }
     Ok(roots)
 }
@@ -135,8 +137,8 @@ pub(super) fn explain(error: &CertificateError) -> String {
     };
     match error {
         CertificateError::UnknownIssuer => "an unknown CA signed its certificate. Set FOLKMOOT_CONNECT to a client \
-            string from `folkmoot token create NAME --role read`. Or save the output of `folkmoot keys ca` on a node, \
-            and pass the file with --ca-file"
+            string from `folkmoot token create NAME --role read`. Or save the output of `folkmoot keys show --ca` on a \
+            node, and pass the file with --ca-file"
             .to_owned(),
         CertificateError::ApplicationVerificationFailure => "its CA is not the CA in the client string. The node \
             belongs to another cluster, `folkmoot keys rotate --ca` has replaced the CA, or the cluster was \

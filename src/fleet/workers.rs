@@ -114,7 +114,7 @@ pub enum WorkerError {
     #[error("worker `{0}` has left: add it again with `folkmoot worker register`")]
     Gone(String),
     /// Only the host with this name can be undrained.
-    #[error("the host of this worker is drained: run `folkmoot worker undrain {0}` first")]
+    #[error("the host of this worker is drained: run `folkmoot worker drain {0} --undo` first")]
     HostDrained(String),
     /// The node itself measures the metric with this name.
     #[error("the node measures `{0}` itself: choose another name for your metric")]

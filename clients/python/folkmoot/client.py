@@ -62,7 +62,7 @@ class AsyncClient:
         nodes: A client string, a URL, `unix:PATH`, or a list of URLs. The default is `FOLKMOOT_API`,
             `FOLKMOOT_CONNECT`, or else the node on this host.
         token: The default is `FOLKMOOT_TOKEN`.
-        ca_file: A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or the system's CAs.
+        ca_file: A file that `folkmoot keys show --ca` wrote. The default is `FOLKMOOT_CA_FILE`, or the system's CAs.
         queue_max: The number of writes that can wait for a node.
         failover_wait: The seconds to wait for a node that has everything that the client has read or written, while
             other nodes answer.

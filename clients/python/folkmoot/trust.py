@@ -24,7 +24,8 @@ class Trust:
             try:
                 self.context = ssl.create_default_context(cafile=target.ca_file)
             except OSError as error:
-                raise Untrusted(f"cannot read {target.ca_file}: {error}. `folkmoot keys ca` prints a CA") from None
+                advice = "`folkmoot keys show --ca` prints a CA"
+                raise Untrusted(f"cannot read {target.ca_file}: {error}. {advice}") from None
         else:
             self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         # The cluster's CA signs only for members, and each member is as good as another.

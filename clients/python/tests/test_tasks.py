@@ -88,7 +88,7 @@ def test_a_worker_is_listed_and_follows_the_drain_of_its_host(
             await client.put("workers/yew", {"status": "draining"})
             await queue.push(1)
             assert [await queue.claim(wait=0), await queue.claim(wait=0)] == [None, None]
-            assert caplog.text.count("folkmoot worker undrain yew") == 1
+            assert caplog.text.count("folkmoot worker drain yew --undo") == 1
             assert await client.get(f"workers/yew-{os.getpid()}")
             await client.put("workers/yew", {"status": "active"})
             assert await queue.claim(wait=5)

@@ -16,7 +16,7 @@ import { distrust, targetOf } from "./target.js";
 export * from "./index.js";
 
 export interface ClientOptions extends portable.ClientOptions {
-  /** A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
+  /** A file that `folkmoot keys show --ca` wrote. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
   caFile?: string;
 }
 

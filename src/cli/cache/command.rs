@@ -26,9 +26,9 @@ Examples:
   folkmoot cache rm search 'rust crdt'                       # one entry
   folkmoot cache rm search                                   # all entries of a tool
   folkmoot cache rm --tag web                                # a group of entries
-  folkmoot cache warm dns --keys hosts.txt -- getent hosts {}
+  folkmoot cache run dns --keys hosts.txt -- getent hosts {}
   folkmoot cache run dns --key oak -- getent hosts oak       # uses the warmed entry oak
-  folkmoot cache stats")]
+  folkmoot cache ls")]
 pub enum CacheCommand {
     /// Print the cached output of a command, or run the command and cache its output
     ///
@@ -36,9 +36,8 @@ pub enum CacheCommand {
     /// command gets no stdin. The exit code is that of the command. If the node does not answer, the command runs
     /// without the cache.
     Run(CacheRunArgs),
-    /// Run a command for each key that is not cached, and cache its output
-    ///
-    /// `cache run` finds these entries only if you give it the same key with --key.
+    /// The former spelling of `cache run --keys`
+    #[command(hide = true)]
     Warm(WarmArgs),
     /// Print a cached value as JSON. The exit code is 4 if there is none
     Get {
@@ -74,17 +73,18 @@ pub enum CacheCommand {
         #[arg(long, conflicts_with_all = ["tool", "tag"])]
         all: bool,
     },
-    /// List the keys of a tool in this node's memory. The most recently used one comes first
+    /// Show what this node's cache holds: its size, hits and misses, or the keys of one tool
     ///
-    /// A copy from another node is listed only after its first use on this node.
+    /// The most recently used key comes first. A copy from another node is listed only after its first use here.
     Ls {
-        /// The name of the tool
-        tool: String,
+        /// List the keys of this tool
+        tool: Option<String>,
         /// The maximum number of keys to list
         #[arg(long, value_name = "N", default_value_t = 1_000)]
         limit: u64,
     },
-    /// Show the size of this node's cache, and its hits and misses
+    /// The former spelling of `cache ls`
+    #[command(hide = true)]
     Stats,
 }
 
@@ -147,12 +147,12 @@ pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output
                 removed => format!("invalidated; this node removed {removed} entries"),
             })
         }
-        CacheCommand::Ls { tool, limit } => {
+        CacheCommand::Ls { tool: Some(tool), limit } => {
             let keys = cache.list(&tool, limit).await?;
             let empty = format!("this node has no entry of the tool `{tool}` in its memory");
             output.rows(Table::new(["KEY"]).if_empty(empty), &keys.items, |item| [item.key.clone()])
         }
-        CacheCommand::Stats => output.answer(cache.statistics().await?, describe),
+        CacheCommand::Ls { tool: None, .. } | CacheCommand::Stats => output.answer(cache.statistics().await?, describe),
     }
 }
 

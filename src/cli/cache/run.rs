@@ -1,4 +1,4 @@
-//! `cache run` and `cache warm`: run a command under the lease of a key, and store its output.
+//! `cache run`: runs a command under the lease of a key, and stores its output.
 
 use std::ffi::OsString;
 use std::io;
@@ -25,7 +25,7 @@ use tokio::process::Command;
 use super::command::KeepArgs;
 use crate::input;
 
-/// In `cache warm`, the key replaces this argument.
+/// In `cache run --keys`, the key replaces this argument.
 const PLACEHOLDER: &str = "{}";
 /// If too many callers wait at the node, the next lookup follows after a random pause from this range, in ms.
 const PAUSE_MS: std::ops::Range<u64> = 200..1_000;
@@ -38,6 +38,15 @@ pub struct CacheRunArgs {
     /// arguments and the working directory]
     #[arg(long)]
     key: Option<String>,
+    /// Warm the cache: run the command for each key of this file that is not cached, and print only the counts. The
+    /// file has one key on each line, and `-` is stdin. The key replaces the argument `{}` of the command. To use such
+    /// an entry later, give its key with --key
+    #[arg(long, value_name = "FILE", conflicts_with = "key")]
+    keys: Option<PathBuf>,
+    /// With --keys, the number of commands that run at once
+    #[arg(long, value_name = "N", default_value_t = 4, requires = "keys")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
+    jobs: u16,
     #[command(flatten)]
     fill: FillArgs,
 }
@@ -74,9 +83,12 @@ struct FillArgs {
 
 pub async fn run(
     cache: CacheClient<'_>,
-    CacheRunArgs { key, fill }: CacheRunArgs,
+    CacheRunArgs { key, keys, jobs, fill }: CacheRunArgs,
     output: Output,
 ) -> Result<(), Error> {
+    if let Some(keys) = keys {
+        return warm(cache, WarmArgs { keys, jobs, fill }, output).await;
+    }
     let key = key.map_or_else(|| key_of(&fill.command), Ok)?;
     fill.check(&key)?;
     let lease = match fill.look_up(cache, &key).await {
@@ -271,7 +283,7 @@ fn print(value: &Value, output: Output) -> Result<(), Error> {
         _ => value["base64"].as_str().and_then(|text| STANDARD.decode(text).ok()),
     };
     match bytes {
-        None => output.compact(value),
+        None => output.line(value.to_string()),
         Some(bytes) if bytes.is_empty() || !output.stdout_is_terminal() => output.binary(&bytes),
         Some(bytes) => output.line(Block(String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned())),
     }

@@ -56,7 +56,7 @@ pub struct LockRunArgs {
     /// The lock's name
     name: String,
     /// Name a period, such as 2026-12-26. Run the command only if no host has started it for this period. Later periods
-    /// must sort after earlier ones. `folkmoot lock runs` lists the periods
+    /// must sort after earlier ones. `folkmoot lock show --runs` lists the periods
     #[arg(long, value_name = "PERIOD", value_parser = parse_period)]
     once: Option<String>,
     /// The longest planned time between two periods, such as 1d. If the next one does not start, the alert `job_missed`
@@ -93,9 +93,9 @@ pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Outpu
         None => tokio::select! {
             name = own_name(&nodes, wait_until, output) => match name {
                 Ok(name) => name,
-                Err(error) => return exit_with(Err(error), output),
+                Err(error) => return exit_with(Err(error)),
             },
-            signal = signals.end() => return exit_with(Ok(code_of(signal)), output),
+            signal = signals.end() => return exit_with(Ok(code_of(signal))),
         },
     };
     let once = args.once.as_ref().map(|period| Once::new(&nodes, &args.name, period, &holder, args.again, output));
@@ -111,23 +111,22 @@ pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Outpu
         writes_may_be_missing: false,
         output,
     };
-    exit_with(runner.run(signals).await, output)
+    exit_with(runner.run(signals).await)
 }
 
 /// Gives an error one of the high exit codes, so that it differs from the codes of commands.
-pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
-    let code = code.unwrap_or_else(|error| {
-        if let Error::Exited(code) = error {
-            return code;
-        }
-        output.say(error.message());
-        match &error {
-            Error::Client(refusal) if refusal.status() == Some(423) => HELD,
-            usage if usage.code() == 2 => 2,
-            _ => NOT_STARTED,
-        }
-    });
-    if code == 0 { Ok(()) } else { Err(Error::Exited(code)) }
+pub fn exit_with(code: Result<u8, Error>) -> Result<(), Error> {
+    let error = match code {
+        Ok(0) => return Ok(()),
+        Ok(code) | Err(Error::Exited(code)) => return Err(Error::Exited(code)),
+        Err(error) => error,
+    };
+    let code = match &error {
+        Error::Client(refusal) if refusal.status() == Some(423) => HELD,
+        usage if usage.code() == 2 => 2,
+        _ => NOT_STARTED,
+    };
+    Err(Error::WithCode(code, Box::new(error)))
 }
 
 struct Runner<'a> {

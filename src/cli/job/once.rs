@@ -1,4 +1,5 @@
-//! `lock run --once` and `lock runs`: reads and changes the record of runs. [`folkmoot_fleet::runs`] has its rules.
+//! `lock run --once` and `lock show --runs`: reads and changes the record of runs. Its rules are in
+//! [`folkmoot_fleet::runs`].
 
 use std::cell::RefCell;
 
@@ -188,7 +189,10 @@ pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<()
         let held = client.locks().get(lock).await?;
         let is_alive = held.token == running && held.lease.is_some_and(|lease| lease != LeaseState::Expired);
         if is_alive && held.lease == Some(LeaseState::Unknown) {
-            output.say("this node cannot tell whether the holder is alive: ask a node that `folkmoot voters` lists");
+            output.say(
+                "this node cannot tell whether the holder is alive: ask a node that `folkmoot members ls --voters` \
+                 lists",
+            );
         }
         if !is_alive {
             // The run may have ended between the two requests.

@@ -53,7 +53,7 @@ const MISUSED: u8 = 2;
 /// Gets the lease of the VM, starts the libvirt domain or the command, and renews the lease. Follows `vm stop` and `vm
 /// migrate`. If the lease cannot be renewed, the VM is stopped before another worker can get it, even if `folkmoot`
 /// itself is killed or paused. With manual failover, it keeps running instead, and starts again only on the same
-/// worker: see `vm failover`. A command gets $FOLKMOOT_VM, $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
+/// worker: see `vm set --failover`. A command gets $FOLKMOOT_VM, $FOLKMOOT_WORKER and $FOLKMOOT_FENCING_TOKEN.
 ///
 /// After an upgrade, SIGUSR1 makes the supervisor switch to the new program. The VM keeps running.
 ///
@@ -85,7 +85,7 @@ pub struct VmRunArgs {
     /// host after a little more than this time
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     pub lease: Millis,
-    /// The maximum time to wait for the VM (up to 30s without --libvirt or a command)
+    /// The maximum time to wait for the VM, for a node, and for a quorum
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     pub wait: Millis,
     /// Wait for the VM without a limit, and wait again whenever it has ended here
@@ -121,7 +121,7 @@ pub async fn supervise(args: VmRunArgs, api: &ApiArg, client: &Client, output: O
     let nodes = client.failover();
     let node = api.variables(client);
     let setup = Setup { args, api, nodes, node, domain, lease, output };
-    exit_with(setup.supervise(signals, reloads).await, output)
+    exit_with(setup.supervise(signals, reloads).await)
 }
 
 /// `vm end-leftovers`: ends the domains that the dead guards of this VM have left running.

@@ -202,7 +202,7 @@ settings! {
     idempotency_keys: usize = one("N", parse::key_count).default("500000")
         => ToSetup(|setup, count| setup.idempotency.keys_max = count);
 
-    /// The maximum number of entries in the cache. Raise it if `folkmoot cache stats` shows many evicted entries and a
+    /// The maximum number of entries in the cache. Raise it if `folkmoot cache ls` shows many evicted entries and a
     /// low hit rate.
     ///
     /// The [cache](../fleet/cache.md) can have up to 100,000 entries.

@@ -55,6 +55,9 @@ impl FieldKind {
     pub const DECLARABLE: [FieldKind; 15] =
         [GCounter, PnCounter, GSet, OrSet, Flag, Max, Min, Lww, Fww, Mv, Map, Text, Json, Contested, Quorum];
 
+    /// The everyday names that a schema may use. A stored schema has the proper names, which every version knows.
+    pub const ALIASES: [(&str, FieldKind); 2] = [("counter", PnCounter), ("set", OrSet)];
+
     /// The number of the kind on disk and on the wire.
     pub fn tag(self) -> u8 {
         self as u8
@@ -129,7 +132,10 @@ impl FromStr for FieldKind {
     type Err = UnknownName;
 
     fn from_str(name: &str) -> Result<Self, UnknownName> {
-        find("field type", name, &Self::DECLARABLE, Self::name)
+        match Self::ALIASES.into_iter().find(|(alias, _)| *alias == name) {
+            Some((_, kind)) => Ok(kind),
+            None => find("field type", name, &Self::DECLARABLE, Self::name),
+        }
     }
 }
 

@@ -32,7 +32,7 @@ pub struct BuiltInAlert {
 pub static BUILT_INS: [BuiltInAlert; 46] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
-        .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
+        .advise("Start the voters that `folkmoot members ls --voters` marks as unreachable, or repair the network"),
     // A node dials a lost peer every second. So a short loss of a link, or the start of this node, fires no alert.
     state("voter_lost", Warning, Quorum, "This node cannot reach a voter")
         .after(2)
@@ -44,10 +44,10 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
          package, write the string into /etc/folkmoot/join, and run `sudo systemctl restart folkmoot`",
     ),
     event("set_back", Warning, Quorum, "The disk of this voter was set back")
-        .advise("Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
+        .advise("Find out who restored the disk. Check that `folkmoot members ls --voters` lists this node again"),
     state("partition", Warning, Members, "This node cannot reach some members").after(10).advise(
         "Start these members, or repair the network. `folkmoot members peers` shows the errors, and `folkmoot \
-         history audit ls --from -1h` what has happened",
+         timeline --from -1h` what has happened",
     ),
     state("not_joined", Warning, Members, "This node does not have the data of its cluster")
         .after(60)

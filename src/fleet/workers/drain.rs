@@ -18,10 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[non_exhaustive]
 pub enum Withheld {
     /// The worker with this name is drained.
-    #[error("worker `{0}` is drained, and gets no new work until `folkmoot worker undrain {0}`")]
+    #[error("worker `{0}` is drained, and gets no new work until `folkmoot worker drain {0} --undo`")]
     Drained(String),
     /// The worker runs on the host with this name, which is drained.
-    #[error("host `{0}` is drained, and its workers get no new work until `folkmoot worker undrain {0}`")]
+    #[error("host `{0}` is drained, and its workers get no new work until `folkmoot worker drain {0} --undo`")]
     HostDrained(String),
     /// The worker with this name has left.
     #[error("worker `{0}` has left, and gets no new work until `folkmoot worker register {0}`")]

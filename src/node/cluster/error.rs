@@ -69,7 +69,7 @@ pub enum ClusterError {
     /// This node is not a voter, and a voter still runs.
     #[error(
         "this node is not a voter, so it does not know who holds the locks. Run the command on a voter that still \
-         runs: `folkmoot voters` lists them"
+         runs: `folkmoot members ls --voters` lists them"
     )]
     NotVoter,
     /// The voters have changed since the caller read them.

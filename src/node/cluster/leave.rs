@@ -74,7 +74,7 @@ pub(crate) async fn hand_over_vote(node: &DataNode) {
     if !members::hand_over_vote(node).await {
         tracing::warn!(
             "this node stops before the change of voters is complete. Before you stop another host, check with \
-             `folkmoot voters` that the others have completed it"
+             `folkmoot members ls --voters` that the others have completed it"
         );
     }
 }

@@ -16,7 +16,8 @@ use crate::runtime::watchers::WatchInterest;
 /// A task may be on its way from another node, so only a wait of this length reports that it is unknown.
 const ARRIVAL_TIME: Duration = Duration::from_secs(5);
 
-const NO_QUORUM: &str = "the node reaches no quorum, which a task needs to finish. `folkmoot voters` shows the voters";
+const NO_QUORUM: &str =
+    "the node reaches no quorum, which a task needs to finish. `folkmoot members ls --voters` shows the voters";
 const UNKNOWN: &str = "the node does not know it. The id may be wrong, or the task may have expired";
 
 impl Tasks {

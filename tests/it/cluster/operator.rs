@@ -73,7 +73,7 @@ fn each_command_has_a_line() {
     let program = Cli::command();
     let mut missing = BTreeSet::new();
     add_commands(&program, "", &mut missing);
-    assert!(missing.contains(" history") && missing.contains(" history audit ls"), "{missing:?}");
+    assert!(missing.contains(" history") && missing.contains(" timeline verify"), "{missing:?}");
     for line in lines() {
         assert!(["do", "both", "same", "soon", "skip"].contains(&line.kind), "`{}` is no kind", line.kind);
         let mut command = &program;
@@ -94,7 +94,7 @@ fn add_commands(command: &Command, path: &str, paths: &mut BTreeSet<String>) {
     if !command.is_subcommand_required_set() {
         paths.insert(path.to_owned());
     }
-    for below in command.get_subcommands() {
+    for below in command.get_subcommands().filter(|below| !below.is_hide_set()) {
         add_commands(below, &format!("{path} {}", below.get_name()), paths);
     }
 }
@@ -131,7 +131,7 @@ async fn normal_cluster() -> Cluster {
     ] {
         cluster[node].cli(&arguments(command)).await.ok();
     }
-    let audit = cluster[OFF].cli(&["history", "audit", "export"]).await;
+    let audit = cluster[OFF].cli(&["timeline", "export"]).await;
     std::fs::write(dir.join("audit.jsonl"), audit.ok()).unwrap();
     cluster.agree().await;
     cluster[OFF].stop().await;

@@ -13,16 +13,16 @@ const OTHER_LISTS: [&str; 7] = [
     "alerts --rules",
     "conflicts ledger",
     "worker assign",
-    "lock runs NAME",
-    "service events NAME",
-    "history audit rollback-points",
+    "lock show NAME --runs",
+    "service show NAME --events",
+    "timeline rollback-points",
 ];
 
 /// Each `ls` below this command, with `NAME` for each argument that it needs.
 fn lists(command: &Command) -> Vec<String> {
     let of = |below: &Command| match below.get_name() {
-        // It needs a receiver or a task.
-        "ls" if command.get_name() == "message" => vec!["ls NAME".to_owned()],
+        // `message ls` needs a receiver or a task. Without a tool, `cache ls` is a report.
+        "ls" if ["message", "cache"].contains(&command.get_name()) => vec!["ls NAME".to_owned()],
         "ls" => {
             vec![format!("ls{}", " NAME".repeat(below.get_positionals().filter(|it| it.is_required_set()).count()))]
         }
@@ -85,7 +85,11 @@ async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
         for line in objects.ok().lines() {
             let item: serde_json::Map<String, Value> = serde_json::from_str(line).unwrap();
             assert!(!item.contains_key("items") && !item.values().all(Value::is_array), "{list} wraps its items");
+            super::grammar::check_times(list, &Value::Object(item));
         }
+    }
+    for report in ["status", "alerts", "top", "partition show", "task show NAME", "vm show NAME", "get vms/NAME"] {
+        super::grammar::check_times(report, &cli(&format!("--json {report}")).await.json());
     }
     // Other commands accept the ids of a table.
     for (group, column) in [("conflicts", 0), ("members", 1), ("members replica", 0), ("task", 0), ("checkpoint", 0)] {
@@ -113,10 +117,10 @@ async fn the_connection_flags_work_in_any_position_or_are_refused() {
 #[tokio::test]
 async fn a_subcommand_in_the_wrong_place_gets_a_hint() {
     for (line, place) in [
-        ("policy ls", "conflicts policy"),
+        ("policy ls", "conflicts policy ls"),
         ("--api oak replicas", "members replica"),
         ("leave --yes", "members leave"),
-        ("members voters", "voters"),
+        ("members voters", "members ls --voters"),
         ("members evict oak", "members rm"),
         ("token revoke ci", "token rm"),
         ("task rm build", "rm tasks/ID"),

@@ -69,7 +69,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         &["lock", "ls"],
         &["lock", "acquire", "backup"],
         &["agent", "knowledge", "ls"],
-        &["history", "audit", "ls"],
+        &["timeline"],
     ];
     for command in commands {
         let ended = at(&cluster, command).await;
@@ -226,8 +226,8 @@ async fn config_show_prints_each_setting_with_its_origin() {
 async fn a_usage_error_shows_the_subcommands_or_an_example() {
     for (line, hint) in [
         ("service status web", "The subcommands of `folkmoot service` are: add, "),
-        ("--json lock release backup", "Examples:\n  folkmoot lock release backup --token 5"),
-        ("queue push images {}", "Examples:\n  folkmoot queue push "),
+        ("--json lock release backup", r"Examples:\n  folkmoot lock release backup --token 5"),
+        ("task create images {}", "Examples:\n  folkmoot task create "),
     ] {
         let ended = run(&line.split(' ').collect::<Vec<_>>(), LIMIT).await;
         assert!(ended.failed(2).contains(hint), "{ended:?}");

@@ -44,14 +44,14 @@ async fn a_drained_worker_gets_no_work_on_any_path_until_it_is_undrained() {
         (&migrate, 5),
         ("worker capacity place w new cpus=1", 5),
     ];
-    for (step, remedy) in [("heartbeat", "undrain"), ("leave", "register"), ("register", "undrain")] {
+    for (step, remedy) in [("heartbeat", "drain w --undo"), ("leave", "register w"), ("register", "drain w --undo")] {
         cli(node, &format!("worker {step} w")).await.ok();
         for (line, code) in paths {
-            assert!(cli(node, line).await.failed(code).contains(&format!("worker {remedy} w")), "{step}: {line}");
+            assert!(cli(node, line).await.failed(code).contains(&format!("worker {remedy}")), "{step}: {line}");
         }
     }
     cli(node, "worker capacity place w old cpus=1").await.ok();
-    cli(node, "worker undrain w").await.ok();
+    cli(node, "worker drain w --undo").await.ok();
     for (line, _) in paths {
         cli(node, line).await.ok();
     }
@@ -95,14 +95,14 @@ async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
     let task = claim(http, "h-1", Some("h"), 0).await;
     assert!(cli(node, "worker ls").await.rows().contains("h-1\tactive\t1"));
     let run = cli(node, "vm run a --worker h --lease 10m").await;
-    assert!(cli(node, "worker drain h --wait 0s").await.failed(1).contains("still has 1 task and 1 VM"));
+    assert!(cli(node, "worker drain h --wait 0s").await.failed(10).contains("still has 1 task and 1 VM"));
     cli(node, "queue push q").await.ok();
     assert_eq!(claim(http, "h-2", Some("h"), 0).await["task"], Value::Null, "the worker has restarted");
     assert_eq!(status(http, "h-2").await, "draining");
-    assert!(cli(node, "worker undrain h-2").await.failed(2).contains("worker undrain h`"));
+    assert!(cli(node, "worker undrain h-2").await.failed(2).contains("worker drain h --undo`"));
     cli(node, &format!("task renew t --token {}", task["token"])).await.ok();
     cli(node, &format!("task complete t --token {}", task["token"])).await.ok();
-    assert!(cli(node, "worker drain h --wait 0s").await.failed(1).contains("0 tasks and 1 VM"));
+    assert!(cli(node, "worker drain h --wait 0s").await.failed(10).contains("0 tasks and 1 VM"));
     let stop = format!("vm stop a --worker h --token {}", run.ok().trim());
     let (drained, stopped) = tokio::join!(cli(node, "worker drain --wait h"), cli(node, &stop));
     stopped.ok();
@@ -161,6 +161,8 @@ async fn a_drain_of_a_node_covers_the_workers_of_its_host_and_a_vm_without_a_lea
         cli(node, line).await.ok();
     }
     node.http.shows("/v1/vms/a", |vm| vm["host"].is_null()).await;
-    assert!(cli(node, "worker drain ash --wait 0s").await.failed(1).contains("1 VM"));
-    assert!(cli(node, "queue work q --worker named --until-empty -- true").await.failed(4).contains("undrain ash"));
+    assert!(cli(node, "worker drain ash --wait 0s").await.failed(10).contains("1 VM"));
+    assert!(
+        cli(node, "queue work q --worker named --until-empty -- true").await.failed(4).contains("drain ash --undo")
+    );
 }

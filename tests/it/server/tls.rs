@@ -150,7 +150,7 @@ async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
 
     assert!(cli(&["status", "--api", &foreign], &connect).await.failed(DENIED).contains("keys rotate --ca"));
     let unknown = cli(&["status", "--api", &foreign, "--ca-file", &ca], &[]).await;
-    assert!(unknown.failed(DENIED).contains("`folkmoot keys ca`"), "{unknown:?}");
+    assert!(unknown.failed(DENIED).contains("`folkmoot keys show --ca`"), "{unknown:?}");
     // A host without CA certificates can use plain HTTP and client strings.
     let bare = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/nonexistent"), connect[0]];
     cli(&["status"], &bare).await.ok();
@@ -168,7 +168,7 @@ async fn a_client_string_does_not_choose_the_node_of_a_command_that_acts_on_one_
         "members recover --version 1",
         "checkpoint rm --keep-last 1",
         "worker capacity give-back ash",
-        "history audit export",
+        "timeline export",
     ] {
         let ended = cli(&Vec::from_iter(line.split(' ')), &connect).await;
         assert!(ended.failed(USAGE).contains("Add --api") && ended.stderr.contains(&url), "{line}: {ended:?}");

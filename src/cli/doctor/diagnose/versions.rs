@@ -56,7 +56,7 @@ pub fn members(Live { view, peers, .. }: &Live) -> Option<DoctorFinding> {
     }
     if !unknown.is_empty() {
         let text = format!("this node does not know the version of {}", unknown.join(", "));
-        return Some(check.unknown(text, "Run `folkmoot version` on these hosts"));
+        return Some(check.unknown(text, "Run `folkmoot --version` on these hosts"));
     }
     (same > 0).then(|| check.ok(format!("all members have the version {}", view.version)))
 }

@@ -38,7 +38,8 @@ pub enum KeysError {
     /// These voters would not get the new key, and the others are no majority. So the key stays.
     #[error(
         "the key was not rotated, because the cluster would have no quorum without these voters: {}. Bring back the \
-         voters that are off, or add members that may vote and wait until `folkmoot voters` lists them. Then try again",
+         voters that are off, or add members that may vote and wait until `folkmoot members ls --voters` lists them. \
+         Then try again",
         .0.join(", ")
     )]
     NeedsVoters(Vec<String>),

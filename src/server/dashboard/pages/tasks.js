@@ -47,7 +47,7 @@ export function Tasks({ queue = '', state = '', prefix = '' }) {
     </form>
     <${Listing} label="Tasks" path="v1/tasks" query=${{ queue, state, prefix }} watch="tasks/" ...${BUSY}
       columns=${taskColumns(onDone)} keyOf=${({ id }) => id}
-      none=${queue || state || prefix ? 'No task matches.' : 'No tasks. Add one with `folkmoot queue push`.'} />`;
+      none=${queue || state || prefix ? 'No task matches.' : 'No tasks. Add one with `folkmoot task create`.'} />`;
 }
 
 function Queues({ items, queue, state, onDone }) {
