@@ -3,9 +3,10 @@
 use std::io;
 
 use folkmoot_client::Problem;
-use folkmoot_contract::ProblemKind;
+use folkmoot_contract::{ProblemKind, redact};
 use folkmoot_node::CheckpointsError;
 use folkmoot_node::runtime::startup::RunError;
+use serde_json::{Value, json};
 
 use crate::local;
 use crate::output::{Block, Text, many};
@@ -18,12 +19,21 @@ pub enum Error {
     Usage(String),
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] folkmoot_client::Error),
+    /// Another error, with lines of advice that only a higher layer knows.
+    #[error("{error}\n{advice}")]
+    Advised { error: Box<Error>, advice: String },
     /// The command ran, but did not succeed.
     #[error("{0}")]
     Failed(String),
     /// The command found nothing.
     #[error("{0}")]
     Nothing(String),
+    /// The time of `--wait` has run out, and the thing that the command waited for may still happen.
+    #[error("{0}")]
+    TimedOut(String),
+    /// The task that the command waited for has failed, or was cancelled.
+    #[error("{0}")]
+    TaskFailed(String),
     /// The simulator, or a test on real processes, caught a broken invariant.
     #[error("{0}")]
     Oracle(String),
@@ -36,6 +46,9 @@ pub enum Error {
     /// The command of a user has ended with this code, or could not run. Any message is already printed.
     #[error("exit code {0}")]
     Exited(u8),
+    /// An error with another exit code, because the usual codes belong to the command of a user.
+    #[error("{1}")]
+    WithCode(u8, Box<Error>),
     #[error(transparent)]
     Node(#[from] RunError),
     /// The reader of stdout has closed the pipe, as in `| head`. This is not reported.
@@ -132,7 +145,8 @@ impl Error {
         match self {
             // A shell reports 141 after SIGPIPE. The code 0 could hide a failure that the command had not yet reported.
             Self::PipeClosed => 141,
-            Self::Exited(code) => *code,
+            Self::Exited(code) | Self::WithCode(code, _) => *code,
+            Self::Advised { error, .. } => error.code(),
             Self::Usage(_)
             | Self::Client(folkmoot_client::Error::Address(_) | folkmoot_client::Error::Name(_))
             | Self::Client(folkmoot_client::Error::Value(_))
@@ -144,7 +158,54 @@ impl Error {
             Self::Client(folkmoot_client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
             Self::Oracle(_) => 9,
+            Self::TimedOut(_) => 10,
+            Self::TaskFailed(_) => 11,
             Self::Client(_) | Self::Node(_) | Self::Failed(_) | Self::Stdout(_) => 1,
+        }
+    }
+
+    /// The error for `--json`: its kind in `error`, its `message` and its `exit_code`. If a node has refused a request,
+    /// `problem` is its whole answer.
+    pub fn to_json(&self) -> Value {
+        let message = match self {
+            // The usage of a command has several lines, which need no indentation here.
+            Self::Usage(text) => text.clone(),
+            _ => self.message().0,
+        };
+        let message = redact(message.strip_prefix("folkmoot: ").unwrap_or(&message));
+        let mut object = json!({ "error": self.kind(), "message": message, "exit_code": self.code() });
+        if let Some(Problem { kind, title, detail, status, extensions, .. }) = self.problem() {
+            let mut problem = json!({ "type": kind, "title": title, "detail": detail, "status": status });
+            extensions.iter().for_each(|(name, value)| problem[name] = value.clone());
+            object["problem"] = problem;
+        }
+        object
+    }
+
+    fn problem(&self) -> Option<&Problem> {
+        match self {
+            Self::WithCode(_, error) => error.problem(),
+            Self::Client(folkmoot_client::Error::Refused(problem)) => Some(problem),
+            _ => None,
+        }
+    }
+
+    /// The name of the outcome. Each exit code has one, so that a script can test either.
+    fn kind(&self) -> &'static str {
+        match (self, self.code()) {
+            (Self::WithCode(_, error) | Self::Advised { error, .. }, _) => error.kind(),
+            (Self::Exited(_), _) => "exited",
+            (_, 2) => "usage",
+            (_, 3) => "no-answer",
+            (_, 4) => "not-found",
+            (_, 5) => "conflict",
+            (_, 6) => "denied",
+            (_, 7) => "no-quorum",
+            (_, 8) => "damaged",
+            (_, 9) => "test-failed",
+            (_, 10) => "timed-out",
+            (_, 11) => "task-failed",
+            _ => "failed",
         }
     }
 
@@ -153,7 +214,11 @@ impl Error {
     pub fn message(&self) -> Block {
         let text = format!("folkmoot: {self}");
         Block(match self {
-            Self::Failed(_) | Self::Usage(_) => text.trim_end().replace("\n  ", "\n").replace('\n', "\n  "),
+            Self::WithCode(_, error) => error.message().0,
+            Self::Failed(_) | Self::Usage(_) | Self::TimedOut(_) => {
+                text.trim_end().replace("\n  ", "\n").replace('\n', "\n  ")
+            }
+            Self::Advised { error, advice } => format!("{}\n  {}", error.message().0, advice.replace('\n', "\n  ")),
             // The node points at the error with a caret, on a line of its own.
             Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::BadQuery) => {
                 text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")

@@ -28,7 +28,8 @@ use crate::processes::Plan;
 /// stays in --dir. To reuse the data, start the cluster with the same --dir. The nodes ignore the FOLKMOOT_ variables.
 /// For nodes with your own settings, use `folkmoot run`.
 ///
-/// Each node serves a dashboard. To see it, open the address in the column API in a browser.
+/// Each node serves a dashboard. To see it, open the address in the column API in a browser. For other commands, give
+/// that address with --api, or in $FOLKMOOT_API.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -90,7 +91,9 @@ async fn run(args: ClusterArgs, output: Output) -> Result<(), Error> {
         // Dropping the other future kills the nodes that already run.
         () = signals.end() => return Err(Error::Failed(String::from("stopped before all nodes were up"))),
     };
-    output.say(format!("dashboard: {0}/ (in a terminal: folkmoot top --api {0})", driver.node(0)?.ready.api));
+    let api = driver.node(0)?.ready.api;
+    output.say(format!("dashboard: {api}/ (in a terminal: folkmoot top --api {api})"));
+    output.say(format!("to use this cluster in another terminal: export FOLKMOOT_API={api}"));
     let mut failed = Vec::new();
     let watched = tokio::select! {
         watched = watch(&driver, output, &mut failed) => watched,

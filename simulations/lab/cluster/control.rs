@@ -31,20 +31,33 @@ const LINE_BYTES_MAX: u64 = 64 << 10;
 const REQUESTS_MAX: usize = 64;
 /// A running cluster reads a request, or names its directory, within this time.
 const LINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A command that has failed waits only this long for the address of a cluster, which may be starting or suspended.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The cluster may still be starting, and other faults may come first. `settle` adds its own time.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Question {
     Dir,
+    Address,
     Request(ControlRequest),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Answer {
     Done(String),
+    Address(Address),
     Usage(String),
     Failed(String),
+    TimedOut(String),
+}
+
+/// Where a cluster runs.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Address {
+    pub dir: String,
+    /// The URL of the first node that is neither killed nor paused.
+    pub api: Option<String>,
 }
 
 /// The end of the running cluster.
@@ -91,9 +104,14 @@ impl Control {
     async fn answer(&self, mut stream: UnixStream, driver: &Driver) {
         let answer = match timeout(LINE_TIMEOUT, read(&mut stream)).await {
             Ok(Ok(Question::Dir)) => Answer::Done(self.dir.display().to_string()),
+            Ok(Ok(Question::Address)) => Answer::Address(Address {
+                dir: self.dir.display().to_string(),
+                api: driver.running().into_iter().next().map(|node| node.ready.api),
+            }),
             Ok(Ok(Question::Request(request))) => match request.carry_out(driver).await {
                 Ok(line) => Answer::Done(line),
                 Err(Error::Usage(text)) => Answer::Usage(text),
+                Err(Error::TimedOut(text)) => Answer::TimedOut(text),
                 Err(error) => Answer::Failed(error.to_string()),
             },
             _ => Answer::Failed(String::from("the cluster cannot read the request: use the program that started it")),
@@ -115,9 +133,25 @@ pub(super) async fn send(dir: Option<&Path>, request: &ControlRequest) -> Result
         Ok(Ok(Answer::Done(line))) => Ok(line),
         Ok(Ok(Answer::Usage(text))) => Err(Error::Usage(text)),
         Ok(Ok(Answer::Failed(text))) => Err(Error::Failed(text)),
-        Ok(Err(_)) => Err(Error::Failed(format!("the cluster ended before it answered. {advice}"))),
+        Ok(Ok(Answer::TimedOut(text))) => Err(Error::TimedOut(text)),
+        Ok(Ok(Answer::Address(_)) | Err(_)) => {
+            Err(Error::Failed(format!("the cluster ended before it answered. {advice}")))
+        }
         Err(_) => Err(Error::Failed(format!("the cluster did not answer within {} s. {advice}", limit.as_secs()))),
     }
+}
+
+/// The address of each cluster of this login. `None` stands for a cluster that does not tell it.
+pub(super) async fn addresses() -> Vec<Option<Address>> {
+    let session = session();
+    let clusters = running().await.unwrap_or_default().into_iter().filter(|cluster| cluster.session == session);
+    let ask = |mut cluster: Running| async move {
+        match timeout(ADDRESS_TIMEOUT, cluster.ask(&Question::Address)).await {
+            Ok(Ok(Answer::Address(address))) => Some(address),
+            _ => None,
+        }
+    };
+    join_all(clusters.map(ask)).await
 }
 
 async fn choose(dir: Option<&Path>) -> Result<Running, Error> {

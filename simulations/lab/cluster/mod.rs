@@ -5,14 +5,17 @@
 //! | `command` | starts the nodes, and watches them until Ctrl-C |
 //! | `request` | `cut`, `heal` and the other subcommands, as faults of the driver |
 //! | `control` | the socket that carries a subcommand to the running cluster |
+//! | `advice` | tells other commands how to reach a running cluster |
 //! | `screen` | the live table, and the lines of JSON |
 //! | `temporary` | the directory of a run without `--dir` |
 
+mod advice;
 mod command;
 mod control;
 mod request;
 mod screen;
 mod temporary;
 
+pub use advice::{advice, with_advice};
 pub use command::{ClusterArgs, cluster, directory};
 pub use temporary::Temporary;

@@ -55,12 +55,13 @@ Examples:
         /// The name of the node, such as node-2
         node: String,
         /// The delay in each direction, such as 200ms. At most 30s. 0ms ends it
+        #[arg(value_name = "DURATION")]
         delay: Millis,
     },
     /// Wait until all running nodes are equal, and have checked their rules
     Settle {
-        /// Fail after this time
-        #[arg(long, value_name = "DURATION", default_value = "30s")]
+        /// The maximum time to wait. After it, the exit code is 10
+        #[arg(long = "wait", alias = "within", value_name = "DURATION", default_value = "30s")]
         within: Millis,
     },
 }

@@ -72,7 +72,7 @@ impl Driver {
                 let slow = running.iter().find(|node| !self.links().delay(node.index).is_zero());
                 let hint = slow.map(|node| format!("\n{} is slow: heal the cluster first", node.name));
                 let hint = hint.unwrap_or_default();
-                return Err(Error::Failed(format!("the nodes did not settle within {within}: {obstacle}{hint}")));
+                return Err(Error::TimedOut(format!("the nodes did not settle within {within}: {obstacle}{hint}")));
             }
             sleep(POLL).await;
         }

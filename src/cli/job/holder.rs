@@ -85,7 +85,12 @@ pub async fn own_name(nodes: &Failover, until: Deadline, output: Output) -> Resu
             // Version 0.4 does not tell.
             Err(error) if error.status() == Some(404) => return Ok(host_name()),
             Err(error) if !error.is_temporary() || until.has_passed() => return Err(error.into()),
-            Err(error) if !has_waited => output.say(format!("waiting: {}", error.cause())),
+            Err(error) if !has_waited => {
+                output.say(format!("waiting: {}", error.cause()));
+                if let Some(advice) = folkmoot_lab::cluster::advice(&error).await {
+                    advice.lines().for_each(|line| output.say(line));
+                }
+            }
             Err(_) => {}
         }
         has_waited = true;

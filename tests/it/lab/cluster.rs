@@ -136,7 +136,7 @@ async fn each_command_causes_its_fault() {
     assert!(local.has(2, "notes/east").await, "the node has its port and its data");
     tokio::join!(local.never_gets(0, "notes/east"), local.never_gets(2, "notes/west"));
     local.prints("heal", "ended all cuts").await;
-    local.prints("settle --within 80s", "settled after").await;
+    local.prints("settle --wait 80s", "settled after").await;
     assert!(local.has(0, "notes/east").await && local.has(2, "notes/west").await);
 
     // The cut begins while its only enforcing end is paused, and a write waits in that node's socket.
@@ -149,14 +149,14 @@ async fn each_command_causes_its_fault() {
     local.prints("start node-3", "resumed node-3").await;
     local.never_gets(2, "notes/dropped").await;
     local.prints("heal", "ended all cuts").await;
-    local.prints("settle --within 80s", "settled after").await;
+    local.prints("settle --wait 80s", "settled after").await;
     assert!(local.has(2, "notes/dropped").await);
 
     local.prints("cut node-1 --one-way", "cut the messages from node-1 to node-2,node-3").await;
     local.http(1).put("notes/back", json!({ "n": 1 })).await.ok();
     local.gets(0, "notes/back").await;
     local.prints("heal", "ended all cuts").await;
-    local.prints("settle --within 80s", "settled after").await;
+    local.prints("settle --wait 80s", "settled after").await;
 
     local.prints("slow node-2 400ms", "each message to and from node-2 is delayed by 400ms").await;
     for (from, to, document) in [(0, 1, "notes/in"), (1, 0, "notes/out")] {
@@ -197,6 +197,32 @@ async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
     assert!(ask(login, &format!("heal {long}")).await.failed(1).contains("no cluster runs in"));
     first.prints("settle", "settled after").await;
     assert_eq!(first.end(Signal::INT).await, Some(0));
+}
+
+#[tokio::test]
+async fn a_command_that_finds_no_node_names_the_cluster_but_sends_it_nothing() {
+    let _room = Cluster::busy().await;
+    let login = tempfile::tempdir().unwrap();
+    let local = Local::start(login.path(), login.path(), 2).await;
+    let [first, second] = [0, 1].map(|node| local.nodes[node]["api"].as_str().unwrap());
+    // The user's own node is down.
+    let socket = login.path().join("down.sock");
+    let own = [("XDG_RUNTIME_DIR", login.path().to_str().unwrap()), ("FOLKMOOT_SOCKET", socket.to_str().unwrap())];
+    for args in [&["status"][..], &["put", "notes/a", "{}"], &["members", "ls"], &["status", "--json"]] {
+        let ended = run_with_input(args, &own, "", PATIENCE).await;
+        assert!(ended.failed(3).contains(&format!("`export FOLKMOOT_API={first}`")), "{ended:?}");
+    }
+    assert!(!local.has(0, "notes/a").await);
+    run_with_input(&["status"], &[own[0], own[1], ("FOLKMOOT_API", first)], "", PATIENCE).await.ok();
+
+    local.prints("kill node-1", "killed node-1").await;
+    let ended = run_with_input(&["status", "--api", first], &own, "", PATIENCE).await;
+    assert!(ended.failed(3).contains(&format!("`--api {second}`")), "{ended:?}");
+    for other in [("FOLKMOOT_TOKEN", "secret"), ("XDG_RUNTIME_DIR", "/another/login")] {
+        let ended = run_with_input(&["status", "--api", first], &[own[0], other], "", PATIENCE).await;
+        assert!(!ended.failed(3).contains(second), "{ended:?}");
+    }
+    assert_eq!(local.end(Signal::INT).await, Some(0));
 }
 
 #[tokio::test]
