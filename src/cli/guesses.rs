@@ -54,7 +54,7 @@ const PHRASES: &[(&str, &str)] = &[
     ("alarm, alerts ls, alerts show", "alerts"),
     ("keygen", "invite --new, config new-key"),
     ("tls, ca, cert, certificate", "keys show --ca"),
-    ("config set, config put, reload", "run --help  # settings are flags, variables, or lines of a file"),
+    ("config set, config put, reload", "run --help  # a node reads its settings when it starts"),
     ("login", "token create"),
     // Coordination
     ("lock, elect, exec", "lock run NAME -- COMMAND, lock ls"),
