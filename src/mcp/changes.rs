@@ -110,8 +110,22 @@ pub(crate) async fn history(call: Call, ReadHistory { document, entity, before, 
     Ok(json!({ "changes": changes, "next": history.next }).into())
 }
 
+fn past_change(mut version: DocumentVersion, is_entity: bool) -> Option<Value> {
+    let concurrent_with = std::mem::take(&mut version.concurrent_with);
+    let overruled = std::mem::take(&mut version.overruled);
+    let mut change = effect_of(version, is_entity)?;
+    if !concurrent_with.is_empty() {
+        change["concurrent_with"] = json!(concurrent_with);
+    }
+    // Without a visible change, `written` has these values.
+    if !overruled.is_empty() && change.get("written").is_none() {
+        change["overruled"] = json!(overruled);
+    }
+    Some(change)
+}
+
 /// For an entity, shows the observations that came and went, instead of the maps that store them.
-fn past_change(DocumentVersion { at, by, diff, written, .. }: DocumentVersion, is_entity: bool) -> Option<Value> {
+fn effect_of(DocumentVersion { at, by, diff, written, .. }: DocumentVersion, is_entity: bool) -> Option<Value> {
     let Some(diff) = diff else {
         let mut written = written?;
         if let Some(observations) = written.get_mut(OBSERVATIONS).filter(|_| is_entity) {

@@ -1,4 +1,4 @@
-//! `history audit verify`: checks a chain against the signed heads that a node knows. It can check the node's own
+//! `timeline verify`: checks a chain against the signed heads that a node knows. It can check the node's own
 //! chain, an imported chain, or a chain in a file.
 //!
 //! A node's own chain must extend to its newest signed head. A file or an imported chain may end before the newest

@@ -70,7 +70,7 @@ impl Audit {
             let name = self.node.inner.replica.read().members().get(&id).map(|member| member.name.clone());
             name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.short().to_string())
         };
-        records.iter().map(|record| describe(record, &name_of(&record.actor))).collect()
+        records.iter().map(|record| describe(record, &name_of)).collect()
     }
 
     /// Checks an audit against its signed heads. Uses all signed heads that this node knows.

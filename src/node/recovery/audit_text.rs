@@ -1,20 +1,23 @@
 //! Turns the records of the audit log into sentences for people. The sentences name no time of day, because the
-//! reader's time zone is unknown.
+//! reader's time zone is unknown. The commands and the dashboard both show them, and the only JSON in them is a value
+//! that a user wrote.
+
+mod conflicts;
+#[cfg(test)]
+mod tests;
 
 use folkmoot_core::history::audit::{HOSTS, Kind, Record};
-use folkmoot_fleet::vms::ONE_HOST;
 use serde_json::Value as Json;
 
 /// A sentence names at most this many hosts, and counts the others.
 const NAMES_MAX: usize = 8;
-/// Values and other details are cut to this number of characters.
-const BRIEF_CHARS: usize = 120;
 /// If the move of a VM was recorded more than this long after it happened, the sentence says how much earlier it was.
 const LATE_MS: u64 = 10_000;
 
-/// `by` is the name of the record's actor.
-pub(super) fn describe(record: &Record, by: &str) -> String {
+/// `name_of` turns the id of a node into its name, and leaves any other actor as it is.
+pub(super) fn describe(record: &Record, name_of: &dyn Fn(&str) -> String) -> String {
     let Record { kind, detail, at_ms, .. } = record;
+    let by = &name_of(&record.actor);
     let text = |key: &str| text_of(&detail[key]);
     let document = record.document.as_deref().unwrap_or_default();
     let id = document.split_once('/').map_or(document, |(_, id)| id);
@@ -34,18 +37,25 @@ pub(super) fn describe(record: &Record, by: &str) -> String {
         Kind::Alert if change == "fired" => format!("{} ({}): {}", text("alert"), text("severity"), text("text")),
         Kind::Alert if text("subject").is_empty() => format!("{} ended", text("alert")),
         Kind::Alert => format!("{} ended for {}", text("alert"), text("subject")),
-        Kind::PolicyChanged if !id.is_empty() => {
-            format!("{by} {} {document}", if detail["removed"] == true { "removed" } else { "changed" })
+        Kind::PolicyChanged => {
+            let verb = if detail["removed"] == true { "removed" } else { "changed" };
+            let what = if document.starts_with("schemas/") { "the schema of" } else { "the policy" };
+            format!("{by} {verb} {what} {id}")
         }
         Kind::TokenChanged => format!("{by} {change} {document}"),
         Kind::Damage if detail["text"].is_string() => text("text").to_owned(),
-        Kind::Detected if detail["rule"] == ONE_HOST => {
-            format!("VM {id} has started before its old host confirmed the stop")
+        Kind::Damage if detail["records"].is_u64() => {
+            format!("{by} left out {}, because its disk stored nothing", many(&detail["records"], "record"))
         }
-        Kind::Resolved if text("strategy") == "write" && record.field.is_none() && !id.is_empty() => {
-            format!("a write of {by} ended the conflict of {document}")
-        }
-        _ => plain(record, by),
+        Kind::Damage => format!("{by} found damage"),
+        Kind::Retained => format!("{by} deleted its old records {} to {}", detail["first"], detail["last"]),
+        Kind::Detected
+        | Kind::Resolved
+        | Kind::Overruled
+        | Kind::RolledBack
+        | Kind::Reopened
+        | Kind::Undone
+        | Kind::Escalated => conflicts::describe(record, by, name_of),
     }
 }
 
@@ -70,17 +80,14 @@ fn of_member(record: &Record, by: &str) -> String {
         "turnover" => format!("ephemeral members in the last hour: {}", counts(detail)),
         "voters_recovered" => format!("an operator replaced the lost voters by {by}"),
         "cluster_restored" => format!("{by} restored the cluster from {}", text_of(&detail["checkpoint"])),
-        _ => plain(record, by),
+        // An imported audit can come from a later version.
+        change => format!("{by} recorded a change of the members: {}", change.replace('_', " ")),
     }
 }
 
-fn plain(Record { document, field, conflict, detail, .. }: &Record, by: &str) -> String {
-    let mut rest = if detail.is_null() { String::new() } else { detail.to_string() };
-    if let Some((end, _)) = rest.char_indices().nth(BRIEF_CHARS) {
-        rest.replace_range(end.., "…");
-    }
-    let parts = [Some(by), document.as_deref(), field.as_deref(), conflict.as_deref(), Some(&rest)];
-    Vec::from_iter(parts.into_iter().flatten()).join(" ")
+fn many(count: &Json, noun: &str) -> String {
+    let count = count.as_u64().unwrap_or_default();
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn text_of(value: &Json) -> &str {
@@ -88,16 +95,28 @@ fn text_of(value: &Json) -> &str {
 }
 
 fn names(list: &Json) -> String {
-    let all = Vec::from_iter(list.as_array().into_iter().flatten().map(text_of));
-    match all.split_at_checked(NAMES_MAX) {
-        Some((first, more @ [_, ..])) => format!("{} and {} more", first.join(", "), more.len()),
-        _ => all.join(", "),
+    listed(list.as_array().into_iter().flatten().map(|name| text_of(name).to_owned()).collect())
+}
+
+fn listed(mut all: Vec<String>) -> String {
+    if all.len() > NAMES_MAX {
+        let more = all.split_off(NAMES_MAX).len();
+        all.push(format!("{more} more"));
+    }
+    match all.split_last() {
+        Some((last, first @ [_, ..])) => format!("{} and {last}", first.join(", ")),
+        _ => all.concat(),
     }
 }
 
 fn counts(detail: &Json) -> String {
-    let counts = detail["counts"].as_object().into_iter().flatten();
-    Vec::from_iter(counts.map(|(name, count)| format!("{count} {name}"))).join(", ")
+    let counted = |(name, count): (&String, &Json)| match name.parse() {
+        Ok(Kind::VmMoved) => format!("{} of VMs", many(count, "move")),
+        Ok(Kind::MemberChanged) => format!("{} of members", many(count, "change")),
+        Ok(Kind::Alert) => format!("{} of alerts", many(count, "change")),
+        _ => format!("{count} {name}"),
+    };
+    listed(detail["counts"].as_object().into_iter().flatten().map(counted).collect())
 }
 
 fn duration(ms: u64) -> String {

@@ -16,7 +16,7 @@ async fn records(cluster: &Cluster, node: usize, query: &str) -> Vec<Value> {
 #[tokio::test]
 async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
     let cluster = Cluster::start(2).await;
-    let early = run(&["history", "audit", "export", "--api", &cluster[0].http.base], COMMAND).await.ok().to_owned();
+    let early = run(&["timeline", "export", "--api", &cluster[0].http.base], COMMAND).await.ok().to_owned();
     let schema = json!({ "fields": { "place": { "type": "contested", "resolver": "manual" } } });
     cluster[0].http.ask("PUT", "/v1/schemas/vms", &[], schema).await.ok();
     cluster[0].http.put("vms/vm-1", json!({ "place": "h0" })).await.ok();
@@ -65,9 +65,9 @@ async fn verifies(cluster: &Cluster) {
     })
     .await;
     for api in [first, second] {
-        assert!(run(&["history", "audit", "verify", "--api", api], COMMAND).await.ok().contains("no errors found"));
+        assert!(run(&["timeline", "verify", "--api", api], COMMAND).await.ok().contains("no errors found"));
     }
-    let export = run(&["history", "audit", "export", "--api", first], COMMAND).await.ok().to_owned();
+    let export = run(&["timeline", "export", "--api", first], COMMAND).await.ok().to_owned();
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -75,13 +75,13 @@ async fn verifies(cluster: &Cluster) {
         path.to_str().unwrap().to_owned()
     };
     let whole = file("whole.jsonl", &export);
-    let verified = run(&["history", "audit", "verify", &whole, "--api", second, "--json"], COMMAND).await.json();
+    let verified = run(&["timeline", "verify", &whole, "--api", second, "--json"], COMMAND).await.json();
     assert_eq!(verified["whole"], true, "{verified}");
     assert!(verified["anchors_of_others"].as_u64().unwrap() > 0, "{verified}");
 
     let edited = file("edited.jsonl", &export.replacen("alice", "alicf", 1));
     assert_ne!(export.replacen("alice", "alicf", 1), export);
-    let found = run(&["history", "audit", "verify", &edited, "--api", second], COMMAND).await;
+    let found = run(&["timeline", "verify", &edited, "--api", second], COMMAND).await;
     found.failed(8);
     assert!(found.stdout.contains("its hash does not match its content"), "{found:?}");
 
@@ -90,16 +90,15 @@ async fn verifies(cluster: &Cluster) {
     let place = lines.iter().position(|line| line.contains("\"record\"")).unwrap();
     lines.remove(place);
     let cut = file("cut.jsonl", &lines.join("\n"));
-    run(&["history", "audit", "verify", &cut, "--offline"], COMMAND).await.failed(8);
+    run(&["timeline", "verify", &cut, "--offline"], COMMAND).await.failed(8);
 
-    run(&["history", "audit", "import", &whole, "--api", second], COMMAND).await.ok();
-    let imported = run(&["history", "audit", "verify", "--node", cluster[0].id(), "--api", second], COMMAND).await;
+    run(&["timeline", "import", &whole, "--api", second], COMMAND).await.ok();
+    let imported = run(&["timeline", "verify", "--node", cluster[0].id(), "--api", second], COMMAND).await;
     assert!(imported.ok().contains("no errors found") && !imported.stdout.contains("Some("), "{imported:?}");
-    let imported =
-        run(&["history", "audit", "ls", "--node", cluster[0].id(), "--actor", "alice", "--api", second], COMMAND).await;
+    let imported = run(&["timeline", "--node", cluster[0].id(), "--actor", "alice", "--api", second], COMMAND).await;
     assert!(imported.ok().contains("resolved"), "{imported:?}");
-    assert!(run(&["history", "audit", "tail", "--once", "--api", first], COMMAND).await.ok().contains("alice"));
-    assert!(run(&["history", "audit", "patterns", "--api", first], COMMAND).await.ok().contains("vms/vm-1"));
+    assert!(run(&["timeline", "tail", "--once", "--api", first], COMMAND).await.ok().contains("alice"));
+    assert!(run(&["timeline", "patterns", "--api", first], COMMAND).await.ok().contains("vms/vm-1"));
 }
 
 /// Checks an export that is older than the last records. It is valid up to its end, and the command says that later
@@ -111,7 +110,7 @@ async fn goes_on(cluster: &Cluster, early: &str) {
     let path = dir.path().join("early.jsonl");
     std::fs::write(&path, early).unwrap();
     let file = path.to_str().unwrap();
-    let early = run(&["history", "audit", "verify", file, "--offline", "--json"], COMMAND).await.json();
+    let early = run(&["timeline", "verify", file, "--offline", "--json"], COMMAND).await.json();
     let last = early["last"].as_u64().unwrap();
     until("a signed head newer than the export", Duration::from_secs(90), async || {
         let signed_heads = cluster[1].http.get(&format!("/v1/audit/anchors?node={}", cluster[0].id())).await.ok();
@@ -120,13 +119,13 @@ async fn goes_on(cluster: &Cluster, early: &str) {
         if indexes.any(|index| index > last) { Ok(()) } else { Err(signed_heads.to_string()) }
     })
     .await;
-    let older = run(&["history", "audit", "verify", file, "--api", second], COMMAND).await;
+    let older = run(&["timeline", "verify", file, "--api", second], COMMAND).await;
     assert!(older.ok().contains(&format!("up to record {last}, no errors found")), "{older:?}");
     assert!(older.stdout.contains("To make this an error, use --complete"), "{older:?}");
-    let complete = run(&["history", "audit", "verify", file, "--complete", "--api", second], COMMAND).await;
+    let complete = run(&["timeline", "verify", file, "--complete", "--api", second], COMMAND).await;
     complete.failed(8);
     assert!(complete.stdout.contains(&format!("the records after {last} are missing")), "{complete:?}");
-    run(&["history", "audit", "verify", "--complete", "--api", first], COMMAND).await.ok();
+    run(&["timeline", "verify", "--complete", "--api", first], COMMAND).await.ok();
 }
 
 #[tokio::test]

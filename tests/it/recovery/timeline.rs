@@ -34,8 +34,8 @@ async fn one_command_tells_which_host_was_lost_and_where_its_vm_went() {
     run(&cluster[1], "vm run web --worker node-1 --lease 10m --wait 30s").await;
 
     let story = ["node-2 is unreachable, after", "VM web moved from node-2 to node-1", "vm_unconfirmed (warning)"];
-    tells(&cluster[0], "history audit ls --host node-2", &story).await;
-    let of_other = run(&cluster[0], "history audit ls --host node-1").await;
+    tells(&cluster[0], "timeline --host node-2", &story).await;
+    let of_other = run(&cluster[0], "timeline --host node-1").await;
     assert!(of_other.contains(story[1]) && !of_other.contains(story[0]), "{of_other}");
     let vm = cluster[0].http.get("/v1/vms/web").await.ok();
     assert_eq!((&vm["condition"], &vm["split"]), (&json!("running"), &json!(false)));
@@ -52,8 +52,8 @@ async fn one_command_tells_which_host_was_lost_and_where_its_vm_went() {
     // The host is alive again, and still says that it runs the VM.
     cluster.restart(2).await;
     let story = ["node-2 is back", "vm_unconfirmed ended for web", "vm_split (critical)"];
-    tells(&cluster[0], "history audit ls --host node-2", &story).await;
-    run(&cluster[0], "history audit verify").await;
+    tells(&cluster[0], "timeline --host node-2", &story).await;
+    run(&cluster[0], "timeline verify").await;
 }
 
 #[tokio::test]
@@ -63,6 +63,16 @@ async fn a_new_voter_is_in_the_timeline() {
     for _ in 0..2 {
         cluster.add("sled").await;
     }
-    tells(&cluster[0], "history audit ls --host node-0", &["node-0 joined"]).await;
-    tells(&cluster[0], "history audit ls --host node-2", &["node-2 joined", "began to vote"]).await;
+    tells(&cluster[0], "timeline --host node-0", &["node-0 joined"]).await;
+    tells(&cluster[0], "timeline --host node-2", &["node-2 joined", "began to vote"]).await;
+}
+
+#[tokio::test]
+async fn the_old_spellings_print_the_same_sentences() {
+    let cluster = Cluster::start(1).await;
+    cluster[0].http.ask("PUT", "/v1/schemas/apps", &[], json!({ "fields": {} })).await.ok();
+    for line in ["timeline", "history audit ls", "history audit tail --once", "timeline ls --kind policy_changed"] {
+        tells(&cluster[0], line, &["node-0 changed the schema of apps"]).await;
+    }
+    run(&cluster[0], "history audit verify").await;
 }

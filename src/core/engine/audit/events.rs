@@ -25,6 +25,9 @@ use super::{Audit, AuditContext};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
+use crate::document::address::collection_of;
+use crate::document::collections::TOKENS;
+use crate::document::patch::text_bytes;
 use crate::document::rule::Severity;
 use crate::document::{DocumentView, Sibling, path};
 use crate::engine::Now;
@@ -45,6 +48,9 @@ const WRITE: &str = "write";
 const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 /// The maximum number of nodes that one record lists.
 const NODES_MAX: usize = 16;
+/// A record has the values of a conflict if they are at most this many, of this size each. That adds under 600 bytes.
+const WRITES_MAX: usize = 4;
+const WRITE_BYTES_MAX: usize = 80;
 
 /// What the record about a rebuilt store tells its reader.
 const STORE_REBUILT: &str = "the store was damaged, and this node set it aside. It gets the documents from its peers, \
@@ -84,7 +90,7 @@ impl Audit {
         let detail = json!({
             NODES: nodes_of(conflict), "class": conflict.class, "severity": conflict.severity, "status": conflict.status,
             "resolver": conflict.resolver, "policy": conflict.policy, "rule": conflict.rule, "cause": conflict.cause,
-            "others": conflict.others.iter().take(NODES_MAX).collect::<Vec<_>>(),
+            "others": conflict.others.iter().take(NODES_MAX).collect::<Vec<_>>(), "writes": writes_of(conflict),
         });
         self.record(
             with_conflict(self.entry(Kind::Detected, cx.now), conflict).detail(without_empty_fields(detail)),
@@ -337,6 +343,17 @@ fn with_conflict(entry: AuditEntry, conflict: &Conflict) -> AuditEntry {
 /// The nodes that wrote the siblings.
 fn nodes_of(conflict: &Conflict) -> Vec<String> {
     nodes_of_replicas(conflict.siblings.iter().map(|sibling| sibling.replica.as_str()))
+}
+
+/// Who wrote which value, the oldest first. Empty if the values would make the record large, or may be secret.
+fn writes_of(conflict: &Conflict) -> Vec<Json> {
+    let is_short = |sibling: &Sibling| text_bytes(&sibling.value) <= WRITE_BYTES_MAX;
+    let fits = conflict.siblings.len() <= WRITES_MAX && conflict.siblings.iter().all(is_short);
+    if !fits || conflict.field.is_none() || collection_of(&conflict.document) == TOKENS {
+        return Vec::new();
+    }
+    let write = |sibling: &Sibling| json!({ "node": sibling.replica.split('/').next(), VALUE: sibling.value });
+    conflict.siblings.iter().rev().map(write).collect()
 }
 
 pub(super) fn nodes_of_replicas<'a>(replicas: impl Iterator<Item = &'a str>) -> Vec<String> {

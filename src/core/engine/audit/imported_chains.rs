@@ -31,7 +31,7 @@ pub enum ChainImportError {
     /// The imported chains would exceed their size limit.
     #[error(
         "with this audit, the imported audits would have {bytes} bytes, and at most {IMPORTED_BYTES_MAX} are allowed: \
-         check the file with `folkmoot history audit verify FILE` instead"
+         check the file with `folkmoot timeline verify FILE` instead"
     )]
     Full {
         /// The size that does not fit.

@@ -3,12 +3,16 @@
 //! The audit removes its oldest records first, so these events must not fill it. They have a budget, and beyond it they
 //! are only counted. In a year they take at most 28,328 records. Even together with the [turnover](super::turnover),
 //! that leaves 19,000 records for tokens, policies and conflicts.
+//!
+//! The noisier the source of an event is, the more of the budget it must leave to others. So neither a VM that keeps
+//! moving nor all VMs of one team can hide what happens to the rest of the fleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value as Json, json};
 
 use super::{Audit, AuditContext};
+use crate::document::address::split_name;
 use crate::engine::vms::VmMove;
 use crate::history::audit::detail::HOSTS;
 use crate::history::audit::{AuditEntry, Kind};
@@ -21,6 +25,14 @@ const UNIT_BYTES: u64 = 320;
 const BURST: u64 = 2_048;
 /// Only the records of members can take the last units, so that a storm of alerts does not hide a lost host.
 const RESERVE: u64 = 512;
+/// The events of a busy [family](family_of) leave this many units, so that 256 remain for the other families.
+const RESERVE_OF_BUSY_FAMILY: u64 = RESERVE + 256;
+/// A family is busy while it has spent this many units more than the budget has gained meanwhile.
+const BUSY_FAMILY_UNITS: u64 = 64;
+/// An event that keeps happening leaves this many units, so that 256 remain for the other VMs of its own family.
+const RESERVE_OF_REPEATS: u64 = RESERVE_OF_BUSY_FAMILY + 256;
+/// An event counts as one that keeps happening after this many recent records. A failover and its return take two.
+const USUAL_REPEATS: u64 = 2;
 /// The same event can happen this often, and then once in `REPEAT_MS`. So a flapping alert leaves the budget to others.
 const REPEATS: u64 = 16;
 const REPEAT_MS: u64 = 6 * HOUR_MS;
@@ -38,6 +50,8 @@ pub struct RoutineEventLimiter {
     /// The same time for the repeats of each recent event. Only an event that gets a record is added, so the budget
     /// bounds this map.
     repeats: BTreeMap<String, u64>,
+    /// The same time for the units that each recent family has spent.
+    families: BTreeMap<String, u64>,
     left_out: Option<SuppressedEvents>,
     next_report_ms: u64,
 }
@@ -89,13 +103,24 @@ impl RoutineEventLimiter {
     fn admits(&mut self, AuditEntry { kind, document, detail, .. }: &AuditEntry, now_ms: u64) -> bool {
         let event = json!([document, detail["change"], detail["alert"], detail["subject"]]).to_string();
         let units = (detail.to_string().len() as u64).div_ceil(UNIT_BYTES);
-        let burst = if *kind == Kind::MemberChanged { BURST } else { BURST - RESERVE };
+        let family = family_of(document.as_deref(), detail);
+        let until_ms = |known: Option<&u64>| known.map_or(now_ms, |until_ms| now_ms.max(*until_ms));
         let spent_until_ms = self.spent_until_ms.max(now_ms) + units * UNIT_MS;
-        let repeated_until_ms = self.repeats.get(&event).map_or(now_ms, |until_ms| now_ms.max(*until_ms)) + REPEAT_MS;
-        if spent_until_ms <= now_ms + burst * UNIT_MS && repeated_until_ms <= now_ms + REPEATS * REPEAT_MS {
+        let repeated_until_ms = until_ms(self.repeats.get(&event)) + REPEAT_MS;
+        let family_until_ms = until_ms(self.families.get(&family)) + units * UNIT_MS;
+        let reserve = match kind {
+            Kind::MemberChanged => 0,
+            _ if repeated_until_ms > now_ms + USUAL_REPEATS * REPEAT_MS => RESERVE_OF_REPEATS,
+            _ if family_until_ms > now_ms + BUSY_FAMILY_UNITS * UNIT_MS => RESERVE_OF_BUSY_FAMILY,
+            _ => RESERVE,
+        };
+        let fits = spent_until_ms <= now_ms + (BURST - reserve) * UNIT_MS;
+        if fits && repeated_until_ms <= now_ms + REPEATS * REPEAT_MS {
             self.spent_until_ms = spent_until_ms;
             self.repeats.retain(|_, until_ms| *until_ms > now_ms);
             self.repeats.insert(event, repeated_until_ms);
+            self.families.retain(|_, until_ms| *until_ms > now_ms);
+            self.families.insert(family, family_until_ms);
             return true;
         }
         let kind = *kind;
@@ -115,6 +140,16 @@ impl RoutineEventLimiter {
             self.left_out.take_if(|left_out| now_ms >= left_out.due_ms)?;
         self.next_report_ms = now_ms + HOUR_MS;
         Some((kind, json!({ "change": "left_out", "counts": counts, HOSTS: hosts })))
+    }
+}
+
+/// The first word in the name of what an event is about: `web` for the VMs `web-1` and `web17`, and for their alerts.
+/// A node does not know which token moved a VM, but a token is usually limited to names that begin alike.
+fn family_of(document: Option<&str>, detail: &Json) -> String {
+    let name = document.and_then(split_name).map(|(_, id)| id).or(detail["subject"].as_str()).unwrap_or_default();
+    match name.split_once(|c: char| !c.is_alphanumeric()) {
+        Some((first, _)) => first.to_owned(),
+        None => name.trim_end_matches(|c: char| c.is_ascii_digit()).to_owned(),
     }
 }
 
@@ -144,6 +179,32 @@ mod tests {
         reports.extend(budget.report(u64::MAX / 2));
         assert_eq!(single + reports.iter().map(|it| it.1["counts"]["alert"].as_u64().unwrap()).sum::<u64>(), events);
         assert!(single as usize + reports.len() < Limits::default().audit_records / 2);
+    }
+
+    fn moved(vm: &str) -> AuditEntry {
+        AuditEntry::new(Kind::VmMoved, "n", 0).document(format!("vms/{vm}")).detail(json!({ "to": "ash" }))
+    }
+
+    #[test]
+    fn vms_that_keep_moving_hide_no_move_of_a_vm_with_a_similar_name() {
+        let mut budget = RoutineEventLimiter::default();
+        assert!(budget.admits(&moved("vm-before"), 0));
+        let storm = (0..150 * REPEATS).filter(|n| budget.admits(&moved(&format!("vm-{}", n / REPEATS)), 0));
+        assert!(storm.count() > 1_000, "a large failover is recorded");
+        assert!(budget.admits(&moved("vm-before"), 0) && budget.admits(&moved("vm-later"), 0));
+    }
+
+    #[test]
+    fn many_vms_of_one_team_hide_no_event_of_another_team() {
+        for prefix in ["team1-", "vm"] {
+            let mut budget = RoutineEventLimiter::default();
+            for now_ms in (0..5_000).map(|n| n * 60_000) {
+                budget.admits(&moved(&format!("{prefix}{now_ms}")), now_ms);
+            }
+            let now_ms = 5_000 * 60_000;
+            assert!((0..50).all(|n| budget.admits(&moved(&format!("team2-{n}")), now_ms)), "{prefix}");
+            assert!(budget.admits(&alert(1), now_ms), "{prefix}");
+        }
     }
 
     #[test]

@@ -15,11 +15,13 @@
 //! | [`store`] | the segments of a node, and new ops on their way into a segment |
 //! | [`view`], [`base`] | reading the past; making a base |
 //! | [`timeline`] | reading all versions of a busy document |
+//! | [`concurrency`] | finding the writes of a document that had not seen each other |
 //! | [`upkeep`] | when to merge segments, make a base, or delete old history |
 //! | [`throttle`] | pauses in long work |
 //! | [`exchange`] | fetching missing ops from peers |
 
 mod base;
+mod concurrency;
 mod coverage;
 mod exchange;
 mod files;
@@ -35,6 +37,7 @@ mod upkeep;
 mod view;
 
 pub use base::LiveStateSnapshot;
+pub use concurrency::{ConcurrentWrites, competes};
 pub use exchange::{ExchangeOutput, HistoryExchange};
 pub use files::{ArchiveError, ArchiveFiles, MemoryFiles};
 pub use merge::Selection;

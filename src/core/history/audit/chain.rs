@@ -102,7 +102,7 @@ pub enum ChainPruneError {
     #[error("record {0} is not on the disk yet: wait, or use an older signed head")]
     Ahead(u64),
     /// The record with this index differs from its signed head.
-    #[error("the stored record {0} differs from what was signed: run `folkmoot history audit verify` before a cut")]
+    #[error("the stored record {0} differs from what was signed: run `folkmoot timeline verify` before a cut")]
     Contradicted(u64),
 }
 

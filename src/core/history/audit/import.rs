@@ -97,7 +97,7 @@ pub enum ImportError {
     },
     /// The file holds the chain of this node itself.
     #[error(
-        "this is the audit of this node itself: check it with `folkmoot history audit verify`, and keep the file on \
+        "this is the audit of this node itself: check it with `folkmoot timeline verify`, and keep the file on \
          another host"
     )]
     Own,

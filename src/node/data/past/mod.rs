@@ -3,12 +3,14 @@
 //! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
 //! compares two states. `future_stamps` finds writes whose stamps are wrong. `versions` follows the changes through
 //! time. `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result.
-//! All reads use today's schemas and policies. `recent` lists the latest changes of all documents.
+//! All reads use today's schemas and policies. `recent` lists the latest changes of all documents, and
+//! `overruled` finds the values of a version that lost against a concurrent write.
 
 mod diff;
 mod error;
 mod future_stamps;
 mod moment;
+mod overruled;
 mod recent;
 mod request;
 mod restore;

@@ -16,12 +16,13 @@ use futures::stream::BoxStream;
 use serde_json::{Map, Value};
 
 use super::future_stamps::mark_future_writes_in_base;
+use super::overruled::{Rivals, overruled_values};
 use super::state::resolve_past;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
-use crate::runtime::names::{is_internal, member_name};
+use crate::runtime::names::{is_internal, member_name, sorted_member_names};
 use crate::runtime::replica_lock::block_in_place;
 use crate::{Error, History, ResolvedDocument};
 
@@ -71,12 +72,13 @@ impl History {
         mut until: HybridTime,
         limit: usize,
     ) -> Result<(), PastError> {
-        let fields_at =
-            |at| self.version_at(view, name, at).map(|resolved| resolved.map(|resolved| resolved.view.fields));
         let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
-        let mut fields = fields_at(newest.unwrap_or(until))?;
+        let mut document = document_at(view, name, newest.unwrap_or(until))?;
+        let mut shown = resolve_past(&self.node, name, &document).map(|resolved| resolved.view);
+        let concurrent = view.concurrent_writes(name, changes.last().map_or(LAST, |oldest| oldest.at))?;
+        let mut rivals = Rivals::default();
         let mut bytes = 0;
         let versions = Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at));
         let mut read = VecDeque::new();
@@ -91,34 +93,38 @@ impl History {
                     until,
                 )?;
             }
-            let older =
-                read.pop_back().and_then(|it| resolve_past(&self.node, name, &it)).map(|resolved| resolved.view.fields);
-            let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
+            let older_document = read.pop_back().unwrap_or_default();
+            let older = resolve_past(&self.node, name, &older_document).map(|resolved| resolved.view);
+            let diff =
+                DocumentDiff::between(name, older.as_ref().map(|it| &it.fields), shown.as_ref().map(|it| &it.fields));
             let written = if diff.is_none() { self.written(view, name, at)? } else { None };
+            shown.iter().for_each(|shown| rivals.add_siblings(shown));
+            let lost = |write| overruled_values(&self.node, view, write, &document, shown.as_ref());
+            let overruled = Vec::from_iter(writes.iter().flat_map(lost));
+            let fields = std::mem::replace(&mut shown, older).map(|shown| shown.fields);
+            document = older_document;
             bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
-            page.items.push(DocumentVersion {
-                at: Time(at),
-                by: writes
-                    .iter()
-                    .map(|write| member_name(&self.node.inner.replica.read(), &write.writer.node))
-                    .collect(),
-                diff,
-                written,
-                fields: std::mem::replace(&mut fields, older),
-                complete: view.at(at).is_complete(),
-            });
+            bytes += overruled.iter().map(|lost| text_bytes(&lost.value)).sum::<usize>();
+            let others = concurrent.get(&at).into_iter().flatten().map(|slot| view.replica_table().id(*slot).node);
+            let others = others.chain(writes.iter().flat_map(|write| rivals.of(write)));
+            let replica = self.node.inner.replica.read();
+            let by = writes.iter().map(|write| member_name(&replica, &write.writer.node)).collect();
+            let mut concurrent_with = sorted_member_names(&replica, others);
+            drop(replica);
+            concurrent_with.dedup();
+            let version = plain_version(view, at, fields, diff);
+            page.items.push(DocumentVersion { by, written, concurrent_with, overruled, ..version });
             if bytes >= PAGE_BYTES_MAX {
                 break;
             }
         }
         if changes.len() >= limit || bytes >= PAGE_BYTES_MAX {
             page.next = page.items.last().map(|oldest| oldest.at);
-        } else if fields.is_some() {
+        } else if let Some(shown) = shown {
             // The document is older than the history. Its first known state needs a time too.
             let at = until.min(page.coverage.at.0);
-            let diff = DocumentDiff::between(name, None, fields.as_ref());
-            let complete = view.at(at).is_complete();
-            page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, written: None, complete });
+            let diff = DocumentDiff::between(name, None, Some(&shown.fields));
+            page.items.push(plain_version(view, at, Some(shown.fields), diff));
         }
         Ok(())
     }
@@ -151,14 +157,46 @@ impl History {
 
     /// The values that were written at this time. `None` if the write only removed values.
     fn written(&self, view: &ArchiveView, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
-        let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
-        let resolved = found.and_then(|(_, document)| resolve_past(&self.node, name, &only_written_at(&document, at)));
-        let stored = |ResolvedDocument { mut view, .. }| {
-            view.fields.retain(|name, _| !view.defaulted.contains(name));
-            view.fields
-        };
-        Ok(resolved.map(stored).filter(|fields| !fields.is_empty()))
+        Ok(written_fields(&self.node, name, &document_at(view, name, at)?, |_, entry| entry.at == at))
     }
+}
+
+/// A version without anything about its writers.
+fn plain_version(
+    view: &ArchiveView,
+    at: HybridTime,
+    fields: Option<Map<String, Value>>,
+    diff: Option<DocumentDiff>,
+) -> DocumentVersion {
+    DocumentVersion {
+        at: Time(at),
+        name: Time(at).version_name(),
+        by: Vec::new(),
+        fields,
+        diff,
+        written: None,
+        concurrent_with: Vec::new(),
+        overruled: Vec::new(),
+        complete: view.at(at).is_complete(),
+    }
+}
+
+/// The document is empty if it had no values at this time.
+fn document_at(view: &ArchiveView, name: &str, at: HybridTime) -> Result<Document, PastError> {
+    let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
+    Ok(found.map(|(_, document)| document).unwrap_or_default())
+}
+
+/// Reads only the entries that `is_wanted` accepts, which also gets the key of their cell. `None` if there are none.
+pub(super) fn written_fields(
+    node: &DataNode,
+    name: &str,
+    document: &Document,
+    is_wanted: impl Fn(&[u8], &EntryRef<'_>) -> bool,
+) -> Option<Map<String, Value>> {
+    let mut view = resolve_past(node, name, &only_entries(document, is_wanted))?.view;
+    view.fields.retain(|name, _| !view.defaulted.contains(name));
+    Some(view.fields).filter(|fields| !fields.is_empty())
 }
 
 /// Like [`History::replay`], but reads a document only if `is_wanted` accepts its name.
@@ -259,13 +297,13 @@ impl TimelineCache {
     }
 }
 
-/// A document with only the values of this stamp. It is visible, even if the original is deleted or expired.
-fn only_written_at(document: &Document, at: HybridTime) -> Document {
+/// A document with only the wanted values. It is visible, even if the original is deleted or expired.
+fn only_entries(document: &Document, is_wanted: impl Fn(&[u8], &EntryRef<'_>) -> bool) -> Document {
     let mut written = Document::default();
     let mut existence = Vec::new();
     for cell in document.cells().filter(|cell| cell.key != MARK_KEY) {
         let mut packed = Vec::new();
-        for entry in cell.live_entries().filter(|entry| entry.at == at) {
+        for entry in cell.live_entries().filter(|entry| is_wanted(cell.key, entry)) {
             entry.encode_into(&mut packed);
             if existence.is_empty() {
                 EntryRef { value: Some(&[]), ..entry }.encode_into(&mut existence);

@@ -7,8 +7,8 @@ import { withQuery } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { fieldChanges, marked } from '../parts/diff.js';
 import { PagedTable } from '../parts/listing.js';
-import { names, time } from '../parts/text.js';
-import { badge, Card, coverageNote, empty, failure, html, prose, shown } from '../parts/view.js';
+import { json, names, time } from '../parts/text.js';
+import { badge, Card, code, coverageNote, empty, failure, html, prose, shown } from '../parts/view.js';
 import { conflictLink } from './conflicts.js';
 
 const VERSIONS_MAX = 50;
@@ -62,7 +62,17 @@ function Slider({ history: { items, next, coverage }, chosen, before, choose }) 
       <span>${time(items.at(-1).at)} ${next && html`<button onClick=${() => choose(null, next)}>Older</button>`}</span>
       <span>${before && html`<button onClick=${() => choose(null, null)}>Newest</button>`} now</span>
     </div>
+    ${version && html`<${Version} ...${{ version }} />`}
     ${coverageNote(coverage)}`;
+}
+
+function Version({ version: { name, concurrent_with: others = [], overruled = [] } }) {
+  return html`<p class="muted">
+      The name of this version is ${code(name)}.${others.length > 0 && ` It was concurrent with ${names(others)}.`}
+    </p>
+    ${overruled.map(({ field, by, value }) => html`<p class="note">
+      ${by} wrote ${code(json(value, Infinity))} to ${field}, which was overruled.
+    </p>`)}`;
 }
 
 function Fields({ now, past }) {

@@ -4,7 +4,7 @@ import { BUSY, useAnswer } from '../api.js';
 import { isAdmin } from '../live.js';
 import { link, submitTo, withQuery } from '../route.js';
 import { Listing } from '../parts/listing.js';
-import { many, pairs, time } from '../parts/text.js';
+import { many, time } from '../parts/text.js';
 import { badge, Card, code, documentLink, html, prose } from '../parts/view.js';
 import { hostsOf, vmLink } from './vms.js';
 
@@ -12,30 +12,34 @@ const LINKS_MAX = 8;
 const VMS_MAX = 1_000;
 /** These records are about system documents, which only admins can open. */
 const OF_SYSTEM = ['policy_changed', 'token_changed'];
+/** A conflict has a page only until it ends. */
+const OPENING = ['detected', 'reopened', 'escalated'];
 const TONES = { unreachable: 'bad', reachable: 'good', ended: 'good', critical: 'bad', warning: 'warn' };
 
 export const hostLink = (host, note) => html`<a href=${link('timeline', { host })}>${host}${note}</a>`;
 const listed = (links) => links.map((each, index) => [index > 0 && ', ', index < LINKS_MAX ? each : '…'])
   .slice(0, LINKS_MAX + 1);
 
-function linksOf({ kind, document, detail }) {
+function linksOf({ kind, document, conflict, detail }) {
   const hosts = [detail?.hosts, kind === 'member_changed' && detail?.name].flat().filter(Boolean)
     .map((host) => hostLink(host));
   if (kind === 'vm_moved' && document) return [vmLink({ id: document.slice('vms/'.length) }), ...hosts];
   const mayOpen = document && kind !== 'member_changed' && (isAdmin.value || !OF_SYSTEM.includes(kind));
-  return mayOpen ? [documentLink(document), ...hosts] : hosts;
+  const conflictLink = conflict && OPENING.includes(kind)
+    && html`<a href=${link('conflict', { id: conflict })}>the conflict</a>`;
+  return [mayOpen && documentLink(document), conflictLink, ...hosts].filter(Boolean);
 }
 
 const COLUMNS = {
   Time: (record) => time(record.at_ms),
   Kind: ({ kind, detail }) => badge(kind, kind === 'vm_moved' ? 'busy' : TONES[detail?.severity ?? detail?.change]),
-  Event: ({ text, detail }) => html`<span class="sentence" title=${pairs(detail, 400)}>${prose(text)}</span>`,
+  Event: ({ text }) => html`<span class="sentence">${prose(text)}</span>`,
   About: (record) => listed(linksOf(record)),
 };
 
 export function Timeline({ host = '', prefix = '', from = '', to = '' }) {
   const note = ({ unreadable }) => unreadable?.length > 0 && html`<p class="note">
-    ${many(unreadable.length, 'record')} cannot be read. Run ${code('folkmoot history audit verify')}.
+    ${many(unreadable.length, 'record')} cannot be read. Run ${code('folkmoot timeline verify')}.
   </p>`;
   const query = { newest: true, host, prefix, since_ms: Date.parse(from), until_ms: Date.parse(to) };
   return html`<form onSubmit=${submitTo('timeline')}>
