@@ -60,7 +60,7 @@ use_single_host() {
 
 write_data() {
     check "root writes through the socket" folkmoot put notes/kept '{"note":"before the upgrade"}'
-    node=$(folkmoot --json status | grep -o '"node":"[^"]*"' | sed -n 1p)
+    node=$(folkmoot --json status | grep -o '"node":"12D3[^"]*"' | sed -n 1p)
 }
 
 check_data() {

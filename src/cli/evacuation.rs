@@ -134,7 +134,11 @@ impl Move {
             }
             let is_late = end.has_passed() || stopped_at.is_some_and(|at| boot_time() > at + ARRIVAL_TIME);
             if is_late && started_at.is_none() {
-                return Err(failure(format!("VM {id} has not arrived on {to}: see `folkmoot vm show {id}`")));
+                let cause = format!("VM {id} has not arrived on {to}: see `folkmoot vm show {id}`");
+                return Err(match end.has_passed() {
+                    true => Error::TimedOut(format!("{cause}. Worker {from} stays drained")),
+                    false => failure(cause),
+                });
             }
         }
     }

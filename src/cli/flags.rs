@@ -32,6 +32,11 @@ pub fn move_behind_command(mut command: &Command, arguments: impl Iterator<Item 
     names.into_iter().chain(flags).chain(rest).collect()
 }
 
+/// True if the arguments have `--json`, even if the parser refuses them. What follows `--` is the command of a user.
+pub fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
+    arguments.take_while(|argument| argument != "--").any(|argument| argument == "--json")
+}
+
 #[cfg(test)]
 mod tests {
     use clap::{Args, CommandFactory};

@@ -1,5 +1,6 @@
 //! Times on the command line. The command resolves local times, because the node may be in another time zone.
 
+use folkmoot_core::clock::Millis;
 use folkmoot_node::data::past::{Moment, ParseMomentError};
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Time};
@@ -7,6 +8,13 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 /// Parses a time, and returns it in a form that the API accepts.
 pub fn parse(text: &str) -> Result<String, String> {
+    // A node of 0.4 does not know the names of versions.
+    if let Some(time) = folkmoot_contract::Time::of_version_name(text) {
+        return Ok(time.to_string());
+    }
+    if let Some(time) = age(text).or_else(|| epoch_ms(text)) {
+        return Ok(time);
+    }
     match text.parse::<Moment>() {
         Ok(_) => Ok(text.to_owned()),
         Err(error @ ParseMomentError::EmptyToken) => Err(error.to_string()),
@@ -28,6 +36,19 @@ pub fn wall_ms(text: &str) -> Result<u64, String> {
         Ok(Moment::Ago(ms)) => Ok(now_ms.saturating_sub(ms)),
         _ => Err("this option takes only a time such as 14:03, yesterday, -2h or an ISO time".to_owned()),
     }
+}
+
+/// No option takes a time in the future, so `2h` and `2h ago` can only mean `-2h`.
+fn age(text: &str) -> Option<String> {
+    let length = text.strip_suffix(" ago").unwrap_or(text);
+    let is_length = length.starts_with(|first: char| first.is_ascii_digit()) && length.parse::<Millis>().is_ok();
+    is_length.then(|| format!("-{length}"))
+}
+
+/// Reads a number such as `at_ms` of the API. It must have 13 digits, so that seconds do not pass for a day in 1970.
+fn epoch_ms(text: &str) -> Option<String> {
+    let ms = text.parse().ok().filter(|ms| (1_000_000_000_000..10_000_000_000_000).contains(ms))?;
+    Some(format!("{:.3}", Timestamp::from_millisecond(ms).ok()?))
 }
 
 /// A host without any time zone uses UTC. A zone that the user has named must exist.
@@ -67,6 +88,7 @@ fn local(text: &str, now: Timestamp, zone: &TimeZone) -> Option<DateTime> {
         format!("{hour:0>2}:{rest}").parse::<Time>().ok()
     };
     Some(match text.strip_prefix("yesterday") {
+        None if text == "today" => now.start_of_day(),
         Some("") => now.yesterday().ok()?,
         Some(rest) => now.date().yesterday().ok()?.to_datetime(time(rest)?),
         None => {
@@ -89,6 +111,7 @@ mod tests {
         for (text, utc) in [
             ("1:03", "2026-03-01T23:03"),
             ("today 1:03", "2026-03-01T23:03"),
+            ("today", "2026-03-01T22:00"),
             ("yesterday", "2026-02-28T23:30"),
             ("yesterday 14:03", "2026-03-01T12:03"),
             ("2026-01-05 14:03", "2026-01-05T12:03"),

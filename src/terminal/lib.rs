@@ -8,6 +8,7 @@ pub mod children;
 mod escape;
 pub mod exit;
 mod json_log;
+mod json_times;
 pub mod local;
 pub mod log;
 pub mod output;

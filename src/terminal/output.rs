@@ -13,10 +13,10 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tracing::Level;
 
-use crate::escape;
 use crate::exit::Error;
 use crate::json_log::{self, Record};
 pub use crate::table::{Table, brief};
+use crate::{escape, json_times};
 
 /// Prints to stdout and stderr. With `json`, data is printed as JSON.
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +67,12 @@ fn print_message(level: Level, text: &str) {
     }
 }
 
+/// Returns `None` if the value has no time. The caller then prints it directly, which keeps the order of its keys.
+fn with_iso_times(value: &impl Serialize) -> Option<Value> {
+    let mut value = serde_json::to_value(value).ok()?;
+    json_times::convert(&mut value).then_some(value)
+}
+
 /// Formats a number of bytes for a person.
 pub fn bytes(count: u64) -> String {
     match count {
@@ -99,14 +105,22 @@ impl Output {
         let _ = stderr.write_all(bytes).await.and(stderr.flush().await);
     }
 
-    /// Prints a value on one line, as JSON.
+    /// Prints an answer on one line, as JSON. Its times become ISO times, so do not pass a bare value of a user.
     pub fn compact(&self, value: &impl Serialize) -> Result<(), Error> {
-        self.line(serde_json::to_string(value).map_err(io::Error::other)?)
+        let text = match with_iso_times(value) {
+            Some(converted) => converted.to_string(),
+            None => serde_json::to_string(value).map_err(io::Error::other)?,
+        };
+        self.line(text)
     }
 
-    /// Prints a value for a person, as indented JSON.
+    /// Prints a value as indented JSON. In JSON mode, its times become ISO times, as in [`Self::compact`].
     pub fn pretty(&self, value: &impl Serialize) -> Result<(), Error> {
-        self.line(Block(serde_json::to_string_pretty(value).map_err(io::Error::other)?))
+        let text = match with_iso_times(value).filter(|_| self.json) {
+            Some(converted) => format!("{converted:#}"),
+            None => serde_json::to_string_pretty(value).map_err(io::Error::other)?,
+        };
+        self.line(Block(text))
     }
 
     /// In JSON mode, prints `value` on one line. In text mode, prints the result of `text`.
@@ -163,6 +177,14 @@ impl Output {
         print_message(Level::ERROR, &text.escaped());
     }
 
+    /// Like [`Self::say_error`], but in JSON mode, it prints [`Error::to_json`] instead of `text`.
+    pub fn say_failure(&self, error: &Error, text: impl Text) {
+        match self.json && !json_log::is_on() {
+            true => self.say_error(error.to_json().to_string()),
+            false => self.say_error(text),
+        }
+    }
+
     /// Warns that a list may have stale values. Call this after printing the list.
     pub fn say_if_stale(&self, is_stale: bool) {
         if is_stale {
@@ -179,6 +201,11 @@ impl Output {
         writeln!(out, "{}", text.escaped())?;
         out.flush()?;
         Ok(text.0.lines().count())
+    }
+
+    /// True if a person can read a message, and type an answer.
+    pub fn can_ask(&self) -> bool {
+        !self.json && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 
     pub fn stdout_is_terminal(&self) -> bool {

@@ -35,4 +35,9 @@ def ask(program: str, *arguments: str, variables: Mapping[str, str]) -> Any:
 def advice(stderr: bytes) -> str:
     """The error at the end of the program's output, without the log lines before it."""
     text = stderr.decode(errors="replace").strip()
-    return f"\n{text}".rpartition("\nfolkmoot: ")[2].partition("\nUsage:")[0].strip()[-2_000:]
+    try:
+        message = str(json.loads(text.rpartition("\n")[2])["message"])
+    except (ValueError, LookupError, TypeError):
+        # A node ends its log with plain text, and so does each command of 0.4.
+        message = f"\n{text}".rpartition("\nfolkmoot: ")[2]
+    return message.partition("\nUsage:")[0].strip()[-2_000:]

@@ -141,7 +141,7 @@ async fn lists_and_watches_print_one_document_a_line() {
     let ids: Vec<Value> =
         after.ok().lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["id"].take()).collect();
     assert_eq!(ids, ["eu-2", "us-3"]);
-    let watched = at(&cluster, &["watch", "apps/us-", "--since", &since, "--limit", "2"]).await;
+    let watched = at(&cluster, &["watch", "apps/us-*", "--since", &since, "--limit", "2"]).await;
     assert_eq!(watched.ok(), "apps/us-3\t{\"n\":3}\napps/us-4\t{\"n\":4}\n");
 }
 

@@ -190,7 +190,7 @@ pub async fn record(folder: &Path, store: &str) {
     let shipped_ms = async || {
         // Without a change, nothing is shipped.
         node.http.incr("recording/end", "n", 1).await.ok();
-        run(&show, LIMIT).await.json()["at"].as_i64().unwrap()
+        run(&show, LIMIT).await.json()["at_ms"].as_i64().unwrap()
     };
     eventually("the shipped changes", shipped_ms, |at_ms| *at_ms > written_ms).await;
     node.kill();

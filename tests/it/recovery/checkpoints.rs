@@ -197,7 +197,9 @@ async fn kill_9_while_a_checkpoint_is_written_leaves_the_earlier_ones_usable() {
         }
         node.kill();
         let was_writing = has_partial();
-        let newest = run(&["checkpoint", "verify", dir.to_str().unwrap(), "--json"], LIMIT).await.json();
+        let mut newest = run(&["checkpoint", "verify", dir.to_str().unwrap(), "--json"], LIMIT).await.json();
+        // The API has the time only as a number.
+        newest["at"] = newest.as_object_mut().unwrap().remove("at_ms").unwrap();
         assert!(newest["file"].as_str().unwrap().ends_with(".checkpoint") && newest["documents"].as_u64() >= Some(32));
         node.restart().await;
         node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"] == newest).await;

@@ -168,7 +168,7 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
     node.stop().await;
 
     assert!(!Path::new(states[3]["file"].as_str().unwrap()).exists());
-    let at = jiff::Timestamp::from_millisecond(states[3]["at"].as_i64().unwrap()).unwrap();
+    let at = states[3]["at"].as_str().unwrap();
     let (newest, earlier) = tokio::join!(
         restoring(&cluster, "newest", &dir).start(),
         restoring(&cluster, "earlier", &dir).with(format!("--at={at}")).start()

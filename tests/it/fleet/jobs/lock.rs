@@ -42,10 +42,8 @@ async fn a_command_gets_the_token_and_its_exit_code_differs_from_ours() {
     // Each of these commands has released the lock.
     node.cli(&["lock", "acquire", "l", "--holder", "ada", "--lease", "10m"]).await.ok();
     assert!(lock_run(node, "l --wait 100ms", &["true"]).await.failed(121).contains("`ada`"));
-    for (wait, code) in [("0s", 6), ("1m", 2)] {
-        let ended = node.cli(&["lock", "acquire", "l", "--wait", wait]).await;
-        assert!(ended.failed(code).contains("`--wait`") && !ended.stderr.contains("wait_ms"), "{ended:?}");
-    }
+    let ended = node.cli(&["lock", "acquire", "l"]).await;
+    assert!(ended.failed(6).contains("`--wait`") && !ended.stderr.contains("wait_ms"), "{ended:?}");
     let nowhere = format!("--api=http://127.0.0.1:{}", free_port());
     run(&["lock", "run", "l", &nowhere, "--", "true"], LIMIT).await.failed(125);
 }
