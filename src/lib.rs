@@ -699,7 +699,8 @@ pub mod contract {
     /// The report on a network partition.
     pub mod partitions {
         pub use folkmoot_base::partitions::{
-            ConflictRef, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict, Side,
+            ConflictRef, ConflictWrite, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict,
+            Side,
         };
     }
 

@@ -15,6 +15,7 @@ pub mod cache;
 pub mod capacity;
 pub mod check_answer;
 pub mod conflict;
+pub mod conflict_reason;
 pub mod edit;
 pub mod error;
 pub mod evaluation;

@@ -135,6 +135,25 @@ pub struct PartitionConflict {
     /// The value that was chosen, if it is short.
     #[serde(default, deserialize_with = "crate::conflict::present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Json>,
+    /// Who wrote what, the newest write first. Empty for a broken rule, and after an ordinary write has ended the
+    /// conflict.
+    #[serde(default)]
+    pub writes: Vec<ConflictWrite>,
+    /// Sentences that say why the value won, or what the conflict waits for. Empty if the node has version 0.4.
+    #[serde(default)]
+    pub why: String,
+}
+
+/// One of the concurrent writes of a conflict.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct ConflictWrite {
+    /// The id of the node that wrote the value.
+    pub node: String,
+    /// Milliseconds since the Unix epoch, by the writer's clock.
+    pub at_ms: u64,
+    /// What was written, if it is short.
+    #[serde(default, deserialize_with = "crate::conflict::present", skip_serializing_if = "Option::is_none")]
+    pub value: Option<Json>,
 }
 
 /// A member that could not be reached.

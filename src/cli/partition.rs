@@ -9,7 +9,7 @@ use folkmoot_terminal::output::{Block, Output, Table, each, many, word};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::conflicts::actor_name;
+use crate::conflicts::{actor_name, written};
 use crate::shared_args::RemoteArgs;
 
 const NO_REPORT: &str =
@@ -62,7 +62,7 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
     let newest = async || partitions.list(None, Some(1)).await.map(|mut page| page.items.pop().map(|it| it.id));
     let id = match command {
         PartitionCommand::Ls => {
-            let head = ["ID", "BEGAN (UTC)", "LASTED", "SIDES", "DIVERGED", "CONFLICTS", "NOTE"];
+            let head = ["ID", "BEGAN", "LASTED", "SIDES", "DIVERGED", "CONFLICTS", "NOTE"];
             let table = Table::new(head).wrap(&[3]).if_empty(NO_REPORT);
             return output.list(table, async |before| partitions.list(before, None).await, |_| false, cells).await;
         }
@@ -134,7 +134,7 @@ fn describe(partition: &Partition) -> Block {
     let from = date(partition.from_ms);
     let until = date(partition.until_ms);
     let lasts = lasted(partition.from_ms, partition.until_ms);
-    let mut lines = vec![format!("partition {}\nfrom {from} until {until} UTC, {lasts}", word(&partition.id))];
+    let mut lines = vec![format!("partition {}\nfrom {from} until {until}, {lasts}", word(&partition.id))];
     for (n, side) in partition.sides.iter().enumerate() {
         let quorum = match side.quorum {
             Some(true) => "with a quorum",
@@ -175,27 +175,35 @@ fn describe(partition: &Partition) -> Block {
         format!("  lock {} has a new holder since the split, with token {}", word(&lock.name), lock.token)
     }));
     lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
-    lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", conflict_line(conflict))));
+    lines.extend(partition.conflicts.iter().map(|conflict| conflict_lines(conflict, partition)));
+    let unlisted = partition.conflict_count.saturating_sub(partition.conflicts.len() as u64);
+    if unlisted > 0 {
+        lines.push(format!("  and {unlisted} more"));
+    }
     if partition.sides.len() > 1 {
         lines.push(format!(
-            "\nThis list lacks documents and fields that one side deleted and another side changed. To see them, \
-             run:\n  folkmoot partition resolve {} --keep newest --dry-run",
+            "\nA field whose type decides, such as `lww`, or that one side removed, has no conflict. To see all fields \
+             in which the sides differed, run:\n  folkmoot partition resolve {} --keep newest --dry-run",
             word(&partition.id)
         ));
     }
     Block(lines.join("\n"))
 }
 
-fn conflict_line(PartitionConflict { id, document, field, status, by, policy, value }: &PartitionConflict) -> String {
-    let part = |before: &str, text: &Option<String>| {
-        text.as_ref().map(|text| format!("{before}{}", word(text))).unwrap_or_default()
-    };
-    let status = if status == "written_since" { "ended by an ordinary write" } else { status };
-    let field = part(" ", field);
-    let by = part(" by ", by);
-    let policy = part(", under ", policy);
-    let value = value.as_ref().map(|value| format!(": {value}")).unwrap_or_default();
-    format!("{}{field}: {}{by}{policy}{value}  [{}]", word(document), word(status), word(id))
+fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String {
+    let PartitionConflict { id, document, field, status, by, value, writes, why, .. } = conflict;
+    let field = field.as_ref().map(|field| format!(" {field}")).unwrap_or_default();
+    let mut lines = vec![format!("{document}{field}: {}  [{id}]", status.replace('_', " "))];
+    for write in writes {
+        lines.push(format!(
+            "  {}",
+            written(partition.names.get(&write.node).unwrap_or(&write.node), write.value.as_ref())
+        ));
+    }
+    lines.extend(value.iter().map(|value| format!("  result: {value}")));
+    // A node of version 0.4 gives no reason.
+    lines.extend(if why.is_empty() { by.as_ref().map(|by| format!("  by {by}")) } else { Some(format!("  {why}")) });
+    Vec::from_iter(lines.iter().map(|line| format!("  {}", word(line)))).join("\n")
 }
 
 fn lasted(from_ms: u64, until_ms: u64) -> String {
@@ -203,11 +211,11 @@ fn lasted(from_ms: u64, until_ms: u64) -> String {
     format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
 }
 
-/// Formats a time in UTC.
+/// Formats an ISO time. Without its zone, an option such as `--at` would take it for a local time.
 fn date(ms: u64) -> String {
     // Anybody can write a report, so the time may be larger than a timestamp can hold.
     let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok()).unwrap_or(Timestamp::MAX);
-    time.strftime("%Y-%m-%d %H:%M:%S").to_string()
+    format!("{time:.0}")
 }
 
 #[cfg(test)]
@@ -219,7 +227,7 @@ mod tests {
         let describe = [0, 951_782_400_000, 1_709_251_199_999, 1_735_689_599_000].map(date);
         assert_eq!(
             describe,
-            ["1970-01-01 00:00:00", "2000-02-29 00:00:00", "2024-02-29 23:59:59", "2024-12-31 23:59:59"]
+            ["1970-01-01T00:00:00Z", "2000-02-29T00:00:00Z", "2024-02-29T23:59:59Z", "2024-12-31T23:59:59Z"]
         );
         assert!(date(u64::MAX).starts_with("9999-"));
     }

@@ -316,6 +316,11 @@ resources! {
             "status": filter.status, "severity": filter.severity, "collection": filter.collection,
             "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit, "document": filter.document,
         });
+        /// A page of the conflicts that a person or the voters have ended. It ignores the filter's `status`.
+        list_resolved(filter: &ConflictFilter, limit: usize) -> ConflictPage = GET "/v1/conflicts" json!({
+            "status": Conflict::RESOLVED, "severity": filter.severity, "collection": filter.collection,
+            "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit, "document": filter.document,
+        });
         /// Waits until the node has checked all writes that it has acknowledged. `behind` is true if it gave up.
         check -> ConflictPage = GET "/v1/conflicts" json!({ "check": true, "limit": 1 });
         /// Reads a conflict with its values.

@@ -1,10 +1,10 @@
 //! `/v1/conflicts` and `/v1/ledger`: conflicts, decisions on them, and values that were overruled.
 
-use folkmoot_base::conflict;
 pub use folkmoot_base::conflict::Overruled;
 use folkmoot_base::conflict::{Class, Severity, Status};
 use folkmoot_base::policy::{Escalate, To};
 pub use folkmoot_base::resolver::Criterion;
+use folkmoot_base::{conflict, conflict_reason};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -34,8 +34,8 @@ pub struct Conflict {
     /// How serious the conflict is.
     #[schemars(extend("enum" = Severity::ALL.map(Severity::name)))]
     pub severity: String,
-    /// Whether the conflict still needs a decision.
-    #[schemars(extend("enum" = Status::ALL.map(Status::name)))]
+    /// Whether the conflict still needs a decision. It is `resolved` only in a list that asks for this status.
+    #[schemars(extend("enum" = [&Status::ALL.map(Status::name)[..], &[Conflict::RESOLVED]].concat()))]
     pub status: String,
     /// The complexity of the conflict. It grows with the number of siblings, conflicting fields and JSON types. It is
     /// also higher if the schema has invariants.
@@ -73,6 +73,14 @@ pub struct Conflict {
     /// is the advice that was applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advice>,
+    /// Sentences that say why the value won, or what the conflict waits for. Empty if the node has version 0.4.
+    #[serde(default)]
+    pub why: String,
+}
+
+impl Conflict {
+    /// The status of a conflict that a person or the voters have ended.
+    pub const RESOLVED: &str = "resolved";
 }
 
 /// The advisor's suggestion for a conflict.
@@ -207,6 +215,7 @@ pub struct Ledger {
 
 impl From<conflict::Conflict> for Conflict {
     fn from(conflict: conflict::Conflict) -> Self {
+        let why = conflict_reason::of_current(&conflict);
         let conflict::Conflict { id, document, others, field, rule, class, severity, status, score, .. } = conflict;
         let conflict::Conflict { resolver, policy, escalate, escalated, value, siblings, .. } = conflict;
         let conflict::Conflict { overruled, cause, advice, .. } = conflict;
@@ -228,6 +237,7 @@ impl From<conflict::Conflict> for Conflict {
             siblings,
             overruled,
             cause,
+            why,
             advice: advice.map(|advice| Advice {
                 strategy: advice.strategy.name().to_owned(),
                 confidence: f64::from(advice.confidence) / 1000.0,

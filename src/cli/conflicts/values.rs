@@ -6,13 +6,15 @@ use folkmoot_client::Client;
 use folkmoot_contract::{Conflict, Sibling, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::conflict::Class;
+use folkmoot_core::conflict::knowledge::{is_knowledge_conflict, statements};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::word;
+use folkmoot_terminal::output::{brief, word};
 use serde_json::Value;
 
 use super::LISTED_ID_LEN;
 
 /// The names of the members, by their node ids.
+#[derive(Default)]
 pub(super) struct Hosts(BTreeMap<String, String>);
 
 impl Hosts {
@@ -29,6 +31,15 @@ impl Hosts {
     fn writer<'a>(&'a self, sibling: &'a Sibling) -> &'a str {
         let node = sibling.replica.split('/').next().unwrap_or_default();
         self.0.get(node).map_or(node, String::as_str)
+    }
+
+    /// Who wrote what, on one line. A statement of knowledge has sources instead of a host.
+    pub fn writes(&self, conflict: &Conflict) -> String {
+        let writes = match statements(&conflict.siblings).filter(|_| is_knowledge_conflict(&conflict.document)) {
+            Some(pair) => pair.map(|it| written(&it.sources.join(" and "), Some(&it.sentence().into()))).to_vec(),
+            None => conflict.siblings.iter().map(|it| written(self.writer(it), Some(&it.value))).collect(),
+        };
+        writes.join(", ")
     }
 
     /// Returns the dot of the value that has this dot, this number, or this host.
@@ -68,9 +79,10 @@ impl Hosts {
             ("resolver", conflict.resolver.clone()),
             ("policy", conflict.policy.clone()),
             ("advice", conflict.advice.as_ref().map(|it| format!("{} ({:.0} %)", it.strategy, it.confidence * 100.0))),
-            ("cause", conflict.cause.clone()),
+            ("cause", conflict.cause.clone().filter(|_| conflict.why.is_empty())),
             ("base", conflict.siblings.first().and_then(|sibling| sibling.base.as_ref()).map(json)),
             ("readers see", conflict.value.as_ref().map(json)),
+            ("why", Some(conflict.why.clone()).filter(|why| !why.is_empty())),
         ];
         let facts = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
         let overruled = conflict.overruled.iter().map(|it| ("overruled", serde_json::json!(it).to_string()));
@@ -91,6 +103,32 @@ impl Hosts {
         };
         Vec::from_iter((1..).zip(siblings).map(line)).join("\n")
     }
+}
+
+/// One write of a conflict. `value` is `None` if the node has left out a long value.
+pub(crate) fn written(writer: &str, value: Option<&Value>) -> String {
+    let writer = if writer.is_empty() { "somebody" } else { writer };
+    format!("{writer} wrote {}", value.map_or_else(|| "a long value".to_owned(), brief))
+}
+
+/// What has won. While the conflict waits, this is what readers see until the decision.
+pub(super) fn result(conflict: &Conflict) -> String {
+    match &conflict.value {
+        _ if conflict.class == Class::Deletion.name() && conflict.status != Conflict::RESOLVED => "deleted".to_owned(),
+        None => String::new(),
+        Some(value) if !is_knowledge_conflict(&conflict.document) => brief(value),
+        Some(Value::Array(_)) => "both statements".to_owned(),
+        Some(value) => brief(value.get("content").unwrap_or(value)),
+    }
+}
+
+/// A node of version 0.4 gives no reason, but its resolver, its policy and the cause tell most of it.
+pub(super) fn why(conflict: &Conflict) -> String {
+    if !conflict.why.is_empty() {
+        return conflict.why.clone();
+    }
+    let parts = [&conflict.resolver, &conflict.policy, &conflict.cause];
+    Vec::from_iter(parts.into_iter().flatten().map(String::as_str)).join(", ")
 }
 
 fn next_step(conflict: &Conflict) -> String {

@@ -31,7 +31,9 @@ pub fn partitions(replica: &Replica) -> Vec<Partition> {
     let mut partitions = combine_observations(&observations(replica.documents()));
     for partition in &mut partitions {
         reports::set_names(partition, |node| Some(replica.members().get(node)?.name.clone()));
-        partition.conflicts = partition.examples.iter().map(|example| resolution::report(example, replica)).collect();
+        partition.conflicts = resolution::reports(&partition.examples, replica);
+        let repeated = partition.examples.len() - partition.conflicts.len();
+        partition.conflict_count -= repeated as u64;
     }
     partitions
 }

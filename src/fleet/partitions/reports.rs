@@ -2,8 +2,11 @@
 //! record of which members it could not reach, and when.
 //!
 //! Two observations belong to the same partition if their times overlap and both name the same node. This node can be
-//! the observer or an unreachable node. A report has the id of its earliest observation. You can also find the report
-//! by the id of any of its other observations.
+//! the observer or an unreachable node. Times that almost overlap count too, unless one node has told the two
+//! partitions apart by writing an observation of each.
+//!
+//! A report has the id of its earliest observation. You can also find the report by the id of any of its other
+//! observations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,19 +32,19 @@ pub fn combine_observations(observations: &[(String, Observation)]) -> Vec<Parti
 /// Groups observations that are sorted by time.
 fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Observation)>> {
     let mut groups = UnionFind { parents: (0..ordered.len()).collect() };
-    // Several observations can name the same node. For each node, remember the observation that ends last. If a later
-    // observation of this node overlaps the remembered one, their groups are merged.
-    let mut last: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
+    for (earlier, later) in near_in_time(ordered, 0) {
+        groups.union(earlier, later);
+    }
+    let mut observers: BTreeMap<usize, BTreeSet<&str>> = BTreeMap::new();
     for (at, (_, observed)) in ordered.iter().enumerate() {
-        for node in observed.lost.iter().map(|lost| lost.node.as_str()).chain([observed.observer.as_str()]) {
-            let (until_ms, longest) = last.entry(node).or_insert((observed.until_ms, at));
-            if observed.from_ms <= until_ms.saturating_add(TOLERANCE_MS) {
-                groups.union(at, *longest);
-            }
-            if observed.until_ms >= *until_ms {
-                *until_ms = observed.until_ms;
-                *longest = at;
-            }
+        observers.entry(groups.find(at)).or_default().insert(&observed.observer);
+    }
+    for (earlier, later) in near_in_time(ordered, TOLERANCE_MS) {
+        let pair = [groups.find(earlier), groups.find(later)];
+        if observers[&pair[0]].is_disjoint(&observers[&pair[1]]) {
+            groups.union(earlier, later);
+            let both = pair.iter().filter_map(|group| observers.remove(group)).flatten().collect();
+            observers.insert(groups.find(earlier), both);
         }
     }
     let mut by_first: BTreeMap<usize, Vec<&'a (String, Observation)>> = BTreeMap::new();
@@ -49,6 +52,26 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
         by_first.entry(groups.find(at)).or_default().push(observed);
     }
     by_first.into_values().collect()
+}
+
+/// The indexes of pairs of observations that name the same node, and are at most `gap_ms` apart. Each observation is
+/// compared only with the earlier one that ends last.
+fn near_in_time(ordered: &[&(String, Observation)], gap_ms: u64) -> Vec<(usize, usize)> {
+    let mut pairs = Vec::new();
+    let mut last: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
+    for (at, (_, observed)) in ordered.iter().enumerate() {
+        for node in observed.lost.iter().map(|lost| lost.node.as_str()).chain([observed.observer.as_str()]) {
+            let (until_ms, longest) = last.entry(node).or_insert((observed.until_ms, at));
+            if observed.from_ms <= until_ms.saturating_add(gap_ms) {
+                pairs.push((*longest, at));
+            }
+            if observed.until_ms >= *until_ms {
+                *until_ms = observed.until_ms;
+                *longest = at;
+            }
+        }
+    }
+    pairs
 }
 
 /// A union-find structure that groups the nodes' records of unreachable members (*observations*) by the network
@@ -84,7 +107,13 @@ fn partition_of(group: &[&(String, Observation)]) -> Partition {
     let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
     let silent = owned(lost.difference(&observers).copied().collect());
     let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&observed);
-    let examples: BTreeSet<ConflictRef> = all().flat_map(|observed| observed.examples.iter().cloned()).collect();
+    let unrelated: BTreeSet<&String> = all().flat_map(|observed| &observed.unrelated).collect();
+    let is_unrelated = |example: &&ConflictRef| unrelated.contains(&example.id);
+    let examples = all().flat_map(|observed| &observed.examples).filter(|example| !is_unrelated(example));
+    let examples: BTreeSet<ConflictRef> = examples.cloned().collect();
+    let count = |observed: &Observation| {
+        observed.conflicts.saturating_sub(observed.examples.iter().filter(is_unrelated).count() as u64)
+    };
     Partition {
         id: observed.first().map(|observed| observed.id.clone()).unwrap_or_default(),
         from_ms: all().map(|observed| observed.from_ms).min().unwrap_or_default(),
@@ -98,7 +127,7 @@ fn partition_of(group: &[&(String, Observation)]) -> Partition {
         diverged: counted(all().map(|observed| (observed.both, &observed.diverged))),
         work: counted(all().map(|observed| (observed.work, &observed.work_names))),
         locks: locks(all()),
-        conflict_count: all().map(|observed| observed.conflicts).max().unwrap_or_default().max(examples.len() as u64),
+        conflict_count: all().map(count).max().unwrap_or_default().max(examples.len() as u64),
         conflicts: Vec::new(),
         names: BTreeMap::new(),
         observations: observed,
@@ -189,6 +218,7 @@ mod tests {
             locks: Vec::new(),
             conflicts: 0,
             examples: Vec::new(),
+            unrelated: Vec::new(),
         };
         (format!("{from_ms:013}-{by}"), observation)
     }
@@ -240,6 +270,20 @@ mod tests {
         let found: Vec<usize> =
             combine_observations(&all).iter().map(|partition| partition.observations.len()).collect();
         assert_eq!(found, [2, 1, 1]);
+    }
+
+    #[test]
+    fn a_cut_soon_after_a_reported_one_is_a_partition_of_its_own() {
+        let all = [
+            observed(1, 10_000, 20_000, &[2], &[]),
+            observed(2, 10_000, 20_000, &[1], &[]),
+            observed(1, 21_700, 22_700, &[2], &[]),
+            // The clock of this node is ahead, so its observation overlaps no other.
+            observed(2, 23_000, 24_000, &[1], &[]),
+        ];
+        let partitions = combine_observations(&all);
+        let spans = Vec::from_iter(partitions.iter().map(|partition| (partition.from_ms, partition.until_ms)));
+        assert_eq!(spans, [(10_000, 20_000), (21_700, 24_000)]);
     }
 
     #[test]

@@ -1,28 +1,66 @@
 //! Describes how a conflict between the sides of a partition was resolved. The node first checks its list of conflicts.
 //! If the conflict is no longer listed, the node reads the conflict's *note*: the document `conflicts/<id>`.
 
+use std::collections::BTreeSet;
+
+use folkmoot_base::conflict::Sibling;
+use folkmoot_base::conflict_reason;
+use folkmoot_base::partitions::ConflictWrite;
 pub use folkmoot_base::partitions::PartitionConflict;
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::escalation;
 use folkmoot_core::engine::partition::ConflictRef;
+use serde::Deserialize;
+use serde_json::Map;
 
 /// The maximum size of a value in a report, measured as JSON text. Larger values are left out.
 pub const VALUE_BYTES_MAX: usize = 256;
 /// The status of a conflict that was ended by an ordinary write. Such a conflict is not listed and has no note.
 const WRITTEN: &str = "written_since";
 
+/// Describes the conflicts of a partition, sorted by document and field.
+///
+/// A conflict gets a new id with each further value, as when three sides meet one after the other. Its earlier ids look
+/// like conflicts that a write has ended, so they are left out.
+pub fn reports(references: &[ConflictRef], replica: &Replica) -> Vec<PartitionConflict> {
+    let mut all = Vec::from_iter(references.iter().map(|reference| report(reference, replica)));
+    all.sort_by_cached_key(|it| (it.document.clone(), it.field.clone(), it.status == WRITTEN));
+    let mut fields = BTreeSet::new();
+    all.retain(|it| {
+        let is_first = it.field.clone().is_none_or(|field| fields.insert((it.document.clone(), field)));
+        is_first || it.status != WRITTEN
+    });
+    all
+}
+
 /// Describes the conflict from this node's replicated state.
-pub fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
+fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
     let ConflictRef { id, document, field } = reference.clone();
-    let mut reported =
-        PartitionConflict { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
+    let mut reported = PartitionConflict {
+        id,
+        document,
+        field,
+        status: WRITTEN.to_owned(),
+        by: None,
+        policy: None,
+        value: None,
+        writes: Vec::new(),
+        why: conflict_reason::of_record(&Map::new()),
+    };
     match replica.conflicts().get(&reference.id) {
         Some(conflict) => fill_from_conflict(&mut reported, &conflict),
         None => fill_from_note(&mut reported, replica),
     }
-    reported.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
+    for value in reported.writes.iter_mut().map(|write| &mut write.value).chain([&mut reported.value]) {
+        value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
+    }
     reported
+}
+
+fn write_of(sibling: &Sibling) -> ConflictWrite {
+    let node = sibling.replica.split('/').next().unwrap_or_default().to_owned();
+    ConflictWrite { node, at_ms: sibling.at, value: Some(sibling.value.clone()) }
 }
 
 fn fill_from_conflict(reported: &mut PartitionConflict, conflict: &Conflict) {
@@ -30,6 +68,8 @@ fn fill_from_conflict(reported: &mut PartitionConflict, conflict: &Conflict) {
     reported.by = conflict.resolver.map(str::to_owned);
     reported.policy.clone_from(&conflict.policy);
     reported.value = conflict.value.clone().filter(|_| !conflict.status.waits());
+    reported.writes = conflict.siblings.iter().map(write_of).collect();
+    reported.why = conflict_reason::of_current(conflict);
 }
 
 fn fill_from_note(reported: &mut PartitionConflict, replica: &Replica) {
@@ -41,6 +81,9 @@ fn fill_from_note(reported: &mut PartitionConflict, replica: &Replica) {
     reported.by = text(&format!("{}_by", reported.status)).or_else(|| text("by"));
     reported.policy = text("policy");
     reported.value = note.fields.get("value").filter(|_| reported.status != "reopened").cloned();
+    let siblings = note.fields.get("siblings").and_then(|siblings| Vec::<Sibling>::deserialize(siblings).ok());
+    reported.writes = siblings.iter().flatten().map(write_of).collect();
+    reported.why = conflict_reason::of_record(&note.fields);
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ import { Locks } from './pages/locks.js';
 import { Login } from './pages/login.js';
 import { Members } from './pages/members.js';
 import { Overview } from './pages/overview.js';
+import { Partition } from './pages/partition.js';
 import { Services } from './pages/services.js';
 import { Tasks } from './pages/tasks.js';
 import { Timeline } from './pages/timeline.js';
@@ -32,7 +33,7 @@ const GROUPS = [
   { Workers, Tasks, VMs: Vms, Locks, Services },
   { Checkpoints, Alerts, Timeline },
 ];
-const PAGES = Object.entries(Object.assign({ Conflict, Document, VM: Vm, Worker }, ...GROUPS));
+const PAGES = Object.entries(Object.assign({ Conflict, Document, Partition, VM: Vm, Worker }, ...GROUPS));
 const toggleEditing = () => (editing.value = !editing.value);
 /** Only these pages can change something. */
 const mayEdit = () => mayWrite.value && ['conflict', 'document', 'tasks'].includes(route.value.page);

@@ -7,7 +7,8 @@ use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_node::data::conflicts::{
-    COLLECTION as NOTES, conflict_with_sources, list_conflicts_where, list_ledger_where, missing_conflict_error,
+    COLLECTION as NOTES, conflict_with_sources, list_conflicts_where, list_ledger_where, list_resolved_where,
+    missing_conflict_error,
 };
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
@@ -21,8 +22,16 @@ use crate::http::wire;
 /// The maximum length of `by`, which names the person or program that sends a request.
 const BY_BYTES_MAX: usize = 128;
 
-static STATUS: Parameter =
-    Parameter::one_of("status", &["settled", "open", "no_quorum", "unresolved"], "Only conflicts with this status.");
+/// Stands for all statuses except `settled`.
+const WAITING: &str = "waiting";
+const RESOLVED: &str = folkmoot_contract::Conflict::RESOLVED;
+
+static STATUS: Parameter = Parameter::one_of(
+    "status",
+    &["settled", "open", "no_quorum", "unresolved", WAITING, RESOLVED],
+    "Only conflicts with this status. `waiting` is any status but `settled`. With `resolved`, an admin gets the \
+     conflicts that a person or the voters have ended, which are otherwise left out.",
+);
 static SEVERITY: Parameter =
     Parameter::one_of("severity", &["info", "warning", "critical"], "Only conflicts of this severity.");
 static COLLECTION: Parameter = Parameter::text("collection", 64, "Only conflicts of this collection.");
@@ -104,9 +113,35 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::ConflictPage>
         true => !req.node.conflicts().wait_until_checked(CHECK_WAIT).await,
         false => !req.node.conflicts().wait_until_current(DETECTION_WAIT).await,
     };
-    let (items, next) = list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
-    let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
+    let converted = |(items, next): (Vec<Conflict>, _)| (items.into_iter().map(Into::into).collect(), next);
+    let (items, next) = match req.params.text(&STATUS) {
+        Some(RESOLVED) => {
+            req.caller.check_document(&format!("{NOTES}/"))?;
+            list_resolved_where(req.node.data(), |name| req.caller.has_document(name), &filter, limit)
+        }
+        Some(WAITING) => converted(list_waiting(&req, &filter, limit)),
+        _ => converted(list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit)),
+    };
     Ok(folkmoot_contract::ConflictPage { items, next, behind })
+}
+
+/// Merges one page of each status that waits, because the node has an index for each status.
+fn list_waiting(req: &ApiRequest, filter: &ConflictFilter, limit: usize) -> (Vec<Conflict>, Option<String>) {
+    let mut items = Vec::new();
+    let mut has_more = false;
+    for status in Status::ALL.into_iter().filter(|status| status.waits()) {
+        let filter = ConflictFilter { status: Some(status), ..filter.clone() };
+        let (page, next) = list_conflicts_where(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
+        items.extend(page);
+        has_more |= next.is_some();
+    }
+    items.sort_by(|a, b| a.id.cmp(&b.id));
+    // The status of a conflict can change between two of the reads.
+    items.dedup_by(|a, b| a.id == b.id);
+    has_more |= items.len() > limit;
+    items.truncate(limit);
+    let next = items.last().filter(|_| has_more).map(|last| last.id.clone());
+    (items, next)
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflict> {

@@ -45,7 +45,14 @@ async fn read(req: ApiRequest) -> HandlerResult<Partition> {
     let node = &req.node;
     let id = req.name();
     node.conflicts().wait_until_current(DETECTION_WAIT).await;
-    node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()).into())
+    let mut partition = node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
+    // Only admins may read the values of system documents. The reason can quote them too.
+    for conflict in partition.conflicts.iter_mut().filter(|conflict| !req.caller.has_document(&conflict.document)) {
+        conflict.value = None;
+        conflict.writes.clear();
+        conflict.why = "Only an admin can see the values of this document.".to_owned();
+    }
+    Ok(partition)
 }
 
 async fn resolve(req: ApiRequest, body: PartitionResolution) -> HandlerResult<Page<ResolvedClash>> {

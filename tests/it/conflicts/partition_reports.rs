@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::conflict::next_millisecond;
+use crate::harness::conflict::{merge, next_millisecond, put_text};
 use crate::harness::{Cluster, LIMIT, until};
 
 async fn set(cluster: &Cluster, node: usize, document: &str, value: &str) {
@@ -90,6 +90,100 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
     cluster.agree().await;
     let later = cluster[0].cli(&["partition", "show", "--json"]).await.json();
     assert_eq!(later["conflicts"][0]["status"], "written_since");
+}
+
+const MIXED: &str = r#"
+fields.owner = { type = "contested", resolver = "vote", fallback = ["min"] }
+fields.spec = { type = "json" }
+rules = [{ name = "small", check = "!has(doc.n) || !has(doc.m) || doc.n + doc.m <= 10" }]
+"#;
+
+/// Cuts off node 2, and patches each document first on node 0 and then on node 2. `null` deletes the document.
+async fn split_and_write(cluster: &Cluster, writes: &[(&str, Value, Value)]) {
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
+    }
+    for (document, major, minor) in writes {
+        merge(&cluster[0].http, document, major.clone()).await;
+        next_millisecond().await;
+        match minor {
+            Value::Null => _ = cluster[2].http.delete(document).await.ok(),
+            patch => merge(&cluster[2].http, document, patch.clone()).await,
+        }
+    }
+    cluster.heal().await;
+    cluster.agree().await;
+}
+
+async fn wait_for_observations(cluster: &Cluster, count: usize) {
+    until("all observations", LIMIT, async || {
+        let written = cluster[0].http.list("partitions").await.len();
+        if written >= count { Ok(()) } else { Err(written.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn each_of_two_partitions_in_a_row_reports_only_the_conflicts_that_it_caused() {
+    let cluster = Cluster::voting(3).await;
+    let http = &cluster[0].http;
+    put_text(http, "/v1/schemas/notes", MIXED).await.ok();
+    for id in ["old", "voted", "broken", "alone", "sum", "nested", "json", "gone", "later", "new"] {
+        let fields = json!({ "n": if id == "broken" { 20 } else { 0 }, "m": 0, "env": { "db": { "port": 0 } } });
+        http.put(&format!("notes/{id}"), fields).await.ok();
+    }
+    merge(http, "notes/json", json!({ "spec": { "x": 0 } })).await;
+    cluster.agree().await;
+    let first = [
+        ("notes/old", json!({ "a": "major" }), json!({ "a": "minor" })),
+        ("notes/voted", json!({ "owner": "ada" }), json!({ "owner": "bob" })),
+    ];
+    split_and_write(&cluster, &first).await;
+    wait_for_observations(&cluster, 3).await;
+    let second = [
+        ("notes/old", json!({ "b": 1 }), json!({ "c": 1 })),
+        ("notes/broken", json!({ "b": 1 }), json!({ "c": 1 })),
+        ("notes/alone", json!({ "b": 1 }), json!({ "n": 20 })),
+        ("notes/later", json!({ "b": 1 }), json!({ "c": 1 })),
+        ("notes/sum", json!({ "n": 6 }), json!({ "m": 6 })),
+        ("notes/nested", json!({ "env": { "db": { "port": 1 } } }), json!({ "env": { "db": { "port": 2 } } })),
+        ("notes/json", json!({ "spec": { "x": 1 } }), json!({ "spec": { "x": 2 } })),
+        ("notes/gone", json!({ "b": 1 }), Value::Null),
+        ("notes/new", json!({ "a": "major" }), json!({ "a": "minor" })),
+    ];
+    split_and_write(&cluster, &second).await;
+    wait_for_observations(&cluster, 6).await;
+    merge(http, "notes/later", json!({ "n": 20 })).await;
+    cluster.agree().await;
+
+    let listed = http.get("/v1/partitions").await.ok();
+    let [newer, older] = listed["items"].as_array().unwrap().as_slice() else { panic!("{listed}") };
+    let caused = [vec!["old", "voted"], vec!["gone", "json", "nested", "new", "sum"]];
+    for (summary, ids) in [older, newer].into_iter().zip(caused) {
+        let report = http.get(&format!("/v1/partitions/{}", summary["id"].as_str().unwrap())).await.ok();
+        let conflicts = report["conflicts"].as_array().unwrap();
+        let documents = Vec::from_iter(conflicts.iter().map(|conflict| conflict["document"].as_str().unwrap()));
+        assert_eq!(documents, Vec::from_iter(ids.iter().map(|id| format!("notes/{id}"))), "{report}");
+        assert_eq!(summary["conflicts"], ids.len());
+    }
+
+    // The list and the report tell the same story.
+    let confirmed = "The voters confirmed the choice of the fallback";
+    let voted = ["node-0 wrote \"ada\"", "node-2 wrote \"bob\"", confirmed];
+    let settled = ["node-0 wrote \"major\"", "node-2 wrote \"minor\"", "The later write won"];
+    let report = cluster[1].cli(&["partition", "show", older["id"].as_str().unwrap()]).await;
+    let decided = cluster[1].cli(&["conflicts", "ls", "--status", "resolved"]).await.rows();
+    let current = cluster[1].cli(&["conflicts", "ls"]).await.rows();
+    for (list, start, parts) in [(&decided, r#"voted owner "ada""#, voted), (&current, r#"old a "minor""#, settled)] {
+        let [older_write, newer_write, why] = parts;
+        let unwrapped = Vec::from_iter(list.split_whitespace()).join(" ");
+        assert!(unwrapped.contains(&format!("notes/{start} {newer_write}, {older_write}. {why}")), "{list}");
+        assert!(parts.iter().all(|part| report.ok().contains(part)), "{report:?}");
+    }
+    let id = decided.split('\t').next().unwrap();
+    assert!(cluster[1].cli(&["conflicts", "show", id]).await.failed(4).contains(confirmed));
 }
 
 /// More conflicts than fit into a report, or into one page.

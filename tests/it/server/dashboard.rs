@@ -31,6 +31,13 @@ async fn an_operator_finds_failing_work_and_retries_tasks() {
 
 #[tokio::test]
 #[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn the_timeline_tells_of_a_partition_in_the_sentences_of_the_command() {
+    let _room = Cluster::start_alone(0).await;
+    run("timeline.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn a_large_fleet_does_not_block_the_browser() {
     let _room = Cluster::start_alone(0).await;
     run("large.js");
@@ -41,6 +48,13 @@ async fn a_large_fleet_does_not_block_the_browser() {
 async fn conflicts_that_did_not_fit_into_the_page_appear_later() {
     let _room = Cluster::start_alone(0).await;
     run("conflicts.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn the_conflicts_and_the_report_of_a_partition_say_who_wrote_what_and_show_no_raw_json() {
+    let _room = Cluster::start_alone(0).await;
+    run("partitions.js");
 }
 
 #[tokio::test]

@@ -5,8 +5,9 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::cause::{Cause, ConflictAfterHeal};
 use super::observation::NAMES_MAX;
-use super::tracker::{ConflictAfterHeal, FOUND_MAX};
+use super::tracker::FOUND_MAX;
 use super::{PartitionContext, PartitionTracker};
 use crate::crdt::FieldKind;
 use crate::document::address::collection_of;
@@ -90,10 +91,13 @@ impl PartitionTracker {
             for conflict in conflicts.listed_in(name).filter(|conflict| !conflict.involves_other_documents()) {
                 // A full list gets no more entries, so no conflict counts twice.
                 let has_room = self.conflicts.len() < FOUND_MAX;
-                match self.conflicts.entry(conflict.id()) {
-                    Entry::Vacant(entry) if has_room => _ = entry.insert(ConflictAfterHeal::of(&conflict.unpack())),
-                    Entry::Vacant(_) => comparison.further_conflicts += 1,
-                    Entry::Occupied(_) => {}
+                let Entry::Vacant(entry) = self.conflicts.entry(conflict.id()) else { continue };
+                // As long as the list has room, it has each conflict that began after the sides met.
+                let found = ConflictAfterHeal::of(&conflict.unpack(), !has_room, cx.documents.state.replica_table());
+                if has_room {
+                    entry.insert(found);
+                } else if found.cause(self.returned.values()) == Cause::Partition {
+                    comparison.further_conflicts += 1;
                 }
             }
         }

@@ -6,6 +6,7 @@
 //! | [`tracker`] | tracks the members that are away, and those that came back a moment ago |
 //! | `reconnection` | compares two members when they meet again |
 //! | `comparison` | compares the documents that the two sides changed |
+//! | `cause` | tells the conflicts that the partition caused from all others |
 //! | `report` | writes the report once a partition is over |
 //! | [`observation`] | the document: its fields, its limits, and how it is read |
 //!
@@ -15,6 +16,7 @@
 //!
 //! If a process ends during a partition, its observation is lost.
 
+mod cause;
 mod comparison;
 pub mod observation;
 mod reconnection;

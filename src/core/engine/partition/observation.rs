@@ -51,6 +51,10 @@ pub struct Observation {
     pub conflicts: u64,
     /// The conflicts between the sides, up to a limit.
     pub examples: Vec<ConflictRef>,
+    /// The ids of rules that the observer's side had broken by itself, in documents that both sides changed. To the
+    /// other side, they look like a result of the merge.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unrelated: Vec<String>,
 }
 
 impl Observation {
@@ -76,7 +80,8 @@ impl Observation {
             && short(report.diverged.len())
             && short(report.work_names.len())
             && short(report.locks.len())
-            && short(report.examples.len());
+            && short(report.examples.len())
+            && short(report.unrelated.len());
         fits.then_some(report)
     }
 }
@@ -117,6 +122,7 @@ mod tests {
             locks: vec![Moved { name: "vms/1".into(), token: 4 }],
             conflicts: 1,
             examples: vec![ConflictRef { id: "c".into(), document: "vms/1".into(), field: None }],
+            unrelated: Vec::new(),
         }
     }
 

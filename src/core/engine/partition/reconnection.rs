@@ -8,6 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::cause::ExchangedWrites;
+use super::observation::{Moved, NAMES_MAX};
 use super::tracker::{AwayMember, ChangesBySide, ReturnedMember, SideSearch};
 use super::{PartitionContext, PartitionTracker};
 use crate::clock::{Dot, NodeId};
@@ -40,6 +42,7 @@ impl PartitionTracker {
             is_confirmed: is_cut_off(&peer, cx),
             was_partitioned_before: false,
             changed: ChangesBySide::default(),
+            exchanged: None,
         };
         if self.is_empty() {
             self.tokens = lock_tokens(cx);
@@ -101,11 +104,18 @@ impl PartitionTracker {
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }
         }
-        let Some(AwayMember { since_ms, was_partitioned_before, changed, .. }) = self.away.remove(&peer) else {
+        let Some(AwayMember { since_ms, was_partitioned_before, changed, exchanged: earlier, .. }) =
+            self.away.remove(&peer)
+        else {
             return;
         };
         let walk = cx.documents.state.walk(&lacked, cx.documents.state.clock());
         self.searches.push_back(SideSearch { node: peer, is_here: true, walk });
+        let mut exchanged = ExchangedWrites { known_there: lacked, known_here: low.clone(), merged: None };
+        if let Some(earlier) = earlier {
+            exchanged.include(&earlier);
+        }
+        self.moved_locks = self.locks_moved(cx);
         let until_ms = cx.now.mono_ms();
         let kept_link = !contact;
         let back = ReturnedMember {
@@ -118,10 +128,18 @@ impl PartitionTracker {
             high,
             has_arrived: false,
             is_overdue: false,
+            exchanged,
             changed,
         };
         self.returned.insert(peer, back);
         self.comparison = None;
+    }
+
+    fn locks_moved(&self, cx: &PartitionContext<'_>) -> Vec<Moved> {
+        let before = &self.tokens;
+        let tokens = lock_tokens(cx);
+        let moved = tokens.iter().filter(|(name, token)| before.get(*name).is_none_or(|before| before < *token));
+        moved.take(NAMES_MAX).map(|(name, token)| Moved { name: name.to_string(), token: *token }).collect()
     }
 
     /// Returns true if this node could reach `node` all the time. Unknown nodes belong to the other side.
@@ -138,6 +156,7 @@ impl PartitionTracker {
             let is_whole = cx.documents.state.clock().covers_all(&back.high);
             back.has_arrived = is_whole || is_overdue;
             back.is_overdue = !is_whole && is_overdue;
+            back.exchanged.merged = back.has_arrived.then(|| cx.documents.state.clock().clone());
             if back.has_arrived && !cx.documents.config.planted(Mutant::OtherSideForgotten) {
                 let walk = cx.documents.state.walk(&back.low, &back.high);
                 self.searches.push_back(SideSearch { node: *node, is_here: false, walk });

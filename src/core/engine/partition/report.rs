@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::cause::{Cause, ConflictAfterHeal};
 use super::comparison::SideComparison;
-use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
+use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, NAMES_MAX, Observation};
 use super::reconnection::{is_cut_off, lock_tokens};
-use super::tracker::{AGAIN_MS, ChangesBySide, ConflictAfterHeal, ReturnedMember, SideNames};
+use super::tracker::{AGAIN_MS, FOUND_MAX, ReturnedMember};
 use super::{COLLECTION, FIELD, PartitionContext, PartitionTracker};
 use crate::clock::NodeId;
 use crate::document::{Address, Document, Write};
@@ -117,7 +118,8 @@ impl PartitionTracker {
             .filter(|node| !self.is_away_or_unreported(node) && cx.membership.liveness(node) != Liveness::Down);
         // In a cluster too large for a full mesh, a member that is away may not be a neighbour any more.
         let away = cx.membership.unreachable().iter().filter(|node| self.away.contains_key(node));
-        let (conflicts, examples) = self.conflicts_between(cx);
+        let between = self.conflicts_with(Cause::Partition, cx);
+        let of_this_side = self.conflicts_with(Cause::ThisSide, cx);
         Observation {
             observer: cx.membership.own.id.node.to_string(),
             from_ms: lost.iter().map(|lost| lost.from_ms).min().unwrap_or(cx.now.wall_ms),
@@ -131,9 +133,10 @@ impl PartitionTracker {
             diverged: comparison.both.names.clone(),
             work: comparison.work.count,
             work_names: comparison.work.names.clone(),
-            locks: self.locks_moved(cx),
-            conflicts: conflicts + comparison.further_conflicts,
-            examples,
+            locks: self.moved_locks.clone(),
+            conflicts: between.len() as u64 + comparison.further_conflicts,
+            examples: between.into_values().take(NAMES_MAX).collect(),
+            unrelated: of_this_side.into_keys().take(NAMES_MAX).collect(),
             lost,
         }
     }
@@ -144,34 +147,17 @@ impl PartitionTracker {
         cx.membership.electorate.voters.is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
     }
 
-    fn locks_moved(&self, cx: &PartitionContext<'_>) -> Vec<Moved> {
-        let before = &self.tokens;
-        let tokens = lock_tokens(cx);
-        let moved = tokens.iter().filter(|(name, token)| before.get(*name).is_none_or(|before| before < *token));
-        moved.take(NAMES_MAX).map(|(name, token)| Moved { name: name.to_string(), token: *token }).collect()
-    }
-
-    /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
-    /// were resolved since the sides met again.
-    fn conflicts_between(&self, cx: &PartitionContext<'_>) -> (u64, Vec<ConflictRef>) {
-        let has = |side: fn(&ChangesBySide) -> &SideNames, found: &ConflictAfterHeal| {
-            let is_in =
-                |back: &ReturnedMember| found.documents.iter().any(|name| side(&back.changed).contains(name.as_str()));
-            self.returned.values().any(is_in)
-        };
-        let between =
-            |found: &ConflictAfterHeal| has(|changed| &changed.here, found) && has(|changed| &changed.there, found);
-        // The comparison has added the conflicts of single documents to `found`.
-        let listed = cx
-            .documents
-            .conflicts
-            .involving_other_documents()
-            .map(|conflict| ConflictAfterHeal::of(&conflict))
-            .filter(between)
-            .map(|found| found.reference);
-        let settled = self.conflicts.values().filter(|found| between(found)).map(|found| found.reference.clone());
-        let all: BTreeMap<String, ConflictRef> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
-        (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
+    /// The conflicts with this cause, by id. They include those that were resolved since the sides met again.
+    fn conflicts_with(&self, cause: Cause, cx: &PartitionContext<'_>) -> BTreeMap<String, ConflictRef> {
+        // The comparison has added only the conflicts of single documents.
+        let listed = cx.documents.conflicts.involving_other_documents();
+        let older = listed.filter(|conflict| !self.conflicts.contains_key(&conflict.id));
+        let replica_table = cx.documents.state.replica_table();
+        // A full list has no room for new conflicts either.
+        let may_be_new = self.conflicts.len() >= FOUND_MAX;
+        let older = Vec::from_iter(older.map(|conflict| ConflictAfterHeal::of(&conflict, may_be_new, replica_table)));
+        let caused = self.conflicts.values().chain(&older).filter(|found| found.cause(self.returned.values()) == cause);
+        caused.map(|found| (found.reference.id.clone(), found.reference.clone())).collect()
     }
 }
 

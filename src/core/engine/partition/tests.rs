@@ -1,5 +1,7 @@
 //! Tests of partitions between a few replicas.
 
+use std::collections::BTreeSet;
+
 use serde_json::json;
 
 use super::Observation;
@@ -112,6 +114,33 @@ fn the_report_includes_conflicts_that_are_already_resolved() {
     assert!((0..3).all(|node| world.replica(node).conflicts().iter().next().is_none()));
     let first = observations(&world, 2).into_iter().find(|report| report.both == 1).unwrap();
     assert_eq!((first.conflicts, first.examples[0].id.as_str()), (1, conflict.as_str()));
+}
+
+#[test]
+fn the_report_omits_other_conflicts_of_the_documents_that_both_sides_changed() {
+    let mut world = TestCluster::new(3);
+    world.put(0, "notes/1", json!({ "stage": "new" }));
+    world.settle();
+    // No message is delivered between these two writes.
+    let race = |world: &mut TestCluster, field: &str, nodes: [usize; 2]| {
+        nodes.into_iter().for_each(|node| world.set(node, "notes/1", field, node));
+    };
+    race(&mut world, "before", [0, 1]);
+    world.settle();
+    world.partition(&[0], &[1, 2]);
+    race(&mut world, "between", [0, 1]);
+    race(&mut world, "within", [1, 2]);
+    world.settle();
+    world.heal();
+    world.run(1_000);
+    assert!(observations(&world, 0).is_empty(), "the next conflict begins before the report");
+    race(&mut world, "after", [0, 1]);
+    world.settle();
+    assert_eq!(world.replica(0).conflicts().of("notes/1").len(), 4);
+    let all = observations(&world, 0);
+    let fields = BTreeSet::from_iter(all.iter().flat_map(|report| &report.examples).map(|it| it.field.as_deref()));
+    assert_eq!(fields, [Some("between")].into());
+    assert_eq!(all.iter().map(|report| report.conflicts).max(), Some(1));
 }
 
 #[test]

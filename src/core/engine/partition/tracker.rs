@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
 use std::sync::Arc;
 
+use super::cause::{ConflictAfterHeal, ExchangedWrites};
 use super::comparison::SideComparison;
-use super::observation::{ConflictRef, NAMES_MAX};
-use crate::clock::{Clock, NodeId, ReplicaId};
-use crate::conflict::Conflict;
+use super::observation::Moved;
+use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable};
 use crate::engine::Now;
 use crate::engine::conflicts::{DetectionFinding, DocumentReader};
 use crate::engine::members::MembershipView;
@@ -45,6 +45,8 @@ pub struct PartitionTracker {
     pub(super) names_to_free: NamesToFree,
     /// The tokens of locks when the partition began, as far as this voter knows them.
     pub(super) tokens: BTreeMap<Arc<str>, u64>,
+    /// The locks that had a higher token when the last member came back.
+    pub(super) moved_locks: Vec<Moved>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
     /// report.
     pub(super) conflicts: BTreeMap<String, ConflictAfterHeal>,
@@ -58,15 +60,6 @@ pub(in crate::engine) struct PartitionContext<'a> {
     pub documents: DocumentReader<'a>,
     pub membership: MembershipView<'a>,
     pub acceptor: &'a Acceptor,
-}
-
-/// A conflict that this node found after a partition healed. It is remembered for the report of the partition, because
-/// the conflict may be resolved before the report is written.
-#[derive(Debug)]
-pub(super) struct ConflictAfterHeal {
-    pub reference: ConflictRef,
-    /// The documents of the conflict, at most [`NAMES_MAX`].
-    pub documents: Vec<String>,
 }
 
 /// The record of a member that this node cannot reach now, for the later report of the partition.
@@ -85,6 +78,8 @@ pub(super) struct AwayMember {
     pub was_partitioned_before: bool,
     /// The changes that were found when the member was back briefly.
     pub changed: ChangesBySide,
+    /// The writes that were exchanged then.
+    pub exchanged: Option<ExchangedWrites>,
 }
 
 /// The record of a member that was unreachable and has come back, until the partition is reported: when it was away,
@@ -106,6 +101,7 @@ pub(super) struct ReturnedMember {
     pub has_arrived: bool,
     /// True if this node has stopped waiting for them.
     pub is_overdue: bool,
+    pub exchanged: ExchangedWrites,
     pub changed: ChangesBySide,
 }
 
@@ -154,20 +150,6 @@ impl NamesToFree {
     }
 }
 
-impl ConflictAfterHeal {
-    pub(super) fn of(conflict: &Conflict) -> Self {
-        let documents = std::iter::once(&conflict.document).chain(&conflict.others);
-        Self {
-            documents: documents.take(NAMES_MAX).cloned().collect(),
-            reference: ConflictRef {
-                id: conflict.id.clone(),
-                document: conflict.document.clone(),
-                field: conflict.field.clone(),
-            },
-        }
-    }
-}
-
 impl ChangesBySide {
     fn len(&self) -> usize {
         self.here.len() + self.there.len()
@@ -190,6 +172,7 @@ impl PartitionTracker {
             away.was_partitioned_before = back.was_partitioned_before || !(back.restarted || back.kept_link);
             away.since_ms = back.since_ms;
             away.changed = back.changed;
+            away.exchanged = Some(back.exchanged);
             away.is_confirmed = true;
             self.comparison = None;
         }
@@ -202,15 +185,20 @@ impl PartitionTracker {
     }
 
     /// Remembers the conflicts of a finding if a member has just come back.
-    pub(in crate::engine) fn record_finding(&mut self, finding: &DetectionFinding) {
-        if let DetectionFinding::Within(difference) | DetectionFinding::Across(_, difference) = finding {
-            difference.found.iter().for_each(|(conflict, _)| self.record_conflict(conflict));
-        }
-    }
-
-    fn record_conflict(&mut self, conflict: &Conflict) {
-        if !self.returned.is_empty() && self.conflicts.len() < FOUND_MAX {
-            self.conflicts.entry(conflict.id.clone()).or_insert_with(|| ConflictAfterHeal::of(conflict));
+    pub(in crate::engine) fn record_finding(&mut self, finding: &DetectionFinding, replica_table: &ReplicaTable) {
+        let difference = match finding {
+            _ if self.returned.is_empty() => return,
+            DetectionFinding::Within(difference) | DetectionFinding::Across(_, difference) => difference,
+            DetectionFinding::Unlisted(_) | DetectionFinding::Merged(_) => return,
+        };
+        // The comparison begins once the merged documents are checked. Only the rules across documents take longer.
+        let is_late = self.comparison.is_some() && matches!(finding, DetectionFinding::Within(_));
+        for (conflict, earlier) in &difference.found {
+            let is_broken_by_later_write = is_late && conflict.rule.is_some();
+            if self.conflicts.len() < FOUND_MAX && !is_broken_by_later_write {
+                let found = || ConflictAfterHeal::of(conflict, earlier.is_none(), replica_table);
+                self.conflicts.entry(conflict.id.clone()).or_insert_with(found);
+            }
         }
     }
 
@@ -270,6 +258,7 @@ mod tests {
             high,
             has_arrived: true,
             is_overdue: false,
+            exchanged: ExchangedWrites::default(),
             changed,
         }
     }
@@ -291,6 +280,7 @@ mod tests {
                 is_confirmed: true,
                 was_partitioned_before: false,
                 changed: ChangesBySide::default(),
+                exchanged: None,
             },
         );
         assert!(!cuts.is_due(true, u64::MAX), "the member left again");

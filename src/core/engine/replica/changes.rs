@@ -217,7 +217,7 @@ impl Replica {
         look(&mut self.conflicts, &mut lend!(conflicts, self, now));
         while let Some(finding) = self.conflicts.next_finding() {
             self.audit.record_finding(&finding, &mut lend!(audit, self, now));
-            self.partitions.record_finding(&finding);
+            self.partitions.record_finding(&finding, self.state.replica_table());
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_contract::base::conflict_reason;
 use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
 use folkmoot_core::conflict::knowledge::is_knowledge_conflict;
 use folkmoot_core::conflict::policies::PREVIEWED;
@@ -15,7 +16,7 @@ use folkmoot_core::history::ledger::{LedgerEntry, LedgerOutcome};
 use folkmoot_fleet::Host;
 
 use super::super::read::paginate;
-use super::record::describe_ending;
+use super::record::{decided_conflict, describe_ending};
 use super::{COLLECTION, DataSources, ResolveError};
 use crate::Error;
 use crate::data::DataNode;
@@ -147,6 +148,40 @@ pub fn list_conflicts_where(
     let listed = listed.filter(|listed| may_pass(filter, listed)).map(|listed| listed.unpack());
     let listed = listed.filter(|conflict| passes(filter, conflict, now_ms) && is_wanted(conflict));
     paginate(listed, limit, |conflict| &conflict.id)
+}
+
+/// A page of the conflicts that a person or the voters have ended, in documents whose names `wanted` accepts. A page
+/// may be short although more follow. Also returns the cursor of the next page.
+pub fn list_resolved_where(
+    node: &DataNode,
+    wanted: impl Fn(&str) -> bool,
+    filter: &ConflictFilter,
+    limit: usize,
+) -> (Vec<folkmoot_contract::Conflict>, Option<String>) {
+    /// The records are kept for a year. Reading this many holds the replica's lock for some milliseconds.
+    const VISITED_MAX: usize = 2_048;
+    let now_ms = node.now().wall_ms;
+    let prefix = format!("{COLLECTION}/");
+    let after = filter.after.as_ref().map(|id| format!("{prefix}{id}"));
+    let replica = node.inner.replica.read();
+    let mut items = Vec::new();
+    let mut last = None;
+    for (visited, (name, _)) in replica.state().visible(&prefix, after.as_deref()).enumerate() {
+        if items.len() >= limit || visited >= VISITED_MAX {
+            return (items, last.map(str::to_owned));
+        }
+        let id = &name[prefix.len()..];
+        last = Some(id);
+        let Some(record) = replica.view(name).filter(|_| wanted(name)) else { continue };
+        let conflict = decided_conflict(id, &record.fields);
+        let conflict = conflict.filter(|conflict| wanted(&conflict.document) && passes(filter, conflict, now_ms));
+        items.extend(conflict.map(|conflict| folkmoot_contract::Conflict {
+            status: folkmoot_contract::Conflict::RESOLVED.to_owned(),
+            why: conflict_reason::of_record(&record.fields),
+            ..conflict.into()
+        }));
+    }
+    (items, None)
 }
 
 /// A current conflict, and the collections whose data it shows.

@@ -21,7 +21,10 @@ pub use crate::runtime::sources::DataSources;
 pub use error::ResolveError;
 pub use folkmoot_contract::ConflictFilter;
 pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
-pub use list::{Conflicts, conflict_with_sources, list_conflicts_where, list_ledger_where, missing_conflict_error};
+pub use list::{
+    Conflicts, conflict_with_sources, list_conflicts_where, list_ledger_where, list_resolved_where,
+    missing_conflict_error,
+};
 pub use partition::{PartitionError, Partitions};
 pub use resolve::{Resolution, Resolved};
 pub(crate) use tracker::{ConflictTracker, RecoveryKind};

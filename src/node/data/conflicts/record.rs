@@ -1,6 +1,8 @@
 //! The document `conflicts/<id>`, which records how a person resolved a conflict. Any client can write such a document.
 //! So the node checks the content, and shortens any value that it quotes in an error.
 
+use folkmoot_contract::base::conflict_reason;
+use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::{Address, AddressError, Sibling};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json};
@@ -22,12 +24,30 @@ pub(super) struct ResolutionRecord {
     pub(super) fields: Map<String, Json>,
 }
 
+/// The conflict that a record has ended, with the chosen value. `None` if the record is no decision that still stands.
+pub(super) fn decided_conflict(id: &str, fields: &Map<String, Json>) -> Option<Conflict> {
+    let text = |key: &str| fields.get(key)?.as_str();
+    text("status").filter(|status| ["resolved", "undone"].contains(status))?;
+    let class = Class::ALL.into_iter().find(|class| Some(class.name()) == text("class"));
+    let siblings = fields.get("siblings").and_then(|siblings| Vec::<Sibling>::deserialize(siblings).ok());
+    Some(Conflict {
+        field: text("field").filter(|field| !field.is_empty()).map(str::to_owned),
+        value: fields.get("value").cloned(),
+        siblings: siblings.unwrap_or_default(),
+        ..Conflict::new(id.to_owned(), text("document")?, class.unwrap_or(Class::ConcurrentUpdate))
+    })
+}
+
 /// Describes how the conflict ended.
 pub(super) fn describe_ending(fields: &Map<String, Json>) -> Option<String> {
     let shown = |key: &str| fields.get(key).map(shortened);
     let by = shown("by").map_or_else(String::new, |by| format!(" by {by}"));
     let value = shown("value").map_or_else(String::new, |value| format!(", with {value}"));
     match fields.get("status")?.as_str()? {
+        "resolved" if conflict_reason::is_vote(fields) => {
+            let reason = conflict_reason::of_record(fields);
+            Some(format!("it was resolved{value}. {}", reason.trim_end_matches('.')))
+        }
         "resolved" => Some(format!("it was resolved{by}{value}")),
         "undone" => {
             let undone_by = shown("undone_by").map_or_else(String::new, |by| format!(" by {by}"));

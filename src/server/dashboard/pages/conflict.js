@@ -10,13 +10,6 @@ import { KnowledgeConflict, isKnowledgeConflict, readers } from '../parts/statem
 import { exactTime, json } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
 
-const MEANINGS = {
-  settled: 'A rule has resolved this conflict. You can still choose another value.',
-  open: 'This conflict waits for your decision.',
-  no_quorum: 'This conflict waits for the voters. They decide when a majority of them is connected.',
-  unresolved: 'The rule cannot decide. Readers see the newest value.',
-};
-
 export function Conflict({ id = '' }) {
   const path = `v1/conflicts/${encodeURIComponent(id)}`;
   const { waiting = [], settled = [] } = conflicts.value.data ?? {};
@@ -39,10 +32,8 @@ export function Conflict({ id = '' }) {
       <h2>${documentLink(conflict.document)} · ${conflict.field ?? conflict.rule} ${badge(conflict.status)}</h2>
       <p>
         ${conflict.siblings?.length > 1 && 'These nodes changed the field before they saw each other’s writes. '}
-        ${MEANINGS[conflict.status]}
+        ${prose(conflict.why)}${conflict.status === 'settled' && ' You can still choose another value.'}
       </p>
-      ${conflict.resolver && html`<p>${outcome(conflict)} Rule: ${code(conflict.resolver)}</p>`}
-      ${conflict.cause && html`<p>Cause: ${prose(conflict.cause)}</p>`}
       ${conflict.others?.length > 0 && html`<p>
         It also involves ${conflict.others.slice(0, 20).map((name) => html`${documentLink(name)} `)}
       </p>`}
@@ -55,23 +46,16 @@ export function Conflict({ id = '' }) {
 }
 
 /** The edits that lost against the deletion of their document. */
-function deletion({ id, document, status, cause, siblings }) {
+function deletion({ id, document, status, why, siblings }) {
   return html`<div class="card">
       <h2>${document} ${badge(status)}</h2>
-      <p>Cause: ${prose(cause)}</p>
+      <p>${prose(why)}</p>
       <p>If its name is free, ${code(`folkmoot conflicts undo ${id}`)} brings the document back with the edit.</p>
     </div>
     <div class="siblings">${siblings.map(({ dot, replica, at, value }) => html`<div class="card" key=${dot}>
       <div class="card-head"><h3>${nameOf(replica)} wrote</h3><span class="muted">${exactTime(at)}</span></div>
       ${marked(value, value)}
     </div>`)}</div>`;
-}
-
-/** Explains the default rule. The newest sibling comes first. */
-function outcome({ resolver, status, siblings: [newest, next] = [] }) {
-  if (resolver !== 'last_writer' || status !== 'settled' || !next) return '';
-  if (newest.at > next.at) return 'The later write won.';
-  return 'The times do not tell the writes apart. All nodes chose the same one.';
 }
 
 function Sibling({ conflict, sibling, path, onDone }) {

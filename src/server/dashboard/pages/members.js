@@ -3,9 +3,10 @@
 import { lag } from '../live.js';
 import { Charts } from '../parts/chart.js';
 import { byName, stateOf } from '../parts/fleet.js';
-import { Listing, PagedTable } from '../parts/listing.js';
-import { duration, names, number, time } from '../parts/text.js';
+import { PagedTable } from '../parts/listing.js';
+import { duration, number } from '../parts/text.js';
 import { badge, html, shown } from '../parts/view.js';
+import { PastPartitions } from './partition.js';
 import { hostLink } from './timeline.js';
 
 const MEMBER = {
@@ -29,21 +30,10 @@ function addressOf(addresses) {
   return port ? `${family === 'ip6' ? `[${host}]` : host}:${port}` : best;
 }
 
-const PARTITION = {
-  Began: (partition) => time(partition.from_ms),
-  Lasted: (partition) => duration(partition.until_ms - partition.from_ms),
-  Sides: (partition) => partition.sides.map((side) => names(side.toSorted())).join('  |  '),
-  Conflicts: (partition) => number(partition.conflicts),
-  Report: (partition) => badge(partition.complete ? 'complete' : 'incomplete'),
-  Id: (partition) => partition.id,
-};
-
 export function Members() {
   return html`<div class="card"><${MemberTable} /></div>
     <${Charts} fields=${['write_rate', 'lag']} />
-    <h2>Past partitions</h2>
-    <${Listing} label="Past partitions" path="v1/partitions" cursor="before" columns=${PARTITION} everyMs=${5_000}
-      none="No finished partition has been reported." />`;
+    <${PastPartitions} />`;
 }
 
 function MemberTable() {

@@ -5,7 +5,7 @@ import { request } from '../api.js';
 import { Action, editHint } from './action.js';
 import { editing } from '../live.js';
 import { exactTime } from './text.js';
-import { badge, code, documentLink, html, prose } from './view.js';
+import { badge, documentLink, html, prose } from './view.js';
 
 const TITLES = {
   contradiction: 'Two statements contradict each other',
@@ -32,8 +32,8 @@ export function KnowledgeConflict({ conflict, path, onDone }) {
   return html`
     <div class="card">
       <h2>${TITLES[conflict.class]} ${badge(conflict.status)}</h2>
-      ${conflict.cause && html`<p>Cause: ${prose(conflict.cause)}</p>`}
-      <p>Rule: ${code(conflict.resolver)}. Readers see ${readers(conflict.value)}</p>
+      <p>${prose(conflict.why)}</p>
+      <p>Readers see ${readers(conflict.value)}</p>
       ${editHint('resolve it')}
     </div>
     <div class="siblings">${conflict.siblings.map(({ dot, at, value }, index) => html`
