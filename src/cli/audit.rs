@@ -1,4 +1,5 @@
-//! `audit`: reads the record of what a node found and decided. Also verifies that nobody changed this record.
+//! `timeline`: reads the audit log, in which a node records what it found and decided. Also verifies that nobody
+//! changed these records.
 
 mod verify;
 
@@ -11,81 +12,102 @@ use folkmoot_contract::AuditQuery;
 use folkmoot_core::history::audit::RecordLine;
 use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_core::history::audit::rollback::Summary;
+use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use jiff::Timestamp;
 
+use crate::selection::Documents;
 use crate::shared_args::RemoteArgs;
 use crate::{input, time};
 
-/// Show what has happened in the fleet, and verify these records.
+/// Show what has happened in the fleet.
+///
+/// Prints a sentence for each event that meets every condition. --json prints all details.
 ///
 /// Each node records lost members, new voters, moved VMs, alerts, conflicts, and who changed tokens, schemas and
 /// policies. The records form a chain. Each node signs the newest record of its chain, and the other nodes store this
 /// signature. These signed heads reveal if somebody changes a record later.
-#[derive(Debug, Subcommand)]
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot history audit ls --from -1h                 # the timeline of the last hour
-  folkmoot history audit ls --host ash                 # what happened to one host and its VMs
-  folkmoot history audit tail                          # the last records, and new ones as they come
-  folkmoot history audit ls --document vms/vm-1        # what happened to one document
-  folkmoot history audit ls --conflict 4f0c --json     # the history of one conflict
-  folkmoot history audit ls --kind resolved,undone --actor alice --from -2h
-  folkmoot history audit verify                        # check this node's chain
-  folkmoot history audit export > n1.jsonl
-  folkmoot history audit verify n1.jsonl --api n2:7117  # check n1's chain against what n2 has
-  folkmoot history audit verify n1.jsonl --complete    # also fail if the newest records are missing
-  folkmoot history audit patterns                      # the fields with the most conflicts
+  folkmoot timeline --from -1h                     # the timeline of the last hour
+  folkmoot timeline --host ash                     # what happened to one host and its VMs
+  folkmoot timeline --follow                       # the last records, and new ones as they come
+  folkmoot timeline --document vms/vm-1            # what happened to one document
+  folkmoot timeline --conflict 4f0c --json         # the history of one conflict
+  folkmoot timeline --kind resolved,undone --actor alice --from -2h
+  folkmoot timeline verify                         # check this node's chain
+  folkmoot timeline export > n1.jsonl
+  folkmoot timeline verify n1.jsonl --api n2:7117  # check n1's chain against what n2 has
+  folkmoot timeline verify n1.jsonl --complete     # also fail if the newest records are missing
+  folkmoot timeline patterns                       # the fields with the most conflicts
 
 Exit code 8: somebody changed the chain (verify, import).")]
+pub struct TimelineArgs {
+    #[command(subcommand)]
+    command: Option<AuditCommand>,
+    #[command(flatten)]
+    list: ListArgs,
+    #[command(flatten)]
+    api: ApiArg,
+}
+
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// Only records about the member or worker with this name
+    #[arg(long, value_name = "NAME")]
+    host: Option<String>,
+    /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
+    #[arg(long, value_name = "ID")]
+    conflict: Option<String>,
+    /// Only records of this document (vms/vm-1), collection (vms), prefix (config/app/) or pattern ('vms/eu-*')
+    #[arg(long, alias = "documents", value_name = "DOCUMENTS")]
+    document: Option<Documents>,
+    /// The spelling of version 0.4 for --document 'PREFIX*'
+    #[arg(long, hide = true)]
+    prefix: Option<String>,
+    /// Only records of this field
+    #[arg(long)]
+    field: Option<String>,
+    /// Only records of these kinds, separated by commas
+    #[arg(long)]
+    kind: Option<String>,
+    /// Only actions of this person or node
+    #[arg(long)]
+    actor: Option<String>,
+    #[command(flatten)]
+    period: Period,
+    /// Print the newest records first
+    #[arg(long)]
+    newest: bool,
+    /// The maximum number of records to print. With --follow, the number of recent ones [default there: 10]
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+    /// Print the most recent records, and keep printing new ones
+    #[arg(short, long, conflicts_with_all = ["newest", "node"])]
+    follow: bool,
+    /// Read the imported audit of another node, given by its id
+    #[arg(long)]
+    node: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
 pub enum AuditCommand {
-    /// Print the most recent records, and keep printing new records
+    /// The same as `folkmoot timeline --follow`
+    #[command(hide = true)]
     Tail {
         /// The number of recent records to print
-        #[arg(short = 'n', long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(..=PAGE))]
+        #[arg(short = 'n', long, default_value_t = RECENT, value_parser = clap::value_parser!(u64).range(..=PAGE))]
         lines: u64,
         /// Print the most recent records and exit
         #[arg(long)]
         once: bool,
     },
-    /// Print the timeline: the records that meet every condition
-    ///
-    /// The table has a sentence for each record. --json prints all details.
-    Ls {
-        /// Only records about the member or worker with this name
-        #[arg(long, value_name = "NAME")]
-        host: Option<String>,
-        /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
-        #[arg(long, value_name = "ID")]
-        conflict: Option<String>,
-        /// Only records of this document, as in vms/vm-1
-        #[arg(long)]
-        document: Option<String>,
-        /// Only records of documents whose names start with this prefix, such as vms/
-        #[arg(long)]
-        prefix: Option<String>,
-        /// Only records of this field
-        #[arg(long)]
-        field: Option<String>,
-        /// Only records of these kinds, separated by commas
-        #[arg(long)]
-        kind: Option<String>,
-        /// Only actions of this person or node
-        #[arg(long)]
-        actor: Option<String>,
-        #[command(flatten)]
-        period: Period,
-        /// Print the newest records first
-        #[arg(long)]
-        newest: bool,
-        /// The maximum number of records to print
-        #[arg(long, value_name = "N")]
-        limit: Option<u64>,
-        /// Read the imported audit of another node, given by its id
-        #[arg(long)]
-        node: Option<String>,
-    },
+    /// The same as `folkmoot timeline`
+    #[command(hide = true)]
+    Ls(Box<ListArgs>),
     /// Look for records that were deleted, edited, reordered or cut off
     Verify {
         /// A file with an exported chain. The check uses the signed heads of both the file and the node [default: check
@@ -133,9 +155,11 @@ pub enum AuditCommand {
 pub struct Period {
     /// Only records from this time on: 14:03, yesterday, -2h or an ISO time
     #[arg(long, value_name = "TIME", value_parser = time::wall_ms, allow_hyphen_values = true)]
+    #[arg(alias = "since")]
     from: Option<u64>,
     /// Only records before this time
     #[arg(long, value_name = "TIME", value_parser = time::wall_ms, allow_hyphen_values = true)]
+    #[arg(aliases = ["until", "before"])]
     to: Option<u64>,
 }
 
@@ -145,18 +169,36 @@ impl Period {
     }
 }
 
-/// `tail` asks for new records at this interval.
+/// `--follow` begins with this many recent records.
+const RECENT: u64 = 10;
+/// `--follow` asks for new records at this interval.
 const TAIL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum number of records that a node returns in one answer.
 const PAGE: u64 = 1_000;
 
+pub async fn timeline(TimelineArgs { command, list, api }: TimelineArgs, output: Output) -> Result<(), Error> {
+    let command = command.unwrap_or_else(|| AuditCommand::Ls(Box::new(list)));
+    audit(RemoteArgs { api, command }, output).await
+}
+
 pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output: Output) -> Result<(), Error> {
     match command {
-        AuditCommand::Tail { lines, once } => tail(&api.client()?, lines, once, output).await,
-        AuditCommand::Ls { host, conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {
+        AuditCommand::Tail { lines, once } => {
+            tail(&api.client()?, AuditQuery::default(), None, lines, once, output).await
+        }
+        AuditCommand::Ls(list) => {
+            let ListArgs { host, conflict, document, prefix, field, kind, actor, period, newest, limit, node, follow } =
+                *list;
+            let selected = document.as_ref();
+            let document = selected.and_then(Documents::address).map(ToString::to_string);
+            let several = selected.filter(|_| document.is_none());
+            let prefix = prefix.or(several.map(|it| it.start().to_owned())).filter(|start| !start.is_empty());
             let asked =
                 AuditQuery { host, conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
-            print(&api.client()?, asked, limit.unwrap_or(u64::MAX), output).await
+            match follow {
+                true => tail(&api.client()?, asked, selected, limit.unwrap_or(RECENT), false, output).await,
+                false => print(&api.client()?, asked, selected, limit.unwrap_or(u64::MAX), output).await,
+            }
         }
         AuditCommand::Verify { file: Some(file), offline, complete, .. } => {
             let known = if offline { verify::Known::default() } else { verify::known(&api.client()?).await? };
@@ -192,35 +234,68 @@ pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output
     }
 }
 
-async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result<(), Error> {
-    let last = AuditQuery { newest: true, limit: Some(lines.clamp(1, PAGE)), ..AuditQuery::default() };
-    let mut newest = client.audit().list(&last).await?.items;
-    newest.reverse();
-    head(output)?;
-    // With `-n 0`, the last record is not printed. Its index is still needed to find the new records.
-    newest.iter().take(lines as usize).try_for_each(|record| show(record, output))?;
-    let mut next = newest.last().map_or(0, |record| record.index + 1);
+/// The node selects records only by the start of their document's name.
+fn is_selected(record: &RecordLine, selected: Option<&Documents>) -> bool {
+    selected.is_none_or(|selected| record.document.as_deref().is_some_and(|name| selected.contains(name)))
+}
+
+async fn tail(
+    client: &Client,
+    asked: AuditQuery,
+    selected: Option<&Documents>,
+    lines: u64,
+    once: bool,
+    output: Output,
+) -> Result<(), Error> {
+    let last = AuditQuery { newest: true, limit: Some(1), ..AuditQuery::default() };
+    let mut next = client.audit().list(&last).await?.items.first().map_or(0, |record| record.index + 1);
+    let mut recent = Vec::new();
+    let mut older = AuditQuery { newest: true, ..asked.clone() };
+    while let left @ 1.. = lines.saturating_sub(recent.len() as u64) {
+        older.limit = Some(left.min(PAGE));
+        let page = client.audit().list(&older).await?;
+        recent.extend(page.items.into_iter().zip(page.texts).filter(|(record, _)| is_selected(record, selected)));
+        older.after = page.next;
+        if older.after.is_none() {
+            break;
+        }
+    }
+    for (record, text) in recent.iter().rev() {
+        show(record, text, output)?;
+        next = next.max(record.index + 1);
+    }
     if once {
         return Ok(());
     }
     loop {
-        tokio::time::sleep(TAIL_EVERY).await;
-        let new = AuditQuery { after: Some(next), limit: Some(PAGE), ..AuditQuery::default() };
-        for record in client.audit().list(&new).await?.items {
-            show(&record, output)?;
+        let page = client.audit().list(&AuditQuery { after: Some(next), limit: Some(PAGE), ..asked.clone() }).await?;
+        for (record, text) in page.items.iter().zip(&page.texts) {
+            if is_selected(record, selected) {
+                show(record, text, output)?;
+            }
             next = record.index + 1;
+        }
+        match page.next {
+            Some(later) => next = later,
+            None => tokio::time::sleep(TAIL_EVERY).await,
         }
     }
 }
 
-async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Output) -> Result<(), Error> {
+async fn print(
+    client: &Client,
+    mut asked: AuditQuery,
+    selected: Option<&Documents>,
+    mut left: u64,
+    output: Output,
+) -> Result<(), Error> {
     let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
     let mut is_empty = left > 0;
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
         is_empty &= page.items.is_empty();
-        for (record, text) in page.items.iter().zip(&page.texts) {
+        for (record, text) in page.items.iter().zip(&page.texts).filter(|(record, _)| is_selected(record, selected)) {
             output.row(&mut table, record, cells(record, text))?;
             left -= 1;
         }
@@ -233,7 +308,6 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
     }
     if is_empty {
         input::refuse_star("--prefix", asked.prefix.as_deref())?;
-        input::refuse_star("--document", asked.document.as_deref())?;
     }
     output.table(table.if_empty("no records"))
 }
@@ -244,21 +318,9 @@ fn cells(record: &RecordLine, text: &str) -> [String; 4] {
     [index.to_string(), time, kind.clone(), text.to_owned()]
 }
 
-/// Prints the names of the columns, but only on a terminal. Programs expect one record per line and nothing else.
-fn head(output: Output) -> Result<(), Error> {
-    match !output.json && output.stdout_is_terminal() {
-        true => output.line("INDEX\tAT_MS\tKIND\tBY\tABOUT\tDETAIL"),
-        false => Ok(()),
-    }
-}
-
-fn show(record: &RecordLine, output: Output) -> Result<(), Error> {
-    output.either(record, || {
-        let RecordLine { index, at_ms, kind, actor, document, field, conflict, detail, .. } = record;
-        let place = [document, field, conflict].map(|text| word(text.as_deref().unwrap_or_default())).join(" ");
-        let detail = if detail.is_null() { String::new() } else { detail.to_string() };
-        format!("{index}\t{at_ms}\t{}\t{}\t{}\t{detail}", word(kind), word(actor), place.trim())
-    })
+/// Prints one row of the table. Later rows are unknown, so tabs separate its cells.
+fn show(record: &RecordLine, text: &str, output: Output) -> Result<(), Error> {
+    output.either(record, || cells(record, text).map(|cell| word(&cell).to_string()).join("\t"))
 }
 
 fn show_patterns(patterns: &Patterns, output: Output) -> Result<(), Error> {

@@ -2,10 +2,10 @@
 
 use clap::{Args, Subcommand};
 use folkmoot_contract::{
-    Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreReport, RestoreRequest, Time,
+    Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, OverruledValue, RestoreReport,
+    RestoreRequest, Time,
 };
 use folkmoot_core::document::Address;
-use folkmoot_core::document::address::check_collection;
 use folkmoot_fleet::cache;
 use folkmoot_node::runtime::names::is_internal;
 use folkmoot_terminal::api::ApiArg;
@@ -13,16 +13,19 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
 use serde_json::Value;
 
+use crate::restore_plan::{self, RestorePlan};
+use crate::selection::{self, Documents, quoted};
 use crate::shared_args::RemoteArgs;
-use crate::{audit, input, time};
+use crate::{audit, time};
 
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
 
-/// List versions of a document, compare times, or read the timeline.
+/// List the versions of a document, or compare two times.
 ///
-/// Prints the newest version first: its time, the node that wrote it, and the values that it replaced. Pass a printed
-/// time to `get --at` or `restore --at` to select exactly that version. The document may be deleted.
+/// Prints the newest version first: its time, its short name, the node that wrote it, and the values that it replaced.
+/// Concurrent writes of a field are marked, and a value that lost against one is listed as overruled. Pass a version's
+/// name or time to `get --at` or `restore --at`. The document may be deleted.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -38,6 +41,7 @@ pub struct HistoryArgs {
     address: Option<Address>,
     /// Only versions before this time
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    #[arg(aliases = ["until", "to"])]
     before: Option<String>,
     /// The maximum number of versions to list [default: all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -49,14 +53,15 @@ pub struct HistoryArgs {
 #[derive(Debug, Subcommand)]
 enum HistoryCommand {
     Diff(DiffArgs),
+    /// The same as `folkmoot timeline`
+    #[command(hide = true)]
     Audit(Box<RemoteArgs<audit::AuditCommand>>),
 }
 
 fn one_document(text: &str) -> Result<Address, String> {
-    let collection = text.strip_suffix('/').unwrap_or(text);
-    Address::parse(text).map_err(|error| match check_collection(collection) {
-        Ok(()) => format!("name one document. For a collection, use `folkmoot watch {collection}/ --from TIME`"),
-        Err(_) => error.to_string(),
+    selection::one(text).map_err(|refusal| match text.parse::<Documents>() {
+        Ok(several) => format!("{refusal}. For their changes, use `folkmoot watch {} --since TIME`", several.quoted()),
+        Err(_) => refusal,
     })
 }
 
@@ -84,18 +89,28 @@ pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-fn describe(DocumentVersion { at, by, diff, written, complete, .. }: &DocumentVersion) -> Block {
-    let event = match diff {
+fn describe(version: &DocumentVersion) -> Block {
+    let DocumentVersion { at, by, diff, written, concurrent_with, overruled, complete, .. } = version;
+    let mut event = match diff {
         _ if by.is_empty() => "older than the history".to_owned(),
         Some(diff) => format!("{} by {}", verb(diff.change), by.join(", ")),
         None => format!("written by {}, no visible change", by.join(", ")),
     };
-    let doubt = if *complete { "" } else { "\tincomplete" };
-    let mut head = format!("{at}\t{}{doubt}", word(&event));
-    for (field, value) in written.iter().flatten() {
-        head += &format!("\n  {}: wrote {value}", word(field));
+    if !concurrent_with.is_empty() {
+        event += &format!(", concurrently with {}", concurrent_with.join(", "));
     }
-    with_fields(head, diff.as_ref().map_or(&[], |diff| &diff.fields))
+    let doubt = if *complete { "" } else { "\tincomplete" };
+    // A node of 0.4 sends no name.
+    let mut text = format!("{at}\t{}\t{}{doubt}", at.version_name(), word(&event));
+    for (field, value) in written.iter().flatten() {
+        if !overruled.iter().any(|lost| lost.field == *field && lost.value == *value) {
+            text += &format!("\n  {}: wrote {value}", word(field));
+        }
+    }
+    for OverruledValue { field, by, value } in overruled {
+        text += &format!("\n  {}: {} wrote {value}, which was overruled", word(field), word(by));
+    }
+    with_fields(text, diff.as_ref().map_or(&[], |diff| &diff.fields))
 }
 
 /// Show how documents differ between two times.
@@ -105,14 +120,16 @@ Examples:
   folkmoot history diff vms/ --from 14:00
   folkmoot history diff vms/vm-1 --from yesterday --to -2h")]
 pub struct DiffArgs {
-    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
-    #[arg(default_value = "*")]
-    documents: String,
-    /// The first time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    /// A document (vms/vm-1), a collection (vms), a prefix (config/app/) or a pattern ('vms/eu-*')
+    #[arg(value_name = "DOCUMENTS", default_value = "*")]
+    documents: Documents,
+    /// The first time: 14:03, yesterday, -2h, an ISO time, or a version, checkpoint, dot or clock token
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
+    #[arg(alias = "since")]
     from: String,
     /// The second time
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, default_value = NOW)]
+    #[arg(aliases = ["until", "before"])]
     to: String,
     #[command(flatten)]
     api: ApiArg,
@@ -122,25 +139,18 @@ async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: O
     let client = api.client()?;
     let mut after = None;
     let mut warnings = Warnings::new(output);
-    let mut is_empty = true;
     loop {
-        let page = client.history().diff(&documents, &from, &to, after).await?;
+        let mut page = client.history().diff(&documents.for_history(), &from, &to, after).await?;
+        page.items.retain(|diff| documents.contains(&diff.document));
         for (coverage, time) in [(&page.from, &mut from), (&page.to, &mut to)] {
             warnings.say(coverage);
             coverage.pin(time);
         }
         print_diffs(&page.items, output)?;
         after = page.next;
-        is_empty = is_empty && page.items.is_empty();
         if after.is_none() {
-            break;
+            return Ok(());
         }
-    }
-    match input::before_inner_star(&documents).filter(|_| is_empty) {
-        Some(start) => Err(Error::Nothing(format!(
-            "no difference for `{documents}`, where only a final star stands for any text. Try '{start}*'"
-        ))),
-        None => Ok(()),
     }
 }
 
@@ -170,7 +180,10 @@ fn with_fields(mut text: String, fields: &[FieldDiff]) -> Block {
 ///
 /// Writes the past values again, creates documents that were deleted since, and deletes documents that were created
 /// since. These are ordinary writes, and the command prints how to undo them. Fields that a quorum decides, locks,
-/// capacity and fields without history never change. The node finishes the restore even if you stop this command.
+/// capacity and fields without history never change.
+///
+/// If the restore would delete more than one document, the command says how many and asks. The node finishes the
+/// restore even if you stop this command, unless the pattern has a star before its end.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -178,22 +191,25 @@ Examples:
   folkmoot restore vms/ --at 14:03
   folkmoot restore vms/vm-1 --at -2h
 
-To bring back a deleted document, run `folkmoot history DOCUMENT`, and use the time of the last
+To bring back a deleted document, run `folkmoot history DOCUMENT`, and use the name of the last
 version before the deletion. To bring back a lost cluster, use `folkmoot run --restore`.")]
 pub struct RestoreArgs {
-    /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*'). '=NAME' is
-    /// always one document
-    documents: String,
-    /// The time to go back to: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
+    /// A document (vms/vm-1), a collection (vms), a prefix (config/app/), a pattern ('vms/eu-*') or everything ('*')
+    #[arg(value_name = "DOCUMENTS")]
+    documents: Documents,
+    /// The time to go back to: 14:03, yesterday, -2h, an ISO time, or a version, checkpoint, dot or clock token
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
     at: String,
     /// Print the changes, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Accept a time in the future, or a time at which the history is incomplete. Documents that the history lacks are
-    /// then deleted. Also restore documents that have writes with a time in the future. The undo cannot bring their
-    /// values back. Also restore `text` and `json` fields if the node cannot reach a majority, and a schema or policy
-    /// that would delete documents or affect many of them
+    /// Do not ask before deleting several documents. Without a terminal, such a restore needs --yes or --force
+    #[arg(long)]
+    yes: bool,
+    /// Do not ask, and accept a time in the future, before the cluster existed, or at which the history is incomplete.
+    /// Documents that the history lacks are then deleted. Also restore documents that have writes with a time in the
+    /// future. The undo cannot bring their values back. Also restore `text` and `json` fields if the node cannot reach
+    /// a majority, and a schema or policy that would delete documents or affect many of them
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -201,22 +217,36 @@ pub struct RestoreArgs {
 }
 
 pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
-    let RestoreArgs { documents, at, dry_run, force, api } = args;
-    let collection = documents.split(['=', '/']).find(|part| !part.is_empty()).unwrap_or_default();
+    let RestoreArgs { documents, at, dry_run, yes, force, api } = args;
+    let collection = documents.collection().unwrap_or_default();
     let skips = is_internal(collection) || collection == cache::COLLECTION;
     if skips {
         output.say("warning: a restore always skips messages, cache entries and idempotency keys");
     }
-    let mut request = RestoreRequest { documents, at, dry_run, force, after: None };
+    let mut request = RestoreRequest { documents: documents.for_history(), at, dry_run, force, after: None };
     if dry_run {
-        return preview(request, &api, output).await;
+        return preview(&documents, request, &api, output).await;
     }
-    let report = api.client()?.history().restore(&request).await.inspect_err(|error| {
-        if folkmoot_client::Error::is_unknown(error) {
-            output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
-        }
-    })?;
-    Warnings::new(output).say_of_restore(&report);
+    let client = api.client()?;
+    let mut warnings = Warnings::new(output);
+    let must_ask = !yes && !force && documents.address().is_none();
+    let mut plan = RestorePlan::default();
+    if must_ask || documents.is_pattern() {
+        plan = RestorePlan::read(&client, &documents, &mut request).await?;
+        warnings.say_of_restore(&plan.report);
+    }
+    if must_ask {
+        plan.confirm(&request.at, output)?;
+    }
+    let report = match documents.is_pattern() {
+        true => plan.run(&client, &request, output).await?,
+        false => client.history().restore(&request).await.inspect_err(|error| {
+            if folkmoot_client::Error::is_unknown(error) {
+                output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
+            }
+        })?,
+    };
+    warnings.say_of_restore(&report);
     say_left_alone(&report.left_alone, report.left_alone_count, output);
     report.coverage.pin(&mut request.at);
     let created = report.created;
@@ -225,7 +255,7 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     let mut text = format!("restored to {}: {created} created, {changed} changed, {deleted} deleted", request.at);
     if let Some(undo_at) = report.undo_at.filter(|_| created + changed + deleted > 0) {
         let api: String = api.flags().map(|(flag, value)| format!(" {flag} {}", quoted(&value))).collect();
-        text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", quoted(&request.documents));
+        text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", documents.quoted());
     }
     if created + changed + deleted == 0 {
         text = format!("nothing to restore at {}", request.at);
@@ -247,16 +277,20 @@ fn check_none_partial(listed: &[LeftAlone]) -> Result<(), Error> {
     }
 }
 
-async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> Result<(), Error> {
+async fn preview(
+    documents: &Documents,
+    mut request: RestoreRequest,
+    api: &ApiArg,
+    output: Output,
+) -> Result<(), Error> {
     let client = api.client()?;
     let mut warnings = Warnings::new(output);
     let mut created = 0u64;
     let mut changed = 0u64;
     let mut deleted = 0u64;
     loop {
-        let page = client.history().restore(&request).await?;
+        let page = restore_plan::next_page(&client, documents, &mut request).await?;
         warnings.say_of_restore(&page);
-        page.coverage.pin(&mut request.at);
         print_diffs(&page.changes, output)?;
         say_left_alone(&page.left_alone, page.left_alone_count, output);
         page.changes.iter().for_each(|diff| match diff.change {
@@ -264,7 +298,6 @@ async fn preview(mut request: RestoreRequest, api: &ApiArg, output: Output) -> R
             DiffKind::Changed => changed += 1,
             DiffKind::Deleted => deleted += 1,
         });
-        request.after = page.next;
         if request.after.is_none() {
             let counts = format!("create {created}, change {changed} and delete {}", many(deleted, "document"));
             output.say(format!("dry run: a restore with --at {} would {counts}", request.at));
@@ -280,14 +313,6 @@ fn say_left_alone(listed: &[LeftAlone], count: u64, output: Output) {
     }
     if let more @ 1.. = count.saturating_sub(listed.len() as u64) {
         output.say(format!("left alone: {more} more; repeat the command with --dry-run to list all"));
-    }
-}
-
-/// Quotes an argument for a shell, if needed.
-fn quoted(text: &str) -> String {
-    match text.chars().all(|c| c.is_ascii_alphanumeric() || "/-_.:".contains(c)) {
-        true => text.to_owned(),
-        false => format!("'{}'", word(text).replace('\'', r"'\''")),
     }
 }
 

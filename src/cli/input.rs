@@ -33,7 +33,7 @@ pub fn value(text: &str) -> Result<Value, Error> {
     }
 }
 
-/// Validates the name of a collection. Also accepts `vms/`, as `diff` and `restore` do.
+/// Validates the name of a collection. Also accepts `vms/`, as a selection does.
 pub fn collection(name: &str) -> Result<String, AddressError> {
     let name = name.strip_suffix('/').unwrap_or(name);
     check_collection(name).map(|()| name.to_owned())
@@ -42,12 +42,6 @@ pub fn collection(name: &str) -> Result<String, AddressError> {
 /// Call this if the `text` of an option without patterns has selected nothing.
 pub fn refuse_star(option: &str, text: Option<&str>) -> Result<(), Error> {
     text.and_then(|text| unmatched_star(option, text)).map(Error::Nothing).map_or(Ok(()), Err)
-}
-
-/// The text before a star that is not the last character. A scope takes such a star literally, which the user may not
-/// expect, unless the text begins with `=`.
-pub fn before_inner_star(scope: &str) -> Option<&str> {
-    scope.split_once('*').filter(|(_, rest)| !rest.is_empty() && !scope.starts_with('=')).map(|(start, _)| start)
 }
 
 /// Parses an argument as a JSON body. If the argument is `-`, the body is read from stdin.

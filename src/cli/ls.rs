@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::history::Warnings;
 use crate::read::{collections, line};
+use crate::selection::{self, Documents};
 use crate::{input, time};
 
 /// List the collections, or find documents in one collection.
@@ -22,7 +23,8 @@ Examples:
   folkmoot ls vms --count-by host
   folkmoot ls vms --where 'host in [\"ash\", \"elm\"] || id.startsWith(\"web\")'
   folkmoot ls vms --at yesterday
-  folkmoot ls tasks --prefix run-7/ --limit 20
+  folkmoot ls tasks/run-7/ --limit 20
+  folkmoot ls 'vms/eu-*'
   folkmoot ls workers --json | jq -r .id
 
 Prints one document per line, in the order of the ids: its id and its fields, separated by a tab. If
@@ -31,58 +33,70 @@ fields expired (ttl_ms), another column names them. With --json, prints one obje
 A filter is a CEL expression. A bare name is a field, and `id` is the id. A missing field is null.
 If no document has the field, a bare name is an error. To allow it, write doc.name or doc[\"name\"].")]
 pub struct LsArgs {
-    /// The collection. If you omit it, the command lists all collections with their document counts
-    #[arg(value_parser = input::collection)]
-    collection: Option<String>,
-    /// Only ids that start with this text
-    #[arg(long, requires = "collection")]
+    /// A collection (vms), a prefix (config/app/), a pattern ('vms/eu-*') or one document. If you omit it, the command
+    /// lists all collections with their document counts
+    #[arg(value_name = "DOCUMENTS")]
+    documents: Option<Documents>,
+    /// The spelling of version 0.4 for 'COLLECTION/PREFIX*'
+    #[arg(long, hide = true, requires = "documents")]
     prefix: Option<String>,
     /// Only documents for which this expression is true
-    #[arg(long = "where", value_name = "FILTER", requires = "collection")]
+    #[arg(long = "where", value_name = "FILTER", requires = "documents")]
     filter: Option<String>,
     /// Sort by these fields, such as host,-memory_mb. A minus puts the largest value first
-    #[arg(long, value_name = "FIELDS", allow_hyphen_values = true, requires = "collection", conflicts_with = "after")]
+    #[arg(long, value_name = "FIELDS", allow_hyphen_values = true, requires = "documents", conflicts_with = "after")]
     sort: Option<String>,
     /// Print only these fields, such as host,labels.env
-    #[arg(long, value_name = "FIELDS", requires = "collection")]
+    #[arg(long, value_name = "FIELDS", requires = "documents")]
     select: Option<String>,
     /// Count the documents for each value of this field. Prints the largest count first
-    #[arg(long, value_name = "FIELD", requires = "collection", conflicts_with_all = ["sort", "select", "after"])]
+    #[arg(long, value_name = "FIELD", requires = "documents", conflicts_with_all = ["sort", "select", "after"])]
     count_by: Option<String>,
     /// Also print on stderr which indexes the node used, and how many documents it read
-    #[arg(long, requires = "collection")]
+    #[arg(long, requires = "documents")]
     explain: bool,
     /// The maximum number of lines [default: all]
-    #[arg(long, value_name = "N", requires = "collection")]
+    #[arg(long, value_name = "N", requires = "documents")]
     limit: Option<u64>,
     /// Start after this id
-    #[arg(long, value_name = "ID", requires = "collection")]
+    #[arg(long, value_name = "ID", requires = "documents")]
     after: Option<String>,
     /// List the state at this time: 14:03, yesterday, -2h, an ISO time, a checkpoint id, a dot or a clock token
-    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, requires = "collection")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, requires = "documents")]
     at: Option<String>,
     #[command(flatten)]
     api: ApiArg,
 }
 
 pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
-    let LsArgs { collection, prefix, filter, sort, select, count_by, explain, limit, after, at, api } = args;
+    let LsArgs { documents, prefix, filter, sort, select, count_by, explain, limit, after, at, api } = args;
     let client = api.client()?;
-    let Some(collection) = collection else {
+    let Some(selected) = documents else {
         let mut table = Table::new(["COLLECTION", "DOCUMENTS"]).if_empty("no documents");
         for (name, count) in &collections(&client).await? {
             output.row(&mut table, &json!({ "collection": name, "documents": count }), [name, &count.to_string()])?;
         }
         return output.table(table);
     };
+    let selected = selected.with_id_prefix(prefix.as_deref())?;
+    let (collection, start) = selected.in_one_collection("ls")?;
+    if count_by.is_some() && selected.is_pattern() {
+        return Err(Error::Usage(format!("--count-by {}", selection::NEEDS_FINAL_STAR)));
+    }
+    let is_searched = filter.is_some();
+    let filter = selected.narrow(filter);
+    let start = Some(start.to_owned()).filter(|start| !start.is_empty());
     let search = Search { filter, sort, select, count_by, explain };
     let mut is_empty = after.is_none() && limit != Some(0);
-    let mut pages = client.documents().list(&collection, prefix.clone()).search(search).after(after).at(at);
+    let mut pages = client.documents().list(collection, start).search(search).after(after).at(at);
     let mut warnings = Warnings::new(output);
     let mut all = Findings::default();
     let mut left = limit.unwrap_or(u64::MAX);
     while left > 0 {
-        let Some(documents) = pages.next(&client, left).await? else { break };
+        let wanted = if selected.is_pattern() { u64::MAX } else { left };
+        let Some(mut documents) = pages.next(&client, wanted).await? else { break };
+        documents.retain(|document| selected.contains(&format!("{collection}/{}", document.id)));
+        documents.truncate(left as usize);
         pages.coverage().into_iter().for_each(|coverage| warnings.say(coverage));
         add(&mut all, pages.findings());
         is_empty &= documents.is_empty() && pages.findings().groups.iter().flatten().next().is_none();
@@ -98,6 +112,9 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         }
     }
     all.warning.into_iter().chain(all.explain.as_ref().map(explained)).for_each(|text| output.say(text));
+    if let Some(advice) = selected.advice_if_missing().filter(|_| is_empty && !is_searched) {
+        return Err(Error::Nothing(advice));
+    }
     input::refuse_star("--prefix", prefix.as_deref().filter(|_| is_empty))
 }
 

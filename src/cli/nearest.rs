@@ -9,6 +9,7 @@ use folkmoot_terminal::output::Output;
 
 use crate::input;
 use crate::read::line;
+use crate::selection::{self, Documents};
 
 /// Find the documents that are most similar to a text or a vector.
 #[derive(Debug, Clone, Args)]
@@ -24,9 +25,9 @@ tabs. The score is the cosine similarity, from -1 to 1. With --json, prints one 
 To search for a plain text, start the node with --embeddings. A vector must come from
 the same model as those of the documents.")]
 pub struct NearestArgs {
-    /// The collection
-    #[arg(value_parser = input::collection)]
-    collection: String,
+    /// A collection (notes), or a part of it (notes/ada/, 'notes/2027-*')
+    #[arg(value_name = "DOCUMENTS")]
+    documents: Documents,
     /// A text, or a vector as JSON: an array, or Base64 in quotes. `-` reads stdin
     #[arg(value_name = "TEXT|VECTOR")]
     query: String,
@@ -36,8 +37,8 @@ pub struct NearestArgs {
     /// The maximum number of documents, up to 1,000
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: usize,
-    /// Only ids that start with this text
-    #[arg(long)]
+    /// The spelling of version 0.4 for 'COLLECTION/PREFIX*'
+    #[arg(long, hide = true)]
     prefix: Option<String>,
     /// Only documents for which this expression is true, as in `folkmoot ls`
     #[arg(long = "where", value_name = "FILTER")]
@@ -50,10 +51,16 @@ pub struct NearestArgs {
 }
 
 pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
-    let NearestArgs { collection, query, field, limit, prefix, filter, select, api } = args;
+    let NearestArgs { documents, query, field, limit, prefix, filter, select, api } = args;
+    let documents = documents.with_id_prefix(prefix.as_deref())?;
+    let (collection, start) = documents.in_one_collection("nearest")?;
+    if documents.is_pattern() {
+        return Err(Error::Usage(format!("`nearest` {}", selection::NEEDS_FINAL_STAR)));
+    }
+    let filter = documents.narrow(filter);
     let query = parse(if query == "-" { input::stdin()? } else { query }.trim())?;
-    let query = NearestQuery { field, limit, prefix: prefix.unwrap_or_default(), filter, select, ..query };
-    let found = api.client()?.documents().nearest(&collection, &query).await?;
+    let query = NearestQuery { field, limit, prefix: start.to_owned(), filter, select, ..query };
+    let found = api.client()?.documents().nearest(collection, &query).await?;
     for item in &found.items {
         match output.json {
             true => output.compact(item)?,
@@ -62,7 +69,7 @@ pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
     }
     // The client has already printed `LACKS_DATA`.
     found.warning.into_iter().filter(|warning| warning != LACKS_DATA).for_each(|warning| output.say(warning));
-    input::refuse_star("--prefix", found.items.is_empty().then_some(query.prefix.as_str()))
+    input::refuse_star("--prefix", prefix.as_deref().filter(|_| found.items.is_empty()))
 }
 
 fn parse(text: &str) -> Result<NearestQuery, Error> {

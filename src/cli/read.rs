@@ -12,6 +12,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
 use crate::history::Warnings;
+use crate::selection;
 use crate::time;
 
 /// Read a document.
@@ -28,7 +29,7 @@ Examples:
   folkmoot get tasks/t-9 --clock \"$CLOCK\"  # at least as new as an earlier answer")]
 pub struct GetArgs {
     /// The document's name, as collection/id
-    #[arg(value_name = "DOCUMENT")]
+    #[arg(value_name = "DOCUMENT", value_parser = selection::one)]
     address: Address,
     /// The consistency level. `local` reads this node's state. `session` waits until the node has caught up with
     /// --clock. `quorum` reads the quorum fields from a majority of the voters

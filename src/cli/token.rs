@@ -8,7 +8,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each};
 
 use crate::conflicts::actor_name;
-use crate::input::before_inner_star;
+use crate::selection::Documents;
 use crate::settings::age_ms;
 use crate::shared_args::RemoteArgs;
 
@@ -23,7 +23,7 @@ Examples:
   folkmoot token create eu --role write --collections 'vms/eu-*' --rate 100 > eu.connect
   folkmoot token ls
   folkmoot token rm ci
-  folkmoot history audit ls --kind token_changed
+  folkmoot timeline --kind token_changed
 
 Give the printed client string to the client: in the variable FOLKMOOT_CONNECT,
 or in a file that --connect-file names.")]
@@ -36,11 +36,11 @@ pub enum TokenCommand {
         /// tasks and VMs. `admin` does everything
         #[arg(long, value_name = "read|write|admin")]
         role: Role,
-        /// Limit the token to these collections (vms), prefixes (vms/eu-*) or documents (vms/vm-1). Queues belong to
-        /// `tasks`, and locks to `locks`. Such a token sees neither the status nor alerts [default: all, except the
-        /// system collections]
-        #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = scope)]
-        collections: Option<Vec<Scope>>,
+        /// Limit the token to these collections (vms), prefixes (vms/eu-*) or documents (vms/vm-1), separated by
+        /// commas. Queues belong to `tasks`, and locks to `locks`. Such a token sees neither the status nor alerts
+        /// [default: all, except the system collections]
+        #[arg(long, value_name = "DOCUMENTS", value_delimiter = ',')]
+        collections: Option<Vec<Documents>>,
         /// The token expires after this time
         #[arg(long, value_name = "DURATION|never", default_value = "90d", value_parser = ttl)]
         ttl: Ttl,
@@ -75,16 +75,6 @@ fn ttl(text: &str) -> Result<Ttl, &'static str> {
     }
 }
 
-fn scope(text: &str) -> Result<Scope, String> {
-    let scope = text.strip_prefix('=').unwrap_or(text).parse::<Scope>().map_err(|error| error.to_string())?;
-    match before_inner_star(text) {
-        Some(start) => Err(format!(
-            "only a final star stands for any text here, as in '{start}*'. If the id contains a star, write '={text}'"
-        )),
-        None => Ok(scope),
-    }
-}
-
 pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let tokens = client.access_tokens();
@@ -92,6 +82,8 @@ pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output
     let by = actor_name(std::env::var("SUDO_USER").ok());
     match command {
         TokenCommand::Create { name, role, collections, ttl: Ttl(ttl_ms), rate, bearer } => {
+            let scopes = collections.map(|all| all.iter().map(Documents::to_scope).collect::<Result<Vec<Scope>, _>>());
+            let collections = scopes.transpose().map_err(Error::Usage)?;
             let created = tokens.create(&by, &NewToken { name, role, collections, ttl_ms, rate }).await?;
             output.say(describe(&created, bearer));
             if !bearer && is_only_local(&created.connect) {

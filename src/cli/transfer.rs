@@ -20,7 +20,7 @@ use reqwest::Method;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::input;
+use crate::selection::Documents;
 
 /// Write documents to stdout as JSON lines.
 ///
@@ -35,11 +35,13 @@ use crate::input;
 #[command(after_long_help = "\
 Examples:
   folkmoot export > fleet.jsonl
-  folkmoot export vms tasks | gzip > some.jsonl.gz")]
+  folkmoot export vms tasks | gzip > some.jsonl.gz
+  folkmoot export config/app/ 'vms/eu-*'")]
 pub struct ExportArgs {
-    /// Export only these collections [default: all, with the exceptions that --help lists]
-    #[arg(value_parser = input::collection)]
-    collections: Vec<String>,
+    /// Export only these collections (vms), prefixes (config/app/), patterns ('vms/eu-*') or documents [default: all,
+    /// with the exceptions that --help lists]
+    #[arg(value_name = "DOCUMENTS")]
+    documents: Vec<Documents>,
     #[command(flatten)]
     api: ApiArg,
 }
@@ -74,13 +76,14 @@ pub struct ImportArgs {
 pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     let is_empty_node = lacks_data(&client).await;
-    let mut printer = ExportPrinter::new(output);
-    match client.documents().export(&args.collections, |piece| printer.print_piece(piece)).await {
+    let mut printer = ExportPrinter::new(&args.documents, output);
+    let collections = collections_of(&client, &args.documents).await?;
+    match client.documents().export(&collections, |piece| printer.print_piece(piece)).await {
         Ok(()) => {}
         Err(ExportError::Output(error)) => return Err(error),
         Err(ExportError::Node(error)) if error.status() == Some(404) => {
             output.say("warning: this node is too old to export one state, so the export can have a part of a batch");
-            export_in_pages(&client, &args.collections, &mut printer).await?;
+            export_in_pages(&client, &collections, &mut printer).await?;
         }
         Err(ExportError::Node(error)) => {
             if printer.documents > 0 {
@@ -89,8 +92,9 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
             return Err(error.into());
         }
     }
-    for collection in schemas_first(args.collections).iter().filter(|name| !printer.collections.contains(*name)) {
-        output.say(format!("warning: {collection} has no documents to export. `folkmoot ls` lists the collections"));
+    for (documents, _) in printer.selections.iter().filter(|(_, is_found)| !is_found) {
+        let empty = || format!("{documents} has no documents to export. `folkmoot ls` lists the collections");
+        output.say(format!("warning: {}", documents.advice_if_missing().unwrap_or_else(empty)));
     }
     output.say(many(printer.documents, "document"));
     let too_long = printer.too_long;
@@ -103,6 +107,21 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
         0 => Ok(()),
         _ => Err(Error::Failed(format!("{} too large to import", many(too_long, "document")))),
     }
+}
+
+/// The collections that can have selected documents. A star does not reach those that describe the running cluster.
+async fn collections_of(client: &Client, selections: &[Documents]) -> Result<Vec<String>, Error> {
+    let mut collections = BTreeSet::new();
+    for documents in selections {
+        match documents.collection() {
+            Some(collection) => _ = collections.insert(collection.to_owned()),
+            None => {
+                let all = portable_collections(super::read::collections(client).await?.into_keys());
+                collections.extend(all.into_iter().filter(|name| name.starts_with(documents.start())));
+            }
+        }
+    }
+    Ok(Vec::from_iter(collections))
 }
 
 /// Exports from a node of 0.4, which has only lists.
@@ -142,8 +161,8 @@ struct ExportPrinter {
     output: Output,
     /// The start of a line whose end has not arrived.
     unfinished: Vec<u8>,
-    /// The collections that had documents.
-    collections: BTreeSet<String>,
+    /// The arguments, each with whether it has selected a document. Without any, all lines are printed.
+    selections: Vec<(Documents, bool)>,
     documents: u64,
     too_long: u64,
 }
@@ -156,8 +175,9 @@ struct ExportedName {
 }
 
 impl ExportPrinter {
-    fn new(output: Output) -> Self {
-        Self { output, unfinished: Vec::new(), collections: BTreeSet::new(), documents: 0, too_long: 0 }
+    fn new(selections: &[Documents], output: Output) -> Self {
+        let selections = selections.iter().map(|documents| (documents.clone(), false)).collect();
+        Self { output, unfinished: Vec::new(), selections, documents: 0, too_long: 0 }
     }
 
     fn print_piece(&mut self, piece: &[u8]) -> Result<(), ExportError> {
@@ -175,11 +195,19 @@ impl ExportPrinter {
     fn print_line(&mut self, line: String) -> Result<(), Error> {
         let ExportedName { collection, id } = serde_json::from_str(&line)
             .map_err(|error| Error::Failed(format!("the node has sent a line that is not a document: {error}")))?;
+        let name = format!("{collection}/{id}");
+        let mut is_selected = self.selections.is_empty();
+        for (_, is_found) in self.selections.iter_mut().filter(|(documents, _)| documents.contains(&name)) {
+            *is_found = true;
+            is_selected = true;
+        }
+        if !is_selected {
+            return Ok(());
+        }
         if line.len() > LINE_BYTES_MAX {
-            self.output.say(format!("{collection}/{id}: over {} MiB, which an import refuses", LINE_BYTES_MAX >> 20));
+            self.output.say(format!("{name}: over {} MiB, which an import refuses", LINE_BYTES_MAX >> 20));
             self.too_long += 1;
         }
-        self.collections.insert(collection);
         self.documents += 1;
         self.output.line(line)
     }

@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{WatchError, WatchOptions};
-use folkmoot_contract::{ConflictNote, DocumentDeleted, DocumentLeft, DocumentPut, Event, ProblemKind, Time};
+use folkmoot_client::{Client, RequestOptions, WatchError, WatchOptions};
+use folkmoot_contract::{
+    ConflictNote, Consistency, DocumentDeleted, DocumentLeft, DocumentPut, Event, ProblemKind, Time,
+};
+use folkmoot_node::data::watch::Position;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many, word};
 
 use crate::history::Warnings;
+use crate::selection::Documents;
 use crate::{read, time};
 
 /// Follow changes as they happen.
@@ -27,22 +31,20 @@ Examples:
   folkmoot watch
   folkmoot watch 'jobs/*/state'
   folkmoot watch vms --where 'host == \"ash\"'
-  folkmoot watch vms/ --from 14:03
+  folkmoot watch vms/ --since 5m
   folkmoot watch vms/ --json | jq .fields.power_state
   folkmoot watch tasks/run-7/ --since \"$LAST_ID\" --limit 100")]
 pub struct WatchArgs {
-    /// Watch only documents whose collection/id starts with this prefix. A star stands for any text, as in
-    /// 'jobs/*/state'. After a leading =, it stands for itself
-    prefix: Option<String>,
-    /// Follow the documents that match this filter, as in `ls --where`. The prefix must name a collection
-    #[arg(long = "where", value_name = "FILTER", requires = "prefix", conflicts_with_all = ["from", "conflicts"])]
+    /// A document (vms/vm-1), a collection (vms), a prefix (config/app/) or a pattern ('jobs/*/state') [default: all]
+    #[arg(value_name = "DOCUMENTS")]
+    documents: Option<Documents>,
+    /// Follow the documents that match this filter, as in `ls --where`. They must be in one collection
+    #[arg(long = "where", value_name = "FILTER", requires = "documents", conflicts_with = "conflicts")]
     filter: Option<String>,
-    /// Continue after this event id
-    #[arg(long, value_name = "ID")]
-    since: Option<String>,
-    /// First replay the changes from this time on, such as 14:03 or -2h. A replayed change ends with its time
-    #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true, conflicts_with = "since")]
-    from: Option<String>,
+    /// First replay the changes from this time on, such as 5m or 14:03. A replayed change ends with its time. With the
+    /// `position` of an event instead, continue after that event
+    #[arg(long, alias = "from", value_name = "TIME", value_parser = start, allow_hyphen_values = true)]
+    since: Option<Start>,
     /// Also report when conflicts begin and end
     #[arg(long)]
     conflicts: bool,
@@ -53,9 +55,37 @@ pub struct WatchArgs {
     api: ApiArg,
 }
 
+#[derive(Debug, Clone)]
+enum Start {
+    Position(String),
+    Time(String),
+}
+
+fn start(text: &str) -> Result<Start, String> {
+    // A script has no position yet when it runs for the first time.
+    if text.is_empty() || text.parse::<Position>().is_ok() {
+        return Ok(Start::Position(text.to_owned()));
+    }
+    time::parse(text).map(Start::Time).map_err(|error| format!("{error}. The `position` of an event also works"))
+}
+
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
-    let WatchArgs { prefix, filter, since, from, conflicts, limit, api } = args;
+    let WatchArgs { documents, filter, since, conflicts, limit, api } = args;
     let is_filtered = filter.is_some();
+    let (since, from) = match since {
+        Some(Start::Time(_)) if is_filtered => {
+            return Err(Error::Usage("--where cannot replay the past: leave out either it or the time".to_owned()));
+        }
+        Some(Start::Time(time)) => (None, Some(time)),
+        Some(Start::Position(position)) => (Some(position), None),
+        None => (None, None),
+    };
+    let prefix = documents.as_ref().map(Documents::for_watch);
+    let filter = documents.as_ref().filter(|_| is_filtered).and_then(|documents| documents.narrow(filter));
+    let one = documents.as_ref().filter(|documents| documents.address().is_some());
+    if let Some(one) = one {
+        tokio::spawn(warn_if_missing(api.client()?, one.clone(), output));
+    }
     let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, conflicts, filter });
     let tell = |error: &_, pause: Duration| {
         output.say(format!("{}; trying again in {:.1} s", obstacle(error), pause.as_secs_f64()));
@@ -68,10 +98,36 @@ pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
             warnings.say(&replay.coverage);
             continue;
         }
+        if one.is_some_and(|one| document_of(&event).is_some_and(|name| !one.contains(&name))) {
+            continue;
+        }
         left -= u64::from(!matches!(event, Event::Synced(_)));
         output.either(&event, || describe(&event))?;
     }
     Ok(())
+}
+
+/// Without a warning, a user who meant the start of names would wait for ever. The watch reports all other errors.
+async fn warn_if_missing(client: Client, one: Documents, output: Output) {
+    let (Some(address), Some(advice)) = (one.address(), one.advice_if_missing()) else { return };
+    let read = client.documents().get(address, Consistency::Local, &RequestOptions::default()).await;
+    if read.is_err_and(|error| error.status() == Some(404)) {
+        output.say(format!("warning: at present, {advice}"));
+    }
+}
+
+/// The document that an event is about. `None` for the conflict of a rule, which can involve several.
+fn document_of(event: &Event) -> Option<String> {
+    match event {
+        Event::Put(put) | Event::Enter(put) | Event::Update(put) => {
+            Some(format!("{}/{}", put.collection, put.document.id))
+        }
+        Event::Delete(DocumentDeleted { collection, id, .. }) | Event::Leave(DocumentLeft { collection, id, .. }) => {
+            Some(format!("{collection}/{id}"))
+        }
+        Event::Conflict(note) | Event::ConflictEnded(note) => note.rule.is_none().then(|| note.document.clone()),
+        Event::Replay(_) | Event::Synced(_) => None,
+    }
 }
 
 /// The reason for another attempt. The node's own advice for `behind` is about HTTP requests.

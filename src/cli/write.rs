@@ -1,4 +1,4 @@
-//! `put`, `patch`, `rm`, `incr`, `set`: each command sends one write and prints its receipt.
+//! `put`, `patch`, `incr`, `set`: each command sends one write and prints its receipt.
 
 use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, RequestOptions, WriteOptions};
@@ -11,14 +11,22 @@ use folkmoot_terminal::output::Output;
 use serde_json::Value;
 
 use crate::input;
+use crate::selection;
 use crate::shared_args::IdempotencyKeyArg;
 
 /// The arguments that all write commands share.
 #[derive(Debug, Args)]
 pub struct WriteArgs {
     /// The document's name, as collection/id
-    #[arg(value_name = "DOCUMENT")]
+    #[arg(value_name = "DOCUMENT", value_parser = selection::one)]
     address: Address,
+    #[command(flatten)]
+    flags: WriteFlags,
+}
+
+// The options of a write. This is not a doc comment, because clap would print it as the help of a command.
+#[derive(Debug, Args)]
+pub struct WriteFlags {
     /// The durability that the write needs. `memory`: it is in the node's memory. `local` (the default): it is on the
     /// node's disk. `replicas:N`: it is on N disks, and all ephemeral members count as one. `quorum` (only for `patch`):
     /// a quorum has decided it
@@ -133,11 +141,6 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
     output.answer(client.documents().patch(&address, patch, &options).await?, describe)
 }
 
-pub async fn rm(args: WriteArgs, output: Output) -> Result<(), Error> {
-    let (client, address, options) = args.open()?;
-    output.answer(client.documents().delete(&address, &options).await?, describe)
-}
-
 pub async fn incr(IncrArgs { write, field, by }: IncrArgs, output: Output) -> Result<(), Error> {
     edit(write, vec![Edit::incr(field, by)], true, output).await
 }
@@ -182,6 +185,13 @@ async fn edit(write: WriteArgs, edits: Vec<Edit>, upsert: bool, output: Output) 
 
 impl WriteArgs {
     fn open(self) -> Result<(Client, Address, WriteOptions), Error> {
+        let (client, options) = self.flags.open()?;
+        Ok((client, self.address, options))
+    }
+}
+
+impl WriteFlags {
+    pub fn open(self) -> Result<(Client, WriteOptions), Error> {
         let request = RequestOptions {
             clock: self.clock,
             if_match: self.if_match,
@@ -189,12 +199,12 @@ impl WriteArgs {
             idempotency_key: self.key.idempotency_key,
         };
         let options = WriteOptions { durability: self.durability, request, ..WriteOptions::default() };
-        Ok((self.api.client()?, self.address, options))
+        Ok((self.api.client()?, options))
     }
 }
 
 /// Formats the receipt as text. The text omits the write id, which only --json shows.
-fn describe(Receipt { dot, durability, version, put_as_edit, replayed, .. }: &Receipt) -> String {
+pub fn describe(Receipt { dot, durability, version, put_as_edit, replayed, .. }: &Receipt) -> String {
     let mut outcome = match (version, dot) {
         (Some(version), _) => format!("decided by a quorum, version {version}"),
         (None, None) => String::from("nothing to write: the document already has these values"),

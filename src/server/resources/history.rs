@@ -173,7 +173,9 @@ impl From<PastError> for Problem {
             PastError::NoDocument { .. } => Self::new(Kind::NotFound, said),
             PastError::Ambiguous(_) => Self::new(Kind::BadName, said),
             PastError::Archive(_) => Self::new(Kind::NoHistory, said),
-            PastError::Unreliable(coverage) => Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage)),
+            PastError::Unreliable(coverage) | PastError::BeforeCluster(coverage) => {
+                Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage))
+            }
             PastError::Partial(error) => Self::from(*error),
             PastError::Interrupted { cause, undo_at } => {
                 let is_partial = matches!(*cause, PastError::Partial(_));

@@ -85,7 +85,7 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     world.both(&[("things/1", json!({ "f": "a" }), json!({ "f": "b" }))]).await;
     let conflict = world.conflict("things/1").await;
     let short = &id(&conflict)[..6];
-    assert_eq!(world.cli(&["--json", "conflicts", "show", short]).await.json(), conflict);
+    assert_eq!(as_in_api(world.cli(&["--json", "conflicts", "show", short]).await.json()), conflict);
     assert!(world.cli(&["conflicts", "show", &short[..3]]).await.failed(2).contains("at least 4"));
     world.cli(&["conflicts", "resolve", short, "--value", "c", "--by", "ada"]).await.ok();
     world.0.agree().await;
@@ -172,11 +172,11 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["conflicts", "ledger", "nodocument"],
         &["conflicts", "ledger", "--limit", "0"],
         &["conflicts", "ledger", "--limit", "5000"],
-        &["history", "audit", "ls", "--conflict", "4f0"],
-        &["history", "audit", "ls", "--conflict", "nonsense"],
-        &["history", "audit", "ls", "--document", "vms"],
-        &["history", "audit", "ls", "--from", "soon"],
-        &["history", "audit", "import", &good],
+        &["timeline", "--conflict", "4f0"],
+        &["timeline", "--conflict", "nonsense"],
+        &["timeline", "--document", "Vms"],
+        &["timeline", "--from", "soon"],
+        &["timeline", "import", &good],
         &["conflicts", "policy", "put", "fleet", &empty],
         &["conflicts", "policy", "put", "fleet", &twice],
         &["conflicts", "policy", "put", "", &good],
@@ -228,9 +228,9 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
 async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
     let world = with_conflicts(&["vms/1"]).await;
     let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
-    let short = world.cli(&["history", "audit", "ls", "--conflict", &id[..6], "--json"]).await;
+    let short = world.cli(&["timeline", "--conflict", &id[..6], "--json"]).await;
     assert!(!short.ok().is_empty() && short.stdout.lines().all(|line| line.contains(&id)), "{short:?}");
-    let nothing = world.cli(&["history", "audit", "ls", "--document", "vms/none"]).await;
+    let nothing = world.cli(&["timeline", "--document", "vms/none"]).await;
     assert_eq!((nothing.ok(), nothing.stderr.trim()), ("", "no records"));
 
     let dir = tempfile::tempdir().unwrap();
@@ -238,19 +238,19 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
         std::fs::write(dir.path().join(name), text).unwrap();
         dir.path().join(name).to_str().unwrap().to_owned()
     };
-    let export = world.cli(&["history", "audit", "export"]).await.ok().to_owned();
+    let export = world.cli(&["timeline", "export"]).await.ok().to_owned();
     let own = file("own.jsonl", &export);
-    let offline = world.cli(&["history", "audit", "verify", &own, "--json", "--offline"]).await.json();
+    let offline = world.cli(&["timeline", "verify", &own, "--json", "--offline"]).await.json();
     assert_eq!((&offline["anchors_from"], &offline["proven_to"]), (&json!("nobody"), &Value::Null), "{offline}");
-    let said = run(&["history", "audit", "verify", &own, "--offline"], LIMIT).await;
+    let said = run(&["timeline", "verify", &own, "--offline"], LIMIT).await;
     assert!(said.ok().contains("only that the chain is consistent"), "{said:?}");
-    assert!(!world.cli(&["history", "audit", "verify", &own]).await.ok().contains("that another node keeps"));
-    let refused = world.cli(&["history", "audit", "import", &own]).await;
+    assert!(!world.cli(&["timeline", "verify", &own]).await.ok().contains("that another node keeps"));
+    let refused = world.cli(&["timeline", "import", &own]).await;
     assert!(refused.failed(1).contains("the audit of this node itself"), "{refused:?}");
     let place = export.lines().position(|line| line.contains("\"record\"")).unwrap();
     let cut: Vec<&str> = export.lines().enumerate().filter(|(at, _)| *at != place).map(|(_, line)| line).collect();
     let cut = file("cut.jsonl", &(cut.join("\n") + "\n"));
-    let refused = run(&["history", "audit", "import", &cut, "--api", &world.http(WEST).base], LIMIT).await;
+    let refused = run(&["timeline", "import", &cut, "--api", &world.http(WEST).base], LIMIT).await;
     assert!(refused.failed(8).contains("changed the audit records"), "{refused:?}");
 
     assert!(world.cli(&["conflicts", "advisor", "show"]).await.ok().starts_with("off: "));
@@ -350,4 +350,12 @@ async fn the_check_waits_for_the_rules_across_documents() {
     node.cli(&["conflicts", "ls", "--check"]).await.failed(5);
     node.http.delete("jobs/j").await.ok();
     node.cli(&["conflicts", "ls", "--check"]).await.ok();
+}
+
+/// A command prints the time of a sibling as text, and the number of the API beside it.
+fn as_in_api(mut conflict: serde_json::Value) -> serde_json::Value {
+    for sibling in conflict["siblings"].as_array_mut().unwrap() {
+        sibling["at"] = sibling.as_object_mut().unwrap().remove("at_ms").unwrap();
+    }
+    conflict
 }

@@ -171,7 +171,7 @@ async fn the_retention_takes_no_result_from_a_task_that_needs_it() {
     cluster.agree().await;
     cluster.partition(&[&[2], &[0, 1]]).await;
     create_after(absent, "late", &["copied"]).await.ok();
-    cli(&cluster[0], "queue set q --retention 1s").await.ok();
+    cli(&cluster[0], "queue set q --retention 1s --force").await.ok();
     only_these_stay(http, &["early", "kept"]).await;
     cluster.heal().await;
     cluster.agree().await;

@@ -47,7 +47,8 @@ async fn only_finished_tasks_are_deleted_and_their_ids_can_be_used_again() {
     http.ask("PUT", "/v1/tasks/done/agents/ada", &[], json!({})).await.ok();
     cli(node, "task cancel cancelled").await.ok();
     cli(node, "queue set q --retention 0s").await.failed(2);
-    assert!(cli(node, "queue set q --retention 1s").await.ok().contains("for 1s, and failed tasks for 7d"));
+    assert!(cli(node, "queue set q --retention 1s").await.failed(2).contains("delete 2 finished tasks"));
+    assert!(cli(node, "queue set q --retention 1s --force").await.ok().contains("for 1s, and failed tasks for 7d"));
     only_these_stay(http, &["failed", "held", "other", "pending"]).await;
     cli(node, "queue set q --failed-retention 1s").await.ok();
     only_these_stay(http, &["held", "other", "pending"]).await;
@@ -85,7 +86,7 @@ async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
     finish(http, "twice", None).await;
     create(absent, "q", "twice").await;
     finish(http, "done", None).await;
-    cli(&cluster[order[1]], "queue set q --retention 1s --failed-retention 1s").await.ok();
+    cli(&cluster[order[1]], "queue set q --retention 1s --failed-retention 1s --force").await.ok();
     only_these_stay(http, &[]).await;
     absent.post("/v1/tasks/done/progress", json!({ "progress": 1 })).await.ok();
     cluster.heal().await;

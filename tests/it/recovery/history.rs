@@ -136,7 +136,7 @@ async fn a_restore_reports_the_data_that_it_must_leave_alone() {
     restored.ok();
     for left in [
         "things/a keeps its present best:",
-        "vms/old keeps its present host",
+        "vms/old keeps its present granted_to, host",
         "vms/new:",
         "tasks/done:",
         "schemas/later:",
@@ -292,7 +292,7 @@ async fn a_rollback_point_is_a_time_that_restore_accepts() {
         http.put("policies/p", policy(how)).await.ok();
         http.shows("/v1/audit/rollback-points", |points| points["items"].as_array().unwrap().len() == count).await;
     }
-    let points = lines(&node.cli(&["history", "audit", "rollback-points", "--json"]).await);
+    let points = lines(&node.cli(&["timeline", "rollback-points", "--json"]).await);
     node.cli(&["restore", "policies/p", "--at", text(&points[0]["restore_at"])]).await.ok();
     assert_eq!(http.fields("policies/p").await, policy("max"));
 }

@@ -70,6 +70,13 @@ pub enum PastError {
         other_time(.0)
     )]
     Unreliable(Coverage),
+    /// The time is before the start of the cluster, so nothing was restored.
+    #[error(
+        "the cluster did not exist at {}, so the restore would delete every selected document; nothing was written. \
+         Choose a later time, such as one from `folkmoot history DOCUMENT`, or check the changes with --force --dry-run",
+        .0.at
+    )]
+    BeforeCluster(Coverage),
     /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),

@@ -5,11 +5,12 @@ use folkmoot_contract::{RestoreReport, RestoreRequest};
 use folkmoot_core::clock::{HybridTime, NodeId};
 use folkmoot_core::document::view::exists;
 use folkmoot_core::engine::Liveness;
+use folkmoot_core::engine::members::member;
 use folkmoot_core::history::archive::Selection;
 
-use super::PastError;
 use super::restore::RestoreRun;
 use super::state::{DocumentIter, MEMBERS_WAIT, StateAtMoment, live_documents, parse_selection};
+use super::{Moment, PastError};
 use crate::runtime::names::sorted_member_names;
 use crate::runtime::replica_lock::block_in_place;
 use crate::{Error, History, WriteError};
@@ -33,6 +34,9 @@ impl History {
         let unreached = self.catch_up_with_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
         block_in_place(|| self.check_restore(request, &selection, &past))?;
+        if !request.force && request.after.is_none() && self.is_before_cluster(&selection, &past).await? {
+            return Err(PastError::BeforeCluster(past.coverage).into());
+        }
         let node = self.node.clone();
         let dry_run = request.dry_run;
         let force = request.force;
@@ -72,6 +76,25 @@ impl History {
             return Err(PastError::Ambiguous(request.documents.clone()));
         }
         Ok(())
+    }
+
+    /// True if no document at all existed in this state, not even that of the first member. The coverage does not tell,
+    /// because the history of a cluster counts as complete for all times before its start.
+    async fn is_before_cluster(&self, selection: &Selection, past: &StateAtMoment) -> Result<bool, PastError> {
+        let is_empty = |state: &StateAtMoment, selection: &Selection| {
+            block_in_place(|| state.reader().documents(selection).next().transpose().map(|first| first.is_none()))
+        };
+        if !is_empty(past, selection)? {
+            return Ok(false);
+        }
+        // The members settle nearly every case. A node without history would fetch all other documents from a peer.
+        for wider in [Selection::prefix(&format!("{}/", member::COLLECTION)), Selection::default()] {
+            let then = self.state_at(&wider, &Moment::At(past.coverage.at.0)).await?;
+            if !then.coverage.complete || !is_empty(&then, &wider)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// A restore writes the difference to the live state. So it needs the members' writes up to now.

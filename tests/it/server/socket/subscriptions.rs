@@ -74,8 +74,7 @@ async fn a_star_selects_documents_or_gets_an_error() {
     assert!(node.cli(&["ls", "jobs", "--prefix", "*"]).await.ok().starts_with("*/state"));
     for (command, code) in [
         ("ls jobs --prefix 7*", 4),
-        ("history audit ls --prefix jobs/7*", 4),
-        ("history diff jobs/*/log --from -1h", 4),
+        ("timeline --prefix jobs/7*", 4),
         ("token create a --role read --collections jobs/*/state", 2),
     ] {
         assert!(node.cli(&Vec::from_iter(command.split(' '))).await.failed(code).contains(" star "), "{command}");
