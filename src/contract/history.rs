@@ -87,6 +87,9 @@ pub struct VersionPage {
 pub struct DocumentVersion {
     /// The time of the write. Send it as `at` to read or restore this version.
     pub at: Time,
+    /// A short name of this version, which is the same on every node. It is accepted wherever `at` is.
+    #[serde(default)]
+    pub name: String,
     /// The names of the nodes that wrote at this time. Empty if the write is older than the history.
     pub by: Vec<String>,
     /// Null if the document was deleted.
@@ -97,8 +100,26 @@ pub struct DocumentVersion {
     /// only the written elements. A counter has only the writer's share, and a text can be incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub written: Option<Map<String, Value>>,
+    /// The names of the nodes that wrote one of the same values concurrently: neither writer had seen the other's
+    /// write. Writes of different fields are not listed, and neither are increments or edits of sets and texts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub concurrent_with: Vec<String>,
+    /// The values of this write that `fields` lacks, because a concurrent write won.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overruled: Vec<OverruledValue>,
     /// False if the history lacks writes that may matter for this version.
     pub complete: bool,
+}
+
+/// A value that lost against a concurrent write.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct OverruledValue {
+    /// The name of the field, or a path within it.
+    pub field: String,
+    /// The name of the node that wrote the value.
+    pub by: String,
+    /// What it wrote. A map or an object has only the written keys.
+    pub value: Value,
 }
 
 /// A page of the documents that differ between two times, in the order of their names.

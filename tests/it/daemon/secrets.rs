@@ -107,7 +107,7 @@ async fn planted_secrets_appear_in_no_output() {
     let reports = "status,status --json,members peers --json,keys show --json,token ls --all --json,\
                    config show --origin,config show --json,export,export tokens members,history diff --from -1h --json,\
                    checkpoint create";
-    let audit = format!("history audit export --api {}", cluster[0].ready.api);
+    let audit = format!("timeline export --api {}", cluster[0].ready.api);
     for line in reports.split(',').chain([&*audit]) {
         assert_eq!(
             outputs.add_command(line, &all).await,

@@ -145,7 +145,7 @@ async fn commands_take_a_key_and_never_show_its_record() {
 
     let diff = format!("history diff * --from {before} --to now");
     let restore = format!("restore * --at {before} --force");
-    for line in ["export", "--json status", "--json history audit ls", &diff, &restore] {
+    for line in ["export", "--json status", "--json timeline", &diff, &restore] {
         let ended = cli(line).await;
         assert!(!ended.ok().contains("idempotency") && !ended.stderr.contains("idempotency"), "{line}: {ended:?}");
     }

@@ -15,7 +15,7 @@ const OF_THE_CLUSTER: [&str; 11] = [
     "top --json",
     "partition ls",
     "checkpoint ls",
-    "history audit ls",
+    "timeline",
     "ls",
 ];
 

@@ -90,9 +90,9 @@ async fn every_node_audits_once_who_created_and_who_revoked_a_token() {
     for node in cluster.running() {
         assert_eq!(audited(node, &ops).await, ["created by ada"], "{}", node.launch.name);
         assert_eq!(audited(node, &ci).await, [&*created, "revoked by ada"], "{}", node.launch.name);
-        let export = node.cli(&["history", "audit", "export"]).await;
+        let export = node.cli(&["timeline", "export"]).await;
         assert!(export.ok().contains("builds") && !export.ok().contains(&hash), "{export:?}");
-        node.cli(&["history", "audit", "verify"]).await.ok();
+        node.cli(&["timeline", "verify"]).await.ok();
     }
 
     // A plain write of the document does not escape the audit.

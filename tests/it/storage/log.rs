@@ -282,7 +282,7 @@ async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_th
     cluster[1].launch.join = vec![cluster[2].address().to_owned()];
     cluster.restart(1).await;
     eventually("a ready node", async || cluster[1].http.get("/readyz").await.status, |status| *status == 200).await;
-    assert!(cluster[1].cli(&["history", "audit", "ls", "--json"]).await.ok().contains("store_rebuilt"));
+    assert!(cluster[1].cli(&["timeline", "--json"]).await.ok().contains("store_rebuilt"));
     let waits = async |node: &Node| node.cli(&["status"]).await.ok().contains("only in its directory store.damaged");
     assert!(waits(&cluster[1]).await);
     cluster[1].stop().await;

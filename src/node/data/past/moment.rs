@@ -36,8 +36,8 @@ pub enum Moment {
 pub enum ParseMomentError {
     /// The text has none of the known forms.
     #[error(
-        "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a checkpoint \
-         id, a write id (the `dot` from `put --json`), or a clock token"
+        "`{0}` is not a time: give an ISO time such as 2026-03-01T14:03:00Z, an age such as -2h, now, a version \
+         from `folkmoot history`, a checkpoint id, a write id (the `dot` from `put --json`), or a clock token"
     )]
     Unknown(String),
     /// The session token names no write.
@@ -59,7 +59,7 @@ impl FromStr for Moment {
         if let Some(Ok(Millis(ms))) = text.strip_prefix('-').map(str::parse) {
             return Ok(Self::Ago(ms));
         }
-        if let Ok(Time(at)) = text.parse() {
+        if let Some(Time(at)) = Time::of_version_name(text).or_else(|| text.parse().ok()) {
             return Ok(Self::At(at));
         }
         match token_of_dot(text).or_else(|| text.parse().ok()) {
