@@ -212,10 +212,16 @@ impl Vms {
     }
 
     /// Runs a VM at `home`. With manual failover, its last host must run it, or be reported as off. If it is pinned to
-    /// another host, an operator moves it first.
+    /// another host, an operator moves it first. A host that has replaced the VM's host counts as another one.
     fn run_last(&mut self, world: &mut World, (home, vm): Place) {
         let manual = vm_at(world, (home, vm)).filter(|vm| !vm.failover.is_auto());
-        if manual.as_ref().and_then(|vm| vm.pinned_to.as_ref()).is_some_and(|pinned_to| *pinned_to != worker(home)) {
+        let is_replaced = |index: usize| {
+            let node = world.hosts[index].replica().map(|replica| format!("node {}", replica.id().node));
+            let earlier = manual.as_ref().and_then(|vm| vm.host_of(&worker(index)));
+            node.zip(earlier).is_some_and(|(node, earlier)| node != earlier)
+        };
+        let pinned_to = manual.as_ref().and_then(|vm| vm.pinned_to.as_ref());
+        if pinned_to.is_some_and(|pinned_to| *pinned_to != worker(home) || is_replaced(home)) {
             let to = worker(home);
             return self.order(
                 world,
@@ -223,9 +229,9 @@ impl Vms {
                 move |vms| async move { vms.migrate(&id(vm), 0, &to).await.map(drop) },
             );
         }
-        let host = manual.and_then(|vm| vm.host);
+        let host = manual.as_ref().and_then(|vm| vm.host.clone());
         match (0..world.hosts.len()).find(|index| Some(worker(*index)) == host) {
-            Some(lost) if world.hosts[lost].process.is_none() || !world.hosts[lost].stays => {
+            Some(lost) if world.hosts[lost].process.is_none() || !world.hosts[lost].stays || is_replaced(lost) => {
                 self.pins.order_begins(vm);
                 Self::confirm_end(world, (home, vm), lost)
             }
