@@ -8,15 +8,18 @@ use crate::usage::descendants;
 /// Guesses that no rule finds, and the commands for that job. Commas separate several guesses or commands.
 const PHRASES: &[(&str, &str)] = &[
     // Documents
-    ("set, setnx, mset, write, insert, replace, kv set, kv write, var put", "put COLLECTION/ID JSON"),
+    (
+        "set, setnx, mset, write, insert, replace, kv set, kv write, var put",
+        "put COLLECTION/ID JSON, patch COLLECTION/ID JSON",
+    ),
     ("hset, hmset, hdel, update, edit, merge, label, annotate", "patch COLLECTION/ID JSON"),
-    ("create, add, new", "put COLLECTION/ID JSON, task create, vm create, token create"),
+    ("create, add, new", "put COLLECTION/ID JSON, set add, task create, vm create, token create"),
     ("apply", "put COLLECTION/ID JSON, import FILE, schema put"),
     ("read, cat, show, describe, inspect, exists, type, mget, hget, hgetall, hkeys", "get COLLECTION/ID"),
     ("smembers, sismember, scard, set ls, set show, set get, counter get, counter show", "get COLLECTION/ID"),
     ("keys, scan, dbsize, count, collection, namespace, ns, api-resources", "ls, ls COLLECTION"),
     ("find, query, select, filter, search", "ls COLLECTION --where CONDITION, nearest"),
-    ("remove, unlink, unset, destroy, drop, purge", "rm COLLECTION/ID"),
+    ("remove, unlink, unset, destroy, drop, purge", "rm COLLECTION/ID, set rm"),
     ("incrby, decr, decrby, hincrby, inc, increment, decrement, counter", "incr COLLECTION/ID FIELD AMOUNT"),
     ("sadd", "set add"),
     ("srem", "set rm"),
@@ -82,6 +85,31 @@ const PHRASES: &[(&str, &str)] = &[
     ("conflicts rm", "conflicts resolve"),
 ];
 
+/// Arguments of other tools: the commands of ours on which people try them, the arguments, and the commands for that
+/// job. No commands means any. [`WORD`] is a surplus word.
+const ARGUMENTS: &[(&str, &str, &str)] = &[
+    ("get", "--prefix, --recurse, --recursive, -r, --keys-only, --all, --from-key", "ls COLLECTION, export COLLECTION"),
+    ("get", "--field, --select, --raw, --print-value-only, WORD", "ls COLLECTION/ID --select FIELD"),
+    ("get", "--rev, --revision, --version", "history COLLECTION/ID, get COLLECTION/ID --at VERSION"),
+    ("restore", "--rev, --revision, --version, --to", "history COLLECTION/ID, restore COLLECTION/ID --at VERSION"),
+    ("watch", "--rev, --revision, --from", "watch COLLECTION --since TIME"),
+    ("watch", "WORD", "watch COLLECTION --json  # prints a line for each change, for your program to read"),
+    ("ls", "--filter, --selector, -l", "ls COLLECTION --where CONDITION"),
+    ("ls, watch, rm, export", "--prefix, --recurse, --recursive, -r, --all", "'COLLECTION/PREFIX*'"),
+    ("put, patch", "--ttl, --lease, --expire", "schema --help  # a field with ttl_ms expires"),
+    ("put, patch", "WORD", r#"COLLECTION/ID '{"FIELD":"VALUE"}'"#),
+    ("put, patch", "--cas, --modify-index", "COLLECTION/ID JSON --if-match ETAG"),
+    ("lock acquire, lock run, task claim, vm run", "--ttl", "--lease DURATION"),
+    ("lock acquire, lock run, task claim, vm run", "--timeout", "--wait DURATION"),
+    ("task create", "WORD", "task create --queue QUEUE --payload JSON"),
+    ("task ls", "WORD", "task ls --queue QUEUE"),
+    ("token create", "--read-only, --readonly, --read, --policy", "token create NAME --role read"),
+    ("", "-o, --output, --format, -w, --write-out", "--json"),
+    ("", "--endpoints, --addr, --address, --http-addr, --server, --host", "--api URL"),
+];
+/// Stands for any argument that is not an option.
+const WORD: &str = "WORD";
+
 /// Other names for our groups. The empty name stands for the commands that read and write documents.
 const NOUNS: &[(&str, &str)] = &[
     ("kv, var, doc, document, configmap", ""),
@@ -130,6 +158,19 @@ pub(super) fn meant(root: &Command, path: &[&Command], rest: &[String], is_unkno
         (_, None) => at_top(root, &words),
     };
     found.unwrap_or_default()
+}
+
+/// The commands for the job that the user may mean with an argument that the command `name` does not take.
+pub(super) fn meant_by_argument(name: &str, argument: &str) -> Vec<String> {
+    let argument = if argument.starts_with('-') { argument } else { WORD };
+    let applies = |commands: &str| commands.is_empty() || parts(commands).any(|command| command == name);
+    let row = ARGUMENTS.iter().find(|(commands, typed, _)| applies(commands) && parts(typed).any(|it| it == argument));
+    // Advice that does not begin with a command continues the one that the user has typed.
+    let whole = |advice: &str| match advice.starts_with(char::is_lowercase) {
+        true => advice.to_owned(),
+        false => format!("{name} {advice}"),
+    };
+    row.into_iter().flat_map(|(_, _, advice)| parts(advice)).map(whole).collect()
 }
 
 fn at_top(root: &Command, words: &[&str]) -> Option<Vec<String>> {
@@ -235,7 +276,12 @@ mod tests {
     fn each_advice_is_a_visible_command_with_its_own_options() {
         let mut program = Cli::command();
         program.build();
-        for advice in PHRASES.iter().flat_map(|(_, commands)| parts(commands)) {
+        let mut all = Vec::from_iter(PHRASES.iter().flat_map(|(_, commands)| parts(commands)).map(str::to_owned));
+        for (commands, arguments, _) in ARGUMENTS {
+            let names = parts(commands).map(|name| if name.is_empty() { "get" } else { name });
+            all.extend(names.flat_map(|name| parts(arguments).flat_map(|typed| meant_by_argument(name, typed))));
+        }
+        for advice in &all {
             let mut command = &program;
             for word in advice.split(' ').take_while(|word| !["--", ""].contains(word)) {
                 if let Some(option) = word.strip_prefix("--") {

@@ -55,7 +55,12 @@ pub fn body(argument: &str) -> Result<Value, Error> {
 
 /// Parses a body that must be an object of fields.
 pub fn fields(argument: &str) -> Result<Map<String, Value>, Error> {
-    in_form(body(argument)?, "an object of fields, as in '{\"status\":\"idle\"}'")
+    const FORM: &str = "an object of fields, as in '{\"status\":\"idle\"}'";
+    match body(argument) {
+        // Other stores take a plain value.
+        Err(error) if argument != "-" && !argument.contains('{') => Err(Error::Usage(format!("{error}. Give {FORM}"))),
+        body => in_form(body?, FORM),
+    }
 }
 
 /// Parses a body that must be a list of operations.

@@ -193,7 +193,11 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         }
         TaskCommand::Claim { id: Some(id), claim: ClaimArgs { worker, lease }, .. } => {
             let request = TaskClaimRequest { worker, lease_ms: lease.0 };
-            let claim = tasks.claim(&id, &request).await?;
+            let claim = tasks.claim(&id, &request).await.inspect_err(|error| {
+                if error.status() == Some(404) && !output.json {
+                    output.say(format!("for the next task of a queue, run `folkmoot task claim --queue {id}`"));
+                }
+            })?;
             warn_of_writes(claim.writes_may_be_missing, output);
             output.say(format!("{} has task {id} for {lease}, with this token", request.worker));
             output.either(&claim, || claim.token.to_string())

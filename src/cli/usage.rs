@@ -14,14 +14,22 @@ pub(super) fn explain(root: &Command, error: &clap::Error, arguments: &[String])
     let path = named_commands(root, arguments);
     let name = path.iter().fold("folkmoot".to_owned(), |name, command| format!("{name} {}", command.get_name()));
     let rest = arguments.get(path.len() + 1..).unwrap_or_default();
-    let meant = guesses::meant(root, &path, rest, error.kind() == ErrorKind::InvalidSubcommand);
+    let unknown = error.get(ContextKind::InvalidArg).filter(|_| error.kind() == ErrorKind::UnknownArgument);
+    let unknown = unknown.map(ToString::to_string);
+    let mut meant = guesses::meant(root, &path, rest, error.kind() == ErrorKind::InvalidSubcommand);
+    if let Some((argument, command)) = unknown.as_ref().zip(name.strip_prefix("folkmoot ")) {
+        meant.extend(guesses::meant_by_argument(command, argument));
+    }
     let meant = (!meant.is_empty()).then(|| format!("You may mean:\n  folkmoot {}", meant.join("\n  folkmoot ")));
     let own = match error.kind() {
         ErrorKind::InvalidSubcommand => rest
             .first()
             .zip(meant.as_ref())
             .map(|(typed, meant)| format!("error: `{name}` has no subcommand '{typed}'. {meant}")),
-        ErrorKind::UnknownArgument => unusable_flag(path.last().unwrap_or(&root), &name, error),
+        // The parser would suggest passing the option as a value.
+        ErrorKind::UnknownArgument => unusable_flag(path.last().unwrap_or(&root), &name, error).or_else(|| {
+            meant.as_ref().and(unknown).map(|argument| format!("error: `{name}` does not take '{argument}'"))
+        }),
         _ => None,
     };
     let mut text = own.unwrap_or_else(|| error.render().to_string().trim_end().to_owned());

@@ -66,7 +66,12 @@ fn start(text: &str) -> Result<Start, String> {
     if text.is_empty() || text.parse::<Position>().is_ok() {
         return Ok(Start::Position(text.to_owned()));
     }
-    time::parse(text).map(Start::Time).map_err(|error| format!("{error}. The `position` of an event also works"))
+    match time::parse(text) {
+        Ok(time) => Ok(Start::Time(time)),
+        // The position of a replayed event has several parts, which only the node reads.
+        Err(_) if text.matches('/').count() >= 2 => Ok(Start::Position(text.to_owned())),
+        Err(error) => Err(format!("{error}. The `position` of an event also works")),
+    }
 }
 
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {

@@ -132,6 +132,22 @@ async fn a_guess_from_another_tool_names_the_command_for_that_job() {
 }
 
 #[tokio::test]
+async fn an_argument_from_another_tool_names_ours() {
+    for (guess, meant) in [
+        ("get config/ --prefix", "folkmoot ls COLLECTION"),
+        ("get config/app mode", "--select FIELD"),
+        ("get config/app -o json", "folkmoot get --json"),
+        ("restore config/app --version 1", "--at VERSION"),
+        ("rm sessions/ --recursive", "folkmoot rm 'COLLECTION/PREFIX*'"),
+        ("lock acquire deploy --ttl 30s", "folkmoot lock acquire --lease"),
+        ("put config/motd hello", "an object of fields"),
+    ] {
+        let ended = run(&words(guess), LIMIT).await;
+        assert!(ended.failed(2).contains(meant), "{guess}: {}", ended.stderr);
+    }
+}
+
+#[tokio::test]
 async fn task_does_the_jobs_of_the_former_queue_commands() {
     let cluster = Cluster::voting(1).await;
     let api = &cluster[0].ready.api;
