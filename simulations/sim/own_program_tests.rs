@@ -205,7 +205,7 @@ fn a_wrong_scenario_gets_the_line_of_its_mistake() {
         (format!("{WRITER}release = 'ash'"), "has no limits"),
         (format!("{WRITER}[[invariant]]\nname = 'i'\ncheck = 'true'"), "reads no collection"),
         (format!("{WRITER}[[fault]]\nkind = 'kill'\nat = '3s'"), "after the last actor"),
-        ("[collections.jobs.fields]\nn = { type = 'counter' }".into(), "counter"),
+        ("[collections.jobs.fields]\nn = { type = 'tally' }".into(), "tally"),
         ("[[collections.jobs.rules]]\nname = 'r'\ncheck = 'dco.n > 0'".into(), "`dco`"),
         ("[documents]\n'a/1' = {}\n'members/1' = {}".into(), "uses the collection `members` itself"),
         ("[collections.a.fields.n]\ntype = 'pncounter'\n[documents]\n'a/1' = { n = 'x' }".into(), "pncounter"),

@@ -93,7 +93,7 @@ const ARGUMENTS: &[(&str, &str, &str)] = &[
     ("get", "--rev, --revision, --version", "history COLLECTION/ID, get COLLECTION/ID --at VERSION"),
     ("restore", "--rev, --revision, --version, --to", "history COLLECTION/ID, restore COLLECTION/ID --at VERSION"),
     ("watch", "--rev, --revision, --from", "watch COLLECTION --since TIME"),
-    ("watch", "WORD", "watch COLLECTION --json  # prints a line for each change, for your program to read"),
+    ("watch", "WORD", "watch COLLECTION --json  # prints a line for each change"),
     ("ls", "--filter, --selector, -l", "ls COLLECTION --where CONDITION"),
     ("ls, watch, rm, export", "--prefix, --recurse, --recursive, -r, --all", "'COLLECTION/PREFIX*'"),
     ("put, patch", "--ttl, --lease, --expire", "schema --help  # a field with ttl_ms expires"),

@@ -298,11 +298,12 @@ impl EmbeddedLease {
     async fn release(&self, node: &DataNode, end: &End) -> Result<(), Error> {
         let lock = RawLock::of(node, &self.grant.name);
         let token = self.grant.token;
-        Ok(match end {
+        match end {
             End::Unused => release_undelivered(lock, token).await?,
             End::ReleaseAndDismissWarning => lock.release_and_dismiss_warning(token).await?,
             _ => lock.release(token).await?,
-        })
+        }
+        Ok(())
     }
 }
 

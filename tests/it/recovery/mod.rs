@@ -3,9 +3,9 @@
 pub mod audit;
 pub mod backup;
 pub mod checkpoints;
+mod concurrent_history;
 pub mod disaster;
 pub mod disk_budget;
-mod concurrent_history;
 mod history;
 pub mod history_cluster;
 mod s3;
