@@ -98,7 +98,8 @@ enum Command {
     Patch(write::PatchArgs),
     /// Delete documents.
     ///
-    /// The history keeps them, so `folkmoot restore` brings them back.
+    /// While the history has a document of your own collections, `folkmoot restore` can bring it back, but without the
+    /// fields that a quorum decides and those that have no history. It cannot bring back a task.
     Rm(super::rm::RmArgs),
     Incr(write::IncrArgs),
     #[command(subcommand)]

@@ -240,10 +240,11 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     }
     let report = match documents.is_pattern() {
         true => plan.run(&client, &request, output).await?,
-        false => client.history().restore(&request).await.inspect_err(|error| {
-            if folkmoot_client::Error::is_unknown(error) {
+        false => client.history().restore(&request).await.map_err(|error| {
+            if error.is_unknown() {
                 output.say("the restore may still run: the node's log says when it ends, and its undo_at time");
             }
+            restore_plan::explain_refusal(error, &documents)
         })?,
     };
     warnings.say_of_restore(&report);
@@ -255,7 +256,9 @@ pub async fn restore(args: RestoreArgs, output: Output) -> Result<(), Error> {
     let mut text = format!("restored to {}: {created} created, {changed} changed, {deleted} deleted", request.at);
     if let Some(undo_at) = report.undo_at.filter(|_| created + changed + deleted > 0) {
         let api: String = api.flags().map(|(flag, value)| format!(" {flag} {}", quoted(&value))).collect();
-        text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{api}", documents.quoted());
+        // The undo deletes the documents that this restore has created.
+        let yes = if created > 1 { " --yes" } else { "" };
+        text += &format!("\nto undo it: folkmoot restore {} --at {undo_at}{yes}{api}", documents.quoted());
     }
     if created + changed + deleted == 0 {
         text = format!("nothing to restore at {}", request.at);
@@ -288,6 +291,7 @@ async fn preview(
     let mut created = 0u64;
     let mut changed = 0u64;
     let mut deleted = 0u64;
+    let mut left_alone = 0u64;
     loop {
         let page = restore_plan::next_page(&client, documents, &mut request).await?;
         warnings.say_of_restore(&page);
@@ -298,7 +302,11 @@ async fn preview(
             DiffKind::Changed => changed += 1,
             DiffKind::Deleted => deleted += 1,
         });
+        left_alone += page.left_alone_count;
         if request.after.is_none() {
+            if created + changed + deleted + left_alone == 0 {
+                restore_plan::check_pattern_selects(&client, documents, &request.at).await?;
+            }
             let counts = format!("create {created}, change {changed} and delete {}", many(deleted, "document"));
             output.say(format!("dry run: a restore with --at {} would {counts}", request.at));
             return Ok(());

@@ -2,12 +2,13 @@
 //! documents of a pattern, which a node cannot select.
 
 use folkmoot_client::Client;
-use folkmoot_contract::{DiffKind, RestoreReport, RestoreRequest};
+use folkmoot_contract::{DiffKind, ProblemKind, RestoreReport, RestoreRequest};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
 use crate::deletion::{confirm, count_with_examples};
-use crate::selection::Documents;
+use crate::read::collections;
+use crate::selection::{Documents, quoted};
 
 /// The selected documents that a dry run would write.
 #[derive(Debug, Default)]
@@ -25,7 +26,8 @@ pub async fn next_page(
     documents: &Documents,
     request: &mut RestoreRequest,
 ) -> Result<RestoreReport, Error> {
-    let mut page = client.history().restore(&RestoreRequest { dry_run: true, ..request.clone() }).await?;
+    let answer = client.history().restore(&RestoreRequest { dry_run: true, ..request.clone() }).await;
+    let mut page = answer.map_err(|error| explain_refusal(error, documents))?;
     page.coverage.pin(&mut request.at);
     request.after = page.next.take();
     page.changes.retain(|diff| documents.contains(&diff.document));
@@ -33,6 +35,53 @@ pub async fn next_page(
     page.left_alone.retain(|left| documents.contains(&left.document));
     page.left_alone_count = page.left_alone.len() as u64;
     Ok(page)
+}
+
+/// A node refuses a prefix that is also the name of a document, and advises `--force`. That would turn off the checks
+/// of the time too, so this advises another spelling of the prefix, if there is one.
+pub fn explain_refusal(error: folkmoot_client::Error, documents: &Documents) -> Error {
+    let folkmoot_client::Error::Refused(mut problem) = error else { return error.into() };
+    if problem.kind() == Some(ProblemKind::BadName) && problem.detail.contains("add --force") {
+        let name = documents.for_history();
+        let start = documents.start();
+        if start.ends_with('/') && !documents.is_pattern() {
+            let all = if name == start { format!("{start}*") } else { start.to_owned() };
+            problem.detail = format!(
+                "`{name}` is the name of a document, and also the start of names. Nothing was changed. Write {} for \
+                 all documents whose names begin with {start}, or {} for only this one",
+                quoted(&all),
+                quoted(&format!("={name}"))
+            );
+        } else {
+            problem.detail += ". --force also turns off the checks of the time";
+        }
+    }
+    folkmoot_client::Error::Refused(problem).into()
+}
+
+/// Fails if a pattern selects no document, as the node does for a name or a prefix. Call this only if the restore has
+/// found no difference: the documents at the time `at` are then those of the present.
+pub async fn check_pattern_selects(client: &Client, documents: &Documents, at: &str) -> Result<(), Error> {
+    if !documents.is_pattern() {
+        return Ok(());
+    }
+    let candidates = match documents.collection() {
+        Some(collection) => vec![collection.to_owned()],
+        None => collections(client).await?.into_keys().filter(|name| name.starts_with(documents.start())).collect(),
+    };
+    for collection in candidates {
+        let start = documents.start().split_once('/').map(|(_, id)| id.to_owned());
+        let mut pages = client.documents().list(&collection, start);
+        while let Some(page) = pages.next(client, u64::MAX).await? {
+            if page.iter().any(|document| documents.contains(&format!("{collection}/{}", document.id))) {
+                return Ok(());
+            }
+        }
+    }
+    Err(Error::Nothing(format!(
+        "`{documents}` selects no document, neither now nor at {at}: check the name and the time. For a deleted \
+         document, use a time before the deletion"
+    )))
 }
 
 impl RestorePlan {
@@ -53,9 +102,13 @@ impl RestorePlan {
                 plan.written.push(diff.document);
             }
             if request.after.is_none() {
-                return Ok(plan);
+                break;
             }
         }
+        if plan.written.is_empty() && plan.report.left_alone_count == 0 {
+            check_pattern_selects(client, documents, &request.at).await?;
+        }
+        Ok(plan)
     }
 
     /// Asks if the restore would delete more than one document.

@@ -3,8 +3,10 @@
 use clap::Args;
 use folkmoot_client::{Client, WriteOptions};
 use folkmoot_core::document::Address;
+use folkmoot_core::document::collections::{self, AllowedWrites};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
+use folkmoot_terminal::signals::{Relay, stopped};
 use futures::{StreamExt, stream};
 use serde_json::json;
 
@@ -24,14 +26,19 @@ Examples:
   folkmoot ls 'notes/draft-*'          # shows what the next command deletes
   folkmoot rm 'notes/draft-*'          # says how many, and asks
   folkmoot rm notes/ --force           # does not ask, as a script needs it
+  folkmoot rm \"=notes/$id\"             # in a script: one document, whatever $id is
 
-Several documents are deleted one by one. Documents that are created meanwhile stay.")]
+`notes/` selects the WHOLE collection, and so does \"notes/$id\" if $id is empty. With = in front,
+an empty id is an error. In Folkmoot's own collections, `rm` takes only one document at a time.
+
+The command first lists the names, and then deletes them one by one. It deletes a listed document
+even if somebody has changed it or created it again since. Documents with other names stay.")]
 pub struct RmArgs {
-    /// A document (vms/vm-1), a collection (vms/), or a pattern in one collection ('vms/eu-*')
+    /// A document (notes/a), a whole collection (notes/) or prefix (notes/old/), or a pattern ('notes/draft-*')
     #[arg(value_name = "DOCUMENTS")]
     documents: Documents,
     /// Delete all documents of a collection, a prefix or a pattern without asking
-    #[arg(long)]
+    #[arg(long, visible_alias = "yes")]
     force: bool,
     #[command(flatten)]
     flags: WriteFlags,
@@ -47,20 +54,51 @@ pub async fn rm(RmArgs { documents, force, flags }: RmArgs, output: Output) -> R
         let flags = "--if-match, --idempotency-key and --clock";
         return Err(Error::Usage(format!("{flags} need one document, as in vms/vm-1")));
     }
-    let names = list(&client, &documents).await?;
+    let (collection, start) = documents.in_one_collection("rm")?;
+    check_not_builtin(collection)?;
+    let names = list(&client, &documents, collection, start).await?;
     if names.is_empty() {
         return Err(Error::Nothing(format!("`{documents}` selects no document: `folkmoot ls` lists the collections")));
     }
     // Ask even for one document, because `rm "jobs/$id"` selects the collection if the variable is empty.
     if !force {
-        let plan = format!("this would delete {}", count_with_examples(&names));
-        confirm(&plan, "To delete them, add --force", output)?;
+        let plan = format!("{}: this would delete {}", extent(&documents, collection), count_with_examples(&names));
+        let advice = format!(
+            "To delete one document in a script, write \"={collection}/$id\", which fails if $id is empty. To delete \
+             all that are selected, add --force"
+        );
+        confirm(&plan, &advice, output)?;
     }
     delete_all(&client, &names, &options, output).await
 }
 
-async fn list(client: &Client, documents: &Documents) -> Result<Vec<String>, Error> {
-    let (collection, start) = documents.in_one_collection("rm")?;
+/// Running work and the access to the cluster depend on these documents, and a restore cannot bring all of them back.
+fn check_not_builtin(collection: &str) -> Result<(), Error> {
+    let Some(builtin) = collections::find(collection) else { return Ok(()) };
+    let advice = match builtin.writes {
+        AllowedWrites::Never | AllowedWrites::NoDeletions => {
+            format!("Its documents can only be changed by {}", builtin.owner)
+        }
+        AllowedWrites::Any | AllowedWrites::OnlyDeletions | AllowedWrites::Definitions => {
+            format!("Delete one document at a time, with `folkmoot rm {collection}/ID`")
+        }
+    };
+    Err(Error::Usage(format!(
+        "Folkmoot itself uses the collection `{collection}`, so `rm` does not delete many of its documents at once. \
+         Nothing was changed. {advice}"
+    )))
+}
+
+/// Says how far a selection reaches, for a user who may have meant one document.
+fn extent(documents: &Documents, collection: &str) -> String {
+    match documents.start() {
+        _ if documents.is_pattern() => format!("`{documents}` selects ALL names that match"),
+        start if start.strip_suffix('/') == Some(collection) => format!("`{documents}` selects the WHOLE collection"),
+        start => format!("`{documents}` selects the WHOLE prefix, that is all names that begin with {start}"),
+    }
+}
+
+async fn list(client: &Client, documents: &Documents, collection: &str, start: &str) -> Result<Vec<String>, Error> {
     let mut pages = client.documents().list(collection, Some(start.to_owned()));
     let mut names = Vec::new();
     while let Some(page) = pages.next(client, u64::MAX).await? {
@@ -70,16 +108,25 @@ async fn list(client: &Client, documents: &Documents) -> Result<Vec<String>, Err
     Ok(names)
 }
 
-/// Goes on after a document that must stay, such as a running VM. Stops if the node itself fails.
+/// Goes on after a document that must stay, such as a locked one. Stops at a signal, or if the node itself fails.
 async fn delete_all(client: &Client, names: &[String], options: &WriteOptions, output: Output) -> Result<(), Error> {
     let delete = async |name: &String| {
         let address = Address::parse(name).map_err(|error| Error::Failed(format!("{name}: {error}")))?;
         Ok::<_, Error>(client.documents().delete(&address, options).await?)
     };
-    let mut outcomes = stream::iter(names).map(delete).buffered(AT_ONCE).zip(stream::iter(names));
+    let mut outcomes = stream::iter(names).map(delete).buffered(AT_ONCE);
     let mut deleted = 0u64;
     let mut refused = 0u64;
-    while let Some((outcome, name)) = outcomes.next().await {
+    let mut signals = Relay::listen()?;
+    for (finished, name) in names.iter().enumerate() {
+        let left = names.len() - finished;
+        let outcome = tokio::select! {
+            Some(outcome) = outcomes.next() => outcome,
+            signal = signals.end() => {
+                output.say(describe_stop(name, deleted, left));
+                return Err(Error::WithCode(128 + signal.as_raw() as u8, Box::new(stopped())));
+            }
+        };
         match outcome {
             Ok(_) => deleted += 1,
             // Somebody else has deleted it meanwhile.
@@ -91,8 +138,7 @@ async fn delete_all(client: &Client, names: &[String], options: &WriteOptions, o
                 }
             }
             Err(error) => {
-                let done = many(deleted, "document");
-                output.say(format!("stopped at {name}, after deleting at least {done}. Repeat the command to finish"));
+                output.say(describe_stop(name, deleted, left));
                 return Err(error);
             }
         }
@@ -103,4 +149,15 @@ async fn delete_all(client: &Client, names: &[String], options: &WriteOptions, o
         0 => Ok(()),
         _ => Err(Error::Failed(format!("{} could not be deleted", many(refused, "document")))),
     }
+}
+
+/// Says what is known after a stop at `name`, the first of the `left` documents without an outcome. The node may have
+/// applied each deletion that was already sent.
+fn describe_stop(name: &str, deleted: u64, left: usize) -> String {
+    format!(
+        "stopped at {name}, after deleting {}. Up to {} more may be deleted too: `folkmoot ls` shows what is left. \
+         Repeat the command to finish",
+        many(deleted, "document"),
+        left.min(AT_ONCE)
+    )
 }

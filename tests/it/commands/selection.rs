@@ -188,3 +188,81 @@ async fn a_restore_refuses_a_time_before_the_cluster() {
     assert_eq!(node.http.post("/v1/restore", json!({ "documents": "prices/", "at": "-2h" })).await.status, 409);
     assert!(cli(node, "restore prices/ --at -2h --force").await.ok().contains("1 deleted"));
 }
+
+#[tokio::test]
+async fn rm_takes_only_one_document_of_a_built_in_collection() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    node.http.put("tasks/a", json!({ "queue": "mail" })).await.ok();
+    for text in ["schemas/", "tokens", "queues/", "workers/*", "tasks", "tasks/*a", "vms/eu-*"] {
+        let ended = cli(node, &format!("rm {text} --force")).await;
+        let collection = text.split('/').next().unwrap();
+        assert!(ended.failed(2).contains(&format!("`folkmoot rm {collection}/ID`")), "{ended:?}");
+    }
+    assert!(cli(node, "rm members/ --force").await.failed(2).contains("members leave"));
+    cli(node, "rm tasks/a").await.ok();
+}
+
+#[tokio::test]
+async fn rm_says_that_an_empty_id_selects_everything() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    node.http.put("c/a/1", json!({})).await.ok();
+    for (text, extent) in [("c/", "WHOLE collection"), ("c/a/", "WHOLE prefix")] {
+        let ended = cli(node, &format!("rm {text}")).await;
+        assert!(ended.failed(2).contains(extent) && ended.stderr.contains("=c/$id"), "{ended:?}");
+    }
+    cli(node, "rm =c/ --force").await.failed(2);
+    assert_eq!(cli(node, "rm c/ --yes").await.ok(), "deleted 1 document\n");
+}
+
+#[tokio::test]
+async fn rm_that_stops_says_how_many_documents_may_be_gone() {
+    let mut cluster = Cluster::start(2).await;
+    for id in 0..20 {
+        cluster[0].http.put(&format!("k/{id}"), json!({})).await.ok();
+    }
+    cluster[1].kill();
+    let ended = cli(&cluster[0], "rm k/ --force --durability replicas:2").await;
+    assert_ne!(ended.code, Some(0));
+    assert!(ended.stderr.contains("after deleting 0 documents. Up to 16 more may be deleted"), "{ended:?}");
+    assert!(cluster[0].http.list("k").await.len() >= 20 - 16);
+}
+
+#[tokio::test]
+async fn a_restore_of_a_pattern_that_selects_nothing_fails() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    node.http.put("j/1/state", json!({})).await.ok();
+    let at = written_at(node, "j/1/state").await;
+    for flag in ["", " --dry-run", " --force"] {
+        for text in ["j/nope*", "j/*/nope", "j*/nope", "nope*"] {
+            let ended = cli(node, &format!("restore {text} --at {at}{flag}")).await;
+            assert!(ended.failed(4).contains("selects no document"), "{ended:?}");
+        }
+        for text in ["j/*/state", "j*"] {
+            cli(node, &format!("restore {text} --at {at}{flag}")).await.ok();
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_advice_of_a_restore_works_in_a_script() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    for name in ["cfg/app/", "cfg/app/a"] {
+        node.http.put(name, json!({})).await.ok();
+    }
+    let at = written_at(node, "cfg/app/a").await;
+    cli(node, "rm cfg/ --force").await.ok();
+    for flag in ["--dry-run", "--yes"] {
+        let ended = cli(node, &format!("restore cfg/app/ --at {at} {flag}")).await;
+        let said = ended.failed(2);
+        assert!(said.contains("'cfg/app/*'") && said.contains("'=cfg/app/'") && !said.contains("--force"), "{said}");
+    }
+    let restored = cli(node, &format!("restore cfg/app/* --at {at}")).await;
+    assert_eq!(node.http.list("cfg").await.len(), 2);
+    let undo = restored.ok().split_once("to undo it: folkmoot ").unwrap().1;
+    cli(node, &undo.trim().replace('\'', "")).await.ok();
+    assert_eq!(node.http.list("cfg").await.len(), 0);
+}
