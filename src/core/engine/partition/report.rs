@@ -11,6 +11,7 @@ use super::reconnection::{is_cut_off, lock_tokens};
 use super::tracker::{AGAIN_MS, FOUND_MAX, ReturnedMember};
 use super::{COLLECTION, FIELD, PartitionContext, PartitionTracker};
 use crate::clock::NodeId;
+use crate::document::address::collection_of;
 use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::DocumentReader;
 use crate::engine::limits::HEARTBEAT_MS;
@@ -22,6 +23,8 @@ use crate::engine::{Liveness, Mutant, Now};
 pub const OBSERVATIONS_MAX: usize = 64;
 /// The number of ids to try for a report. If the clock was set back, an earlier report may already have the same id.
 const IDS_TRIED: u64 = 64;
+/// The collection in which a node registers its host at each start, before it has reached any peer.
+const WRITTEN_AT_START: &str = "workers";
 
 impl PartitionTracker {
     /// Runs on every tick. Finds the documents that members had changed before they came back, and forgets the members
@@ -49,13 +52,15 @@ impl PartitionTracker {
         self.compare(budget, cx);
     }
 
-    /// If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
-    /// would write a report. Wait a moment, because the first heartbeats after a pause are old.
+    /// If a member has no changes but those of its start, it was only down or paused. Do not report this as a
+    /// partition: each of its peers would write a report. Wait a moment, because the first heartbeats after a pause are
+    /// old.
     fn forget_unchanged(&mut self, cx: &PartitionContext<'_>) {
         self.returned.retain(|node, back| {
             let kept_link = back.kept_link && cx.membership.peers.established(node).is_some();
             let was_paused = kept_link && cx.now.mono_ms() >= back.until_ms + HEARTBEAT_MS;
-            let is_unchanged = back.has_arrived && !back.is_overdue && back.changed.there.is_empty();
+            let is_due_to_start = |name: &Arc<str>| back.restarted && collection_of(name) == WRITTEN_AT_START;
+            let is_unchanged = back.has_arrived && !back.is_overdue && back.changed.there.iter().all(is_due_to_start);
             let is_forgotten = (back.restarted || was_paused) && is_unchanged && !back.was_partitioned_before;
             if is_forgotten {
                 self.names_to_free.push(&mut back.changed);

@@ -158,6 +158,27 @@ fn a_member_that_was_only_down_causes_no_report() {
 }
 
 #[test]
+fn a_member_that_registers_its_host_at_its_start_causes_no_report() {
+    for (written, reports) in [(&["workers/a"][..], 0), (&["workers/a", "notes/1"][..], 2)] {
+        let mut world = TestCluster::new(3);
+        world.partition(&[0], &[1, 2]);
+        world.settle();
+        world.restart(0, None);
+        for name in written {
+            world.put(0, name, json!({ "status": "active" }));
+        }
+        world.settle();
+        world.heal();
+        world.settle();
+        world.settle();
+        assert!(world.has_converged());
+        let restarted = world.id(0).to_string();
+        let of_peers = observations(&world, 1).into_iter().filter(|report| report.observer != restarted);
+        assert_eq!(of_peers.count(), reports, "{written:?}");
+    }
+}
+
+#[test]
 fn a_restarted_member_is_reported_if_it_wrote_while_unreachable() {
     let mut world = TestCluster::new(3);
     world.partition(&[0], &[1, 2]);

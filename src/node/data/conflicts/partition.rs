@@ -36,8 +36,11 @@ pub enum PartitionError {
     /// No finished partition has this id.
     #[error("there is no finished partition `{0}`: `folkmoot partition ls` lists them")]
     NotFound(String),
-    /// The report shows only one side so far.
-    #[error("the report shows only one side: wait until it is complete, or use `folkmoot conflicts resolve`")]
+    /// The report shows only one side, for example because a node reached both ends of the broken links.
+    #[error(
+        "the report shows all nodes on one side, so there is no side to choose: list the conflicts with `folkmoot \
+         conflicts ls`, and decide each with `folkmoot conflicts resolve`"
+    )]
     OneSide,
     /// The report does not show exactly one side with a quorum.
     #[error("the report does not show exactly one side with a quorum: keep `newest`, or name a side")]
