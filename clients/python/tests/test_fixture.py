@@ -63,7 +63,7 @@ def test_a_conflict_is_told_with_its_writes_and_only_the_partition_that_separate
 @pytest.mark.folkmoot(nodes=2)
 def test_a_broken_rule_is_told_with_the_writes_and_the_kills(cluster: Cluster) -> None:
     a, b = cluster.nodes
-    with pytest.raises(ClusterError, match="unknown field type `counter`"):
+    with pytest.raises(ClusterError, match="unknown field type `tally`"):
         cluster.put_schema("apps", {"fields": {"n": {"type": "tally"}}})
     cluster.put_schema("apps", {"rules": [{"name": "one address", "exclusive": "ip"}]})
     cluster.kill(b)
