@@ -283,12 +283,14 @@ mod tests {
         }
         for advice in &all {
             let mut command = &program;
+            let mut is_value = false;
             for word in advice.split(' ').take_while(|word| !["--", ""].contains(word)) {
                 if let Some(option) = word.strip_prefix("--") {
                     assert!(command.get_arguments().any(|it| it.get_long() == Some(option)), "{advice}");
-                } else if word.starts_with(char::is_lowercase) && !word.contains('/') {
+                } else if word.starts_with(char::is_lowercase) && !word.contains('/') && !is_value {
                     command = command.find_subcommand(word).filter(|it| !it.is_hide_set()).expect(advice);
                 }
+                is_value = word.starts_with("--");
             }
         }
     }
