@@ -10,11 +10,12 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::codec::decode_serde;
 use folkmoot_core::engine::StoreLoader;
 use folkmoot_core::engine::hooks::Hooks;
-use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_core::engine::paxos::acceptor::RegisterRecord;
+use folkmoot_core::engine::paxos::{DocumentRegister, Warning};
 use folkmoot_core::engine::rows::persist::StoreTree;
 use folkmoot_node::store::{self, LogWriter, StoreKind};
 use serde_json::{Value, json};
@@ -22,7 +23,8 @@ use serde_json::{Value, json};
 use super::fixtures;
 use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run};
 
-/// Lists of requests: a method, a path, a body, and the parts of the answer that matter. People write this file.
+/// Lists of requests: a method, a path, a body, and the parts of the answer that matter. A media type may follow the
+/// method after a space. People write this file.
 pub const REQUESTS: &str = "requests.json";
 
 #[tokio::test]
@@ -56,6 +58,19 @@ async fn a_directory_of_version_0_2_gets_the_new_format_at_once_and_an_open_gate
     node.stop().await;
     let restored = launch(dir, "oak", "sled").with(format!("--restore={}/backups", dir.display())).start().await;
     assert_eq!(gate(&restored).await["open"], true);
+}
+
+#[tokio::test]
+async fn a_node_warns_that_variants_can_mix_only_while_its_gate_is_closed() {
+    let cluster = Cluster::start(1).await;
+    let upgraded = of_version("0.2", cluster.dir()).start().await;
+    let typed = [("content-type", "application/vnd.folkmoot.typed+json")];
+    let job = json!({ "fields": { "phase": { "Done": { "code": 0 } } }, "indivisible": [["phase"]] });
+    for node in [&cluster[0], &upgraded] {
+        node.http.ask("PATCH", "/v1/docs/jobs/j?upsert=true", &typed, job.clone()).await.ok();
+    }
+    upgraded.logs("can mix two variants").await;
+    assert!(!cluster[0].stderr().contains("can mix two variants"));
 }
 
 /// A node of 0.4.0 decided `host` and `rack` of two documents, deleted both, and created them again. Then a node of
@@ -124,15 +139,57 @@ fn recorded_votes_name_the_holders_of_locks() {
         };
         // From 0.4 on, a renewal stores the holder's writes, and a takeover notes that some may be missing.
         let has_handovers = !folder.ends_with("0.2") && !folder.ends_with("0.3");
+        // From 0.5 on, a lock also names the node of its holder.
+        let holder_nodes = usize::from(has_handovers && !folder.ends_with("0.4"));
         for (name, holder) in [("stored", "ada"), ("logged", "bob")] {
             let lock = read(name);
             let held = lock.held.unwrap();
             assert_eq!((lock.token, held.holder.as_str(), held.lease_ms), (1, holder, 86_400_000));
             assert_eq!(!lock.handover.writes.is_empty(), has_handovers, "{folder:?}: {name}");
             assert!(!lock.handover.is_incomplete, "{folder:?}: {name}");
+            assert_eq!(lock.handover.holder_nodes.len(), holder_nodes, "{folder:?}: {name}");
         }
         assert!(!has_handovers || read("expired").handover.is_incomplete, "{folder:?}");
     }
+}
+
+/// On a single node, a warning ends before it can be recorded. These are the bytes of docs/internals/formats.md.
+#[test]
+fn the_bytes_of_a_warning_of_missing_writes_stay() {
+    let warning = Warning { nodes: [NodeId([5; 32])].into(), writes: [(7, 9)].into(), is_anywhere: false };
+    let mut register = DocumentRegister::default();
+    let unused = register.encode();
+    register.lock.handover.is_incomplete = true;
+    register.lock.handover.holder_nodes = vec![NodeId([3; 32])];
+    register.lock.handover.warning = Some(Box::new(warning));
+    let parts: [&[u8]; 8] = [
+        &[1 + 4 + 8],
+        &unused[1..], // as in every version
+        b"\x02AQ",    // the text of an empty session token
+        &[1],         // one node of the holder
+        &[3; 32],
+        &[1, 1], // a warning, with one node
+        &[5; 32],
+        &[1, 7, 9, 0], // one write, and no other suspects
+    ];
+    assert_eq!(register.encode(), parts.concat());
+    assert_eq!(DocumentRegister::decode(Some(&parts.concat())), Ok(register));
+}
+
+/// Five starts of a node, whose clock was three days behind, added 1, 10, 100, 1,000 and 10,000 to three counters. The
+/// second then set `reset` to 7, and removed `removed`. A sixth start with the right clock marked the first four as
+/// ended, and folded their shares.
+#[tokio::test]
+async fn counters_with_the_folded_shares_of_ended_starts_keep_their_values() {
+    let cluster = Cluster::empty().await;
+    unpack(Path::new(fixtures::ROOT), "folded-by-0.5", cluster.dir());
+    let node = launch(cluster.dir(), "ash", "sled").start().await;
+    assert_eq!(node.http.fields("hits/all").await, json!({ "total": 11_111, "reset": 11_107, "removed": 11_100 }));
+    node.http.ask("PATCH", "/v1/docs/hits/all", &[], json!({ "reset": 0, "removed": null })).await.ok();
+    for field in ["total", "reset", "removed"] {
+        node.http.incr("hits/all", field, 1).await.ok();
+    }
+    assert_eq!(node.http.fields("hits/all").await, json!({ "total": 11_112, "reset": 1, "removed": 1 }));
 }
 
 /// A node with the recorded directory of this version. Its gate is not open for any later one.
@@ -215,8 +272,9 @@ async fn send(node: &Node, folder: &Path, list: &str) {
     let lists: Value = serde_json::from_slice(&fs::read(folder.join(REQUESTS)).unwrap()).unwrap();
     let requests: Vec<(String, String, Value, Value)> = serde_json::from_value(lists[list].clone()).unwrap();
     for (method, path, body, expected) in requests {
-        let patch = (method == "PATCH").then_some(("content-type", "application/merge-patch+json"));
-        let answer = node.http.ask(&method, &path, patch.as_slice(), body).await.ok();
+        let usual = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
+        let (method, media) = method.split_once(' ').unwrap_or((&method, usual));
+        let answer = node.http.ask(method, &path, &[("content-type", media)], body).await.ok();
         for (pointer, value) in expected.as_object().unwrap() {
             assert_eq!(answer.pointer(pointer), Some(value), "{folder:?}: {pointer} of {path}: {answer}");
         }

@@ -212,8 +212,24 @@ fn samples() -> Vec<Message<'static>> {
         ConsensusMessage::SurveyUnlessSame { survey: 2, version: 7, after: Some("a".into()), digest: u128::MAX };
     let of_protocol_3 = [Message::Ballot(survey), Message::Refuse(LinkRefusal::Forgotten)];
     let frontier = [Dot::new(Slot(0), 300)];
-    let of_protocol_4 =
-        [Message::RequiredLevel(3), live(&frontier, false), live(&frontier, true), start(Some(frontier[..].into()))];
+    let heartbeat = |phase| Message::Heartbeat {
+        digests,
+        report: Vec::new(),
+        voters: 7,
+        has_data: true,
+        times: Timestamps::default(),
+        attributes: MemberAttributes::default(),
+        status: HeartbeatStatus { kind: HeartbeatKind::Steady, phase, cannot_write: false, votes: 0 },
+    };
+    let of_protocol_4 = [
+        Message::RequiredLevel(3),
+        live(&frontier, false),
+        live(&frontier, true),
+        start(Some(frontier[..].into())),
+        start(Some(frontier[..0].into())),
+        heartbeat(ProcessPhase::Starting),
+        heartbeat(ProcessPhase::Stopping),
+    ];
     let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
     of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).collect()
 }
