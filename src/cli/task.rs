@@ -291,7 +291,7 @@ async fn finished(client: &Client, id: &str, wait: Millis, output: Output) -> Re
             let reason = answer.stalled.remove(id).unwrap_or_else(|| format!("it is {}", task.state));
             return Err(Error::TimedOut(format!("task {id} has not finished within {wait}: {reason}")));
         }
-        for warning in reports.news(answer.stalled) {
+        for warning in reports.news(answer.stalled, answer.unknown, folkmoot_client::boot_time()) {
             output.say(format!("warning: {warning}"));
         }
         round_ms = AWAIT_ROUND_MS;

@@ -12,19 +12,18 @@ use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
 use super::error::{Error, Problem};
 use super::http::STREAM_SILENCE_MAX;
+use super::pools::{PoolSettings, Pools};
 use super::target::{Endpoint, Target};
 use super::trust::{self, Trust};
 
 /// The time limit for a connection to one address. It includes the TLS handshake.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node closes a connection after 60 idle seconds. A write that crossed that would have an unknown outcome.
-const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 /// The maximum size of an answer. A page of 1,000 documents is much smaller.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Debug, Clone)]
 pub(super) struct Connection {
-    http: reqwest::Client,
+    pools: Arc<Pools>,
     /// There is at least one endpoint.
     endpoints: Arc<[Endpoint]>,
     /// The index of the endpoint that last accepted a connection.
@@ -36,18 +35,16 @@ pub(super) struct Connection {
 impl Connection {
     pub(super) fn new(target: &Target) -> Result<Self, Error> {
         let endpoints = target.addresses.iter().map(|api| Endpoint::parse(api)).collect::<Result<Arc<[_]>, _>>()?;
-        let mut builder =
-            reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(IDLE_TIME_MAX);
-        match &*endpoints {
-            [Endpoint { socket: Some(path), .. }] => builder = builder.unix_socket(path.clone()),
-            all if !all.is_empty() && all.iter().all(|endpoint| endpoint.socket.is_none()) => {}
+        let socket = match &*endpoints {
+            [Endpoint { socket: Some(path), .. }] => Some(path.clone()),
+            all if !all.is_empty() && all.iter().all(|endpoint| endpoint.socket.is_none()) => None,
             _ => return Err(Error::Address("a client needs one Unix socket, or at least one URL".to_owned())),
-        }
+        };
         let trust = endpoints.iter().any(Endpoint::uses_tls).then_some(&target.trust);
-        let built = trust::configure(builder, trust)?.redirect(reqwest::redirect::Policy::none()).build();
+        let built = Pools::new(PoolSettings { socket, tls: trust::tls_config(trust)? });
         let advice = if matches!(trust, Some(Trust::System)) { ". Use a client string, or --ca-file" } else { "" };
-        let http = built.map_err(|error| Error::Setup(chain(&error) + advice))?;
-        let connection = Self { http, endpoints, current: Arc::default(), authorization: None };
+        let pools = Arc::new(built.map_err(|error| Error::Setup(chain(&error) + advice))?);
+        let connection = Self { pools, endpoints, current: Arc::default(), authorization: None };
         target.token.iter().try_fold(connection, |connection, token| connection.with_token(token))
     }
 
@@ -93,7 +90,7 @@ impl Connection {
     /// Starts a request. `path` starts with a slash. Pass the request to [`Connection::send`].
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request =
-            self.http.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
+            self.pools.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
         // With this header, the node refuses to create a document that does not belong in its reserved collection.
         let request = request.header("folkmoot-strict", "1");
         self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
@@ -138,7 +135,8 @@ impl Connection {
     /// The timeout of the request ends with the head of its answer, because the body may be on a slow link.
     async fn execute(&self, api: &str, mut request: Request) -> Result<Response, Error> {
         let limit = request.timeout_mut().take().unwrap_or(Duration::MAX);
-        unless_silent(api, limit, self.http.execute(request)).await
+        let pool = self.pools.current().map_err(|error| Error::Setup(chain(&error)))?;
+        unless_silent(api, limit, pool.execute(request)).await
     }
 }
 

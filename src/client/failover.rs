@@ -238,7 +238,7 @@ impl Failover {
 }
 
 /// Once the deadline has passed, waits for `answer` only while the node answers health checks.
-pub(super) async fn unless_frozen<T>(
+pub async fn unless_frozen<T>(
     client: Client,
     deadline: Deadline,
     answer: impl Future<Output = Result<T, Error>>,

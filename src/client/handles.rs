@@ -2,16 +2,16 @@
 //! [`folkmoot_handles`], which the node uses too.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
-use folkmoot_contract::{CollectionSchema, Durability, Group, Listing, Receipt, Search};
+use folkmoot_contract::{CollectionSchema, Durability, Listing, Receipt, Search};
 use folkmoot_handles::backend::{
-    self, Backend, Fields, Grant, Indivisible, NextTask, PlanUpdate, Reply, Stored, Write,
+    self, Backend, Fields, Grant, Indivisible, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write,
 };
 use folkmoot_handles::background::{Caller, InFlight};
 use folkmoot_handles::{Collection, CollectionEvent, Handle, Lock, LockOptions, Query, Queue, WorkOptions, Written};
@@ -115,7 +115,7 @@ enum Remote {
 }
 
 impl Remote {
-    /// A client starts its session only now, because that needs a runtime.
+    /// A client starts its session only now, because many clients never need one.
     fn session(&self) -> &Session {
         match self {
             Self::Client(client) => client.handles.get_or_init(|| client.session(SessionOptions::default())),
@@ -144,7 +144,7 @@ impl Remote {
             let body = Body::typed(&json!({ "fields": fields, "indivisible": indivisible }));
             match session.patch(address, body, &options.with_upsert(true))?.await {
                 // A node of 0.4 knows no indivisible objects, and no member writes any while it is in the cluster.
-                Err(SessionError::Refused(problem)) if problem.status == 415 => {}
+                Err(SessionError::Refused(problem)) if problem.status == 415 => warn_of_mixed_variants(),
                 written => return written,
             }
         }
@@ -165,7 +165,7 @@ impl Remote {
             let body = Body::typed(&json!({ "ops": ops, "indivisible": indivisible }));
             match session.patch(address, body, &options)?.receipt().await {
                 // The node runs 0.4, as in `put`.
-                Err(SessionError::Refused(problem)) if problem.status == 415 => {}
+                Err(SessionError::Refused(problem)) if problem.status == 415 => warn_of_mixed_variants(),
                 written => return written,
             }
         }
@@ -268,29 +268,12 @@ impl Backend for Remote {
         })
     }
 
-    fn find<'a>(&'a self, collection: &'a str, mut query: Query) -> Reply<'a, Vec<(String, Fields)>> {
+    fn search<'a>(&'a self, collection: &'a str, query: &'a Query, after: Option<String>) -> Reply<'a, SearchPage> {
         Box::pin(async move {
-            let mut found = Vec::new();
-            let mut after = None;
-            let limit = query.limit.unwrap_or(usize::MAX);
-            while found.len() < limit {
-                query.limit = Some(limit - found.len());
-                let page = self.page(collection, &query, after).await?;
-                found.extend(page.items.into_iter().map(|document| (document.id, document.fields)));
-                if let (Some(at), Some(coverage)) = (&mut query.at, page.coverage) {
-                    coverage.pin(at);
-                }
-                after = page.next;
-                if after.is_none() {
-                    break;
-                }
-            }
-            Ok(found)
+            let Listing { items, next, coverage, findings, .. } = self.page(collection, query, after).await?;
+            let items = items.into_iter().map(|document| (document.id, document.fields)).collect();
+            Ok(SearchPage { items, next, groups: findings.groups, coverage })
         })
-    }
-
-    fn count<'a>(&'a self, collection: &'a str, query: Query) -> Reply<'a, Vec<Group>> {
-        Box::pin(async move { Ok(self.page(collection, &query, None).await?.findings.groups.unwrap_or_default()) })
     }
 
     fn watch(&self, collection: &str, filter: &str) -> BoxStream<'static, Result<CollectionEvent<Fields>, Error>> {
@@ -339,6 +322,17 @@ impl Backend for Remote {
     ) -> Reply<'a, NextTask> {
         Box::pin(async move { Ok(self.leases().claim(queue, options, wait, caller).await?) })
     }
+}
+
+/// Call this if a node of 0.4 has refused a write with indivisible objects.
+pub(super) fn warn_of_mixed_variants() {
+    static WARNING: Once = Once::new();
+    WARNING.call_once(|| {
+        tracing::warn!(
+            "the node runs version 0.4, which cannot keep a nested struct or enum whole, so concurrent writes can mix \
+             two variants. Change each such field at one node only, until all members are upgraded"
+        );
+    });
 }
 
 fn write_options(durability: Durability) -> WriteOptions {

@@ -44,8 +44,8 @@ const OLDER_DATA: &str = "no reachable node has everything that was read before:
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections. Their concurrent
 /// writes of documents also share requests, and each write still gets its own result.
 ///
-/// **Create a new client in each tokio runtime.** Its collections and queues send their writes from a task of the
-/// runtime that first used them. Those writes wait while nobody drives that runtime, and fail once it has ended.
+/// Any number of tokio runtimes can use one client, so it can be a `static` that your tests share. The queued writes of
+/// all clients are sent by one thread, which starts with the first session, collection, lock or queue that you use.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(super) connection: Connection,

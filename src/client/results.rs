@@ -16,8 +16,9 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use super::nodes::{Nodes, Request};
+use super::runtimes::spawn_in_background;
 use super::session::parse;
-use super::{Body, SessionError};
+use super::{Body, SessionError, boot_time};
 
 const SHORT_ROUND: Duration = Duration::from_millis(50);
 
@@ -31,7 +32,7 @@ impl Results {
     /// Starts the task that asks the nodes. It ends when the session is closed or dropped.
     pub(super) fn start(nodes: Arc<Nodes>) -> Self {
         let (sender, arrivals) = mpsc::channel(AWAITED_TASKS_MAX);
-        tokio::spawn(async move {
+        spawn_in_background(async move {
             tokio::select! {
                 biased;
                 () = nodes.closed() => {}
@@ -107,8 +108,8 @@ async fn ask(nodes: &Nodes, awaited: AwaitedTasks) -> Result<FinishedTasks, Sess
 fn settle(waiters: &mut Waiters, reports: &mut StallReports, answer: Result<FinishedTasks, SessionError>) {
     let refusal = |problem| SessionError::Refused(serde_json::from_value(problem).unwrap_or_default());
     let outcomes: Vec<_> = match answer {
-        Ok(FinishedTasks { items, refused, stalled }) => {
-            for warning in reports.news(stalled) {
+        Ok(FinishedTasks { items, refused, stalled, unknown }) => {
+            for warning in reports.news(stalled, unknown, boot_time()) {
                 tracing::warn!("{warning}");
             }
             let refused = refused.into_iter().map(|(id, problem)| (id, Err(refusal(problem))));

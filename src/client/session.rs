@@ -63,7 +63,7 @@ pub struct Session {
 }
 
 impl Client {
-    /// Starts a session with the nodes of this client. Call it inside a Tokio runtime.
+    /// Starts a session with the nodes of this client.
     pub fn session(&self, options: SessionOptions) -> Session {
         let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
         Session {

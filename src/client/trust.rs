@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use reqwest::ClientBuilder;
 use ring::digest::{SHA256, digest};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -33,8 +32,9 @@ pub enum Trust {
     KeyHash([u8; 32]),
 }
 
-/// Sets up TLS. A client for plain HTTP passes `None`. It reads no file, so it also works on a host without CAs.
-pub(super) fn configure(builder: ClientBuilder, trust: Option<&Trust>) -> Result<ClientBuilder, Error> {
+/// The settings of TLS, or `None` for the defaults of reqwest. A client for plain HTTP passes no `trust`. It reads no
+/// file, so it also works on a host without CAs.
+pub(super) fn tls_config(trust: Option<&Trust>) -> Result<Option<ClientConfig>, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let algorithms = provider.signature_verification_algorithms;
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -48,10 +48,10 @@ pub(super) fn configure(builder: ClientBuilder, trust: Option<&Trust>) -> Result
         Some(Trust::System) => {
             // reqwest loads the CAs of the system, and uses the provider of the process. The program may have set one.
             let _ = rustls::crypto::ring::default_provider().install_default();
-            return Ok(builder);
+            return Ok(None);
         }
     };
-    Ok(builder.tls_backend_preconfigured(config.with_no_client_auth()))
+    Ok(Some(config.with_no_client_auth()))
 }
 
 fn read_roots(path: &Path) -> Result<RootCertStore, Error> {

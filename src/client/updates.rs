@@ -8,6 +8,7 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path};
+use super::handles::warn_of_mixed_variants;
 use super::nodes::{Nodes, Request};
 use super::session::parse;
 use super::writes::UpdatePlace;
@@ -80,7 +81,12 @@ async fn write(
     let body = typed.unwrap_or_else(|| Body { media: MEDIA, ..patch.clone() });
     match place.write(request(body)).await {
         // A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
-        Err(SessionError::Refused(problem)) if problem.status == 415 => place.write(request(patch)).await,
+        Err(SessionError::Refused(problem)) if problem.status == 415 => {
+            if !indivisible.is_empty() {
+                warn_of_mixed_variants();
+            }
+            place.write(request(patch)).await
+        }
         written => written,
     }
 }

@@ -18,6 +18,7 @@ use super::address::query;
 use super::backlog::{Backlog, UpdateId, WriteResult};
 use super::nodes::{Nodes, Request, SILENCE_MAX};
 use super::retry::locked;
+use super::runtimes::spawn_in_background;
 use super::{Answer, Error, Priority, SessionError, shared};
 
 /// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
@@ -25,8 +26,8 @@ use super::{Answer, Error, Priority, SessionError, shared};
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
 /// One write gets at most this many new tickets. Only a load balancer makes so many stale.
 const RENEWALS_MAX: usize = 8;
-const RUNTIME_ENDED: &str = "the tokio runtime that first used this client or session has ended, so nothing was \
-                             written: create a new `Client` in each runtime";
+const NO_SENDER: &str = "the task that sends the writes of this session does not run, so nothing was written. Look for \
+                         the cause in the log, and create a new `Client`";
 
 /// The result of a queued write. If you drop it, the write stays in the queue.
 #[derive(Debug)]
@@ -49,7 +50,7 @@ impl Pending<Receipt> {
 }
 
 fn answer_of(outcome: Result<WriteResult, oneshot::error::RecvError>) -> WriteResult {
-    outcome.map_err(|_| SessionError::OutcomeUnknown("the runtime has stopped".to_owned()))?
+    outcome.map_err(|_| SessionError::OutcomeUnknown("the task that sends the writes has ended".to_owned()))?
 }
 
 fn parse_result<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
@@ -71,7 +72,7 @@ impl Writes {
         let backlog = watch::Sender::new(Backlog::default());
         let writes = Self { backlog: backlog.clone(), wake, queue_max: nodes.options.queue_max };
         let sender = Sender { nodes, backlog, ticket: None, number: 0, confirmed: None, sharing: Sharing::default() };
-        tokio::spawn(sender.run(woken));
+        spawn_in_background(sender.run(woken));
         writes
     }
 
@@ -109,7 +110,7 @@ impl Writes {
 
     /// Changes the backlog, and wakes the sender.
     fn modify<T>(&self, change: impl FnOnce(&mut Backlog) -> Result<T, SessionError>) -> Result<T, SessionError> {
-        let mut outcome = Err(SessionError::Invalid(RUNTIME_ENDED.to_owned()));
+        let mut outcome = Err(SessionError::Invalid(NO_SENDER.to_owned()));
         if !self.wake.is_closed() {
             self.backlog.send_modify(|backlog| outcome = change(backlog));
             let _ = self.wake.try_send(());
@@ -298,7 +299,7 @@ impl Sender {
     }
 }
 
-/// If the runtime stops, nobody may wait for a result any longer.
+/// If the task panics, nobody may wait for a result any longer.
 impl Drop for Sender {
     fn drop(&mut self) {
         self.backlog.send_modify(|backlog| *backlog = Backlog::default());

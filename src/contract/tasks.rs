@@ -1,6 +1,7 @@
 //! `/v1/tasks` and `/v1/queues`: tasks, each given to one worker at a time.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use folkmoot_base::task_state::TaskState;
 use folkmoot_base::tasks::{Retention, Task};
@@ -131,21 +132,38 @@ pub struct FinishedTasks {
     /// The problem of each id that is malformed, or that the token may not read.
     pub refused: BTreeMap<String, Value>,
     /// For each task that will not finish unless something changes, the reason and what to do about it: a prerequisite
-    /// has failed, the node reaches no quorum, or the task has not arrived during a wait of at least 5 s.
+    /// has failed, or the node reaches no quorum.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stalled: BTreeMap<String, String>,
+    /// The ids that the node does not know. They may be wrong, or their tasks may still be on the way from other nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown: Vec<String>,
 }
+
+/// A task may be on its way from another node, so a wait reports it only if it is still unknown after this time.
+const ARRIVAL_TIME: Duration = Duration::from_secs(5);
+const UNKNOWN: &str = "the node does not know it. The id may be wrong, or the task may have expired";
 
 /// Remembers why awaited tasks are stalled, so that a wait tells each reason once.
 #[derive(Debug, Default)]
-pub struct StallReports(BTreeMap<String, String>);
+pub struct StallReports {
+    reasons: BTreeMap<String, String>,
+    unknown_since: BTreeMap<String, Duration>,
+}
 
 impl StallReports {
-    /// Returns a warning for each new reason in `stalled`. Tasks with the same reason share a warning.
-    pub fn news(&mut self, stalled: BTreeMap<String, String>) -> Vec<String> {
+    /// Takes these parts of [`FinishedTasks`], and returns a warning for each new reason. Tasks with the same reason
+    /// share a warning. `now` is the time on any monotonic clock.
+    pub fn news(&mut self, mut stalled: BTreeMap<String, String>, unknown: Vec<String>, now: Duration) -> Vec<String> {
+        for id in unknown {
+            let since = *self.unknown_since.entry(id.clone()).or_insert(now);
+            if now >= since + ARRIVAL_TIME {
+                stalled.entry(id).or_insert_with(|| UNKNOWN.to_owned());
+            }
+        }
         let mut by_reason: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for (id, reason) in stalled {
-            if self.0.insert(id.clone(), reason.clone()).as_ref() != Some(&reason) {
+            if self.reasons.insert(id.clone(), reason.clone()).as_ref() != Some(&reason) {
                 by_reason.entry(reason).or_default().push(id);
             }
         }
@@ -158,7 +176,8 @@ impl StallReports {
 
     /// Forgets the tasks that nobody waits for any more.
     pub fn retain(&mut self, is_awaited: impl Fn(&str) -> bool) {
-        self.0.retain(|id, _| is_awaited(id));
+        self.reasons.retain(|id, _| is_awaited(id));
+        self.unknown_since.retain(|id, _| is_awaited(id));
     }
 }
 

@@ -10,7 +10,7 @@ use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::keeper::NotRenewed;
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::{Task, TaskSpec};
-use folkmoot_contract::{Durability, Group, IdempotencyKey};
+use folkmoot_contract::{Coverage, Durability, Group, IdempotencyKey};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use json_patch::Patch;
@@ -61,16 +61,35 @@ pub trait Backend: Send + Sync {
     /// Reads a document and applies the patch of `plan`. Starts again if the document has changed in between.
     fn update<'a>(&'a self, address: Address, plan: PlanUpdate<'a>, durability: Durability) -> Reply<'a, Written>;
 
+    /// Returns the page of a query that follows `after`.
+    fn search<'a>(&'a self, collection: &'a str, query: &'a Query, after: Option<String>) -> Reply<'a, SearchPage>;
+
     /// Returns the documents of a query with their ids, from all pages.
-    fn find<'a>(&'a self, collection: &'a str, query: Query) -> Reply<'a, Vec<(String, Fields)>>;
+    fn find<'a>(&'a self, collection: &'a str, mut query: Query) -> Reply<'a, Vec<(String, Fields)>> {
+        Box::pin(async move {
+            let mut found = Vec::new();
+            let mut after = None;
+            let limit = query.limit.unwrap_or(usize::MAX);
+            while found.len() < limit {
+                query.limit = Some(limit - found.len());
+                let page = self.search(collection, &query, after).await?;
+                found.extend(page.items);
+                if let (Some(at), Some(coverage)) = (&mut query.at, page.coverage) {
+                    coverage.pin(at);
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+            Ok(found)
+        })
+    }
 
     /// Returns all documents with their ids.
     fn list<'a>(&'a self, collection: &'a str) -> Reply<'a, Vec<(String, Fields)>> {
         self.find(collection, Query::default())
     }
-
-    /// Counts the documents of a query that has `count_by`.
-    fn count<'a>(&'a self, collection: &'a str, query: Query) -> Reply<'a, Vec<Group>>;
 
     /// Streams the documents that match, and then their changes. The stream ends only after an error.
     fn watch(&self, collection: &str, filter: &str) -> BoxStream<'static, Result<CollectionEvent<Fields>, Error>>;
@@ -109,6 +128,19 @@ pub struct Stored {
     pub fields: Fields,
     /// The fields whose time to live has passed.
     pub expired: Vec<String>,
+}
+
+/// One page of the results of a query.
+#[derive(Debug)]
+pub struct SearchPage {
+    /// The documents with their ids.
+    pub items: Vec<(String, Fields)>,
+    /// The value of `after` for the next page. `None` on the last page.
+    pub next: Option<String>,
+    /// The counts, if the query has `count_by`.
+    pub groups: Option<Vec<Group>>,
+    /// Present if the query is about the past.
+    pub coverage: Option<Coverage>,
 }
 
 /// A change of one document.

@@ -231,7 +231,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// Counts the documents of a query for each value of a field. The largest count comes first.
     pub async fn count_by(&self, field: &str, query: impl Into<Query>) -> Result<Vec<Group>, Error> {
         let query = Query { count_by: Some(field.to_owned()), ..query.into() };
-        self.backend.count(&self.name, query).await
+        Ok(self.backend.search(&self.name, &query, None).await?.groups.unwrap_or_default())
     }
 
     /// Streams all documents, then [`CollectionEvent::Synced`], and then each change. The stream skips nothing, even if

@@ -1,5 +1,6 @@
 """Waits for the end of tasks. The node does the waiting, and many callers share one request."""
 
+from time import monotonic
 from typing import Any
 
 from .drivers import Flag
@@ -14,6 +15,9 @@ WAITERS_MAX = 900
 SHORT = 0.05
 # Only an answer tells that a task is stalled, so a long request is shorter than a node would allow.
 LONG = 10.0
+# A task may be on its way from another node, so a wait reports it only if it is still unknown after this many seconds.
+ARRIVAL_TIME = 5.0
+UNKNOWN = "the node does not know it. The id may be wrong, or the task may have expired"
 
 
 class Results:
@@ -44,6 +48,7 @@ class _Group:
         self._nodes, self.waiters, self.changed, self.job = nodes, dict[Flag[Any], str](), Flag[None](), Flag[Any]()
         # The last reason for which each waiter was warned that its task is stalled.
         self._reasons = dict[Flag[Any], str]()
+        self._unknown_since = dict[str, float]()
 
     async def serve(self) -> None:
         nodes, retry = self._nodes, self._nodes.retry()
@@ -68,7 +73,14 @@ class _Group:
                 task.set(finished[id])
             elif problem := answer["refused"].get(id):
                 task.set(error=Refused(problem["status"], problem))
-        self._warn_of_stalls(waiters, answer.get("stalled", {}))
+        overdue = self._overdue(answer.get("unknown", []))
+        self._warn_of_stalls(waiters, dict.fromkeys(overdue, UNKNOWN) | answer.get("stalled", {}))
+
+    def _overdue(self, unknown: list[str]) -> list[str]:
+        """The ids that should have reached the node by now."""
+        now = monotonic()
+        self._unknown_since = {id: self._unknown_since.get(id, now) for id in unknown}
+        return [id for id, since in self._unknown_since.items() if now - since >= ARRIVAL_TIME]
 
     def _warn_of_stalls(self, waiters: dict[Flag[Any], str], stalled: dict[str, str]) -> None:
         """Tells each reason once. Tasks with the same reason share a warning."""

@@ -4,7 +4,7 @@ import hashlib
 import json
 import zlib
 from collections.abc import AsyncGenerator, Iterator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
@@ -17,6 +17,7 @@ from websockets.protocol import State
 from websockets.uri import parse_uri
 
 from .documents import Document
+from .drivers import Driver, Flag
 from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal
 from .nodes import Nodes
 from .target import base_of
@@ -138,6 +139,7 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
     socket = ClientProtocol(parse_uri(f"ws{url.removeprefix('http')}/v1/ws"), max_size=EVENT_BYTES_MAX)
     (request := socket.connect()).headers.update(nodes.headers)
     socket.send_request(request)
+    heartbeat = _Heartbeat(nodes.driver, connection, socket)
     try:
         nodes.connections.busy.add(connection)
         while not nodes.closed:
@@ -151,7 +153,11 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
                     frame, pieces = _decode(pieces, texts), []
                     if frame["type"] == "error":
                         raise refusal(frame["problem"]["status"], json.dumps(frame["problem"]).encode())
+                    if frame["type"] == "hello":
+                        heartbeat.start(frame["timeout_ms"] / 1000 / 4)
+                    heartbeat.lend_connection()
                     yield frame
+                    await heartbeat.take_connection()
                     reply = {"type": "ack", "seq": frame["seq"]} if frame["type"] == "event" else None
                 if reply and socket.state is State.OPEN:
                     socket.send_text(json.dumps(reply).encode())
@@ -159,8 +165,55 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
     except (Broken, KeyError, ValueError, zlib.error) as error:
         raise Unavailable(f"the connection to {nodes.urls[node]} broke: {error}") from error
     finally:
+        heartbeat.stop()
         nodes.connections.busy.discard(connection)
         connection.close()
+
+
+class _Heartbeat:
+    """Keeps a connection open while the caller works on an event, and so answers no ping.
+
+    It sends pongs, to which the node does not reply (RFC 6455, section 5.5.3).
+    """
+
+    def __init__(self, driver: Driver, connection: Connection, socket: ClientProtocol) -> None:
+        self._driver = driver
+        self._connection = connection
+        self._socket = socket
+        self._stopped = Flag[None]()
+        # It has one element while nobody uses the connection. A mutex could deadlock a signal handler.
+        self._turn = list[None]()
+
+    def start(self, interval: float) -> None:
+        # An exit handler cannot start a thread. Its subscription then resumes after a long pause.
+        with suppress(Unavailable):
+            self._driver.spawn(partial(self._run, interval), is_lasting=True)
+
+    def stop(self) -> None:
+        self._stopped.set()
+
+    def lend_connection(self) -> None:
+        self._turn.append(None)
+
+    async def take_connection(self) -> None:
+        while not self._try_take_connection():
+            await self._driver.wait(seconds=0.001)
+
+    def _try_take_connection(self) -> bool:
+        try:
+            self._turn.pop()
+        except IndexError:
+            return False
+        return True
+
+    async def _run(self, interval: float) -> None:
+        while not await self._driver.wait(self._stopped, seconds=interval):
+            if self._try_take_connection():
+                try:
+                    self._socket.send_pong(b"")
+                    self._connection.send(b"".join(self._socket.data_to_send()))
+                finally:
+                    self.lend_connection()
 
 
 async def _receive(connection: Connection, socket: ClientProtocol, nodes: Nodes, node: int) -> list[Any]:

@@ -34,6 +34,21 @@ def test_a_wait_names_the_failed_prerequisite_once_and_ends_after_its_retry(
         assert caplog.text.count("still waiting") == 1
 
 
+def test_a_wait_warns_once_of_an_unknown_id_although_its_requests_are_short(
+    nodes: list[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    with ThreadPoolExecutor() as threads, folkmoot.connect(nodes[0], timeout=4) as client:
+        queue = client.queue("unknown")
+        result = threads.submit(client.tasks.result, "typo")
+        until(lambda: "task typo: the node does not know it" in caplog.text)
+        queue.push(None, id="typo")
+        task = queue.claim()
+        assert task
+        task.complete("late")
+        assert result.result(60) == "late"
+        assert caplog.text.count("still waiting") == 1
+
+
 def test_waits_without_a_quorum_say_so(caplog: pytest.LogCaptureFixture) -> None:
     with Cluster(3) as cluster, ThreadPoolExecutor() as threads, folkmoot.connect(cluster.nodes[0].api) as client:
         id = client.queue("q").push(None)

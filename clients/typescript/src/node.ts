@@ -15,6 +15,10 @@ import { distrust, targetOf } from "./target.js";
 
 export * from "./index.js";
 
+const FAKE_TIMERS =
+  "fake timers can make this client hang, because its HTTP library needs real ones. " +
+  'Call `jest.useFakeTimers({ doNotFake: ["setImmediate", "queueMicrotask"] })`, or leave both out of `toFake`';
+
 export interface ClientOptions extends portable.ClientOptions {
   /** A file that `folkmoot keys show --ca` wrote. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
   caFile?: string;
@@ -37,6 +41,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
   const agents = new Map<string, undici.Agent>();
   // An agent forgets a WebSocket. If its node is frozen, it would never close, and keep the program running.
   const sockets = new Set<Socket>();
+  let hasWarnedOfTimers = false;
 
   function newAgent(socketPath: string | undefined, connections?: number): undici.Agent {
     const connector = undici.buildConnector({ ...trust, socketPath, timeout: CONNECT_TIMEOUT_MS });
@@ -83,6 +88,12 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
     socket(url, headers) {
       const { base, dispatcher } = route(url, "subscriptions");
       return new undici.WebSocket(socketUrl(base), { headers, dispatcher }) as any;
+    },
+    warnOfHang(warn) {
+      // Jest, Vitest and Sinon all mark their fakes in this way.
+      if (hasWarnedOfTimers || !("clock" in setImmediate || "clock" in queueMicrotask)) return;
+      hasWarnedOfTimers = true;
+      warn(FAKE_TIMERS);
     },
     needsLogin: false,
     hasUnixSockets: true,

@@ -34,6 +34,8 @@ export interface Platform {
   /** True if `socket` cannot send headers. */
   needsLogin: boolean;
   hasUnixSockets: boolean;
+  /** Gets the chance to warn before each request, if something in the program will make that request hang. */
+  warnOfHang?(warn: Warn): void;
   /** The default suits Node. */
   limits?: Limits;
   /** Gets the signal that aborts when the client is closed. */
@@ -170,6 +172,7 @@ export class Nodes {
   /** One attempt at one node. */
   async send(node: number, request: Request, clock?: string, timeoutMs = this.timeoutMs, signal?: AbortSignal) {
     if (this.isClosed) throw new Unavailable("the client is closed");
+    this.platform.warnOfHang?.(this.warn);
     const [url, attempt] = [this.urls[node]!, scope([this.closing.signal, signal], timeoutMs)];
     const headers = { ...this.headers, ...request.headers, ...(clock === undefined ? {} : { [CLOCK]: clock }) };
     const init = { method: request.method, body: request.body, headers, signal: attempt.signal };

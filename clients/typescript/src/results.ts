@@ -13,11 +13,16 @@ const IDS_MAX = 1_000;
 const SHORT_ROUND_MS = 50;
 /** Only an answer tells that a task is stalled, so a round is shorter than a node would allow. */
 const LONG_ROUND_MS = 10_000;
+/** A task may be on its way from another node, so a wait reports it only if it is still unknown after this time. */
+const ARRIVAL_MS = 5_000;
+const UNKNOWN = "the node does not know it. The id may be wrong, or the task may have expired";
 
 interface Waiter {
   id: string;
   /** The last reason for which the caller was warned that the task is stalled. */
   reason?: string;
+  /** The time of the first answer that did not know the task. */
+  unknownSinceMs?: number;
   resolve(task: ApiObject): void;
   reject(error: unknown): void;
 }
@@ -72,8 +77,9 @@ export class Results {
     try {
       const ids = waiters.map(({ id }) => id);
       const ask = (wait_ms: number) => this.ask({ ids, wait_ms }, signal);
-      const { items, refused, stalled = {} } = await this.nodes.limits.waits.others.turn(waitMs, signal, ask, hasTasks);
-      this.warnOfStalls(waiters, stalled);
+      const answer = await this.nodes.limits.waits.others.turn(waitMs, signal, ask, hasTasks);
+      const { items, refused, stalled = {}, unknown = [] } = answer;
+      this.warnOfStalls(waiters, stalled, new Set(unknown));
       const tasks = new Map<string, ApiObject>(items.map((task: ApiObject) => [task.id, task]));
       for (const { id, resolve, reject } of waiters) {
         if (tasks.has(id)) resolve(tasks.get(id)!);
@@ -87,10 +93,12 @@ export class Results {
   }
 
   /** Tells each reason once. Tasks with the same reason share a warning. */
-  private warnOfStalls(waiters: Waiter[], stalled: Record<string, string>): void {
+  private warnOfStalls(waiters: Waiter[], stalled: Record<string, string>, unknown: Set<string>): void {
     const byReason = new Map<string, Set<string>>();
     for (const waiter of waiters) {
-      const reason = Object.hasOwn(stalled, waiter.id) && stalled[waiter.id];
+      const nowMs = performance.now();
+      const isOverdue = unknown.has(waiter.id) && nowMs - (waiter.unknownSinceMs ??= nowMs) >= ARRIVAL_MS;
+      const reason = Object.hasOwn(stalled, waiter.id) ? stalled[waiter.id] : isOverdue && UNKNOWN;
       if (!reason || reason === waiter.reason || !this.waiters.has(waiter)) continue;
       waiter.reason = reason;
       byReason.set(reason, (byReason.get(reason) ?? new Set<string>()).add(waiter.id));

@@ -82,6 +82,20 @@ test("a wait names the failed prerequisite once, and ends after its retry", LIMI
   assert.match(stalls.join("\n"), /^still waiting for the task ship: its prerequisite compile has failed[^\n]*$/);
 });
 
+test("a wait warns once of an unknown id, although its requests are short", LIMIT, async (t) => {
+  const warnings = [];
+  const warned = gate();
+  const onWarning = (text) => text.startsWith("still waiting") && warned.open(warnings.push(text));
+  const client = connect(t, undefined, { onWarning, timeoutMs: 4_000 });
+  const result = client.tasks.result("typo");
+  await warned.opened;
+  const queue = client.queue("unknown");
+  await queue.push(null, { id: "typo" });
+  await (await queue.claim()).complete("late");
+  assert.equal(await result, "late");
+  assert.match(warnings.join("\n"), /^still waiting for the task typo: the node does not know it[^\n]*$/);
+});
+
 test("a read follows the writes that nobody has awaited", LIMIT, async (t) => {
   const client = connect(t);
   void client.put("drafts/a", { n: 1 });

@@ -24,3 +24,17 @@ test("Jest's jsdom, which has the conditions of both Node and a browser, gets th
   const flags = ["--conditions=browser", "-p", 'require.resolve("folkmoot-client")'];
   assert.match(execFileSync(process.execPath, flags, options), /dist.cjs.index\.js/);
 });
+
+test("a client warns once of fake timers, and not of real ones", async (t) => {
+  const warnings = [];
+  const client = new Client({ nodes: "http://127.0.0.1:1", onWarning: (text) => warnings.push(text) });
+  t.after(() => client.close());
+  const warningsAfterRead = async () => {
+    await assert.rejects(client.get("notes/a"));
+    return warnings.filter((it) => it.includes("doNotFake")).length;
+  };
+  assert.equal(await warningsAfterRead(), 0);
+  queueMicrotask.clock = {};
+  t.after(() => delete queueMicrotask.clock);
+  assert.deepEqual([await warningsAfterRead(), await warningsAfterRead()], [1, 1]);
+});

@@ -127,8 +127,8 @@ pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output
     let client = api.client()?;
     let cache = client.cache();
     match command {
-        CacheCommand::Run(args) => run::run(cache, args, output).await,
-        CacheCommand::Warm(args) => run::warm(cache, args, output).await,
+        CacheCommand::Run(args) => run::run(&client, args, output).await,
+        CacheCommand::Warm(args) => run::warm(&client, args, output).await,
         CacheCommand::Get { tool, key } => output.answer(cache.get(&tool, &key).await?, |hit| hit.value.to_string()),
         CacheCommand::Put { tool, key, value, keep } => {
             let value = if value == "-" { input::body(&value)? } else { input::value(&value)? };

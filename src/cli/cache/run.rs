@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use folkmoot_client::CacheClient;
+use folkmoot_client::{Client, Deadline, unless_frozen};
 use folkmoot_contract::{CacheAnswer, CacheLease, CacheLookup, ProblemKind, WAIT_MS_MAX};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::{EntryOptions, Key, Stored, VALUE_BYTES_MAX};
@@ -82,16 +82,16 @@ struct FillArgs {
 }
 
 pub async fn run(
-    cache: CacheClient<'_>,
+    client: &Client,
     CacheRunArgs { key, keys, jobs, fill }: CacheRunArgs,
     output: Output,
 ) -> Result<(), Error> {
     if let Some(keys) = keys {
-        return warm(cache, WarmArgs { keys, jobs, fill }, output).await;
+        return warm(client, WarmArgs { keys, jobs, fill }, output).await;
     }
     let key = key.map_or_else(|| key_of(&fill.command), Ok)?;
     fill.check(&key)?;
-    let lease = match fill.look_up(cache, &key).await {
+    let lease = match fill.look_up(client, &key).await {
         Ok(CacheAnswer::Hit(hit)) if output.json => return output.compact(&json!({ "hit": true, "value": hit.value })),
         Ok(CacheAnswer::Hit(hit)) => return print(&hit.value, output),
         Ok(CacheAnswer::Fill { lease }) => Some(CacheLease { key, lease }),
@@ -108,7 +108,7 @@ pub async fn run(
         }
     };
     let shows = !output.json;
-    let (value, _) = fill.compute(cache, lease, &fill.command, shows, output).await?;
+    let (value, _) = fill.compute(client, lease, &fill.command, shows, output).await?;
     match value {
         _ if shows => Ok(()),
         Some(value) => output.compact(&json!({ "hit": false, "value": value })),
@@ -116,7 +116,7 @@ pub async fn run(
     }
 }
 
-pub async fn warm(cache: CacheClient<'_>, args: WarmArgs, output: Output) -> Result<(), Error> {
+pub async fn warm(client: &Client, args: WarmArgs, output: Output) -> Result<(), Error> {
     let WarmArgs { keys, jobs, fill } = args;
     if !fill.command.iter().any(|argument| argument == PLACEHOLDER) {
         return Err(Error::Usage(
@@ -128,7 +128,7 @@ pub async fn warm(cache: CacheClient<'_>, args: WarmArgs, output: Output) -> Res
     let text = if keys.as_os_str() == "-" { input::stdin()? } else { input::file(&keys)? };
     let keys: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
     keys.iter().try_for_each(|key| fill.check(key))?;
-    let mut results = stream::iter(keys).map(|key| fill.warm(cache, key, output)).buffer_unordered(jobs.into());
+    let mut results = stream::iter(keys).map(|key| fill.warm(client, key, output)).buffer_unordered(jobs.into());
     let mut present = 0;
     let mut computed = 0;
     let mut failed = 0;
@@ -162,13 +162,16 @@ impl FillArgs {
     }
 
     /// Repeats the lookup until `wait` is over, because one request can wait only for a short time.
-    async fn look_up(&self, cache: CacheClient<'_>, key: &str) -> Result<CacheAnswer, folkmoot_client::Error> {
+    async fn look_up(&self, client: &Client, key: &str) -> Result<CacheAnswer, folkmoot_client::Error> {
         let began = Instant::now();
         let left_ms = || self.wait.0.saturating_sub(began.elapsed().as_millis() as u64);
+        // The first request does not wait. If it did, a frozen node would look like one that waits for a value.
+        let mut wait_ms = 0;
         loop {
-            let wait_ms = left_ms().min(WAIT_MS_MAX);
             let lookup = CacheLookup { key: key.to_owned(), lease_ms: self.lease.0, wait_ms };
-            match cache.lookup(&self.tool, &lookup).await {
+            let answer = client.cache().lookup(&self.tool, &lookup);
+            let answer = if wait_ms == 0 { answered_at_once(client, answer).await } else { answer.await };
+            match answer {
                 Ok(CacheAnswer::Busy) => {}
                 // If all these callers ran the command now, they would overload the tool.
                 Err(folkmoot_client::Error::Refused(problem))
@@ -178,14 +181,15 @@ impl FillArgs {
                 }
                 answer => return answer,
             }
-            if left_ms() == 0 {
+            wait_ms = left_ms().min(WAIT_MS_MAX);
+            if wait_ms == 0 {
                 return Ok(CacheAnswer::Busy);
             }
         }
     }
 
-    async fn warm(&self, cache: CacheClient<'_>, key: &str, output: Output) -> Result<Warmed, Error> {
-        let failure = match self.look_up(cache, key).await? {
+    async fn warm(&self, client: &Client, key: &str, output: Output) -> Result<Warmed, Error> {
+        let failure = match self.look_up(client, key).await? {
             CacheAnswer::Hit(_) => return Ok(Warmed::Present),
             CacheAnswer::Busy | CacheAnswer::Full => "the cache is busy with other callers".to_owned(),
             CacheAnswer::Fill { lease } => {
@@ -193,7 +197,7 @@ impl FillArgs {
                     |argument: &OsString| if argument == PLACEHOLDER { key.into() } else { argument.clone() };
                 let command: Vec<OsString> = self.command.iter().map(with_key).collect();
                 let lease = Some(CacheLease { key: key.to_owned(), lease });
-                match self.compute(cache, lease, &command, false, output).await {
+                match self.compute(client, lease, &command, false, output).await {
                     Ok((_, true)) => return Ok(Warmed::Computed),
                     Ok((_, false)) => "the output was not stored".to_owned(),
                     Err(error) => error.to_string(),
@@ -208,7 +212,7 @@ impl FillArgs {
     /// of the cache is only a warning, because the command has done its work.
     async fn compute(
         &self,
-        cache: CacheClient<'_>,
+        client: &Client,
         lease: Option<CacheLease>,
         command: &[OsString],
         shows: bool,
@@ -218,7 +222,7 @@ impl FillArgs {
         let renew = async {
             loop {
                 tokio::time::sleep(Duration::from_millis(self.lease.0 / 3)).await;
-                let _ = cache.renew(&self.tool, &lease).await;
+                let _ = client.cache().renew(&self.tool, &lease).await;
             }
         };
         let executed = tokio::select! {
@@ -226,11 +230,12 @@ impl FillArgs {
             never = renew => never,
         };
         let Ok(Some(value)) = executed else {
-            let _ = tokio::time::timeout(RELEASE_TIME_MAX, cache.release(&self.tool, &lease)).await;
+            let _ = tokio::time::timeout(RELEASE_TIME_MAX, client.cache().release(&self.tool, &lease)).await;
             return executed.inspect(|_| output.say("not cached: the output is above 1 MiB")).map(|_| (None, false));
         };
         let entry = self.keep.entry(lease.key, value, Some(lease.lease));
-        let outcome = cache.put(&self.tool, &entry).await.map(|stored| stored.outcome);
+        let stored = answered_at_once(client, client.cache().put(&self.tool, &entry)).await;
+        let outcome = stored.map(|stored| stored.outcome);
         let wanted = if self.keep.replicate { Stored::Replicated } else { Stored::Local };
         match &outcome {
             Ok(outcome) if [wanted, Stored::Superseded].contains(outcome) => {}
@@ -239,6 +244,14 @@ impl FillArgs {
         }
         Ok((Some(entry.value), matches!(outcome, Ok(Stored::Local | Stored::Replicated | Stored::Superseded))))
     }
+}
+
+/// For a request that does not wait at the node. A slow node gets its time, but a frozen one is left after 2 s.
+async fn answered_at_once<T>(
+    client: &Client,
+    answer: impl Future<Output = Result<T, folkmoot_client::Error>>,
+) -> Result<T, folkmoot_client::Error> {
+    unless_frozen(client.clone(), Deadline::after(Duration::ZERO), answer).await
 }
 
 /// Runs a command, and returns its stdout as a value. Returns `None` if the output is too large for the cache. If

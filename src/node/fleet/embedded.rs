@@ -6,7 +6,6 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::Group;
 use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_contract::boot_clock::boot_time;
@@ -17,7 +16,7 @@ use folkmoot_fleet::leases::{HostRenewer, NotRenewed, Renewer};
 use folkmoot_fleet::tasks::{self, Ended, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
-    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, Stored, Write,
+    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write,
 };
 use folkmoot_handles::background::{Caller, InFlight, Operation, is_temporary, pause};
 use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
@@ -126,24 +125,11 @@ impl Backend for Embedded {
         })
     }
 
-    fn find<'a>(&'a self, collection: &'a str, mut query: Query) -> Reply<'a, Vec<(String, Fields)>> {
+    fn search<'a>(&'a self, collection: &'a str, query: &'a Query, after: Option<String>) -> Reply<'a, SearchPage> {
         Box::pin(async move {
-            let mut found = Vec::new();
-            let mut after = None;
-            let limit = query.limit.unwrap_or(usize::MAX);
-            while found.len() < limit {
-                query.limit = Some(limit - found.len());
-                let page = self.0.find(collection, &query, Paging { after, ..Paging::default() }).await?;
-                found.extend(page.items.into_iter().map(|(id, resolved)| (id, resolved.view.fields)));
-                if let (Some(at), Some(coverage)) = (&mut query.at, page.coverage) {
-                    coverage.pin(at);
-                }
-                after = page.next;
-                if after.is_none() {
-                    break;
-                }
-            }
-            Ok(found)
+            let found = self.0.find(collection, query, Paging { after, ..Paging::default() }).await?;
+            let items = found.items.into_iter().map(|(id, resolved)| (id, resolved.view.fields)).collect();
+            Ok(SearchPage { items, next: found.next, groups: found.groups, coverage: found.coverage })
         })
     }
 
@@ -155,12 +141,6 @@ impl Backend for Embedded {
             tokio::task::coop::consume_budget().await;
             Ok(documents)
         })
-    }
-
-    fn count<'a>(&'a self, collection: &'a str, query: Query) -> Reply<'a, Vec<Group>> {
-        Box::pin(
-            async move { Ok(self.0.find(collection, &query, Paging::default()).await?.groups.unwrap_or_default()) },
-        )
     }
 
     fn watch(&self, collection: &str, filter: &str) -> BoxStream<'static, Result<CollectionEvent<Fields>, Error>> {

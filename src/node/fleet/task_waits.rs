@@ -13,12 +13,8 @@ use crate::Error;
 use crate::data::watch::{WatchError, WatchRegistration};
 use crate::runtime::watchers::WatchInterest;
 
-/// A task may be on its way from another node, so only a wait of this length reports that it is unknown.
-const ARRIVAL_TIME: Duration = Duration::from_secs(5);
-
 const NO_QUORUM: &str =
     "the node reaches no quorum, which a task needs to finish. `folkmoot members ls --voters` shows the voters";
-const UNKNOWN: &str = "the node does not know it. The id may be wrong, or the task may have expired";
 
 impl Tasks {
     /// Waits until one of these tasks is done, failed or cancelled, and returns the ids of all that are. It also waits
@@ -60,15 +56,10 @@ impl Tasks {
         }
     }
 
-    /// Says of each task that cannot finish by itself why that is so, after a wait of the length `waited`. It tells
-    /// only of the prerequisites that `may_read` allows.
+    /// Says of each task that cannot finish by itself why that is so. It tells only of the prerequisites that
+    /// `may_read` allows.
     #[doc(hidden)]
-    pub fn stalled(
-        &self,
-        ids: &BTreeSet<String>,
-        waited: Duration,
-        may_read: impl Fn(&String) -> bool,
-    ) -> BTreeMap<String, String> {
+    pub fn stalled(&self, ids: &BTreeSet<String>, may_read: impl Fn(&String) -> bool) -> BTreeMap<String, String> {
         let has_quorum = self.0.host.read_replica(|replica| replica.membership().check_quorum().is_ok());
         self.0.with_index(|index| {
             let blockers = index.root_blockers(ids.iter().map(String::as_str));
@@ -76,11 +67,17 @@ impl Tasks {
                 // Without a quorum, the node may not have heard of a retry.
                 _ if !has_quorum => Some(NO_QUORUM.to_owned()),
                 Some(blocker) => may_read(&blocker.id).then(|| advice(blocker)),
-                None => (waited >= ARRIVAL_TIME && !index.contains(id)).then(|| UNKNOWN.to_owned()),
+                None => None,
             };
             let unfinished = ids.iter().filter(|id| !index.is_finished(id));
             unfinished.filter_map(|id| Some((id.clone(), reason(id)?))).collect()
         })
+    }
+
+    /// The ids of which this node has no task.
+    #[doc(hidden)]
+    pub fn unknown(&self, ids: &BTreeSet<String>) -> Vec<String> {
+        self.0.with_index(|index| ids.iter().filter(|id| !index.contains(id)).cloned().collect())
     }
 
     async fn warn_of_stalls(&self, ids: &BTreeSet<String>) -> Infallible {
@@ -88,7 +85,7 @@ impl Tasks {
         let mut reports = StallReports::default();
         let mut waited = Duration::ZERO;
         loop {
-            for warning in reports.news(self.stalled(ids, waited, |_| true)) {
+            for warning in reports.news(self.stalled(ids, |_| true), self.unknown(ids), waited) {
                 tracing::warn!("{warning}");
             }
             tokio::time::sleep(round).await;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use folkmoot_contract::{
     AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, LockToken, QueueClaim, QueueClaimRequest, QueueRetried, QueueRetry,
@@ -223,7 +223,6 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
     let tasks = req.node.tasks();
     let withdrawn = withdrawn(&req);
     let wait = req.wait(if refused.is_empty() { wait_ms } else { 0 }).await?;
-    let started = Instant::now();
     let ids = tokio::select! {
         biased;
         () = req.node.stopping() => return Err(Problem::new(Kind::ShuttingDown, "this node stops: ask another one")),
@@ -243,8 +242,9 @@ async fn finished(req: ApiRequest, AwaitedTasks { ids, wait_ms }: AwaitedTasks) 
             break;
         }
     }
-    let stalled = tasks.stalled(&allowed, started.elapsed(), |id| check_readable(&req, [id]).is_ok());
-    let mut answer = answer(&req.clock_now(), &FinishedTasks { items, refused, stalled });
+    let stalled = tasks.stalled(&allowed, |id| check_readable(&req, [id]).is_ok());
+    let unknown = tasks.unknown(&allowed);
+    let mut answer = answer(&req.clock_now(), &FinishedTasks { items, refused, stalled, unknown });
     answer.0.extensions_mut().insert(OnlyRead);
     Ok(answer)
 }

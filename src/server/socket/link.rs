@@ -24,10 +24,11 @@ use crate::http::problem::{Kind, Problem};
 use crate::http::stream::{Stream, Transport};
 use crate::http::{gzip, wire};
 
-/// The largest frame of a client has a filter of 1 KiB, a prefix, a position and a clock.
-const MESSAGE_BYTES_MAX: usize = 8 << 10;
+/// The largest frame of a client subscribes to an inbox. It has 3 KiB of names, a position of 4 KiB, and a clock of up
+/// to 7 KiB.
+const MESSAGE_BYTES_MAX: usize = 16 << 10;
 /// The size limit of a message, including its fragment headers. It stops an endless series of empty fragments.
-const MESSAGE_WIRE_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
+const MESSAGE_WIRE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 const READ_BYTES: usize = 1 << 10;
 /// The write buffer grows to the largest fragment, and never shrinks.
 const FRAGMENT_BYTES: usize = 8 << 10;
@@ -79,7 +80,7 @@ impl End {
                 Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/data/websocket.md")))
             }
             Self::TooLarge => {
-                let detail = "a frame can have at most 8 KiB: shorten the filter or the other options of `subscribe`";
+                let detail = "a frame can have at most 16 KiB: shorten the filter or the other options of `subscribe`";
                 Some(Problem::new(Kind::BodyTooLarge, detail))
             }
             _ => None,
@@ -90,7 +91,7 @@ impl End {
         let (code, reason) = match self {
             Self::Left => return None,
             Self::Stopping => (1001, "the node stops"),
-            Self::TooLarge => (1009, "a message can have at most 8 KiB"),
+            Self::TooLarge => (1009, "a message can have at most 16 KiB"),
             Self::BadFrame(_) => (CLOSE_BAD_FRAME, "invalid frame"),
             Self::BadToken => (CLOSE_BAD_TOKEN, "the token expired or was revoked"),
             Self::Silent => (CLOSE_TIMEOUT, "the client did not answer a ping"),

@@ -124,17 +124,46 @@ async fn an_update_through_a_client_waits_for_its_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_has_outlived_its_runtime_says_so() {
-    let node = Node::builder().start().await.unwrap();
-    let stats = client_of(&node).await.collection::<Value>("stats").unwrap();
-    let count_in_new_runtime = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(stats.incr("a", "n", 1))
+async fn a_client_works_in_a_runtime_whether_the_earlier_ones_have_ended_or_stand_still() {
+    let cluster = cluster().await;
+    let client = client_of(&cluster.nodes()[0]).await;
+    let use_everything = async move |round: u64| {
+        let stats = client.collection::<Value>("stats").unwrap();
+        stats.incr("a", "n", 1).await.unwrap();
+        assert_eq!(stats.get("a").await.unwrap(), Some(json!({ "n": round })));
+        client.lock("l").run(&lock_options("ada"), |_| async {}).await.unwrap();
+        client.get("/healthz").await.unwrap();
     };
-    let count_twice = move || [count_in_new_runtime(), count_in_new_runtime()];
-    let [first, second] = tokio::task::spawn_blocking(count_twice).await.unwrap();
-    first.unwrap();
-    let error = second.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid, "a later attempt cannot succeed");
-    assert!(error.to_string().contains("create a new `Client` in each runtime"), "{error}");
+    let in_four_runtimes = move || {
+        let mut idle = Vec::new();
+        for round in 1..=4 {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async { timeout(LIMIT, use_everything(round)).await.unwrap() });
+            if round > 1 {
+                idle.push(runtime);
+            }
+        }
+    };
+    tokio::task::spawn_blocking(in_four_runtimes).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queued_write_and_the_waits_for_tasks_outlive_the_runtime_that_began_the_session() {
+    let node = Node::builder().start().await.unwrap();
+    // The port refuses connections until the socket listens.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let client = Client::new(&socket.local_addr().unwrap().to_string()).unwrap();
+    let push_and_end = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let _entered = runtime.enter();
+        let session = client.session(Default::default());
+        let pushed = session.push("q", &Default::default()).unwrap();
+        (session, pushed)
+    };
+    let (session, pushed) = tokio::task::spawn_blocking(push_and_end).await.unwrap();
+    tokio::spawn(folkmoot::server::serve(node.clone(), socket.listen(8).unwrap(), Default::default(), pending()));
+    let id = timeout(LIMIT, pushed).await.unwrap().unwrap().id;
+    session.cancel_task(&id).await.unwrap();
+    assert_eq!(timeout(LIMIT, session.finished_task(&id)).await.unwrap().unwrap().id, id);
 }

@@ -66,15 +66,28 @@ async fn a_wait_names_the_prerequisite_at_the_root_unless_the_token_may_not_read
     let awaited = json!({ "ids": ["ship", "sound", "not-here-yet"] });
     let answer = http.post("/v1/results", awaited.clone()).await.ok();
     assert_eq!(Vec::from_iter(answer["stalled"].as_object().unwrap().keys()), ["ship"]);
+    assert_eq!(answer["unknown"], json!(["not-here-yet"]));
     let said = node.cli(&["task", "show", "ship", "--wait=1s"]).await;
     assert!(said.failed(10).contains("within 1s: its prerequisite compile is cancelled"), "{said:?}");
 
     let limited = format!("Bearer {}", secret(http, "read", "tasks/s*").await);
     let hidden = http.ask("POST", "/v1/results", &[("authorization", limited.as_str())], awaited.clone()).await.ok();
     assert_eq!(hidden["stalled"], Value::Null);
+    assert_eq!(hidden["unknown"], Value::Null);
 
     node.cli(&["task", "retry", "compile"]).await.ok();
     assert_eq!(http.post("/v1/results", awaited).await.ok()["stalled"], Value::Null);
+}
+
+#[test]
+fn an_id_is_reported_once_when_it_has_been_unknown_for_five_seconds_however_short_the_requests_are() {
+    let mut reports = folkmoot_contract::StallReports::default();
+    for second in 0..20 {
+        let unknown = if second < 3 { vec!["late".into(), "typo".into()] } else { vec!["typo".into()] };
+        let warnings = reports.news(Default::default(), unknown, Duration::from_secs(100 + second));
+        assert_eq!(warnings.len(), usize::from(second == 5), "{second}: {warnings:?}");
+        assert!(warnings.iter().all(|text| text.contains("task typo: the node does not know it")), "{warnings:?}");
+    }
 }
 
 #[tokio::test]

@@ -264,6 +264,21 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
 }
 
 #[tokio::test]
+async fn a_command_does_not_wait_for_a_node_that_freezes_while_it_runs_or_before() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    let script = format!("kill -STOP {}; echo out", node.pid());
+    let args = ["cache", "run", "sh", "--api", &node.http.base, "--", "sh", "-c", &script];
+    // By themselves, the requests would wait for 45 s and for 30 s.
+    for expected in ["not cached", "runs without the cache"] {
+        let ended = run(&args, Duration::from_secs(25)).await;
+        assert_eq!(ended.ok(), "out\n");
+        assert!(ended.stderr.contains(expected) && ended.stderr.contains("it hangs"), "{ended:?}");
+    }
+    node.thaw();
+}
+
+#[tokio::test]
 async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     let cluster = Cluster::start(2).await;
     cluster[0].http.keep_workers_alive().await;

@@ -2,7 +2,9 @@
 //! its durability. Also has the receipt of a write, and helpers such as create-if-absent and read-modify-write.
 
 use folkmoot_core::document::{Address, Indivisible};
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::tasks::{Task, retention};
 use folkmoot_fleet::{Host, deciding};
 use serde_json::{Map, Value as Json};
 use tokio::sync::OwnedMutexGuard;
@@ -93,13 +95,32 @@ impl DataNode {
             let decided = Box::pin(self.decide(&write.address, &write.decision()?)).await?;
             return Ok(decided_receipt(self, &decided));
         }
+        if writes.iter().any(|write| !write.indivisible.is_empty()) {
+            warn_if_variants_can_mix(self);
+        }
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
+        let deleted_tasks = self.tasks_deleted_by(&writes);
         let transaction = Transaction::new(origin, writes, durability);
         let bytes = transaction.bytes;
         let applied = self.apply(transaction).await;
         drop(update_lock);
         share_thread(bytes).await;
-        self.finish_write(applied?, durability).await
+        let applied = applied?;
+        // A deletion needs no quorum, so it stands even if the voters do not hear of it.
+        if !deleted_tasks.is_empty()
+            && let Err(error) = Box::pin(retention::free_ids(self, &deleted_tasks)).await
+        {
+            tracing::warn!(%error, "the voters still remember deleted tasks: do not use their ids again");
+        }
+        self.finish_write(applied, durability).await
+    }
+
+    fn tasks_deleted_by(&self, writes: &[DocumentWrite]) -> Vec<Task> {
+        let task_of = |write: &DocumentWrite| {
+            let view = self.read_replica(|replica| replica.view(write.address.as_str()))?;
+            Some(Task::of(write.address.id(), &view.fields, Vec::new()))
+        };
+        writes.iter().filter(|write| write.deletes_task()).filter_map(task_of).collect()
     }
 
     /// Like [`Node::write`], for the edits of applications. They write only differences.
@@ -238,4 +259,17 @@ pub fn decided_receipt(node: &DataNode, decided: &Decided) -> Receipt {
     let token = node.written_token();
     let durability = Durability::Quorum;
     Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false, put_as_edit: false }
+}
+
+/// An open gate never closes, so only the first write with indivisible objects has to look at it.
+fn warn_if_variants_can_mix(node: &DataNode) {
+    node.state.mixed_variants_warning.call_once(|| {
+        if !node.read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5)) {
+            tracing::warn!(
+                "this node cannot keep a nested struct or enum whole while a member may run version 0.4, so concurrent \
+                 writes can mix two variants. Change each such field at one node only, until `folkmoot status` no \
+                 longer shows a closed gate"
+            );
+        }
+    });
 }

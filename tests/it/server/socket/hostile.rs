@@ -117,6 +117,33 @@ async fn a_flood_is_slowed_down_and_bad_frames_close_their_connection() {
 }
 
 #[tokio::test]
+async fn the_longest_names_position_and_clock_fit_into_one_frame() {
+    use base64::Engine;
+    use folkmoot_contract::base::session::TOKEN_REPLICAS_MAX;
+    use folkmoot_fleet::messages::{GROUPS_MAX, PAGE_MAX};
+
+    let cluster = Cluster::start(1).await;
+    let mut peer = Peer::open(&cluster[0].http).await;
+    // Each replica has a key of 5 bytes, and the longest number.
+    let entry = |replica: usize| [&replica.to_le_bytes()[..5], &[0xff; 9], &[1]].concat();
+    let empty = folkmoot::SessionToken::default().to_string();
+    let base64 = base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    let mut clock = base64.decode(empty).unwrap();
+    clock.extend((0..TOKEN_REPLICAS_MAX).flat_map(entry));
+    let request = json!({
+        "kind": "messages",
+        "name": "n".repeat(128),
+        "groups": Vec::from_iter((0..GROUPS_MAX).map(|group| format!("{group:0128}"))),
+        "task": "t".repeat(512),
+        "since": format!("m{}", String::from_iter((0..PAGE_MAX).map(|stream| format!("{stream:08}AAAAAAAB")))),
+        "clock": base64.encode(clock),
+    });
+    // The node has read the frame, and has none of these replicas.
+    let answer = peer.try_subscribe(request).await;
+    assert_eq!(answer["problem"]["type"], "urn:folkmoot:problem:behind", "{answer}");
+}
+
+#[tokio::test]
 async fn a_wrong_subscription_gets_an_error_and_the_connection_stays() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
