@@ -744,7 +744,7 @@ impl Node {
             TaskLifetime::UntilNodeStops,
             crate::runtime::watchdog::count_ticks(node.inner.clone()),
         );
-        supervisor.spawn("cursors", TaskLifetime::UntilNodeStops, crate::data::find::forget_idle_cursors(node.clone()));
+        supervisor.spawn("cursors", TaskLifetime::UntilNodeStops, crate::data::find::free_search_memory(node.clone()));
         supervisor.spawn("keys", TaskLifetime::UntilDone, crate::cluster::keys::distribute_keys(members.keys()));
         supervisor.spawn(
             "knowledge",

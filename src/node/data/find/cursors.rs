@@ -8,8 +8,6 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::data::DataNode;
-
 /// A cursor expires when nobody has used it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// The memory of all cursors. This is enough for about eight lists of a million documents.
@@ -101,6 +99,10 @@ impl Cursors {
         make_room(&mut open);
         Some(order)
     }
+
+    pub fn drop_expired(&self) {
+        self.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
+    }
 }
 
 fn bytes_of(order: &SortedNames) -> usize {
@@ -119,14 +121,6 @@ fn make_room(open: &mut VecDeque<Cursor>) {
         && let Some(oldest) = open.pop_front()
     {
         bytes -= oldest.bytes;
-    }
-}
-
-/// Drops expired cursors for as long as the node exists.
-pub(crate) async fn forget_idle_cursors(node: DataNode) {
-    let mut due = tokio::time::interval(IDLE_MAX / 10);
-    while node.tick(&mut due).await {
-        node.state.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
     }
 }
 

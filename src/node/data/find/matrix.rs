@@ -52,6 +52,15 @@ impl MatrixCache {
         drop(dropped);
         matrix
     }
+
+    /// Drops each matrix that mostly has the rows of deleted documents. Only a search would remove these rows, and
+    /// nobody searches a collection that is gone.
+    pub fn drop_outdated(&self, document_count: impl Fn(&str) -> usize) {
+        // This copy also makes sure that the matrices are freed without the lock.
+        let mut outdated = Vec::from_iter(self.0.lock().all.iter().map(|(_, matrix)| matrix.clone()));
+        outdated.retain(|matrix| 2 * document_count(&matrix.collection) < matrix.rows.read().len());
+        self.0.lock().all.retain(|(_, matrix)| !outdated.iter().any(|other| Arc::ptr_eq(matrix, other)));
+    }
 }
 
 impl MatrixCacheEntries {
@@ -241,6 +250,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::data::find::scheduler::free_unused;
+    use crate::data::past::tests::put;
     use crate::data::watch::overflow_ring;
     use crate::{DocumentWrite, Node, WriteBody};
 
@@ -260,6 +271,22 @@ mod tests {
             (0..rounds * MATRICES_MAX).for_each(|n| drop(search(format!("{rows} {rounds} {n}"), rows)));
             assert_eq!(large.upgrade().is_some(), stays, "{rounds} rounds with {rows} rows");
         }
+    }
+
+    #[tokio::test]
+    async fn the_embeddings_of_a_deleted_collection_are_freed_without_another_search() {
+        let node = Node::builder().start().await.unwrap();
+        let searches = &node.data().state.searches;
+        let mut matrices = Vec::new();
+        for collection in ["deleted", "kept"] {
+            put(&node, &format!("{collection}/a"), json!({ "embedding": [1, 0] })).await;
+            node.nearest(collection, NearestQuery::of(Embedding::pack(&[1.0, 0.0]))).await.unwrap();
+            matrices.push(Arc::downgrade(&searches.matrices.get_or_create(collection, "embedding")));
+        }
+        let deletion = DocumentWrite::new("deleted/a".parse().unwrap(), WriteBody::Delete);
+        node.write(vec![deletion], Durability::Memory).await.unwrap();
+        free_unused(node.data());
+        assert_eq!(Vec::from_iter(matrices.iter().map(|matrix| matrix.upgrade().is_some())), [false, true]);
     }
 
     #[tokio::test]

@@ -25,11 +25,12 @@ mod sorted;
 mod tests;
 mod validation;
 
-pub(crate) use cursors::forget_idle_cursors;
 pub(crate) use defaults::{WithDefaults, WithFormerNames};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub(crate) use nearest::find_nearest;
 pub(crate) use request::matching_names;
 pub use request::{FindError, Found, Paging, Query, check_filter};
-pub(crate) use scheduler::{SearchPermit, SharedSearchState, run_on_search_thread, run_on_watch_thread};
+pub(crate) use scheduler::{
+    SearchPermit, SharedSearchState, free_search_memory, run_on_search_thread, run_on_watch_thread,
+};

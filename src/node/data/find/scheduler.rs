@@ -29,6 +29,8 @@ const TIME_SLICE: Duration = Duration::from_millis(100);
 const THREADS_MAX: usize = 128;
 /// The maximum number of large sorts at the same time. Each can take 128 MiB.
 const LARGE_SORTS_MAX: usize = 4;
+/// The time between two checks for cursors and embeddings that nobody needs any more.
+const FREE_EVERY: Duration = Duration::from_secs(60);
 
 /// The state that all searches of a node share: the semaphores that limit how many run at once, the cursors of sorted
 /// results, and the cached embeddings.
@@ -60,6 +62,23 @@ impl Default for SharedSearchState {
             matrices: MatrixCache::default(),
         }
     }
+}
+
+/// Frees what searches have left in memory, for as long as the node exists.
+pub(crate) async fn free_search_memory(node: DataNode) {
+    let mut due = tokio::time::interval(FREE_EVERY);
+    while node.tick(&mut due).await {
+        free_unused(&node);
+    }
+}
+
+pub(super) fn free_unused(node: &DataNode) {
+    let SharedSearchState { cursors, matrices, .. } = &node.state.searches;
+    cursors.drop_expired();
+    matrices.drop_outdated(|collection| {
+        let replica = node.inner.replica.read();
+        replica.state().collections().find(|(name, _)| *name == collection).map_or(0, |(_, count)| count)
+    });
 }
 
 /// The permit of a search to use a processor for one time slice. The search calls [`SearchPermit::yield_point`] often,
