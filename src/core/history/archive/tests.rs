@@ -421,7 +421,8 @@ fn a_large_base_is_written_in_pieces_and_not_again_for_a_few_ops() {
     let view = host.view();
     assert_eq!(view.bases.len(), 1);
     assert_eq!(view.at(HybridTime::end_of_ms(10)).documents(&Selection::default()).flatten().count(), 2);
-    let changed = view.changed_documents(&Selection::default(), HybridTime::from_ms(15)..=HybridTime::MAX, 9);
+    let changed =
+        view.changed_documents(&Selection::default(), HybridTime::from_ms(15)..=HybridTime::MAX, |_| false, 9);
     assert_eq!(changed, Ok(Some(vec![NAME.to_owned()])));
 }
 

@@ -295,11 +295,12 @@ impl ArchiveView {
     }
 
     /// The documents that can differ between the ends of `range`, sorted. `None` if they are more than `limit`, or if
-    /// ops may be missing.
+    /// ops may be missing. `is_undated` accepts the stamps that do not tell their time, and so may belong to any range.
     pub fn changed_documents(
         &self,
         selection: &Selection,
         range: RangeInclusive<HybridTime>,
+        is_undated: impl Fn(HybridTime) -> bool,
         limit: usize,
     ) -> Result<Option<Vec<String>>> {
         let Some(base) =
@@ -309,11 +310,12 @@ impl ArchiveView {
         };
         // A base has ops after its own time if a clock was ahead.
         let mut segments = self.read_from(base, *range.end(), false).segments;
-        segments.retain(|segment| segment.index.latest > *range.start());
+        segments.retain(|segment| segment.summary.kind == SegmentKind::Ops || segment.index.latest > *range.start());
+        let may_be_within = |op: &PastOp<'_>| range.contains(&op.entry.at) || is_undated(op.entry.at);
         let mut merge = SegmentMerger::new(&segments, self.replica_table(), selection, Clock::new());
         let mut names = Vec::new();
         while let Some((name, ops)) = merge.next_document()? {
-            names.extend(ops.iter().any(|op| range.contains(&op.entry.at)).then(|| name.to_owned()));
+            names.extend(ops.iter().any(may_be_within).then(|| name.to_owned()));
             if names.len() > limit {
                 return Ok(None);
             }
@@ -452,12 +454,22 @@ impl PastState<'_> {
         &'a self,
         selection: &Selection,
     ) -> impl Iterator<Item = Result<(String, Document)>> + use<'a> {
+        self.documents_with_stamps(selection, |_, _| ())
+    }
+
+    /// Like [`PastState::documents`], and calls `on_stamp` with the document and the stamp of each op that shapes this
+    /// state. These include the removals, which leave no trace in the documents.
+    pub fn documents_with_stamps<'a, F: FnMut(&str, HybridTime)>(
+        &'a self,
+        selection: &Selection,
+        mut on_stamp: F,
+    ) -> impl Iterator<Item = Result<(String, Document)>> + use<'a, F> {
         let mut merge = self.merge(selection);
         let mut has_failed = false;
         let all = std::iter::from_fn(move || {
             let next = (!has_failed).then(|| merge.next_document())?.transpose()?;
             has_failed = next.is_err();
-            Some(next.map(|(name, ops)| (name.to_owned(), self.document(name, ops))))
+            Some(next.map(|(name, ops)| (name.to_owned(), self.join_ops(name, ops, |at| on_stamp(name, at)))))
         });
         all.filter(|next| !next.as_ref().is_ok_and(|(_, document)| document.is_empty()))
     }
@@ -466,7 +478,11 @@ impl PastState<'_> {
         op.entry.at <= self.at || self.origin.covers(op.entry.dot)
     }
 
-    pub(super) fn document(&self, name: &str, mut ops: Vec<PastOp<'_>>) -> Document {
+    pub(super) fn document(&self, name: &str, ops: Vec<PastOp<'_>>) -> Document {
+        self.join_ops(name, ops, |_| ())
+    }
+
+    fn join_ops(&self, name: &str, mut ops: Vec<PastOp<'_>>, mut on_stamp: impl FnMut(HybridTime)) -> Document {
         let LiveStateInfo { clock, mutant, .. } = &self.view.live;
         ops.retain(|op| {
             self.has_happened(op) && (clock.covers(op.entry.dot) || *mutant == Some(ArchiveMutant::DiscardedReturn))
@@ -479,9 +495,13 @@ impl PastState<'_> {
         for cell in ops.chunk_by(|a, b| a.key == b.key) {
             // An op can name dots of other cells, such as the creation of its document. That replaces nothing.
             let replaced = replaced_by(if *mutant == Some(ArchiveMutant::ReplacedAcrossCells) { &ops } else { cell });
-            let alive = cell.iter().filter(|op| is_kept(op) && replaced.binary_search(&op.entry.dot).is_err());
             packed.clear();
-            alive.for_each(|op| op.entry.encode_into(&mut packed));
+            for op in cell.iter().filter(|op| replaced.binary_search(&op.entry.dot).is_err()) {
+                on_stamp(op.entry.at);
+                if is_kept(op) {
+                    op.entry.encode_into(&mut packed);
+                }
+            }
             document.put(cell[0].key, &packed);
         }
         self.omitted.adjust_expiry_marks(name, &mut document);

@@ -90,7 +90,7 @@ impl StateAtMoment {
         let [a, b] = [self, other].map(|state| state.view.as_ref().map_or(HybridTime::MAX, |_| state.coverage.at.0));
         let is_exact = self.coverage.complete && other.coverage.complete && !selection.exact;
         let changed = match other.view.as_ref().or(self.view.as_ref()).filter(|_| is_exact) {
-            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), CHANGED_MAX)?,
+            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), is_unreliable_stamp, CHANGED_MAX)?,
             None => None,
         };
         Ok(changed
@@ -117,9 +117,8 @@ impl MomentReader<'_> {
     /// The iterator blocks on files.
     pub fn documents<'a>(&'a self, selection: &'a Selection) -> DocumentIter<'a> {
         match &self.past {
-            Some(past) => Box::new(past.documents(selection).inspect(|found| {
-                if found.as_ref().is_ok_and(|(name, document)| !is_system(collection_of(name)) && is_undated(document))
-                {
+            Some(past) => Box::new(past.documents_with_stamps(selection, |name, stamp| {
+                if is_unreliable_stamp(stamp) && !is_system(collection_of(name)) {
                     self.has_undated.store(true, Ordering::Relaxed);
                 }
             })),
@@ -181,7 +180,7 @@ impl History {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
         let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
-        // A deletion leaves no entry behind, so only its op has the stamp.
+        // The state may start from a base that already lacks the document. Then only the deletion's op has the stamp.
         if let Some(view) = state.view.as_ref().filter(|_| items.is_empty()) {
             let until = HybridTime(0)..=state.coverage.at.0;
             let last =
@@ -246,10 +245,6 @@ impl History {
         let complete_from = view.complete_from().filter(|_| has_data).map(Time);
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, ..Coverage::default() }))
     }
-}
-
-fn is_undated(document: &Document) -> bool {
-    document.cells().flat_map(|cell| cell.entries()).any(|entry| is_unreliable_stamp(entry.at))
 }
 
 fn is_unreliable_stamp(stamp: HybridTime) -> bool {

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use folkmoot_contract::{Coverage, Durability, RestoreReport, RestoreRequest, Time};
 use folkmoot_core::clock::HybridTime;
-use folkmoot_core::document::Address;
+use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::Now;
+use folkmoot_core::history::archive::Selection;
 use futures::{FutureExt, StreamExt};
 use serde_json::{Value, json};
 
@@ -200,7 +201,7 @@ async fn a_read_of_the_past_warns_of_a_write_whose_clock_was_far_behind() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     jump(&node);
-    for name in ["c/changed", "c/deleted", "c/untouched"] {
+    for name in ["changed/a", "deleted/a", "emptied/a", "untouched/a"] {
         put(&node, name, json!({ "v": 1 })).await;
     }
     let at = Time(HybridTime::end_of_ms(node.history().next_stamp().unwrap().ms())).to_string();
@@ -208,9 +209,17 @@ async fn a_read_of_the_past_warns_of_a_write_whose_clock_was_far_behind() {
     drop(node);
 
     let node = start(dir.path()).await;
-    put(&node, "c/changed", json!({ "v": 2 })).await;
-    write(&node, "c/deleted", WriteBody::Delete).await;
-    for (name, is_undated) in [("c/changed", true), ("c/deleted", true), ("c/untouched", false)] {
-        assert_eq!(read_at(&node, name, &at).await.1.clock_behind, is_undated, "{name}");
+    put(&node, "changed/a", json!({ "v": 2 })).await;
+    write(&node, "deleted/a", WriteBody::Delete).await;
+    write(&node, "emptied/a", WriteBody::Edits(vec![Edit::Unset { field: "v".into() }])).await;
+    let history = node.history();
+    let moment = at.parse().unwrap();
+    for (collection, is_undated) in [("changed", true), ("deleted", true), ("emptied", true), ("untouched", false)] {
+        let (_, read) = read_at(&node, &format!("{collection}/a"), &at).await;
+        let list = history.list(collection, "", None, 10, &moment).await.unwrap();
+        let diff =
+            history.diff(&Selection::prefix(&format!("{collection}/")), &moment, &Moment::Now, 10).await.unwrap();
+        let warnings = [read, list.coverage, diff.from].map(|coverage| coverage.clock_behind);
+        assert_eq!(warnings, [is_undated; 3], "{collection}");
     }
 }
