@@ -230,7 +230,7 @@ const LINE_BYTES_MAX: usize = 48 << 20;
 /// The maximum number of attempts to send a chunk. Sending a chunk twice does no harm.
 const TRIES_MAX: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
-/// The summary names at most this many documents, and counts the rest.
+/// The summary names this many documents, and counts the rest. It always names those that are only partly written.
 const NAMED_MAX: usize = 100;
 
 pub async fn import(args: ImportArgs, output: Output) -> Result<(), Error> {
@@ -421,7 +421,7 @@ impl Summary {
     /// `document` is `None` if the line is not a document. If `is_partial` is true, `cause` names the document.
     fn refuse(&mut self, line: u64, document: Option<&Exported>, cause: &str, is_partial: bool) {
         self.refused += 1;
-        if self.problems.len() < NAMED_MAX {
+        if is_partial || self.problems.len() < NAMED_MAX {
             let document = document.map(name);
             let unwritten = document.as_ref().filter(|_| !is_partial);
             let what = unwritten.map(|name| format!("{name} was not written: ")).unwrap_or_default();

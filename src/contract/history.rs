@@ -259,7 +259,7 @@ pub struct RestoreReport {
     pub deleted: u64,
     /// The number of documents that still differ from their past state.
     pub left_alone_count: u64,
-    /// At most 1,000 of these documents. If any document is only partly written, at least one entry has `partial`.
+    /// At most 1,000 of these documents. Those that are only partly written are the last to be left out.
     pub left_alone: Vec<LeftAlone>,
     /// The planned changes. Only a dry run lists them.
     pub changes: Vec<DocumentDiff>,

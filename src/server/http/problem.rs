@@ -93,6 +93,13 @@ impl Problem {
         self
     }
 
+    /// Adds a sentence to the detail.
+    #[must_use]
+    pub(crate) fn and_say(mut self, sentence: &str) -> Self {
+        self.detail = format!("{}. {sentence}", self.detail.trim_end_matches('.'));
+        self
+    }
+
     /// Records which write of a batch failed.
     #[must_use]
     pub fn at(mut self, index: usize) -> Self {

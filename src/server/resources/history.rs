@@ -177,8 +177,8 @@ impl From<PastError> for Problem {
                 Self::new(Kind::UnreliableTime, said).with("coverage", json!(coverage))
             }
             PastError::Partial(error) => Self::from(*error),
-            PastError::Interrupted { cause, undo_at } => {
-                let is_partial = matches!(*cause, PastError::Partial(_));
+            PastError::Interrupted { cause, undo_at, partial } => {
+                let is_partial = !partial.is_empty() || matches!(*cause, PastError::Partial(_));
                 let problem = Self::new(Self::from(*cause).kind(), said);
                 let problem = problem.with("undo_at", undo_at.to_string()).with(APPLIED, true);
                 if is_partial { problem.with(super::import::PARTIAL, true) } else { problem }

@@ -65,15 +65,31 @@ async fn import(req: ApiRequest) -> HandlerResult {
         .try_for_each(|(at, name)| req.caller.check_document(name).map_err(|error| error.at(at)))?;
     let restored = stream::iter(documents).map(|document| restore(&req, document)).buffered(AT_ONCE);
     let restored: Vec<Result<Vec<String>, Problem>> = restored.collect().await;
+    let count = names.len();
+    let (refused, kept) = sort_results(names, restored)?;
+    // An empty write waits until all earlier writes are durable.
+    req.node.write(Vec::new(), durability).await.map_err(|error| failure(error.into(), &refused))?;
+    let clock = req.clock_now();
+    let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };
+    Ok(answer(&clock, &imported))
+}
+
+/// Lists the documents that differ from the backup. Fails if the node itself has failed, because it would fail for the
+/// next request, too.
+fn sort_results(
+    names: Vec<String>,
+    results: Vec<Result<Vec<String>, Problem>>,
+) -> Result<(Vec<RefusedDocument>, Vec<KeptFields>), Problem> {
     let mut refused = Vec::new();
     let mut kept = Vec::new();
-    let count = names.len();
-    for (index, (document, restored)) in names.into_iter().zip(restored).enumerate() {
-        match restored {
+    let mut of_the_node = None;
+    for (index, (document, result)) in names.into_iter().zip(results).enumerate() {
+        match result {
             Ok(fields) if fields.is_empty() => {}
             Ok(fields) => kept.push(KeptFields { index, document, fields }),
-            // The node itself failed, and would fail for the next document, too. Other documents may be written.
-            Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem.with(APPLIED, true)),
+            Err(problem) if of_the_node.is_none() && OF_THE_NODE.contains(&problem.kind()) => {
+                of_the_node = Some(problem)
+            }
             Err(problem) => {
                 let cause = problem.detail().to_owned();
                 let partial = problem.has_member(PARTIAL);
@@ -81,11 +97,21 @@ async fn import(req: ApiRequest) -> HandlerResult {
             }
         }
     }
-    // An empty write waits until all earlier writes are durable.
-    req.node.write(Vec::new(), durability).await.map_err(|error| Problem::from(error).with(APPLIED, true))?;
-    let clock = req.clock_now();
-    let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };
-    Ok(answer(&clock, &imported))
+    match of_the_node {
+        Some(problem) => Err(failure(problem, &refused)),
+        None => Ok((refused, kept)),
+    }
+}
+
+/// The answer of an import that has failed as a whole. It has no list of documents, so its text names those that are
+/// only partly written.
+fn failure(problem: Problem, refused: &[RefusedDocument]) -> Problem {
+    let partial = Vec::from_iter(refused.iter().filter(|it| it.partial).map(|it| it.document.as_str()));
+    let problem = problem.with(APPLIED, true);
+    if partial.is_empty() {
+        return problem;
+    }
+    problem.and_say(&format!("These documents are only partly written: {}", partial.join(", "))).with(PARTIAL, true)
 }
 
 async fn restore(req: &ApiRequest, Exported { collection, id, fields, .. }: Exported) -> Result<Vec<String>, Problem> {
@@ -122,6 +148,17 @@ mod tests {
         let problem = Problem::from(ImportError::Partial { address: "c/a".parse().unwrap(), cause });
         assert!(problem.kind() == Kind::ShuttingDown && problem.has_member(PARTIAL), "{problem:?}");
         assert!(!problem.detail().contains("nothing was written"), "{problem:?}");
+    }
+
+    #[test]
+    fn an_import_that_fails_as_a_whole_names_each_partly_written_document() {
+        let stopping = || ImportError::Write(WriteError::ShuttingDown);
+        let partial = |name: &str, cause| ImportError::Partial { address: name.parse().unwrap(), cause };
+        let errors = [partial("c/before", None), stopping(), stopping(), partial("c/after", Some(stopping().into()))];
+        let names = ["c/before", "c/first", "c/unwritten", "c/after"].map(String::from);
+        let problem = sort_results(names.into(), errors.map(|error| Err(error.into())).into()).unwrap_err();
+        assert!(problem.kind() == Kind::ShuttingDown && problem.has_member(PARTIAL), "{problem:?}");
+        assert!(problem.detail().ends_with("only partly written: c/before, c/after"), "{problem:?}");
     }
 
     #[test]

@@ -84,12 +84,17 @@ pub enum PastError {
     #[error("{0}")]
     Partial(Box<ImportError>),
     /// The restore stopped after it had written some documents.
-    #[error("the restore stopped halfway. Repeat it to finish it, or undo it with --at {undo_at}. Last step: {cause}")]
+    #[error(
+        "the restore stopped halfway. Repeat it to finish it, or undo it with --at {undo_at}. {}Last step: {cause}",
+        String::from_iter(.partial.iter().map(|name| format!("{name} is only partly written. ")))
+    )]
     Interrupted {
         /// What went wrong.
         cause: Box<PastError>,
         /// A restore to this time undoes these writes.
         undo_at: Time,
+        /// The documents that earlier steps have written only in part.
+        partial: Vec<String>,
     },
 }
 

@@ -89,7 +89,8 @@ impl RestoreRun<'_> {
         let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
         if let Err(cause) = self.write_all(self.plan_documents(live.into_iter()), &mut report) {
             tracing::warn!(%cause, %undo_at, "restore stopped");
-            return Err(PastError::Interrupted { cause: Box::new(cause), undo_at });
+            let partial = report.left_alone.into_iter().filter(|left| left.partial).map(|left| left.document).collect();
+            return Err(PastError::Interrupted { cause: Box::new(cause), undo_at, partial });
         }
         tracing::info!(report.created, report.changed, report.deleted, %undo_at, "restore finished");
         self.node.state.conflicts.on_recovered(RecoveryKind::Restore);
@@ -195,8 +196,10 @@ impl RestoreRun<'_> {
         let runtime = Handle::current();
         for number in 1.. {
             let mut batch = take(&mut steps, BATCH_DOCUMENTS)?;
-            runtime.block_on(self.write_batch(&mut batch))?;
+            let written = runtime.block_on(self.write_batch(&mut batch));
+            // Also after an error, because it must name the documents of this batch that are only partly written.
             batch.iter().for_each(|step| step.count(report));
+            written?;
             if batch.is_empty() || number % BATCHES_UNSAVED_MAX == 0 {
                 // An empty write waits until all earlier writes are durable.
                 runtime.block_on(self.node.write(Vec::new(), Durability::Local))?;
@@ -331,8 +334,11 @@ impl DocumentRestorePlan {
         }
         report.left_alone_count += u64::from(self.left_alone.is_some());
         // The caller must learn that a document is only partly written, even if the list is full.
-        if self.left_alone.as_ref().is_some_and(|left| left.partial) {
-            report.left_alone.truncate(LISTED_MAX - 1);
+        if self.left_alone.as_ref().is_some_and(|left| left.partial)
+            && report.left_alone.len() == LISTED_MAX
+            && let Some(last_harmless) = report.left_alone.iter().rposition(|left| !left.partial)
+        {
+            report.left_alone.remove(last_harmless);
         }
         if report.left_alone.len() < LISTED_MAX {
             report.left_alone.extend(self.left_alone.clone());
@@ -413,6 +419,8 @@ mod tests {
         step.count(&mut report);
         assert_eq!((report.changed, report.left_alone.len()), (1, LISTED_MAX));
         assert!(report.left_alone[LISTED_MAX - 1].partial);
+        step.count(&mut report);
+        assert_eq!(report.left_alone.iter().filter(|left| left.partial).count(), 2, "one has replaced the other");
         let stopping = ImportError::Write(WriteError::ShuttingDown);
         assert!(matches!(step.fail(&stopping), Err(PastError::Write(WriteError::ShuttingDown))));
         let said = step.fail(&stopping.after_write(&address)).unwrap_err().to_string();
