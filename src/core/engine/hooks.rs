@@ -256,6 +256,8 @@ mutants! {
     RoundsByWallClock, "rounds-by-wall-clock", "the clean-up waits until the wall clock of each member has reached its own";
     PrerequisiteNotAwaited, "prerequisite-not-awaited", "a task can be claimed once its prerequisites have a worker";
     PrerequisiteDeleted, "prerequisite-deleted", "the retention deletes a task that another one still waits for";
+    CatchUpUntold, "catch-up-untold", "watches are not told of the documents that a catch-up has changed";
+    KeyEndsEarly, "key-ends-early", "an idempotency key is forgotten after half of its time";
     LeaseGuessed, "lease-guessed", "a member that does not vote says that every lease is held";
     ManualMovesAfterCrash, "manual-moves-after-crash", "any standby gets a VM with manual failover after a crash";
 }

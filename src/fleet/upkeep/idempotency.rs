@@ -13,6 +13,7 @@ use std::time::Duration;
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::Document;
 use folkmoot_core::document::collections::IDEMPOTENCY;
+use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 use super::UpkeepHost;
@@ -38,6 +39,7 @@ pub(super) async fn delete_expired<H: UpkeepHost>(host: H, age: Duration) {
 
 /// Selects the expired records among the next ones after the name `after`.
 pub fn next_expired(replica: &Replica, after: Option<&str>, age: Duration, now: Now) -> SweepStep {
+    let age = if replica.config().hooks.planted(Mutant::KeyEndsEarly) { age / 2 } else { age };
     let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     let age_ms = age_ms.saturating_add((age_ms / STAGGER_DIVISOR).saturating_mul(stagger_rank(replica)));
     SweepStep::in_collection(replica, IDEMPOTENCY, after, |name, record| is_expired(replica, name, record, age_ms, now))

@@ -1,6 +1,7 @@
 //! The source and the manual keep their own rules.
 
 pub mod exports;
+pub mod guarantees;
 pub mod layers;
 pub mod links;
 pub mod mentions;

@@ -17,7 +17,8 @@ fn tests() -> Vec<(String, String)> {
     tests
 }
 
-fn tests_in(source: &str) -> Vec<(String, String)> {
+/// The name of each test in a file, and its attributes.
+pub(super) fn tests_in(source: &str) -> Vec<(String, String)> {
     let mut tests = Vec::new();
     let mut attributes = String::new();
     for line in source.lines().map(str::trim) {

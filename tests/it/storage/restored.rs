@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -75,6 +76,39 @@ async fn a_rolled_back_node_raises_an_alert_reuses_no_dot_and_loses_nothing() {
             assert_eq!(node.http.fields("fleet/totals").await, json!({ "requests": 30 }), "{store}");
             assert_eq!(node.http.list("tasks").await.len(), 30, "{store}");
         }
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: waits until the tombstones are freed"]
+async fn an_old_disk_brings_no_deleted_data_back_after_the_tombstones_are_freed() {
+    let mut cluster = Cluster::start(2).await;
+    cluster[1].http.put("notes/deleted", json!({ "text": "old" })).await.ok();
+    cluster[1].http.put("notes/edited", json!({ "kept": 1, "removed": 2 })).await.ok();
+    cluster.agree().await;
+    let data = cluster[1].launch.data_dir.clone();
+    let backup = cluster.dir().join("backup");
+    cluster[1].stop().await;
+    copy(&data, &backup);
+    // While a member is off, the tombstones stay.
+    cluster[0].http.delete("notes/deleted").await.ok();
+    cluster[0].http.ops("notes/edited", json!([{ "field": "removed", "unset": true }])).await.ok();
+    assert!(cluster[0].http.cluster().await["removal_records"].as_u64().unwrap() > 0);
+    cluster.restart(1).await;
+    until("the tombstones are freed", Duration::from_secs(120), async || {
+        let left = cluster[0].http.cluster().await["removal_records"].clone();
+        if left == 0 { Ok(()) } else { Err(left.to_string()) }
+    })
+    .await;
+
+    cluster[1].kill();
+    fs::remove_dir_all(&data).unwrap();
+    copy(&backup, &data);
+    cluster.restart(1).await;
+    cluster.all_joined().await;
+    cluster.agree().await;
+    for node in &cluster.nodes {
+        assert_eq!(node.http.list("notes").await, [("edited".to_owned(), json!({ "kept": 1 }))]);
     }
 }
 

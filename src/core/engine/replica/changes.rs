@@ -8,6 +8,7 @@ use crate::clock::NodeId;
 use crate::document::address::{collection_of, split_name};
 use crate::document::{DocumentView, collections};
 use crate::engine::conflicts::{self, Conflicts, DocumentReader};
+use crate::engine::hooks::Mutant;
 use crate::engine::indexes::SecondaryIndexes;
 use crate::engine::members::member::{self, Member};
 use crate::engine::members::{fence, forgetting};
@@ -83,7 +84,7 @@ impl Replica {
         let SliceOutcome { changed, fences, finished } = self.sync.continue_join(&mut lend!(data, self, now));
         // Watchers hear of all changes when readers first see them. The feed repeats them for the engine's parts.
         self.react_to_changes(now);
-        if !changed.is_empty() {
+        if !changed.is_empty() && !self.config.planted(Mutant::CatchUpUntold) {
             self.out.emit(Event::Changed(changed));
         }
         for (replica, fence) in fences {
