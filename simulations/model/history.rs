@@ -171,12 +171,12 @@ impl Fact {
         self.creations.0 & creations.0 == 0 && !self.counts_anywhere()
     }
 
-    /// "An increment belongs to the name of the document."
+    /// An increment "belongs to the name of the document".
     pub fn counts_anywhere(&self) -> bool {
         matches!(self.what, What::Increment(_) | What::Start { shape: Shape::Counter, .. })
     }
 
-    /// "If more than four nodes have created it, an edit can lose against a deletion that has seen four."
+    /// "An edit remembers at most four creations of its document."
     pub fn may_be_lost(&self, creations: Writes) -> bool {
         !self.is_lost(creations) && !self.counts_anywhere() && (self.creations.0 & !creations.0).count_ones() >= 4
     }

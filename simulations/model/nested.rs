@@ -197,7 +197,7 @@ impl<'a> Reader<'a> {
     }
 
     /// True if a concurrent write may have removed or replaced the object that lies `depth` names along the removal's
-    /// path. That object is then "either missing or empty".
+    /// path. That object is then either missing or empty.
     fn is_beside_replacement(self, removal: &LiveWrite<'a>, depth: usize) -> bool {
         let object = &removal.write.path[..depth];
         let mut concurrent = self.all().filter(|other| other.is_concurrent(removal.fact));

@@ -94,7 +94,7 @@ impl<'a> Writer<'a> {
     fn write(&mut self, write: &Write) -> Done {
         if !self.exists {
             require(matches!(write, Write::Put(_) | Write::Import(_) | Write::Operations(_)), Refused)?;
-            // "A creation by operations keeps these increments in all fields, and starts from their count."
+            // "If `incr` or another operation creates that document, it keeps them all."
             let keeps_increments = matches!(write, Write::Operations(_));
             self.end(|fact| !(keeps_increments && fact.counts_anywhere()));
             self.state("", None, What::Document);
@@ -373,7 +373,7 @@ impl<'a> Writer<'a> {
                 old.iter().filter(|it| !new.contains(it)).for_each(|it| self.edit_set(field, it, false));
                 new.iter().filter(|it| !old.contains(it)).for_each(|it| self.edit_set(field, it, true));
             }
-            // "Writing a whole array ends the set, unless it is a plain put of the shown array."
+            // A whole array ends the set, "unless that was a plain put of the shown array".
             Kind::Undeclared if naming == Naming::Put && is_shown && key.is_none() && self.shows_set(field) => {
                 self.end(|fact| field.is_named(fact.field));
                 self.state(field.name, None, What::Container(Kind::Orset));
@@ -555,7 +555,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// "A write of a field first removes its overruled edits."
+    /// "The next write of a field discards its overruled edits."
     fn end_lost_edits(&mut self, field: &Field) {
         let creations = self.creations;
         self.end(|fact| field.is_named(fact.field) && fact.is_lost(creations));

@@ -109,7 +109,7 @@ impl<'a> Reader<'a> {
         let keeps_older = !older.is_empty() || kept.iter().any(|it| converts(it));
         let is_kept = |root: &Fact| kept.iter().any(|it| it.id == root.id) || (converts(root) && keeps_older);
         let (certain, mut doubtful): (Vec<&Fact>, Vec<&Fact>) = edits.iter().partition(|it| roots(**it).all(is_kept));
-        // "A removal can fail in part, if a put or another creation keeps the field." A later creation keeps nothing.
+        // A removal fails in part "if a put or another creation keeps the field alive". A later one keeps nothing.
         let follows = |new: &Fact, old: &Fact| new.has_seen(old) && new.id != old.id;
         doubtful.retain(|it| roots(*it).any(|root| is_kept(root) || kept.iter().any(|other| !follows(other, root))));
         let unspecified = Outcome { pattern: Pattern::Unspecified, siblings: Siblings::AtLeast(Vec::new()) };
