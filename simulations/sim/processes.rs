@@ -76,6 +76,7 @@ impl World {
             joins: !founds,
             rebuilt: std::mem::take(&mut self.hosts[host].was_rebuilt),
             disk_id: self.hosts[host].disk.id,
+            has_disk: true,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: REPLACE_VOTERS_AFTER_MS,
             expiry: self.plan.scenario.cluster.expiry(host),

@@ -159,6 +159,7 @@ impl Classified for QuorumError {
     fn error_kind(&self) -> ErrorKind {
         match self {
             Self::NoQuorum { .. } | Self::LostVote | Self::OldKey | Self::NoVoters => ErrorKind::NoQuorum,
+            Self::VotersCannotWrite => ErrorKind::NoQuorum,
             Self::Unknown => ErrorKind::OutcomeUnknown,
             Self::Behind => ErrorKind::Behind,
             Self::Unreadable | Self::Busy | Self::Full => ErrorKind::Unavailable,

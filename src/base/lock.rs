@@ -140,6 +140,12 @@ pub enum QuorumError {
          `folkmoot members recover`. Nothing was changed"
     )]
     LostVote,
+    /// The voters did not answer in time, and too many of them report that they refuse writes. Nothing was changed.
+    #[error(
+        "no quorum: too many voters refuse writes, and a voter cannot vote while its disk is full or fails. \
+         `folkmoot members ls --voters` marks them, and `folkmoot status` on their hosts says why. Nothing was changed"
+    )]
+    VotersCannotWrite,
     /// The cluster has gone on without this node.
     #[error(
         "no quorum: this node has an old cluster key, so the key was rotated or the cluster was restored without it. \
@@ -150,7 +156,10 @@ pub enum QuorumError {
     #[error("no quorum: this node has not reached its cluster yet, and knows no voters. Nothing was changed")]
     NoVoters,
     /// The voters did not answer in time. The change may have been made.
-    #[error("the outcome is unknown: the voters did not answer in time. The change may have been made. Try again")]
+    #[error(
+        "the outcome is unknown: the voters did not answer in time. The change may have been made. Try again, and if \
+         this goes on, check them with `folkmoot members ls --voters`"
+    )]
     Unknown,
     /// A newer version wrote the data. Nothing was changed.
     #[error("a newer version of this program wrote this data: upgrade this node. Nothing was changed")]

@@ -171,6 +171,9 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
     };
     let changing = if voters.changing { ", changing" } else { "" };
     output.say(format!("version {}{changing}; {quorum}", voters.version));
+    if !voters.refusing_writes.is_empty() {
+        output.say("warning: a voter that refuses writes may be unable to vote. Run `folkmoot status` on its host");
+    }
     if output.json {
         return output.compact(&voters);
     }
@@ -182,7 +185,13 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
         view.members.iter().any(|it| it.node == *node && matches!(it.state.as_str(), "alive" | "unlinked"))
     };
     output.rows(Table::new(["NAME", "NODE", "NOTE"]), &voters.voters, |node| {
-        let mark = if view.as_ref().is_none_or(|view| is_reached(view, node)) { "" } else { "unreachable" };
+        let mark = if view.as_ref().is_some_and(|view| !is_reached(view, node)) {
+            "unreachable"
+        } else if voters.refusing_writes.contains(node) {
+            "refuses writes"
+        } else {
+            ""
+        };
         [name(node), node, mark].map(str::to_owned)
     })
 }

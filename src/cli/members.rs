@@ -255,10 +255,10 @@ pub struct LeaveArgs {
 
 async fn leave(args: LeaveArgs, client: &Client, output: Output) -> Result<(), Error> {
     let view = client.cluster_view().await?;
-    if view.has_cluster()
+    let is_alone = view.has_cluster()
         && !view.lacks_data
-        && view.members.iter().all(|member| member.is_self || member.state == "left")
-    {
+        && view.members.iter().all(|member| member.is_self || member.state == "left");
+    if is_alone {
         output.say(format!("warning: no other member remains to save the data of {}. Keep its disk", view.name));
     }
     if !args.yes {
@@ -268,7 +268,11 @@ async fn leave(args: LeaveArgs, client: &Client, output: Output) -> Result<(), E
             "this would remove {name} ({id}) from its cluster permanently; to do it, add --yes"
         )));
     }
-    client.members().leave().await?;
-    let left = json!({ "node": view.node, "name": view.name, "state": "left" });
+    let last_copy = client.members().leave().await?.last_copy || is_alone;
+    if last_copy && !is_alone {
+        let cause = "the other members have left too, are ephemeral, or have no disk";
+        output.say(format!("warning: {cause}, so {} may have the last copy of the data. Keep its disk", view.name));
+    }
+    let left = json!({ "node": view.node, "name": view.name, "state": "left", "last_copy": last_copy });
     output.either(&left, || format!("{} has left", view.name))
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_node::cluster::keys::wait_for_open_address;
 use folkmoot_node::runtime::supervisor::TaskLifetime;
-use folkmoot_node::{CheckpointSource, Node, Ready, was_restored};
+use folkmoot_node::{CheckpointSource, Node, Ready, reap_orphans, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
 use folkmoot_terminal::log::{LogError, LogFilter};
@@ -114,6 +114,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
             orders.send_modify(|orders| orders.stop = true);
         });
     }
+    tokio::spawn(reap_orphans());
     let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.

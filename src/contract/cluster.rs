@@ -296,6 +296,10 @@ pub struct Left {
     pub left: bool,
     /// The id of the node.
     pub node: String,
+    /// True if no permanent member with a disk remains. Keep the disk of this node, because it may have the only
+    /// lasting copy of the data.
+    #[serde(default)]
+    pub last_copy: bool,
 }
 
 // This type is generic, because the API parses the ids into its own list type.

@@ -116,6 +116,9 @@ pub struct Voters {
     pub is_voter: bool,
     /// True if the node reaches a majority of the voters.
     pub quorum: bool,
+    /// The ids of the voters that refuse writes. They cannot vote either if their disks are quite full, or fail.
+    #[serde(default)]
+    pub refusing_writes: Vec<String>,
 }
 
 /// Declares that a majority of the voters is lost. Copy `version` from the answer to `GET /v1/voters`.

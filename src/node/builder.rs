@@ -670,6 +670,7 @@ impl Builder {
             joins: !self.network.seeds.is_empty(),
             rebuilt,
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
+            has_disk: dir.is_some() && self.store != StoreKind::Memory,
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: ms(self.replace_voters_after),
             expiry: Expiry {

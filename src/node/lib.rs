@@ -69,7 +69,7 @@ pub use fleet::capacity::{Capacities, Reclaimed, Released};
 pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
 pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, Sent};
-pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services};
+pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, reap_orphans};
 pub use fleet::tasks::{Depth, Tasks};
 pub use fleet::vms::{VmRun, VmStop, Vms};
 pub use fleet::workers::{WorkerFilter, Workers, record_implicit_heartbeat};

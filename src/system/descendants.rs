@@ -115,6 +115,13 @@ pub fn adopt_orphans() -> io::Result<()> {
     Ok(())
 }
 
+/// The children of this process that have ended, and for which it has not waited yet.
+pub fn zombie_children() -> Vec<Pid> {
+    let own = getpid().as_raw_pid();
+    let zombies = entries().into_iter().filter(|entry| entry.is_zombie && entry.parent == own);
+    zombies.filter_map(|entry| Pid::from_raw(entry.id)).collect()
+}
+
 /// The ids of the processes that were started with all these variables. Only root sees those of other users, and macOS
 /// hides the variables of some of its own programs.
 pub fn with_variables(variables: &[(&str, String)]) -> Vec<String> {

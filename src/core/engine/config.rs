@@ -23,6 +23,8 @@ pub struct Config {
     /// Identifies the disk of the store, and stays the same at every start. If the store was moved to another disk,
     /// this node is no longer a voter.
     pub disk_id: u64,
+    /// False if the node keeps its data only in memory.
+    pub has_disk: bool,
     /// The maximum time by which a timestamp may be ahead of the host's clock. 500 ms suits hosts that run NTP.
     pub max_clock_skew_ms: u64,
     /// The time after which another member replaces an unreachable voter, in ms.
@@ -51,6 +53,7 @@ impl Config {
             joins: false,
             rebuilt: false,
             disk_id: 0,
+            has_disk: true,
             max_clock_skew_ms: 0,
             replace_voters_after_ms: 0,
             expiry: Default::default(),

@@ -178,6 +178,7 @@ impl TestCluster {
             joins: !self.creates_cluster || node > 0,
             rebuilt: self.damaged.is_some(),
             disk_id: 0,
+            has_disk: true,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: 120_000,
             expiry: Default::default(),

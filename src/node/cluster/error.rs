@@ -54,8 +54,8 @@ pub enum ClusterError {
     CutOff,
     /// The node has begun to leave, but nobody has confirmed its latest writes. It keeps running.
     #[error(
-        "this node has begun to leave, but no permanent member has confirmed its latest writes. So it keeps running: \
-         try again when it can reach a member, or evict the members that are gone"
+        "this node has begun to leave, but no permanent member has confirmed that its disk has the latest writes. So \
+         the node keeps running: try again when it can reach such a member, or evict the members that are gone"
     )]
     Unconfirmed,
     /// A majority still answers.

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use folkmoot_contract::Left;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::paxos::Voter;
 use folkmoot_core::engine::{Liveness, Replica, write};
@@ -27,7 +28,7 @@ const HISTORY_RECIPIENTS: usize = 3;
 
 impl MembershipHandle {
     /// See [`Cluster::leave`].
-    pub async fn leave(&self) -> Result<(), ClusterError> {
+    pub async fn leave(&self) -> Result<Left, ClusterError> {
         if self.node.inner.is_stopping() {
             return Err(ClusterError::ShuttingDown);
         }
@@ -81,7 +82,7 @@ pub(crate) async fn hand_over_vote(node: &DataNode) {
 
 /// Refuses new writes, and stops the node when a remaining member has all earlier ones. If no member confirms them in
 /// time, the node accepts writes again.
-async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
+async fn stop_when_confirmed(inner: &Runtime) -> Result<Left, ClusterError> {
     inner.leave_calls.fetch_add(1, Ordering::SeqCst);
     // A write checks `leave_calls` under the replica's lock. So this clock covers each write that was not refused.
     let last = inner.replica.read().state().clock().clone();
@@ -97,8 +98,13 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), ClusterError> {
         return Err(ClusterError::Unconfirmed);
     }
     hand_over_history(inner).await;
+    // Decide this last. If two members confirm each other's departure, at least one of them has seen both by now.
+    let last_copy = lasting_members(&inner.replica.read()).is_empty();
+    if last_copy {
+        tracing::warn!("no permanent member with a disk remains, so keep the data directory of this node");
+    }
     inner.stopping.send_replace(true);
-    Ok(())
+    Ok(Left { left: true, node: inner.id.node.to_string(), last_copy })
 }
 
 /// Waits a short time until a linked member has this node's writes in its history too. The data is safe by now, so the
@@ -114,11 +120,17 @@ async fn hand_over_history(inner: &Runtime) {
     }
 }
 
-/// The members that may confirm the last writes of this node. An ephemeral member may end together with this node, so
-/// it counts only if no permanent member stays.
+/// The members that may confirm the last writes of this node: the lasting ones, or any others if there is none.
 fn confirming_members(replica: &Replica) -> Vec<NodeId> {
-    let (ephemeral, permanent): (Vec<_>, Vec<_>) = others(replica).partition(|id| replica.members().is_ephemeral(id));
-    if permanent.is_empty() { ephemeral } else { permanent }
+    let lasting = lasting_members(replica);
+    if lasting.is_empty() { others(replica).collect() } else { lasting }
+}
+
+/// The other members whose copy of the data will last. An ephemeral member may end together with this node, and one
+/// without a disk loses everything when it stops.
+fn lasting_members(replica: &Replica) -> Vec<NodeId> {
+    let lasts = |id: &NodeId| !replica.members().is_ephemeral(id) && replica.membership().counts_as_copy(id);
+    others(replica).filter(lasts).collect()
 }
 
 /// True if this node is a voter, and other members stay.

@@ -46,6 +46,8 @@ impl Quorum {
         let voters = replica.consensus().voters();
         let name = |node| Some((node, replica.members().get(&node)?.name.clone()));
         let names = voters.iter().flat_map(|voters| &voters.set).filter_map(|voter| name(voter.node));
+        let nodes = voters.iter().flat_map(|voters| &voters.set).map(|voter| voter.node);
+        let refusing = nodes.filter(|node| replica.membership().cannot_write(node));
         Voters {
             names: names.map(|(node, name)| (node.to_string(), name)).collect(),
             version: voters.map_or(0, |voters| voters.version),
@@ -53,6 +55,7 @@ impl Quorum {
             voters: voters.iter().flat_map(|voters| &voters.set).map(|voter| voter.node.to_string()).collect(),
             is_voter: replica.consensus().is_voter(&self.node.inner.id.node),
             quorum: replica.membership().has_quorum(),
+            refusing_writes: refusing.map(|node| node.to_string()).collect(),
         }
     }
 

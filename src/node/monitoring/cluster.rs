@@ -88,8 +88,9 @@ impl Cluster {
     }
 
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
-    /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
-    pub async fn leave(&self) -> Result<(), Error> {
+    /// only after a remaining member has saved all its writes. If no member remains, it stops at once. Keep its
+    /// data directory if the answer says `last_copy`.
+    pub async fn leave(&self) -> Result<folkmoot_contract::Left, Error> {
         Ok(self.members.leave().await?)
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use folkmoot_core::engine::past::archive_record;
 use folkmoot_core::engine::rows::log::LogAppend;
 use folkmoot_core::engine::rows::persist::{DiskWrite, Flush};
-use folkmoot_core::engine::{DiskWriteId, Input};
+use folkmoot_core::engine::{DiskWriteId, Input, Replica};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use super::driver::FREE_BYTES_MIN;
 use super::front_thread;
 use super::handle::StorageTrouble;
+use super::scrub::{CHECK_FILES_EVERY, Scrubber};
 use super::supervisor::TaskLifetime;
 use super::watchdog::{self, DiskOperation};
 use crate::runtime::archive::{HistoryThread, HistoryThreadRequest};
@@ -185,7 +186,7 @@ impl DiskThreads {
         let node = inner.clone();
         let locked = dir.clone();
         let log_thread = supervisor.spawn_thread("log", TaskLifetime::UntilNodeStops, move || {
-            for job in self.appends {
+            while let Some(job) = next_job(&self.appends, || keep_log_files(&node, log.as_mut())) {
                 let mut has_gap = false;
                 job.run(&node, WriteKind::Append, |append| {
                     if let Some(log) = &mut log {
@@ -202,7 +203,13 @@ impl DiskThreads {
         })?;
         let node = inner.clone();
         supervisor.spawn_thread("store", TaskLifetime::UntilNodeStops, move || {
-            let mut next = self.flushes.recv().ok();
+            let mut scrubber = Scrubber::new();
+            let mut wait_for_flush = |store: &mut Option<(Store, LogDir)>| {
+                let (Some((store, _)), Some(dir)) = (store, &dir) else { return self.flushes.recv().ok() };
+                scrubber.on_written(store, dir);
+                next_job(&self.flushes, || scrubber.on_idle(&node, store, dir))
+            };
+            let mut next = wait_for_flush(&mut store);
             while let Some(job) = next {
                 let ticket = job.ticket;
                 let mut flushed = None;
@@ -218,7 +225,7 @@ impl DiskThreads {
                     (Some((store, _)), Some(flushed)) => compact_until_next_flush(&node, store, flushed, &self.flushes),
                     _ => None,
                 };
-                next = waiting.or_else(|| self.flushes.recv().ok());
+                next = waiting.or_else(|| wait_for_flush(&mut store));
             }
             let _ = node.io.history.requests.send(HistoryThreadRequest::Stop);
             let _ = (log_thread.join(), history_thread.join());
@@ -227,6 +234,24 @@ impl DiskThreads {
             self.closed.send_replace(true);
         })?;
         Ok(())
+    }
+}
+
+/// Waits for a job, and calls `on_idle` now and then meanwhile. Returns `None` if the queue is closed.
+fn next_job<T>(jobs: &mpsc::Receiver<T>, mut on_idle: impl FnMut()) -> Option<T> {
+    loop {
+        match jobs.recv_timeout(CHECK_FILES_EVERY) {
+            Ok(job) => return Some(job),
+            Err(mpsc::RecvTimeoutError::Timeout) => on_idle(),
+            Err(mpsc::RecvTimeoutError::Disconnected) => return None,
+        }
+    }
+}
+
+fn keep_log_files(node: &Runtime, log: Option<&mut LogWriter>) {
+    // The commit of the flush fails for the same reason, and reports it.
+    if log.is_some_and(|log| log.keep_files().is_err()) && node.disk_failure().is_none() {
+        let _ = node.with_replica(Replica::flush_store);
     }
 }
 
@@ -265,7 +290,9 @@ fn run_flush(
         node.rewrites.on_rewritten(store.file_bytes(), &incomplete);
         node.disk_budget.shrunk.send_replace(());
     } else {
-        node.watchdog.run_timed(DiskOperation::Flush, bytes, || store.flush(rows, &mut on_step))?;
+        let flushed = node.watchdog.run_timed(DiskOperation::Flush, bytes, || store.flush(rows, &mut on_step));
+        // If the directory has gone in the middle of the flush, the system only says that a file is missing.
+        flushed.map_err(|error| store.check_files().err().unwrap_or(error))?;
     }
     node.rewrites.record_file_bytes(store.file_bytes());
     node.pressure.record_flush_ended(started.elapsed());

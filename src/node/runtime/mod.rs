@@ -28,6 +28,7 @@ pub(crate) mod replica_lock;
 pub(crate) mod requests;
 mod rewrites;
 pub mod ring;
+mod scrub;
 mod signatures;
 pub(crate) mod sources;
 pub mod startup;

@@ -34,6 +34,27 @@ fn flipped_bits_never_make_a_wrong_value_in_an_encrypted_store() {
     hurt(StoreKind::Sled, cipher(true).as_ref());
 }
 
+#[test]
+fn an_open_store_finds_damage_behind_its_cache_and_reports_none_before() {
+    for (kind, file) in [(StoreKind::Sled, super::sled::FILE), (StoreKind::Redb, super::redb::FILE)] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut store = open(dir.path(), kind, None).unwrap();
+        for key in 1..3_u32 {
+            write(&mut store, |batch| batch.put(StoreTree::Cells, key.to_be_bytes(), value(key)));
+            assert!(store.verify(|| true).unwrap());
+            assert!(!store.verify(|| false).unwrap());
+        }
+        let path = dir.path().join("store").join(file);
+        let mut bytes = fs::read(&path).unwrap();
+        let stored = value(2);
+        let copies = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(&stored)));
+        assert!(!copies.is_empty());
+        copies.into_iter().for_each(|at| bytes[at] ^= 1);
+        fs::write(&path, bytes).unwrap();
+        assert!(store.verify(|| true).unwrap_err().is_damage(), "{kind}");
+    }
+}
+
 /// To run more seeds, set `FOLKMOOT_DAMAGE_SEEDS=300`.
 fn hurt(kind: StoreKind, cipher: Option<&Cipher>) {
     let seeds = std::env::var("FOLKMOOT_DAMAGE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30);

@@ -1,12 +1,14 @@
 //! The data directory. It contains the node's key and the cluster's keys. Only one process at a time can use the
 //! directory.
 
+use std::collections::BTreeMap;
 use std::fs::{File, Permissions, TryLockError};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use folkmoot_core::clock::ClusterId;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 use zeroize::Zeroizing;
 
@@ -24,6 +26,8 @@ const CLUSTER_ID: &str = "cluster.id";
 const CLUSTER_KEYS_MAGIC: &[u8] = b"folkmoot-cluster-keys 1\n";
 /// The largest secret file is `cluster.keys`. It has up to 5 keys, each with up to 4,096 ids of 32 bytes.
 const SECRET_BYTES_MAX: u64 = 2 << 20;
+/// Without these files, the next start could not read its data, would be another node, or could not reach its cluster.
+const KEY_FILES: [&str; 3] = [data_key::NAME, NODE_KEY, CLUSTER_KEYS];
 
 /// A locked data directory. The lock is released when this value is dropped or the process ends.
 #[derive(Debug)]
@@ -31,6 +35,8 @@ pub struct DataDir {
     path: PathBuf,
     cipher: Option<Cipher>,
     lock: File,
+    /// The files of [`KEY_FILES`] that exist. An open file stays readable after its deletion.
+    key_files: Mutex<BTreeMap<&'static str, File>>,
 }
 
 impl Drop for DataDir {
@@ -68,7 +74,7 @@ impl DataDir {
         // The process id is only for the error message of a second process. The lock itself keeps that process out.
         lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
         writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
-        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, lock })
+        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, lock, key_files: Mutex::default() })
     }
 
     /// Replaces the user's key of an encrypted directory that is not in use.
@@ -156,7 +162,28 @@ impl DataDir {
     /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.
     pub fn save_cluster_keys(&self, body: &[u8]) -> Result<(), DataDirError> {
         let bytes = Zeroizing::new([CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat());
-        self.write_secret(CLUSTER_KEYS, &bytes)
+        // The old keys must not come back in the place of the new ones.
+        let mut key_files = self.key_files.lock();
+        self.write_secret(CLUSTER_KEYS, &bytes)?;
+        key_files.remove(CLUSTER_KEYS);
+        key_files.extend(File::open(self.path.join(CLUSTER_KEYS)).map(|file| (CLUSTER_KEYS, file)));
+        Ok(())
+    }
+
+    /// Writes each key file again that somebody has deleted since the last call.
+    pub(crate) fn keep_key_files(&self) -> io::Result<()> {
+        let mut key_files = self.key_files.lock();
+        for name in KEY_FILES {
+            let path = self.path.join(name);
+            if let Some(deleted) = key_files.get_mut(name).filter(|_| matches!(path.try_exists(), Ok(false))) {
+                deleted.rewind()?;
+                let len = deleted.metadata()?.len().min(SECRET_BYTES_MAX);
+                durable::write_file(&path, &secret::read(deleted.try_clone()?, len)?, 0o600)?;
+                tracing::warn!(path = %path.display(), "a key file was deleted. The node wrote it again");
+            }
+            key_files.extend(File::open(&path).map(|file| (name, file)));
+        }
+        Ok(())
     }
 
     /// Returns `None` if the file does not exist. Refuses a file that other users can read.
@@ -380,6 +407,25 @@ mod tests {
             fs::write(&path, &flipped).unwrap();
             assert!(matches!(read(), Err(DataDirError::ClusterKeysAreDamaged { .. })), "bit {bit}");
         }
+    }
+
+    #[test]
+    fn deleted_key_files_come_back_with_their_newest_content() {
+        let dir = tempfile::tempdir().unwrap();
+        let user = Cipher::new(&[1; 32]);
+        let running = DataDir::lock(dir.path(), Some(&user)).unwrap();
+        let seed = running.node_key().unwrap();
+        running.save_cluster_keys(b"old").unwrap();
+        running.keep_key_files().unwrap();
+        running.save_cluster_keys(b"rotated").unwrap();
+        for name in ["data.key", "node.key", "cluster.keys"] {
+            fs::remove_file(dir.path().join(name)).unwrap();
+        }
+        running.keep_key_files().unwrap();
+        drop(running);
+        let restarted = DataDir::lock(dir.path(), Some(&user)).unwrap();
+        assert_eq!(restarted.node_key().unwrap(), seed);
+        assert_eq!(restarted.read_cluster_keys(|body| Some(body.to_vec())).unwrap().unwrap(), b"rotated");
     }
 
     #[test]

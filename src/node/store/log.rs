@@ -11,6 +11,8 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use folkmoot_core::engine::rows::log::{LogAppend, RecordCipher};
 
@@ -32,32 +34,37 @@ const PAGE_BYTES: usize = 4 << 10;
 /// The directory with the files of a write-ahead log, and their cipher if they are encrypted. It lists, reads and
 /// deletes these files.
 #[derive(Clone, Debug)]
-pub struct LogDir(PathBuf, Option<Cipher>);
+pub struct LogDir {
+    path: PathBuf,
+    cipher: Option<Cipher>,
+    /// The node no longer needs the files with lower numbers. All clones share this.
+    needed_from: Arc<AtomicU64>,
+}
 
 impl LogDir {
     /// `store` is the directory of a store. It may be quarantined.
     pub fn of(store: &Path, cipher: Option<&Cipher>) -> Self {
-        Self(store.join(DIR), cipher.cloned())
+        Self { path: store.join(DIR), cipher: cipher.cloned(), needed_from: Arc::default() }
     }
 
     /// Readers of an encrypted log need this cipher.
     pub fn cipher(&self) -> Option<&dyn RecordCipher> {
-        self.1.as_ref().map(|cipher| cipher as _)
+        self.cipher.as_ref().map(|cipher| cipher as _)
     }
 
     pub(super) fn create(&self) -> io::Result<()> {
-        durable::create_dir(&self.0, 0o700)?;
-        watermark::create(&self.0)
+        durable::create_dir(&self.path, 0o700)?;
+        watermark::create(&self.path)
     }
 
     fn path(&self, first: u64) -> PathBuf {
-        self.0.join(format!("{first:016}.log"))
+        self.path.join(format!("{first:016}.log"))
     }
 
     /// The numbers in the names of the files, in order.
     pub fn file_numbers(&self) -> io::Result<Vec<u64>> {
         let mut files = Vec::new();
-        for entry in fs::read_dir(&self.0)? {
+        for entry in fs::read_dir(&self.path)? {
             let path = entry?.path();
             let first = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
             files.extend(first.filter(|first| self.path(*first) == path));
@@ -74,11 +81,12 @@ impl LogDir {
 
     /// The number of a record that was synced. `None` if the watermark is missing or damaged.
     pub fn read_watermark(&self) -> Option<u64> {
-        Watermark::open(&self.0).and_then(|watermark| watermark.read()).ok().flatten()
+        Watermark::open(&self.path).and_then(|watermark| watermark.read()).ok().flatten()
     }
 
     /// Deletes the files whose commits the store already has.
     pub fn delete_below(&self, keep_from: u64) -> io::Result<()> {
+        self.needed_from.store(keep_from, Ordering::SeqCst);
         let mut old = self.file_numbers()?.into_iter().take_while(|first| *first < keep_from);
         old.try_for_each(|first| fs::remove_file(self.path(first)))
     }
@@ -97,6 +105,8 @@ pub struct LogWriter {
 
 #[derive(Debug)]
 struct OpenFile {
+    /// The number of its first record.
+    first: u64,
     file: File,
     open_path: FileIdentity,
     /// The end of the last durable record.
@@ -109,7 +119,7 @@ impl LogWriter {
     /// Opens the log of a store that is already open.
     pub fn open(data_dir: &Path, cipher: Option<&Cipher>) -> Result<Self, StoreError> {
         let dir = LogDir::of(&store_dir(data_dir), cipher);
-        let watermark = Watermark::open(&dir.0).map_err(|cause| match cause.kind() {
+        let watermark = Watermark::open(&dir.path).map_err(|cause| match cause.kind() {
             io::ErrorKind::NotFound => StoreError::Damaged { what: "its log/WATERMARK is missing".to_owned() },
             _ => unchanged(cause),
         })?;
@@ -155,11 +165,16 @@ impl LogWriter {
         let file = File::options().write(true).open(self.dir.path(first))?;
         file.write_all_at(bytes, 0)?;
         file.sync_data()?;
-        durable::sync_dir(&self.dir.0)
+        durable::sync_dir(&self.dir.path)
     }
 
     /// Writes a record and syncs it. After an error, the next call must pass the same record.
     pub fn append(&mut self, append: &LogAppend) -> Result<(), StoreError> {
+        // If the directory has gone in the middle of the write, the system only says that a file is missing.
+        self.write_record(append).map_err(|error| self.store_dir.1.check().err().map_or(error, unchanged))
+    }
+
+    fn write_record(&mut self, append: &LogAppend) -> Result<(), StoreError> {
         if append.starts_file() {
             self.start_file(append.number).map_err(unchanged)?;
         }
@@ -172,7 +187,7 @@ impl LogWriter {
         let mut len = current.len;
         let unknown = |cause| StoreError::from_io(cause, WriteEffect::Unknown);
         if end > len {
-            check_free_space(&self.dir.0, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
+            check_free_space(&self.dir.path, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
             len = end.next_multiple_of(GROWTH_BYTES);
             let mut pages = (end.next_multiple_of(PAGE_BYTES as u64)..len).step_by(PAGE_BYTES);
             pages.try_for_each(|at| current.file.write_all_at(&[0; PAGE_BYTES], at)).map_err(unknown)?;
@@ -185,13 +200,23 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Writes the open files again if somebody has deleted them.
+    /// Writes the open files again if somebody has deleted them. Call this now and then in a pause between appends.
+    pub fn keep_files(&mut self) -> io::Result<()> {
+        let Some(current) = &self.current else { return Ok(()) };
+        if current.open_path.is_in_place()? && self.watermark.open_path.is_in_place()? {
+            return Ok(());
+        }
+        // A flush can delete the current file before the next one has begun.
+        self.current.take_if(|current| current.first < self.dir.needed_from.load(Ordering::SeqCst));
+        self.restore_deleted_files()
+    }
+
     fn restore_deleted_files(&mut self) -> io::Result<()> {
         // If the directory was replaced, its files may belong to another process.
         self.store_dir.1.check()?;
         if !self.watermark.open_path.is_in_place()? {
             self.dir.create()?;
-            self.watermark = Watermark::open(&self.dir.0)?;
+            self.watermark = Watermark::open(&self.dir.path)?;
         }
         let deleted = self.current.as_mut().filter(|current| current.open_path.check().is_err());
         deleted.map_or(Ok(()), OpenFile::write_again)
@@ -208,8 +233,8 @@ impl LogWriter {
         let path = self.dir.path(first);
         durable::remove_if_present(&path)?;
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-        durable::sync_dir(&self.dir.0)?;
-        self.current = Some(OpenFile { open_path: FileIdentity::of(&file, path)?, file, end: 0, len: 0 });
+        durable::sync_dir(&self.dir.path)?;
+        self.current = Some(OpenFile { first, open_path: FileIdentity::of(&file, path)?, file, end: 0, len: 0 });
         Ok(())
     }
 }
@@ -223,7 +248,8 @@ impl OpenFile {
         durable::write_file(&path, &bytes, 0o600)?;
         tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");
         let file = File::options().read(true).write(true).open(&path)?;
-        *self = Self { open_path: FileIdentity::of(&file, path)?, file, end: self.end, len: self.end };
+        *self =
+            Self { first: self.first, open_path: FileIdentity::of(&file, path)?, file, end: self.end, len: self.end };
         Ok(())
     }
 }

@@ -137,7 +137,8 @@ impl RequestLimits {
             work: PermitPool::new(share(2), "requests are running"),
             small_writes: PermitPool {
                 token_max: share(1),
-                ..PermitPool::new(share(1).min(SMALL_WRITES_MAX), "small writes are in progress")
+                // Small and large writes together must leave a part of `work`, even if one token has them all.
+                ..PermitPool::new(share(1).div_ceil(2).min(SMALL_WRITES_MAX), "small writes are in progress")
             },
             large_writes: PermitPool {
                 token_max: share(1),
@@ -419,6 +420,14 @@ mod tests {
                 pools.reads.max + pools.work.max + pools.others.max + pools.long_polls.max + pools.watches.max;
             let answers = pools.answers.bytes / pools.answers.least;
             assert!(requests + answers <= connections * 7 / 8, "{connections}: {requests} and {answers}");
+        }
+    }
+
+    #[test]
+    fn the_writes_of_one_token_leave_permits_for_other_requests() {
+        for connections in [64, 512, 1_024, CONNECTIONS_MAX] {
+            let pools = RequestLimits::of(connections);
+            assert!(pools.small_writes.max + pools.large_writes.max < pools.work.max, "{connections}");
         }
     }
 

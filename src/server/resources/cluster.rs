@@ -161,8 +161,7 @@ impl From<ClusterError> for Problem {
 }
 
 async fn leave(req: ApiRequest) -> HandlerResult<Left> {
-    req.node.cluster().leave().await?;
-    Ok(Left { left: true, node: req.node.id().to_string() })
+    Ok(req.node.cluster().leave().await?)
 }
 
 async fn block(req: ApiRequest) -> HandlerResult<Blocked> {

@@ -175,7 +175,7 @@ impl From<QuorumError> for Problem {
     fn from(error: QuorumError) -> Self {
         let kind = match error {
             QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters => Kind::NoQuorum,
-            QuorumError::OldKey => Kind::NoQuorum,
+            QuorumError::OldKey | QuorumError::VotersCannotWrite => Kind::NoQuorum,
             QuorumError::Unknown => Kind::Undecided,
             QuorumError::Busy | QuorumError::Full => Kind::Busy,
             QuorumError::Broken => Kind::Internal,

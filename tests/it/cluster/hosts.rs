@@ -311,3 +311,39 @@ async fn a_member_continues_if_another_cluster_gets_the_address_of_its_only_peer
     until("the refusal", JOIN_TIMEOUT, async || logged()).await;
     stays(Duration::from_secs(1), async || drop(cluster[1].http.put("notes/n", json!({})).await.ok())).await;
 }
+
+#[tokio::test]
+async fn a_member_without_a_disk_counts_as_no_copy() {
+    let cluster = Cluster::start_on(&["sled", "memory"]).await;
+    cluster.agree().await;
+    let refused = cluster[0].cli(&["put", "notes/a", "{}", "--durability", "replicas:2"]).await;
+    assert!(refused.stderr.contains("members without a disk do not count"), "{}", refused.stderr);
+    // The node that takes a write always counts itself.
+    cluster[1].http.put("notes/a?durability=replicas:2", json!({})).await.ok();
+    let left = cluster[0].cli(&["members", "leave", "--yes"]).await;
+    assert!(left.ok().contains("has left") && left.stderr.contains("Keep its disk"), "{}", left.stderr);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_without_a_disk_confirms_no_write_in_the_place_of_one_that_is_cut_off() {
+    let cluster = Cluster::start_on(&["sled", "sled", "memory"]).await;
+    cluster.voters(3).await;
+    cluster.partition(&[&[0, 2], &[1]]).await;
+    assert_eq!(cluster[0].http.put("notes/a?durability=replicas:2", json!({})).await.status, 504);
+    cluster.heal().await;
+    cluster.agree().await;
+    cluster[0].http.put("notes/b?durability=replicas:2", json!({})).await.ok();
+    assert_eq!(cluster[0].http.post("/v1/leave", json!({})).await.ok()["last_copy"], false);
+}
+
+#[tokio::test]
+async fn one_of_the_last_two_members_is_warned_if_they_leave_at_once() {
+    let cluster = Cluster::start(2).await;
+    cluster.agree().await;
+    let leave = async |node: usize| cluster[node].http.post("/v1/leave", json!({})).await.json();
+    let (first, second) = tokio::join!(leave(0), leave(1));
+    // A node that is refused keeps running, and so keeps the data.
+    let keeps_data = |answer: &Value| answer["last_copy"] == true || answer["left"] != true;
+    assert!(keeps_data(&first) || keeps_data(&second), "{first} {second}");
+}

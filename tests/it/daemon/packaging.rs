@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, LIMIT, Launch, Reaped, eventually, program, run, run_with_input, until};
+use crate::harness::{
+    Cluster, LIMIT, Launch, Reaped, eventually, free_port, program, program_path, run, run_with_input, until,
+};
 
 /// Waits for a message that contains `wanted`, and returns it. Skips other messages.
 async fn message(systemd: &UnixDatagram, wanted: &str) -> String {
@@ -92,6 +94,34 @@ async fn a_node_announces_a_limited_number_of_addresses() {
     let addresses = async || Some(node.listen_addresses().len()).filter(|count| *count >= 32).ok_or_else(String::new);
     assert_eq!(until("the addresses", LIMIT, addresses).await, 32);
     node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "needs root and `unshare`"]
+async fn a_node_that_is_the_first_process_of_a_container_leaves_no_zombies() {
+    let cluster = Cluster::empty().await;
+    let api = format!("127.0.0.1:{}", free_port());
+    let orphans = cluster.dir().join("orphans");
+    // The orphan leaves the process group of the command, and outlives the shell.
+    let check = format!("check=setsid sh -c 'sleep 0.2; echo >> {}' & sleep 0.1", orphans.display());
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(program_path()).arg("run");
+    command.args(["--store=memory", "--listen=127.0.0.1:0", "--api", &api, "--check-commands", &check]);
+    command.arg("--data-dir").arg(cluster.dir().join("node")).stdout(Stdio::null()).stderr(Stdio::null());
+    let parent = Reaped(command.spawn().unwrap());
+    let url = format!("http://{api}");
+    let add = ["service", "add", "db", "--command", "check", "--every", "1s", "--api", &url];
+    eventually("a service", async || run(&add, LIMIT).await.code, |code| *code == Some(0)).await;
+    let ended = async || std::fs::read_to_string(&orphans).unwrap_or_default().lines().count();
+    eventually("three orphans", ended, |count| *count >= 3).await;
+    let children = |id: &str| {
+        let threads = std::fs::read_dir(format!("/proc/{id}/task")).unwrap().flatten();
+        String::from_iter(threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("children"))))
+    };
+    let node = children(&parent.0.id().to_string());
+    eventually("a node without children", async || children(node.trim()), String::is_empty).await;
+    let show = async || run(&["service", "show", "db", "--api", &url], LIMIT).await.stdout;
+    eventually("a passed check", show, |shown| shown.contains("healthy")).await;
 }
 
 #[tokio::test]

@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
 use super::crash::{Mounted, fill, run};
-use crate::harness::{Cluster, Http, Launch, Node, Reply, files, until};
+use crate::harness::{Cluster, Http, Launch, Node, Reply, eventually, files, until};
 
 const STORES: [(&str, &str); 2] = [("sled", "db"), ("redb", "records.redb")];
 const LIMIT: Duration = Duration::from_secs(90);
@@ -72,7 +73,7 @@ async fn a_node_repairs_a_store_whose_file_is_deleted_and_says_so() {
     for (store, file) in STORES {
         let mut cluster = Cluster::start_on(&[store]).await;
         fs::remove_file(cluster[0].launch.data_dir.join("store").join(file)).unwrap();
-        // The node finds out at its next flush.
+        // The node finds out at its next flush, at the latest.
         let groups = (files::FLUSH_BYTES >> 20) as usize + 1;
         for group in 0..groups {
             put(&cluster[0].http, group).await.ok();
@@ -112,6 +113,81 @@ async fn a_running_node_survives_an_overwritten_or_truncated_store() {
         assert_eq!(count(&node.http).await, 12 * GROUP);
         recovers(node).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_node_writes_its_deleted_files_again() {
+    for (store, file) in STORES {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let node = &mut cluster[0];
+        let id = node.id().to_owned();
+        let dir = node.launch.data_dir.clone();
+        put(&node.http, 0).await.ok();
+        for deleted in [dir.join("node.key"), files::newest_log(&dir).unwrap(), dir.join("store").join(file)] {
+            fs::remove_file(&deleted).unwrap();
+            eventually("the deleted file", async || deleted.exists(), |exists| *exists).await;
+        }
+        node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "store_repaired").await;
+        node.kill();
+        node.restart().await;
+        assert_eq!(node.id(), id);
+        assert_eq!(count(&node.http).await, GROUP);
+
+        fs::remove_dir_all(&dir).unwrap();
+        node.http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("folkmoot export")).await;
+        assert!(!dir.exists());
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_node_finds_damage_in_its_store_and_repairs_it() {
+    for (store, file) in STORES {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let node = &mut cluster[0];
+        put(&node.http, 0).await.ok();
+        node.stop().await;
+        node.restart().await;
+        let path = node.launch.data_dir.join("store").join(file);
+        let damaged = fs::File::options().write(true).open(&path).unwrap();
+        let garbage = vec![0xa5; files::size(&path) as usize / 2];
+        damaged.write_all_at(&garbage, garbage.len() as u64 / 2).unwrap();
+        until("a repair", LIMIT, async || {
+            // The node would otherwise read its store only after a day.
+            damaged.set_modified(SystemTime::now()).unwrap();
+            let alerts = node.http.cluster().await["alerts"].to_string();
+            if alerts.contains("store_repaired") { Ok(()) } else { Err(format!("{store}: {alerts}")) }
+        })
+        .await;
+        node.kill();
+        node.restart().await;
+        assert_eq!(count(&node.http).await, GROUP);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root and `mount`"]
+async fn a_lock_fails_with_the_cause_if_its_voter_has_no_room_for_votes() {
+    let mut cluster = Cluster::empty().await;
+    let volume = volume(cluster.dir(), 100);
+    cluster.launch(Launch::new(&volume.0, "full", "sled")).await;
+    cluster.add("sled").await;
+    cluster.all_joined().await;
+    cluster[1].cli(&["lock", "acquire", "before"]).await.ok();
+    fill(&volume.0.join("ballast"));
+    // These writes use up the space that the voter's log has reserved.
+    put(&cluster[1].http, 0).await.ok();
+    cluster[0].http.shows("/v1/voters", |voters| voters["refusing_writes"] == voters["voters"]).await;
+    cluster[1].http.shows("/v1/voters", |voters| voters["refusing_writes"] == voters["voters"]).await;
+    for node in &cluster.nodes {
+        let failed = node.cli(&["lock", "acquire", "during"]).await;
+        assert!(failed.failed(7).contains("its disk is full"), "{}", failed.stderr);
+        assert!(node.cli(&["members", "ls", "--voters"]).await.ok().contains("refuses writes"));
+    }
+    fs::remove_file(volume.0.join("ballast")).unwrap();
+    cluster[1].cli(&["lock", "acquire", "after", "--wait", "25s"]).await.ok();
+    cluster[0].kill();
 }
 
 #[tokio::test]

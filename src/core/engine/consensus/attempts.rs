@@ -391,6 +391,7 @@ impl Consensus {
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
                 self.statistics.no_quorum += 1
             }
+            Err(QuorumError::VotersCannotWrite) => self.statistics.no_quorum += 1,
             Err(QuorumError::Unknown | QuorumError::Broken) => self.statistics.unknown += 1,
             Err(_) => self.statistics.refused += 1,
         }
@@ -417,8 +418,10 @@ impl Consensus {
             if cx.now.mono_us >= running.current.begun_us + REQUEST_TIMEOUT_US {
                 let full = running.current.met_full_voter.then_some(QuorumError::Full);
                 let behind = self.is_behind(cx).then_some(QuorumError::Behind);
-                let error =
-                    self.electorate().check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(QuorumError::Unknown);
+                let unreached = self.electorate().check_quorum(cx.peers).err();
+                let can_write = self.electorate().reaches_writable_quorum(cx.peers, !cx.cannot_write);
+                let unwritable = (!can_write).then_some(QuorumError::VotersCannotWrite);
+                let error = unreached.or(full).or(behind).or(unwritable).unwrap_or(QuorumError::Unknown);
                 self.end_undecided(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);

@@ -42,6 +42,8 @@ pub(in crate::engine) struct ConsensusContext<'a> {
     pub attributes: MemberAttributes,
     /// The time at which this process began an orderly stop, in ms.
     pub stopping_since_ms: Option<u64>,
+    /// True if this node refuses writes, for example because its disk is full.
+    pub cannot_write: bool,
 }
 
 impl ConsensusContext<'_> {

@@ -67,6 +67,16 @@ impl Electorate<'_> {
         })
     }
 
+    /// True if this node reaches a majority of voters that accept writes. The others may still vote, because a node
+    /// refuses writes long before its disk has no room for votes. So this can only explain why a request has failed.
+    pub fn reaches_writable_quorum(&self, peers: &Peers, can_write_here: bool) -> bool {
+        let can_write = |node: &NodeId| match node == self.node {
+            true => can_write_here,
+            false => peers.get(node).is_some_and(|peer| !peer.cannot_write),
+        };
+        self.voters.is_some_and(|voters| voters.is_quorum(|it| self.reaches(peers, it) && can_write(&it.node)))
+    }
+
     /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
     /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
     pub fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {

@@ -29,6 +29,7 @@ pub(super) const EXPIRE_AFTER_MS: &str = "expire_after_ms";
 pub(super) const GONE_MS: &str = "gone_ms";
 const FORGET_AFTER_MS: &str = "forget_after_ms";
 const EPHEMERAL: &str = "ephemeral";
+const DISKLESS: &str = "diskless";
 
 /// The field with [`Member::departure`].
 pub const DEPARTURE: &str = "departure";
@@ -74,6 +75,8 @@ pub struct Member {
     pub departure: DepartureKind,
     /// When it expires.
     pub expiry: Expiry,
+    /// True if it keeps its data only in memory. Version 0.4 does not tell.
+    pub is_diskless: bool,
     /// For how long the voters had not reached it when they last recorded that, in ms.
     pub absent_ms: u64,
     /// For how long an ephemeral member had been gone after leaving or expiring, when the voters last recorded that, in
@@ -297,6 +300,7 @@ impl Member {
             left: text("status") == "left" || departure == Some(DepartureKind::Expired) && number(gate::LEVEL) > 0,
             departure: departure.unwrap_or_default(),
             expiry: Expiry { after_ms, forget_ms, is_ephemeral: view.fields.get(EPHEMERAL) == Some(&Json::Bool(true)) },
+            is_diskless: view.fields.get(DISKLESS) == Some(&Json::Bool(true)),
             absent_ms: number(ABSENT_MS),
             gone_ms: number(GONE_MS),
             addresses,
@@ -336,6 +340,7 @@ pub(in crate::engine) fn own_document(
     fields.extend((forget_ms != Expiry::EPHEMERAL.forget_ms).then(|| (FORGET_AFTER_MS.into(), json!(forget_ms))));
     fields.extend((after_ms != Expiry::PERMANENT.after_ms).then(|| (EXPIRE_AFTER_MS.into(), json!(after_ms))));
     fields.extend(is_ephemeral.then(|| (EPHEMERAL.into(), json!(true))));
+    fields.extend((!view.config.has_disk).then(|| (DISKLESS.into(), json!(true))));
     fields.insert(gate::LEVEL.into(), json!(gate::own_level(view.config)));
     let opened = view.members().gate.opened;
     fields.extend((opened > 0).then(|| (gate::OPENED.into(), json!(opened))));

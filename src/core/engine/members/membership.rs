@@ -47,7 +47,7 @@ pub(in crate::engine) struct Membership {
     pub(super) wake_detector: WakeDetector,
     pub(super) attributes: MemberAttributes,
     /// True while this node refuses writes.
-    pub(super) cannot_write: bool,
+    pub(in crate::engine) cannot_write: bool,
     /// The time at which this process began an orderly stop, in ms.
     pub stopping_since_ms: Option<u64>,
     pub(super) prober: Prober,

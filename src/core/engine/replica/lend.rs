@@ -94,6 +94,7 @@ macro_rules! lend {
             overview: $r.membership.overview(),
             attributes: $r.membership.own_attributes(),
             stopping_since_ms: $r.membership.stopping_since_ms,
+            cannot_write: $r.membership.cannot_write,
         }
     };
     (conflicts, $r:ident, $now:expr) => {

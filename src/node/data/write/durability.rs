@@ -29,9 +29,15 @@ impl DataNode {
             return Ok(());
         }
         let members = 1 + replica.members().present().filter(|member| *member != self.inner.id.node).count();
-        let ephemeral = if members > copies { ", as all ephemeral members count as one" } else { "" };
+        let reason = if replica.members().present().any(|member| !replica.membership().counts_as_copy(&member)) {
+            ", as members without a disk do not count, and all ephemeral members count as one"
+        } else if members > copies {
+            ", as all ephemeral members count as one"
+        } else {
+            ""
+        };
         let message = format!(
-            "`replicas:{wanted}` needs {wanted} members, but the cluster has {copies}{ephemeral}; nothing was written. \
+            "`replicas:{wanted}` needs {wanted} members, but the cluster has {copies}{reason}; nothing was written. \
              Choose a lower number"
         );
         Err(Error::new(ErrorKind::Invalid, message))

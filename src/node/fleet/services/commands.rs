@@ -1,6 +1,7 @@
 //! Runs the shell commands that check or recover a service. A document only names a command, and the settings of each
 //! node define it. Otherwise every writer would have a shell on every host.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::process::Stdio;
 use std::str::FromStr;
@@ -8,9 +9,12 @@ use std::time::Duration;
 
 use folkmoot_fleet::name::check_name;
 use folkmoot_fleet::services::{Answer, CheckOutcome};
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, waitpgid};
+use folkmoot_system::descendants::zombie_children;
+use parking_lot::Mutex;
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, waitpgid, waitpid};
 use serde::{Serialize, Serializer};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::runtime::huge_pages;
 
@@ -24,6 +28,9 @@ const INSTANCE_VARIABLE: &str = "FOLKMOOT_SERVICE_ID";
 const NOT_STARTED: [i32; 2] = [126, 127];
 /// The maximum number of attempts to reap killed processes, and the pause between two attempts.
 const REAPS: (u32, Duration) = (100, Duration::from_millis(50));
+
+/// The ids of the running commands. [`reap_orphans`] must not take their exit codes away.
+static AWAITED: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 /// A command line for `/bin/sh` that the node's settings offer under a name, so that services can use it as their
 /// health check or their recovery. As text, it is `NAME=COMMAND` or `NAME for SERVICES=COMMAND`.
@@ -92,14 +99,9 @@ pub(super) async fn run(
     command.args(["-c", &named.line]).env_clear().envs(inherited).env(SERVICE_VARIABLE, service);
     command.envs(instance.map(|id| (INSTANCE_VARIABLE, id)));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    let Ok(mut child) = huge_pages::with_original_setting(|| command.spawn()) else {
-        return CheckOutcome::NotStarted.into();
-    };
-    let mut group = ProcessGroupGuard(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
-    let status = child.wait().await;
-    if leftovers == BackgroundProcesses::Keep {
-        group.0 = None;
-    }
+    let Some(mut running) = RunningCommand::spawn(&mut command) else { return CheckOutcome::NotStarted.into() };
+    let status = running.child.wait().await;
+    running.leftovers = leftovers;
     match status {
         Ok(status) if status.success() => CheckOutcome::Passed.into(),
         Ok(status) => match status.code() {
@@ -110,21 +112,62 @@ pub(super) async fn run(
     }
 }
 
-/// A guard that kills the process group of a command when it is dropped, for example after a timeout.
-struct ProcessGroupGuard(Option<Pid>);
-
-impl Drop for ProcessGroupGuard {
-    fn drop(&mut self) {
-        // The kill fails if all processes of the group have ended.
-        let Some(group) = self.0.filter(|group| kill_process_group(*group, Signal::KILL).is_ok()) else { return };
-        if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| getpid().is_init()) {
-            runtime.spawn(reap(group));
+/// The first process of a container inherits all orphans, such as the background processes of a command, and they stay
+/// zombies until it waits for them. In such a process, this waits for them for ever. Elsewhere, it returns at once.
+///
+/// Only for a program that starts no processes itself, because it would lose their exit codes.
+pub async fn reap_orphans() {
+    if !getpid().is_init() {
+        return;
+    }
+    let Ok(mut ends) = signal(SignalKind::child()) else { return };
+    loop {
+        for zombie in zombie_children() {
+            let awaited = AWAITED.lock();
+            if !awaited.contains(&zombie.as_raw_pid()) {
+                let _ = waitpid(Some(zombie), WaitOptions::NOHANG);
+            }
+        }
+        if ends.recv().await.is_none() {
+            return;
         }
     }
 }
 
-/// The first process of a container inherits all orphans. They stay zombies until it waits for them.
-async fn reap(group: Pid) {
+/// A command that has started. A drop kills its process group, for example after a timeout.
+struct RunningCommand {
+    child: Child,
+    /// The id of the shell, and of its process group.
+    id: Pid,
+    leftovers: BackgroundProcesses,
+}
+
+impl RunningCommand {
+    fn spawn(command: &mut Command) -> Option<Self> {
+        // Take the lock first, because the command can end at once.
+        let mut awaited = AWAITED.lock();
+        let child = huge_pages::with_original_setting(|| command.spawn()).ok()?;
+        let id = Pid::from_raw(child.id()?.cast_signed())?;
+        awaited.insert(id.as_raw_pid());
+        Some(Self { child, id, leftovers: BackgroundProcesses::Kill })
+    }
+}
+
+impl Drop for RunningCommand {
+    fn drop(&mut self) {
+        AWAITED.lock().remove(&self.id.as_raw_pid());
+        // The kill fails if all processes of the group have ended.
+        if self.leftovers == BackgroundProcesses::Keep || kill_process_group(self.id, Signal::KILL).is_err() {
+            return;
+        }
+        if let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| getpid().is_init()) {
+            runtime.spawn(reap_group(self.id));
+        }
+    }
+}
+
+/// Waits for the processes that the node has killed. A program that embeds a node does not run [`reap_orphans`].
+async fn reap_group(group: Pid) {
     for _ in 0..REAPS.0 {
         tokio::time::sleep(REAPS.1).await;
         loop {

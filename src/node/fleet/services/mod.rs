@@ -9,7 +9,7 @@ mod lookups;
 mod prober;
 mod targets;
 
-pub use commands::NamedCommand;
+pub use commands::{NamedCommand, reap_orphans};
 pub use handle::{CheckSettings, Services};
 pub(crate) use prober::{NodeProber, run_checks};
 pub use targets::CheckTarget;

@@ -10,15 +10,17 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::SystemTime;
 
 use folkmoot_core::engine::rows::persist::{RowRef, StoreTree};
+use folkmoot_system::files::drop_cache;
 
 use super::cells::CompactionState;
 use super::flush::{BATCH_BYTES, FlushStep, batches, bytes_of_rows, unchanged, unknown};
 use super::{FlatWrites, ScanDirection, Store, bytes_of, check_free_space, drop_backend, open_backend};
 use crate::store::durable::FileIdentity;
 use crate::store::open::open_raw_backend;
-use crate::store::record::{flat_key, seal};
+use crate::store::record::{flat_key, seal, stored_trees};
 use crate::store::redo::{self, RedoReader};
 use crate::store::watermark::{self, Watermark};
 use crate::store::{StoreError, StoreKind, redb, sled};
@@ -66,7 +68,7 @@ impl Store {
     }
 
     /// A lost file is damage, which a rewrite repairs. A lost directory is not: another process may use its path.
-    pub(super) fn check_files(&self) -> Result<(), StoreError> {
+    pub fn check_files(&self) -> Result<(), StoreError> {
         let Some(files) = &self.files else { return Ok(()) };
         files.dir.1.check().map_err(unchanged)?;
         let records = files.records.iter().map(|(_, identity)| identity);
@@ -78,10 +80,40 @@ impl Store {
         Ok(())
     }
 
+    /// Reads the whole store from the disk, and checks all its checksums. Returns false if it has given up, because
+    /// `may_go_on` was false. After an error, call [`Store::flush`] or [`Store::rewrite`] next.
+    pub fn verify(&mut self, may_go_on: impl Fn() -> bool) -> Result<bool, StoreError> {
+        self.prepare_write(0)?;
+        // The caches of the backend and of the kernel would hide what is on the disk.
+        self.stopped = true;
+        drop_backend(self.backend.take());
+        self.records_file().into_iter().for_each(drop_cache);
+        self.reopen()?;
+        let mut has_given_up = false;
+        for tree in stored_trees() {
+            self.scan_stored(tree, &mut |_, _| {
+                has_given_up = !may_go_on();
+                if has_given_up { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            if has_given_up {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The time at which any program has last written to the file with the records.
+    pub fn modified(&self) -> Option<SystemTime> {
+        self.records_file()?.metadata().ok()?.modified().ok()
+    }
+
+    fn records_file(&self) -> Option<&File> {
+        self.files.as_ref()?.records.as_ref().map(|(file, _)| file)
+    }
+
     /// The space that the file with the records takes on the disk, or 0 if there is none.
     pub fn file_bytes(&self) -> u64 {
-        let records = self.files.as_ref().and_then(|files| files.records.as_ref());
-        records.and_then(|(file, _)| file.metadata().ok()).map_or(0, |file| 512 * file.blocks())
+        self.records_file().and_then(|file| file.metadata().ok()).map_or(0, |file| 512 * file.blocks())
     }
 
     /// Replaces the store by one with these rows, on top of the readable records of [`StoreTree::KEPT_IN_REWRITE`]. It

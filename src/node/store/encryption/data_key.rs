@@ -20,7 +20,7 @@ use crate::secret::{self, Secret};
 use crate::store::datadir::{DataDirError, ENCRYPTED_MAGIC, NODE_KEY};
 use crate::store::{durable, open};
 
-const NAME: &str = "data.key";
+pub(in crate::store) const NAME: &str = "data.key";
 const MAGIC: &[u8] = b"folkmoot-data-key 2\n";
 /// Such a directory was encrypted with another cipher.
 const OLDER_MAGIC: &[u8] = b"folkmoot-data-key 1\n";
