@@ -52,10 +52,11 @@ pub struct ExportArgs {
 /// are in the file. If a document cannot be written, the import reports it and continues. In this case, the exit code
 /// is not 0. You can safely run the same import again.
 ///
-/// A quorum must approve the restored values of quorum fields. VMs are restored as stopped. Tasks that a worker had
-/// claimed are restored as pending. Fencing tokens are not restored: a new cluster counts them from the beginning. If
-/// somebody holds a VM, a task or a lock in this cluster, the import does not change it. The import also keeps
-/// an existing record of `lock run --once`.
+/// A quorum must approve the restored values of quorum fields. VMs are restored as stopped, and one with manual
+/// failover is pinned to its worker. Tasks that a worker had claimed are restored as pending. Fencing tokens are not
+/// restored: a new cluster counts them from the beginning. If somebody holds a VM, a task or a lock in this cluster,
+/// the import does not change it. The import also keeps the failover of an existing VM, and an
+/// existing record of `lock run --once`.
 ///
 /// Some fields cannot go back to an older value, such as a counter that only grows. These fields keep their current
 /// value, and the import reports them. An expired field is written again, so its ttl_ms starts again.

@@ -210,7 +210,7 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
                 Some(worker) => worker,
                 None => job::own_name(&client.failover(), end, output).await?,
             };
-            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: 0, supervisor: false };
+            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: 0, supervisor: false, machine: None };
             let ask = async |wait_ms| vms.run(id, &VmRunRequest { wait_ms, ..request.clone() }).await;
             let run = crate::wait::in_rounds(end, output, ask, |_| true).await?;
             output.say(format!("{} runs VM {id} for {lease}, with this token", request.worker));

@@ -27,6 +27,9 @@ pub struct VmRunRequest {
     /// Set by `folkmoot vm run ID -- COMMAND`. While it has the lease, only its own report releases the VM.
     #[serde(default)]
     pub supervisor: bool,
+    /// Identifies the hardware of the worker, in up to 64 letters and digits. Cloned hosts may differ in nothing else.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
 }
 
 /// A worker's right to run a VM. It is valid until the lease ends.
@@ -94,6 +97,12 @@ pub struct VmHeartbeat {
     /// True if this heartbeat does not promise that the standby could start the VM. See `is_called` in the answer.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unchecked: bool,
+    /// The same as in the request to run the VM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine: Option<String>,
+    /// Whether the hypervisor has paused the guest, if the worker runs the VM and knows that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<bool>,
 }
 
 /// A VM as its supervisor or a standby sees it.

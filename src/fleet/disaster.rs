@@ -24,7 +24,7 @@ pub fn restore(
     now: Now,
 ) -> Result<Replica, WriteError> {
     let mut restoring = RestoringReplica::new(checkpoint, config, keys, now)?;
-    restoring.adjust(vms::COLLECTION, vms::restored);
+    restoring.adjust(vms::COLLECTION, vms::from_backup);
     // Unlike an import, a checkpoint keeps the time of each write. So the delay of a task needs no correction.
     restoring.adjust(tasks::COLLECTION, |fields| tasks::restored(fields, 0));
     restoring.adjust(capacity::COLLECTION, only_limits);

@@ -11,6 +11,7 @@
 //! | [`files`] | caches, inodes, mounts, and the limit of open files |
 //! | [`foreign`] | finds and signals a process that another program has started |
 //! | [`inspection`] | what the doctor reads about another process |
+//! | [`machine`] | tells this host from its clones |
 //! | [`memory`] | the memory of the host, and huge pages |
 //! | [`process`] | the resources that a process uses, and the name of this one |
 //! | [`signals`] | signals, and the terminal that sends them |
@@ -21,6 +22,7 @@ pub mod descendants;
 pub mod files;
 pub mod foreign;
 pub mod inspection;
+pub mod machine;
 pub mod memory;
 pub mod process;
 pub mod signals;

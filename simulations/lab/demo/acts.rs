@@ -154,7 +154,7 @@ async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error
     let wait_ms = wait.as_millis() as u64;
     Ok(client
         .vms()
-        .run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false })
+        .run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false, machine: None })
         .await?
         .token)
 }

@@ -3,6 +3,7 @@
 //! A standby reads the VM from the memory of its node, and asks the voters only if the VM may be free. So it does not
 //! compete with the renewals of the host. A stale read is harmless, because the voters decide.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use folkmoot_client::{Client, Deadline, Failover, Holding, Leased};
@@ -11,6 +12,7 @@ use folkmoot_contract::{SupervisedVm, Vm, VmHeartbeat, VmRunRequest, VmStopReque
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{Stray, VmError};
 use folkmoot_system::descendants::with_variables;
+use folkmoot_system::machine;
 use folkmoot_terminal::children::guard::FENCING_TOKEN;
 use folkmoot_terminal::children::libvirt::{Domain, Presence};
 use folkmoot_terminal::exit::Error;
@@ -35,6 +37,10 @@ pub fn marks(id: &str, worker: &str, token: u64) -> [(&'static str, String); 3] 
     [(VM, id.to_owned()), (WORKER, worker.to_owned()), (FENCING_TOKEN, token.to_string())]
 }
 
+/// Tells this host from its clones. It is a hash, because every reader of the VM sees it.
+static MACHINE: LazyLock<Option<String>> =
+    LazyLock::new(|| machine::identity().map(|identity| blake3::hash(identity.as_bytes()).to_hex()[..16].to_owned()));
+
 /// A VM, and the worker for which a supervisor wants it.
 #[derive(Clone, Copy)]
 pub struct Candidacy<'a> {
@@ -49,8 +55,30 @@ pub struct Candidacy<'a> {
 impl Candidacy<'_> {
     /// A heartbeat reads the VM. It also lists the worker, so that an operator can drain it, or migrate a VM to it.
     pub fn heartbeat(&self, stray: Option<Stray>) -> VmHeartbeat {
-        VmHeartbeat { worker: self.worker.to_owned(), host: host_name(), stray, unchecked: self.domain.is_some() }
+        VmHeartbeat {
+            worker: self.worker.to_owned(),
+            host: host_name(),
+            stray,
+            unchecked: self.domain.is_some(),
+            machine: MACHINE.clone(),
+            paused: None,
+        }
     }
+
+    /// Sends a heartbeat to one node.
+    pub async fn beat(&self, client: Client, heartbeat: &VmHeartbeat) -> Result<SupervisedVm, folkmoot_client::Error> {
+        match client.vms().heartbeat(self.id, heartbeat).await {
+            Err(error) if may_be_unknown_field(&error) => {
+                client.vms().heartbeat(self.id, &VmHeartbeat { machine: None, paused: None, ..heartbeat.clone() }).await
+            }
+            answer => answer,
+        }
+    }
+}
+
+/// True for the answer of version 0.4 to a request with a field of this version.
+pub fn may_be_unknown_field(error: &folkmoot_client::Error) -> bool {
+    matches!(error.status(), Some(400 | 422))
 }
 
 /// All times are boot times.
@@ -127,10 +155,16 @@ impl<'a> Standby<'a> {
         }
         self.check_domain().await?;
         let lease_ms = lease.as_millis() as u64;
-        let request = &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms: 0, supervisor: true };
+        let machine = MACHINE.clone();
+        let request = &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms: 0, supervisor: true, machine };
         let run = |client: Client| async move {
             let asked = boot_time();
-            let run = client.vms().run(id, request).await?;
+            let run = match client.vms().run(id, request).await {
+                Err(error) if may_be_unknown_field(&error) => {
+                    client.vms().run(id, &VmRunRequest { machine: None, ..request.clone() }).await?
+                }
+                answer => answer?,
+            };
             Ok(Holding::new(nodes, Leased::Vm, id, run.token, asked, lease).following(run.failover))
         };
         Ok(nodes.within(until, run).await?)
@@ -158,10 +192,10 @@ impl<'a> Standby<'a> {
 
     /// Reads the VM, and answers a migration that asks whether this host could start it.
     async fn look(&self, presence: Presence, until: Deadline) -> Result<Vm, Error> {
+        let candidacy = &self.candidacy;
         let Candidacy { nodes, id, .. } = self.candidacy;
-        let beat = async |heartbeat: &VmHeartbeat| {
-            nodes.within(until, |client: Client| async move { client.vms().heartbeat(id, heartbeat).await }).await
-        };
+        let beat =
+            async |heartbeat: &VmHeartbeat| nodes.within(until, |client| candidacy.beat(client, heartbeat)).await;
         let heartbeat = self.candidacy.heartbeat(match presence {
             Presence::Foreign => Some(Stray::Unleased),
             Presence::Leftover => Some(Stray::Unkillable),

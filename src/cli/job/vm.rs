@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_contract::{Vm, VmStopRequest};
+use folkmoot_contract::{Vm, VmHeartbeat, VmStopRequest};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::vms::{FailoverMode, Stray};
 use folkmoot_system::descendants::adopt_orphans;
@@ -33,7 +33,7 @@ use tokio::time::sleep;
 use super::holder::{Job, JobOutcome, Progress, REPORT_TIME, RunningJob, cannot_start, check_lease, own_name};
 use super::lock::{NOT_STARTED, STOPPED, UNKNOWN, exit_with};
 use super::reload::{self, Files, HandedRun, Handover};
-use super::standby::{Candidacy, LOOK, Standby, marks};
+use super::standby::{Candidacy, LOOK, Standby, marks, may_be_unknown_field};
 use crate::systemd::feed_watchdog;
 
 /// After its VM has ended, a standby pauses, so that the other standbys come first.
@@ -43,6 +43,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// libvirtd notices the end of a guest within this time.
 const NOTICE_TIME: Duration = Duration::from_secs(1);
+/// The pause between two questions about the state of a domain. Each costs two runs of `virsh`.
+const STATE_INTERVAL: Duration = Duration::from_secs(10);
 /// systemd ends a frozen supervisor while a twentieth of the lease is left. A guard that works has killed by then.
 const WATCHDOG_PART: u32 = 20;
 /// The exit code of a wrong command line, after which systemd does not start the supervisor again.
@@ -375,10 +377,12 @@ impl Supervisor<'_> {
             let _ = tokio::time::timeout(Duration::from_millis(self.setup.args.stop_timeout.0), second_signal).await;
             yield Order::Stop;
         };
+        let paused = Cell::new(None);
         let outcome = tokio::select! {
             biased;
             outcome = job.follow(holding, orders, &self.progress, self.setup.output) => outcome,
-            never = self.beat(token, |reason| _ = order.set(reason)) => match never {},
+            never = self.beat(token, &paused, |reason| _ = order.set(reason)) => match never {},
+            never = watch_pauses(self.setup.domain.as_ref(), &paused) => match never {},
         };
         self.phase.replace(Phase::Changing);
         self.progress.lease_end.set(Duration::ZERO);
@@ -439,12 +443,13 @@ impl Supervisor<'_> {
     }
 
     /// Sends heartbeats, and passes on the reason of each order to stop the VM. A failed read never stops the VM.
-    async fn beat(&self, token: u64, on_order: impl Fn(String)) -> Infallible {
+    async fn beat(&self, token: u64, paused: &Cell<Option<bool>>, on_order: impl Fn(String)) -> Infallible {
         let candidacy = self.candidacy();
         loop {
             sleep(LOOK).await;
-            let heartbeat = &candidacy.heartbeat(self.progress.is_stuck.get().then_some(Stray::Unkillable));
-            let beat = |client: Client| async move { client.vms().heartbeat(candidacy.id, heartbeat).await };
+            let heartbeat = candidacy.heartbeat(self.progress.is_stuck.get().then_some(Stray::Unkillable));
+            let heartbeat = VmHeartbeat { paused: paused.take(), ..heartbeat };
+            let beat = |client| candidacy.beat(client, &heartbeat);
             let read = candidacy.nodes.once(DECISION_TIME, beat).await.ok().map(|answer| answer.vm);
             // A node that is behind can still show an order for an earlier run.
             match read.filter(|vm| vm.running_under.get(&self.worker) == Some(&token)) {
@@ -462,7 +467,7 @@ impl Supervisor<'_> {
         let stop = |client: Client| async move {
             match client.vms().stop(id, request).await {
                 // Version 0.4 counts no crashes, and refuses the field.
-                Err(error) if request.crash.is_some() && matches!(error.status(), Some(400 | 422)) => {
+                Err(error) if request.crash.is_some() && may_be_unknown_field(&error) => {
                     client.vms().stop(id, &VmStopRequest { crash: None, ..request.clone() }).await
                 }
                 answer => answer,
@@ -555,6 +560,15 @@ impl Supervisor<'_> {
 
     fn say(&self, text: String) {
         self.setup.output.say(text);
+    }
+}
+
+/// Notes in `paused` whether libvirt has paused the guest, as it does after an error of the disk.
+async fn watch_pauses(domain: Option<&Domain>, paused: &Cell<Option<bool>>) -> Infallible {
+    let Some(domain) = domain else { return pending().await };
+    loop {
+        sleep(STATE_INTERVAL).await;
+        paused.set(domain.is_paused().await);
     }
 }
 

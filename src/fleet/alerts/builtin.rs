@@ -140,7 +140,7 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
     state("vm_crashing", Warning, Work, "A VM keeps crashing, or stays stopped because of its crashes")
         .advise("Read the output of its supervisor, and remove the cause. Then run `folkmoot vm start`"),
     // A standby gets some time to take over.
-    state("vm_down", Warning, Work, "A VM should run, but no worker has its lease")
+    state("vm_down", Warning, Work, "A VM should run, but no worker has its lease, or it is paused")
         .after(10)
         .advise("Make sure that the VM has ended on its last worker. Then run it again"),
     state("service_unavailable", Warning, Work, "Clients should not use a service")

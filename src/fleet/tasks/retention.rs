@@ -9,11 +9,15 @@ use std::ops::RangeInclusive;
 pub use folkmoot_base::tasks::{Retention, RetentionChange};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::paxos::Decision;
+use futures::future::join_all;
+use serde_json::{Map, Value as Json};
 
 use super::workflow::address;
-use super::{Task, TaskError, TaskState, Tasks, task};
-use crate::deciding::decide;
+use super::{DECIDED_AT_ONCE, Task, TaskError, TaskState, Tasks, task};
+use crate::deciding::{decide, decide_before_creation};
 use crate::host::Host;
+use crate::leases::read_lock;
 use crate::wall_clock::plausible_ms;
 
 /// The collection with the settings of queues. A queue without a document has the defaults.
@@ -68,6 +72,34 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
         })?;
     }
     Ok(())
+}
+
+/// Tells the voters that a plain write has deleted these tasks. Otherwise the next task with such an id would get the
+/// state and the result of the old one. It fails without a quorum, and if a task has changed just before its
+/// deletion.
+pub async fn free_ids<H: Host>(host: &H, deleted: &[Task]) -> Result<(), TaskError> {
+    for tasks in deleted.chunks(DECIDED_AT_ONCE) {
+        join_all(tasks.iter().map(|task| free_id(host, task))).await.into_iter().collect::<Result<(), _>>()?;
+    }
+    Ok(())
+}
+
+async fn free_id<H: Host>(host: &H, task: &Task) -> Result<(), TaskError> {
+    let is_untouched = task.state == TaskState::Pending && task.attempt == 0;
+    if is_untouched || task.expired.is_some() {
+        return Ok(());
+    }
+    let address = address(&task.id)?;
+    let token = if task.state.is_held() { Some(read_lock(host, address.as_str()).await?.token) } else { None };
+    decide_before_creation(host, host.new_request_id(), &address, &task::free_id(task, token)).await?;
+    Ok(())
+}
+
+/// The decision that undoes [`free_ids`], if an import has brought the deleted task back. `here` are its fields now.
+pub fn after_import(exported: &Task, here: &Map<String, Json>) -> Option<Decision> {
+    let freed = here.get("expired").filter(|at| exported.expired.is_none() && **at == exported.created_ms)?;
+    let tests = vec![("expired".to_owned(), Some(freed.clone()))];
+    Some(Decision { tests, set: vec![("expired".to_owned(), None)], ..Decision::default() })
 }
 
 /// Removes the decisions about a deleted task from a new task with its id, so that plain reads do not show them.

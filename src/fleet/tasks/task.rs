@@ -144,6 +144,15 @@ pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
     Ok(decision)
 }
 
+/// Lets any task that is created after this deleted one use its id. It keeps the result, which an import may need.
+/// `token` is that of the task's worker, who loses the lock.
+pub(super) fn free_id(task: &Task, token: Option<u64>) -> Decision {
+    let mut decision = transition(task, task.state, [("expired", json!(task.created_ms))]);
+    decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
+    decision.tests.push(("expired".to_owned(), None));
+    Decision { token, release: token.is_some(), ..decision }
+}
+
 /// Removes the decided fields that a deleted task with the same id has left in the document of this task.
 pub(super) fn clear_leftovers(task: &Task) -> Decision {
     if task.has_leftovers() { transition(task, TaskState::Pending, []) } else { Decision::default() }

@@ -24,7 +24,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::namesakes::origin_field;
 use super::running::{ORDER_ATTEMPTS_MAX, address};
-use super::{FailoverMode, Vm, VmCaller, VmError, Vms};
+use super::{FailoverMode, Vm, VmCaller, VmError, Vms, restored};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, locked};
 use crate::leases::{Grant, LockError, NotRenewed, Renewer, read_lock};
@@ -62,6 +62,28 @@ pub(super) fn free_and_pin(fields: &Map<String, Json>, caller: VmCaller, worker:
         decision.set.push(pin_field(target.or((caller == VmCaller::Supervisor).then_some(worker))));
     }
     decision
+}
+
+/// Like [`restored`], for an export or a checkpoint. Only a person moves a VM with manual failover, so such a VM is
+/// pinned to the worker that had it.
+pub fn from_backup(fields: Map<String, Json>) -> Map<String, Json> {
+    let vm = Vm::of("", &fields, Vec::new());
+    let mut fields = restored(fields);
+    if !vm.failover.is_auto() {
+        // No supervisor is left that could confirm a change to automatic failover.
+        fields.insert(VM_FAILOVER.to_owned(), json!(FailoverMode::Manual));
+        fields.extend(vm.host.or(vm.pinned_to).map(|worker| (PINNED_TO.to_owned(), worker.into())));
+    }
+    fields
+}
+
+/// The decision that gives an imported VM its failover, its pin and its order to stay stopped. `set` has the decided
+/// fields of [`from_backup`], and `here` the fields in this cluster. A VM that exists here keeps its own decisions.
+pub fn decision_of_backup(set: Vec<(String, Option<Json>)>, here: &Map<String, Json>) -> Decision {
+    if !here.is_empty() {
+        return Decision::default();
+    }
+    Decision { tests: vec![("host".to_owned(), None)], set, ..Decision::default() }
 }
 
 impl<H: Host> Vms<H> {

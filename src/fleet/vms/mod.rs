@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-pub use failover::VmRenewer;
+pub use failover::{VmRenewer, decision_of_backup, from_backup};
 pub use folkmoot_base::vms::{Crashes, FailoverMode, Migration, Size, Stray, VmSpec};
 use folkmoot_core::document::collections::VM_LEASE_ENDED;
 use folkmoot_core::document::{AddressError, Edit};
@@ -176,6 +176,9 @@ pub enum VmError {
     /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// The name of the caller's hardware is not valid.
+    #[error("`machine` must have 1 to {} letters and digits", namesakes::MACHINE_BYTES_MAX)]
+    Machine,
     /// The VM has reached its limit of these parts.
     #[error("a VM can have at most {PARTS_MAX} {0}: remove or hide one first")]
     TooMany(&'static str),
@@ -549,7 +552,7 @@ pub fn keep_host_fields(mut fields: Map<String, Json>, here: &Map<String, Json>)
     fields
 }
 
-/// Adjusts the fields of a VM that is restored from a backup. If a host was running the VM, the VM becomes `stopped`
+/// Adjusts the fields of a VM that is restored from an earlier state. If a host was running it, it becomes `stopped`
 /// and loses its host. Any other VM keeps its power state.
 pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if has_host(&fields) {
@@ -740,6 +743,16 @@ mod tests {
         assert_eq!(restore(ran), json!({ "power_state": "stopped", "size": { "cpus": 1, "memory_mb": 2 } }));
         let noted = json!({ "power_state": "running", "note": "by hand" });
         assert_eq!(restore(noted.clone()), noted);
+    }
+
+    #[test]
+    fn a_backup_pins_a_vm_with_manual_failover_to_the_worker_that_had_it() {
+        let pin = |fields: Json| vm(from_backup(fields.as_object().unwrap().clone()).into()).pinned_to;
+        assert_eq!(pin(json!({ "failover": "manual", "host": "ash" })).as_deref(), Some("ash"));
+        assert_eq!(pin(json!({ "failover": "manual", "pinned_to": "oak" })).as_deref(), Some("oak"));
+        assert_eq!(pin(json!({ "failover": { "becoming_auto": 1 }, "host": "ash" })).as_deref(), Some("ash"));
+        assert_eq!(pin(json!({ "failover": "manual" })), None);
+        assert_eq!(pin(json!({ "host": "ash" })), None);
     }
 
     #[test]

@@ -4,8 +4,9 @@
 //! ended, and a new supervisor reports the stop of an earlier run if it finds no process of it. Both are safe only on
 //! the host that ran the VM. So the decision that grants a VM also records where the request came from.
 //!
-//! A request from the node's own host comes from that node, and any other from its IP address. Both outlast a reboot,
-//! and both differ between cloned hosts, which often share their host name and their machine id.
+//! A request from the node's own host comes from that node, and any other from its IP address. Both outlast a reboot.
+//! But clones with a copied data directory share their node, and hosts behind a NAT share their address. So a
+//! supervisor also names its *machine*, which it derives from the hardware.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,17 @@ use super::{Vm, VmCaller, VmError};
 pub(super) const ORIGIN: &str = "granted_to";
 /// The field that keeps the host of each run until its stop is reported, which can be after the next grant.
 pub(super) const RUNNING_FROM: &str = "running_from";
+/// Separates the two parts of an [`Origin::host`].
+pub(super) const ON_MACHINE: &str = " on machine ";
+pub(super) const MACHINE_BYTES_MAX: usize = 64;
 
 /// A worker, and the host from which it has asked for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The name of the worker.
     pub worker: String,
-    /// `node ID` for the host of a node, or `address IP` for a host that uses the node of another.
+    /// `node ID` for the host of a node, or `address IP` for a host that uses the node of another. If the caller
+    /// has named its machine, `on machine ID` follows.
     pub host: String,
 }
 
@@ -37,6 +42,18 @@ pub(super) fn hosts_in(map: Map<String, Json>) -> BTreeMap<String, String> {
     map.into_iter().filter_map(|(worker, host)| Some((worker, host.as_str()?.to_owned()))).collect()
 }
 
+/// Splits an [`Origin::host`] into its node or address, and its machine.
+fn parts(host: &str) -> (&str, Option<&str>) {
+    host.split_once(ON_MACHINE).map_or((host, None), |(route, machine)| (route, Some(machine)))
+}
+
+/// A caller that names no machine may be on any.
+fn is_same_host(known: &str, asking: &str) -> bool {
+    let (known_route, known_machine) = parts(known);
+    let (route, machine) = parts(asking);
+    known_route == route && known_machine.zip(machine).is_none_or(|(known, asking)| known == asking)
+}
+
 impl Vm {
     /// The host that has got the VM last under this worker name, if that still matters.
     pub fn host_of(&self, worker: &str) -> Option<&str> {
@@ -44,23 +61,62 @@ impl Vm {
         granted.or(self.running_from.get(worker)).map(String::as_str)
     }
 
+    /// The id of the node on the host of [`Vm::host_of`], unless that host has used the node of another.
+    pub fn node_of(&self, worker: &str) -> Option<&str> {
+        parts(self.host_of(worker)?).0.strip_prefix("node ")
+    }
+
     /// Fails if the VM belongs to another host with the same worker name. With automatic failover, only a supervisor
     /// draws conclusions from its name, so other callers may come from anywhere.
     pub fn check_origin(&self, caller: VmCaller, asking: &Origin) -> Result<(), VmError> {
         let Origin { worker, host } = asking;
-        let Some(other) = self.host_of(worker).filter(|known| known != host) else { return Ok(()) };
+        let Some(other) = self.host_of(worker).filter(|known| !is_same_host(known, host)) else { return Ok(()) };
         if self.failover.is_auto() && caller == VmCaller::Other {
             return Ok(());
         }
         let id = self.id.clone();
         let advice = if self.host.as_ref() == Some(worker) || self.running_on.contains(worker) {
-            let token = self.running_under.get(worker).map_or_else(|| "TOKEN".to_owned(), u64::to_string);
-            format!("report the stop with `folkmoot vm stop {id} --worker {worker} --token {token}`")
+            let report = format!("report the stop with `folkmoot vm stop {id} --worker {worker}");
+            match self.running_under.get(worker).copied().or(self.lease_ended.map(|end| end.token)) {
+                Some(token) => format!("{report} --token {token}`"),
+                // The grant has not reached the document, or the stop was reported without a quorum.
+                None => format!("{report}`, and the --token that `folkmoot lock show vms/{id}` prints"),
+            }
         } else if self.pinned_to.as_ref() == Some(worker) {
             format!("run `folkmoot vm migrate {id} --to {worker}`")
         } else {
             return Ok(());
         };
         Err(VmError::Namesake { id, worker: worker.clone(), host: other.to_owned(), advice })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn refusal(mut fields: Json, known: &str, asking: &str) -> Option<String> {
+        fields[ORIGIN] = json!({ "worker": "ash", "host": known });
+        let asking = Origin { worker: "ash".to_owned(), host: asking.to_owned() };
+        let vm = Vm::of("db", fields.as_object().unwrap(), Vec::new());
+        vm.check_origin(VmCaller::Supervisor, &asking).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn hosts_differ_by_their_node_or_by_their_machine() {
+        let is_refused = |known, asking| refusal(json!({ "host": "ash" }), known, asking).is_some();
+        assert!(is_refused("node a on machine 1", "node a on machine 2"));
+        assert!(is_refused("node a on machine 1", "node b on machine 1"));
+        assert!(!is_refused("node a on machine 1", "node a on machine 1"));
+        assert!(!is_refused("node a on machine 1", "node a"));
+        assert!(!is_refused("node a", "node a on machine 1"));
+    }
+
+    #[test]
+    fn the_advice_names_the_token_or_the_command_that_prints_it() {
+        let advice = |fields| refusal(fields, "node a", "node b").unwrap();
+        assert!(advice(json!({ "host": "ash", "running_under": { "ash": 7 } })).ends_with("--token 7`"));
+        assert!(advice(json!({ "host": "ash", "lease_ended": { "token": 8, "renewal": 0 } })).ends_with("--token 8`"));
+        assert!(advice(json!({ "host": "ash" })).contains("`folkmoot lock show vms/db`"));
     }
 }

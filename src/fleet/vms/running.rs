@@ -3,6 +3,8 @@
 //! To start a VM, the workflow reserves capacity, gets the lock from a quorum, and marks the VM as running. To stop a
 //! VM, it marks the VM as stopped, and then releases the capacity and the lock.
 
+use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
@@ -11,14 +13,14 @@ use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::failover::{free_and_pin, mode_in, pin_field};
-use super::namesakes::{RUNNING_FROM, origin_field};
+use super::namesakes::{MACHINE_BYTES_MAX, ON_MACHINE, RUNNING_FROM, origin_field};
 use super::supervision::end_of_stray;
 use super::{
     COLLECTION, FailoverMode, Migration, Origin, Stray, Vm, VmError, check_worker, migration_decision, started, stopped,
 };
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
-use crate::host::{Host, read_fields};
+use crate::host::{Host, either, read_fields};
 use crate::leases::{Grant, lease_state, read_lock, renew};
 use crate::workers::admit;
 use crate::write::{WriteError, check_fence};
@@ -51,6 +53,8 @@ pub struct Vms<H> {
     pub host: H,
     /// The address of the caller, unless it runs on the host of this node.
     remote: Option<String>,
+    /// The hardware of the caller, if it has named that.
+    machine: Option<String>,
 }
 
 /// The permission for a worker to run a VM, with its lease and its fencing token. Pass the token to each resource that
@@ -83,7 +87,7 @@ pub struct VmStop {
 impl<H: Host> Vms<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
-        Self { host, remote: None }
+        Self { host, remote: None, machine: None }
     }
 
     /// Makes a handle for a caller on another host, which has this address.
@@ -91,11 +95,22 @@ impl<H: Host> Vms<H> {
         Self { remote, ..self }
     }
 
+    /// Makes a handle for a caller that names its hardware. Fails unless the name has 1 to 64 letters and digits.
+    pub fn for_machine(self, machine: Option<String>) -> Result<Self, VmError> {
+        let is_valid = |name: &String| {
+            (1..=MACHINE_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        if machine.as_ref().is_none_or(is_valid) { Ok(Self { machine, ..self }) } else { Err(VmError::Machine) }
+    }
+
     pub(super) fn origin_of(&self, worker: &str) -> Origin {
-        let host = match &self.remote {
+        let mut host = match &self.remote {
             Some(address) => format!("address {address}"),
             None => format!("node {}", self.host.read_replica(|replica| replica.id().node)),
         };
+        if let Some(machine) = &self.machine {
+            host.extend([ON_MACHINE, machine]);
+        }
         Origin { worker: worker.to_owned(), host }
     }
 
@@ -124,6 +139,21 @@ impl<H: Host> Vms<H> {
         lease: Duration,
         wait: Duration,
     ) -> Result<VmRun<H::Time>, VmError> {
+        self.run_unless(caller, id, worker, lease, wait, pending()).await
+    }
+
+    /// Like [`Vms::run_as`], but stops waiting when `stop` completes. If you drop the future instead, the voters may
+    /// still grant the VM, which then stays taken.
+    pub async fn run_unless(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        lease: Duration,
+        wait: Duration,
+        stop: impl Future<Output = ()> + Send,
+    ) -> Result<VmRun<H::Time>, VmError> {
+        let mut stop = pin!(stop);
         check_worker(worker)?;
         let deadline = self.host.monotonic_now() + wait.min(WAIT_MAX);
         loop {
@@ -137,7 +167,9 @@ impl<H: Host> Vms<H> {
                 Err(VmError::Runs { .. } | VmError::Manual { .. } | VmError::Pinned { .. })
                     if self.host.monotonic_now() < deadline =>
                 {
-                    self.await_free(&address(id)?, worker, deadline).await;
+                    if either(&mut stop, self.await_free(&address(id)?, worker, deadline)).await.is_ok() {
+                        return attempt;
+                    }
                 }
                 ended => return ended,
             }

@@ -1,5 +1,5 @@
-//! What supervisors tell the cluster besides their starts and stops: that a standby waits, that the VM has crashed, and
-//! that it may run out of their control.
+//! What supervisors tell the cluster besides their starts and stops: that a standby waits, that the VM has crashed or
+//! is paused, and that it may run out of their control.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::running::{POLL_INTERVAL, address, keep_stopped_decision};
-use super::{Crashes, Stray, Vm, VmCaller, VmError, Vms};
+use super::{Crashes, Power, Stray, Vm, VmCaller, VmError, Vms};
 use crate::deciding::decide;
 use crate::host::{Host, read_fields};
 
@@ -42,18 +42,25 @@ pub struct Heartbeat<'a> {
     pub stray: Option<Stray>,
     /// False if the standby must first check that it could start the VM.
     pub answers_call: bool,
+    /// Whether the hypervisor has paused the guest, if the worker runs the VM and knows that.
+    pub paused: Option<bool>,
 }
 
 impl<H: Host> Vms<H> {
     /// Records a heartbeat. It writes only if something has changed. Returns true if a migration waits for the answer
     /// of this standby. Fails if another host has the VM under the same worker name.
     pub fn record_heartbeat(&self, vm: &Vm, heartbeat: Heartbeat<'_>) -> Result<bool, VmError> {
-        let Heartbeat { worker, stray, answers_call } = heartbeat;
+        let Heartbeat { worker, stray, answers_call, paused } = heartbeat;
         let address = address(&vm.id)?;
         vm.check_origin(VmCaller::Supervisor, &self.origin_of(worker))?;
         let mut edits = Vec::new();
         if vm.host.as_deref() != Some(worker) && !vm.standbys.contains(worker) {
             edits.push(Edit::Add { field: STANDBYS.into(), value: worker.into() });
+        }
+        let is_host = vm.host.as_deref() == Some(worker) && vm.running_on.contains(worker);
+        let power = paused.map(|paused| if paused { Power::Paused } else { Power::Running });
+        if let Some(power) = power.filter(|power| is_host && *power != vm.power) {
+            edits.push(Edit::Set { field: "power_state".into(), value: power.name().into() });
         }
         let known = vm.strays.get(worker).copied();
         let is_second = known == Some(Stray::Duplicate) || vm.running_on.iter().any(|other| other != worker);

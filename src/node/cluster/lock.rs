@@ -8,23 +8,25 @@ pub use folkmoot_contract::LockView as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::engine::paxos::decision::{check_holder, check_lease, check_lock};
-use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, Waiter};
+use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, RequestId, WAITERS_MAX, Waiter};
 use folkmoot_core::engine::paxos::{LeaseState, QuorumError};
 use folkmoot_core::engine::{Now, Replica, paxos};
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{LeaseKeeper, NotRenewed, Renewer, held_error};
 pub use folkmoot_fleet::leases::{LockError, Lost};
 use folkmoot_fleet::{Host, handover, leases};
-use tokio::sync::watch;
-use tokio::time::timeout_at;
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::time::{sleep_until, timeout, timeout_at};
 
 use crate::cluster::quorum::Quorum;
 use crate::data::{DataNode, reserved};
 
 /// The maximum time to wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
-/// A waiting request checks the lock at least this often, in case the notification was lost.
+/// One waiting request of each node checks the lock this often, in case the notification was lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
+/// The others check this often, without the voters, that they have a place in the queue and still have their client.
+const PLACE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// After a call of [`RawLock::acquire_as`] is dropped, its request keeps its place in the queue for this long.
 const RETRY_GRACE: Duration = Duration::from_secs(5);
 
@@ -89,6 +91,7 @@ impl RawLock {
         let waiter = Waiter { holder: holder.to_owned(), request: place.request, lease_ms };
         let asks = &self.node.inner.quorum_requests;
         let mut passed = asks.lock_grants.subscribe();
+        let mut polling = None;
         loop {
             let asked = Instant::now();
             let waits = asked < deadline;
@@ -100,8 +103,9 @@ impl RawLock {
                 Ok(verdict) => matches!(verdict, LockVerdict::Waits { .. }),
                 Err(error) => was_taken || *error == QuorumError::Unknown,
             };
-            let lock = match verdict? {
+            let refusal = match verdict? {
                 LockVerdict::Granted(lock) => {
+                    drop(polling);
                     asks.lock_waits.lock().record(begun.elapsed().as_micros() as u64);
                     // If this future is dropped while it waits for the writes, the lock must pass on.
                     place.is_queued = true;
@@ -109,27 +113,57 @@ impl RawLock {
                     place.is_queued = false;
                     return Ok(grant);
                 }
-                LockVerdict::Full(_) => return Err(LockError::Full),
-                LockVerdict::Waits { lock, .. } if waits => lock,
+                // The request waits outside the queue. If its client repeated it instead, that would be more polls.
+                LockVerdict::Full(_) => LockError::Full,
+                LockVerdict::Waits { lock, .. } if waits => held_error(&lock),
                 verdict => return Err(held_error(verdict.lock())),
             };
-            let takeable = Quorum::of(&self.node).lock_available_at(&self.name).unwrap_or(deadline);
-            let look = (Instant::now() + POLL_INTERVAL).min(deadline).min(takeable.max(Instant::now()));
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
-            let Err(woken) = either(&mut withdrawn, timeout_at(look.into(), given)).await else {
+            let next = timeout_at(deadline.into(), either(given, self.until_poll(&waiter, &mut polling, &has_left)));
+            let Err(woken) = either(&mut withdrawn, next).await else {
                 // The client will not repeat its request. So pass the lock on, if its turn has just come.
                 place.may_retry = false;
                 place.withdraw().await;
-                return Err(held_error(&lock));
+                return Err(refusal);
             };
-            if woken.is_err() && Instant::now() >= deadline {
+            let is_given = woken == Ok(Ok(()));
+            if !is_given && Instant::now() >= deadline {
                 place.withdraw().await;
-                return Err(held_error(&lock));
+                return Err(refusal);
             }
             if has_left().await {
-                return Err(held_error(&lock));
+                return Err(refusal);
             }
         }
+    }
+
+    /// Returns when a waiting request should ask the voters again, or its client has left. `polling` is set while the
+    /// request polls for the others.
+    async fn until_poll<F: Future<Output = bool>>(
+        &self,
+        waiter: &Waiter,
+        polling: &mut Option<OwnedSemaphorePermit>,
+        has_left: &impl Fn() -> F,
+    ) {
+        let poll_at = Instant::now() + POLL_INTERVAL;
+        while polling.is_none() {
+            let permit = self.node.inner.quorum_requests.polling_permit_of(&self.name).acquire_owned();
+            match timeout(PLACE_CHECK_INTERVAL, permit).await {
+                Ok(permit) => *polling = permit.ok(),
+                Err(_) if self.may_advance(waiter) || has_left().await => return,
+                Err(_) => {}
+            }
+        }
+        let takeable_at = Quorum::of(&self.node).lock_available_at(&self.name);
+        sleep_until(takeable_at.map_or(poll_at, |at| at.min(poll_at)).into()).await;
+    }
+
+    /// True if the last answer of the voters showed a queue that has room and lacks this waiter, or a lease that has
+    /// ended since. The request that polls may have stalled.
+    fn may_advance(&self, waiter: &Waiter) -> bool {
+        let seen = self.node.read_replica(|replica| replica.consensus().last_seen_lock(&self.name));
+        let can_join = seen.is_some_and(|lock| lock.waiters.len() < WAITERS_MAX && !lock.waiters.contains(waiter));
+        can_join || Quorum::of(&self.node).lock_available_at(&self.name).is_some_and(|at| at <= Instant::now())
     }
 
     /// Renews the lease. The new lease starts now.
@@ -418,6 +452,31 @@ mod tests {
         let mut keeper = after_suspend(lease / 2);
         tokio::time::timeout(lease / 10, keeper.renewed()).await.unwrap().unwrap();
         assert!(keeper.ends_at() > grant.expires + lease / 3);
+        node.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn more_requests_than_the_queue_holds_get_the_lock_one_after_the_other() {
+        let node = Node::builder().start().await.unwrap();
+        let lock = RawLock::of(node.data(), "l");
+        let long = Duration::from_secs(600);
+        let first = lock.acquire("ada", long, Duration::ZERO).await.unwrap();
+        let count = WAITERS_MAX + 8;
+        let take_turn = async |_| {
+            let token = lock.acquire("bob", long, long).await.unwrap().token;
+            lock.release(token).await.unwrap();
+            token
+        };
+        let release = async {
+            while lock.read().await.unwrap().waiting.len() < WAITERS_MAX {
+                tokio::task::yield_now().await;
+            }
+            let late = lock.acquire("eve", long, Duration::from_millis(50)).await;
+            assert!(matches!(late, Err(LockError::Full | LockError::Held { .. })), "{late:?}");
+            lock.release(first.token).await.unwrap();
+        };
+        let (tokens, ()) = tokio::join!(futures::future::join_all((0..count).map(take_turn)), release);
+        assert_eq!(std::collections::BTreeSet::from_iter(tokens).len(), count);
         node.shutdown().await.unwrap();
     }
 

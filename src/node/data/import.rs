@@ -98,9 +98,11 @@ pub(crate) async fn import_document(
     }
     let schema = node.schema_of(address.collection());
     let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
+    let is_task = address.collection() == tasks::COLLECTION && tasks::is_task(address.id());
+    let task = is_task.then(|| tasks::Task::of(address.id(), &exported, Vec::new()));
     let wanted = match address.collection() {
-        vms::COLLECTION => vms::restored(exported),
-        tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, node.wall_ms()),
+        vms::COLLECTION => vms::from_backup(exported),
+        _ if is_task => tasks::restored(exported, node.wall_ms()),
         _ => exported,
     };
     let decision = decision_of_backup(node, address, &wanted, &current_fields(node, address));
@@ -126,6 +128,10 @@ pub(crate) async fn import_document(
     // Decide again now that the document exists. This writes the decided fields into the document, even if the
     // voters have already deleted the first decision.
     decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
+    if let Some(undo) = task.and_then(|task| tasks::retention::after_import(&task, &current_fields(node, address))) {
+        let undone = decide_before_creation(node, node.new_request_id(), address, &undo).await;
+        undone.map_err(|error| ImportError::from(error).after_write(address))?;
+    }
     let mut here = node.if_intact(|| current_fields(node, address))?;
     here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
     let mut kept = differing_fields(&wanted, &here);
@@ -210,8 +216,7 @@ fn decision_of_backup(
     let fields = decided_fields(node, address).into_iter().filter(differs);
     let mut set: Vec<_> = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
     match address.collection() {
-        // A backup never decides which host runs a VM.
-        vms::COLLECTION => Decision::default(),
+        vms::COLLECTION => vms::decision_of_backup(set, here),
         tasks::COLLECTION => tasks::decision_of_backup(set, here),
         // With an older record, a job could run twice in one period. So restore only a missing record.
         runs::COLLECTION => {

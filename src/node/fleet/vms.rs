@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::VmStopped;
 use folkmoot_contract::base::lock::FencingToken;
 use folkmoot_core::document::Edit;
-use folkmoot_fleet::deciding::read_decided;
+use folkmoot_fleet::deciding::{DecideError, read_decided};
 pub use folkmoot_fleet::vms::VmStop;
 use folkmoot_fleet::vms::running::address;
 use folkmoot_fleet::vms::{FailoverMode, Migration, Vm, VmCaller, VmError, VmRenewer, VmSpec};
 use folkmoot_fleet::{Host, vms};
+use tokio::sync::oneshot;
 
 use crate::Error;
 use crate::cluster::lock::{Grant, VmGuard, spawn_renewal};
@@ -106,10 +107,10 @@ impl Vms {
     /// the lease or stop the VM.
     ///
     /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
-    /// it is stopped.
+    /// it is stopped. If you drop the future, a grant that is already on its way is given back.
     pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, Error> {
         let wait = self.0.host.inner.wait_for_first_quorum(wait).await;
-        Ok(self.0.run(id, worker, lease, wait).await?)
+        Ok(self.run_as(VmCaller::Other, id, worker, lease, wait).await?)
     }
 
     /// Like [`Vms::run`], and records whether a supervisor runs the VM.
@@ -122,7 +123,25 @@ impl Vms {
         lease: Duration,
         wait: Duration,
     ) -> Result<VmRun, VmError> {
-        self.0.run_as(caller, id, worker, lease, wait).await
+        let (mut answer, answered) = oneshot::channel();
+        let (receipt, received) = oneshot::channel();
+        let vms = self.clone();
+        let id = id.to_owned();
+        let worker = worker.to_owned();
+        tokio::spawn(async move {
+            let run = vms.0.run_unless(caller, &id, &worker, lease, wait, answer.closed()).await;
+            let token = run.as_ref().ok().map(|run| run.grant.fencing_token());
+            let _ = answer.send(run);
+            if let Some(token) = token
+                && received.await.is_err()
+            {
+                // No person reports this stop, so a VM with manual failover must stay with the worker.
+                let _ = vms.stop_as(VmCaller::Supervisor, &id, &worker, token).await;
+            }
+        });
+        let run = answered.await.map_err(|_| DecideError::ShuttingDown)?;
+        let _ = receipt.send(());
+        run
     }
 
     /// Extends the lease of the worker that runs the VM under this fencing token.
@@ -312,6 +331,19 @@ mod tests {
         assert!(lost.is_err(), "{lost:?}");
         drop((kept, cut));
         cluster.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_dropped_request_gives_the_vm_back() {
+        let node = Node::builder().start().await.unwrap();
+        let vms = node.vms();
+        vms.create("db", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
+        let mut request = Box::pin(vms.run("db", "ash", LONG, Duration::ZERO));
+        assert!(futures::poll!(&mut request).is_pending());
+        until(&vms, |vm| vm.running_on.contains("ash")).await;
+        drop(request);
+        until(&vms, |vm| vm.host.is_none() && vm.running_on.is_empty()).await;
+        node.shutdown().await.unwrap();
     }
 
     /// The runtime has one thread, so the deletion is already waiting for its turn when the VM starts.

@@ -2,7 +2,7 @@
 //! that waits for it.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::paxos::lock::RequestId;
@@ -10,7 +10,7 @@ use folkmoot_core::engine::paxos::{QuorumError, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::timing::DurationHistogram;
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
-use tokio::sync::{broadcast, oneshot};
+use tokio::sync::{Semaphore, broadcast, oneshot};
 
 use crate::runtime::handle::Runtime;
 
@@ -30,6 +30,8 @@ pub(crate) struct PendingQuorumRequests {
     waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
     /// Announces the id of a waiting request when that request gets its lock.
     pub lock_grants: broadcast::Sender<RequestId>,
+    /// See [`PendingQuorumRequests::polling_permit_of`].
+    polling_permits: Mutex<BTreeMap<String, Weak<Semaphore>>>,
     /// The time from the request of a lock to its grant, in microseconds.
     pub lock_waits: Mutex<DurationHistogram>,
     /// A new cluster decides nothing before this time, because it may turn out to be a second cluster.
@@ -43,6 +45,7 @@ impl Default for PendingQuorumRequests {
         Self {
             waiting: Mutex::default(),
             lock_grants: broadcast::channel(PASSED_MAX).0,
+            polling_permits: Mutex::default(),
             lock_waits: Mutex::default(),
             decides_from: OnceLock::new(),
             stop_reason: OnceLock::new(),
@@ -54,6 +57,18 @@ impl PendingQuorumRequests {
     pub fn on_lock_passed(&self, request: RequestId) {
         // There may be no waiter.
         let _ = self.lock_grants.send(request);
+    }
+
+    /// The one permit that the requests which wait for this lock share. Only its holder polls the voters: any answer
+    /// wakes the request whose turn has come, and further polls would only delay that request.
+    pub fn polling_permit_of(&self, lock: &str) -> Arc<Semaphore> {
+        let mut permits = self.polling_permits.lock();
+        permits.get(lock).and_then(Weak::upgrade).unwrap_or_else(|| {
+            permits.retain(|_, permit| permit.strong_count() > 0);
+            let permit = Arc::new(Semaphore::new(1));
+            permits.insert(lock.to_owned(), Arc::downgrade(&permit));
+            permit
+        })
     }
 
     pub fn lock_waits(&self) -> DurationHistogram {

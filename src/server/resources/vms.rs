@@ -144,11 +144,12 @@ async fn create(req: ApiRequest, spec: VmSpec) -> HandlerResult<Receipt> {
 }
 
 async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
-    let VmRunRequest { worker, lease_ms, wait_ms, supervisor } = request;
+    let VmRunRequest { worker, lease_ms, wait_ms, supervisor, machine } = request;
     let lease = Duration::from_millis(lease_ms);
     let wait = req.wait(wait_ms).await?;
     let vms = req.node.vms();
-    let run = vms.clone().for_client(req.remote).run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
+    let for_client = vms.clone().for_client(req.remote).for_machine(machine)?;
+    let run = for_client.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
     let id = req.name().to_owned();
     let token = run.grant.fencing_token();
     // No person reports this stop, so a VM with manual failover must stay with the worker.
@@ -189,11 +190,12 @@ async fn stop(req: ApiRequest, request: VmStopRequest) -> HandlerResult<VmStoppe
 }
 
 async fn heartbeat(req: ApiRequest, request: VmHeartbeat) -> HandlerResult<SupervisedVm> {
-    let VmHeartbeat { worker, host, stray, unchecked } = request;
+    let VmHeartbeat { worker, host, stray, unchecked, machine, paused } = request;
     check_worker(&worker).and(check_worker(&host))?;
     let vm = req.node.vms().get(req.name())?;
-    let vms = req.node.vms().for_client(req.remote);
-    match vms.record_heartbeat(&vms.get(req.name())?, Heartbeat { worker: &worker, stray, answers_call: !unchecked }) {
+    let vms = req.node.vms().for_client(req.remote).for_machine(machine)?;
+    let heartbeat = Heartbeat { worker: &worker, stray, answers_call: !unchecked, paused };
+    match vms.record_heartbeat(&vms.get(req.name())?, heartbeat) {
         Ok(is_called) => {
             note_contact(&req, &worker, Some(&host));
             Ok(SupervisedVm { vm, is_called, namesake: None })

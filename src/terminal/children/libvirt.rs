@@ -123,6 +123,15 @@ impl Domain {
         Some(virsh(&["domstate", "--reason", &uuid], ANSWER_TIME).await.ok()?.trim().to_owned())
     }
 
+    /// Whether the guest is paused or runs. `None` while it starts or ends, and if libvirtd does not tell.
+    pub async fn is_paused(&self) -> Option<bool> {
+        match self.state().await?.as_str() {
+            "paused (starting up)" | "paused (shutting down)" => None,
+            state if state.starts_with("paused") => Some(true),
+            state => state.starts_with("running").then_some(false),
+        }
+    }
+
     /// The domains that guards have started for this VM since the host has booted.
     pub fn of_vm(vm: &str) -> Vec<Self> {
         let files = fs::read_dir(MARKS).into_iter().flatten().flatten();

@@ -165,6 +165,43 @@ async fn a_job_fires_if_it_fails_or_its_holder_dies_but_not_while_it_runs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_does_not_vote_notices_that_the_holder_of_a_job_has_died() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.launch(cluster.next("sled").with("--vote=off")).await;
+    cluster.all_joined().await;
+    let mut holder = program();
+    holder.args(["lock", "run", "j", "--api", &cluster[0].ready.api, "--once", "1", "--lease", "3s", "--", "cat"]);
+    let holder = Reaped(holder.stdin(Stdio::piped()).spawn().unwrap());
+    let http = &cluster[1].http;
+    let record = async || http.get("/v1/docs/locks/j").await.json().to_string();
+    eventually("the start", record, |record| record.contains("running")).await;
+    drop(holder);
+    until("the alert", LIMIT, async || {
+        let alerts = http.get("/v1/alerts").await.ok()["alerts"].to_string();
+        if alerts.contains("its outcome is unknown") { Ok(()) } else { Err(alerts) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_paused_guest_fires_until_it_runs_again() {
+    let cluster = start("vm_down.for = '0s'", &[]).await;
+    let node = &cluster[0];
+    run(node, "vm create web --cpus 1 --memory-mb 1").await;
+    node.http.post("/v1/vms/web/run", json!({ "worker": "ash", "lease_ms": 600_000, "supervisor": true })).await.ok();
+    let power_after = async |worker: &str, paused: bool| {
+        node.http.post("/v1/vms/web/heartbeat", json!({ "worker": worker, "host": "h", "paused": paused })).await.ok();
+        node.http.get("/v1/vms/web").await.ok()["power"].take()
+    };
+    assert_eq!(power_after("oak", true).await, "running", "only the host knows");
+    assert_eq!(power_after("ash", true).await, "paused");
+    node.http.shows("/v1/alerts", |list| list["alerts"].to_string().contains("is paused on ash")).await;
+    assert_eq!(power_after("ash", false).await, "running");
+    node.http.shows("/v1/alerts", |list| list["alerts"] == json!([])).await;
+}
+
+#[tokio::test]
 async fn a_late_job_fires_until_it_starts_or_is_retired() {
     let cluster = start("job_missed.for = '0s'", &[]).await;
     let node = &cluster[0];

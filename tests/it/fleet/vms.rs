@@ -389,3 +389,23 @@ async fn a_member_that_does_not_vote_learns_from_two_reads_that_the_lease_of_a_l
     cluster[0].http.post("/v1/locks/l", json!({ "holder": "ada", "lease_ms": 500 })).await.ok();
     other.shows("/v1/locks/l", |lock| lock["lease"] == "expired").await;
 }
+
+#[tokio::test]
+async fn a_clone_with_the_same_node_and_name_does_not_get_a_vm_with_manual_failover() {
+    let cluster = cluster(1).await;
+    let http = &cluster[0].http;
+    http.ask("PUT", "/v1/vms/7/failover", &[], json!({ "failover": "manual" })).await.ok();
+    let run_on = async |machine: &str| {
+        let request = json!({ "worker": "ash", "lease_ms": 100, "supervisor": true, "machine": machine });
+        http.post("/v1/vms/7/run", request).await
+    };
+    run_on("first").await.ok();
+    http.shows("/v1/vms/7", |vm| vm["lease"] == "expired").await;
+    let refusal = run_on("clone").await.refused(423, "held");
+    assert!(refusal.contains("on machine first") && refusal.contains("--token 1`"), "{refusal}");
+    run_on("a b").await.refused(422, "bad-vm");
+    let heartbeat = json!({ "worker": "ash", "host": "ash", "machine": "clone" });
+    assert!(http.post("/v1/vms/7/heartbeat", heartbeat).await.ok()["namesake"].is_string());
+    // After a reboot, the host itself goes on.
+    run_on("first").await.ok();
+}

@@ -107,6 +107,50 @@ async fn a_backup_restores_documents_and_quorum_fields_in_a_new_cluster() {
 }
 
 #[tokio::test]
+async fn an_imported_vm_keeps_its_manual_failover_its_worker_and_its_order_to_stay_stopped() {
+    let mut cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let run = |worker: &str| json!({ "worker": worker, "lease_ms": 600_000 });
+    post(http, "/v1/vms/db", json!({ "cpus": 1, "memory_mb": 1, "failover": "manual" })).await;
+    post(http, "/v1/vms/db/run", run("ash")).await;
+    post(http, "/v1/vms/off", json!({ "cpus": 1, "memory_mb": 1 })).await;
+    at(&cluster[0], &["vm", "stop", "off"], "").await.ok();
+    let exported = at(&cluster[0], &["export", "vms"], "").await;
+    let other = stranger(&mut cluster).await;
+    for _ in 0..2 {
+        let imported = at(&cluster[other], &["import", "-", "--json"], exported.ok()).await;
+        assert_eq!(imported.json()["kept"], json!([]));
+    }
+    let http = &cluster[other].http;
+    assert!(http.post("/v1/vms/db/run", run("oak")).await.refused(423, "held").contains("only `ash` may start it"));
+    post(http, "/v1/vms/db/run", run("ash")).await;
+    assert_eq!(http.get("/v1/vms/off").await.ok()["keep_stopped"], true);
+}
+
+#[tokio::test]
+async fn a_removed_task_leaves_nothing_to_the_next_one_with_its_id_but_returns_whole_from_an_export() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    fill(http).await;
+    let exported = at(&cluster[0], &["export", "tasks/done", "tasks/failed"], "").await;
+    at(&cluster[0], &["rm", "tasks/done"], "").await.ok();
+    at(&cluster[0], &["rm", "tasks/failed"], "").await.ok();
+    at(&cluster[0], &["import", "-"], exported.ok()).await.ok();
+    assert_eq!(states(http).await, ["claimed", "done", "failed", "pending"]);
+    assert_eq!(http.get("/v1/tasks/done").await.ok()["result"], json!([1]));
+    at(&cluster[0], &["task", "retry", "failed"], "").await.ok();
+    at(&cluster[0], &["task", "cancel", "failed"], "").await.ok();
+
+    for id in ["claimed", "done", "failed"] {
+        http.delete(&format!("tasks/{id}")).await.ok();
+        post(http, &format!("/v1/tasks/{id}"), json!({ "payload": "again" })).await;
+        post(http, &format!("/v1/tasks/{id}/claim"), json!({ "worker": "oak", "lease_ms": 600_000 })).await;
+        let task = http.get(&format!("/v1/tasks/{id}")).await.ok();
+        assert_eq!(json!([task["state"], task["attempt"], task["result"]]), json!(["claimed", 1, null]));
+    }
+}
+
+#[tokio::test]
 async fn an_imported_document_shares_no_quorum_field_with_an_earlier_or_later_one() {
     let cluster = Cluster::voting(1).await;
     let http = &cluster[0].http;

@@ -65,9 +65,9 @@ const EPOCH_US_MAX: u64 = 28 * 3_600_000_000;
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 
-/// A lock is kept while its next holder must be warned of missing writes. This ends when a voter has this many times
-/// `Limits::registers`, which takes 8 MB by default. Some member is always absent in a large fleet, and the locks of
-/// dead holders must not pile up.
+/// A lock is kept while its next holder must be warned of missing writes. This ends when the locks that are held or have
+/// a warning exceed this many times `Limits::registers`, which takes 8 MB by default. Some member is always absent in a
+/// large fleet, and the locks of dead holders must not pile up.
 const WARNINGS_FACTOR: usize = 16;
 
 /// The maximum size of a document to check, in bytes. Checking a larger document would take too long, so its register
@@ -273,7 +273,11 @@ impl Consensus {
         let is_any_absent = !cx.overview.away.is_empty() || cx.members.expired().next().is_some();
         // The lock of a deleted task gets no further holder.
         let warns = (warning.is_some() || open.iter().any(is_missed)) && (!is_decided || has_document);
-        let has_room = self.acceptor.len() <= WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
+        let most = WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
+        // A burst of finished tasks or released locks must not push out the lock of a dead holder.
+        let is_of_dead_holder = lock.held.is_some() || warning.is_some();
+        let has_room =
+            self.acceptor.len() <= most || is_of_dead_holder && self.held.len() + self.warnings.count() < most;
         if (warns || is_any_absent && !is_decided) && has_room && !self.has_many_registers(cx) {
             return false;
         }
@@ -433,11 +437,24 @@ impl Consensus {
             return;
         }
         let settled = self.settled_clock(cx);
+        let would_warn =
+            |lock: Lock| lock.handover.warning.is_some() || lock.held.is_some() && !cx.overview.away.is_empty();
+        let mut lost_warnings = 0;
         for theirs in registers {
             let ours = self.idle(&theirs.register, theirs.is_decided, &settled, cx);
             if ours.is_some_and(|ours| ours.value.is_none() || ours.value == theirs.value) {
+                let plain = self.acceptor.get(&theirs.register).filter(|_| !theirs.is_decided);
+                let lock = plain.and_then(|held| held.document_register()).map(|register| register.lock);
+                lost_warnings += usize::from(lock.is_some_and(would_warn));
                 self.remove_register(&theirs.register);
             }
+        }
+        if lost_warnings > 0 {
+            tracing::warn!(
+                locks = lost_warnings,
+                "too many locks have dead holders, so the next holders of some will not be warned of missing writes. \
+                 Start or evict the members that are away"
+            );
         }
         self.actions.push(Action::Persist);
     }

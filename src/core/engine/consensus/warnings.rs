@@ -47,6 +47,11 @@ impl WarningWatch {
         self.by_time.first().map_or(u64::MAX, |(due_ms, _)| due_ms.saturating_mul(1_000))
     }
 
+    /// The number of locks with a warning.
+    pub fn count(&self) -> usize {
+        self.by_name.len()
+    }
+
     pub fn forget(&mut self, name: &str) {
         self.remove(name);
     }

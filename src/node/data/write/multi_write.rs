@@ -113,7 +113,7 @@ fn checked(
             return None;
         }
         let writes = writes?;
-        let is_slow = writes.iter().any(|write| impact::needs_effect_check(write.address.collection()));
+        let is_slow = writes.iter().any(|it| it.deletes_task() || impact::needs_effect_check(it.address.collection()));
         let passes = !is_slow
             && check_request(node, WriteOrigin::Client, &writes).is_ok()
             && check_disk_space(node, &writes).is_ok();

@@ -17,14 +17,20 @@ use crate::monitoring::Monitor;
 /// How far the start of a run may be ahead of this node's clock. It is a whole day, because a wrong time zone is no
 /// reason to ignore a run.
 const AHEAD_MS_MAX: u64 = 86_400_000;
+/// A member that does not vote reads the lock of a running job after this time for each member, in ms. So all of them
+/// together ask at most once a second.
+const READ_PAUSE_MS_EACH: u64 = 1_000;
+const READ_PAUSE_MS_MIN: u64 = 5_000;
 
 /// Checks the periodic jobs for alerts, and remembers the runs that seem to have lost their lock. If the host of a run
 /// dies, it reports no end, and the run stays recorded as running. Only the voters see that the lease of its lock is
-/// over.
+/// over, so the other members ask them from time to time.
 #[derive(Default)]
 pub(super) struct JobInspector {
     /// The locks and tokens of runs that seem to have lost their lock. The value is true if a quorum has confirmed it.
     lost: BTreeMap<(String, u64), bool>,
+    /// The monotonic time of the next reads at a member that does not vote, in ms.
+    read_due_ms: u64,
 }
 
 impl JobInspector {
@@ -33,6 +39,7 @@ impl JobInspector {
         let now = monitor.node.read_replica(|replica| {
             replica.membership().synced_until(monitor.node.now()).filter(|_| replica.membership().has_quorum())
         })?;
+        let must_read = monitor.node.read_replica(|replica| self.is_read_due(replica, monitor.node.now()));
         let known = std::mem::take(&mut self.lost);
         let mut conditions = Vec::new();
         for (name, resolved) in monitor.node.documents(COLLECTION, None) {
@@ -43,7 +50,7 @@ impl JobInspector {
                 if is_lost {
                     run.state = RunState::Unknown;
                 }
-                if is_lost || monitor.node.read_replica(|replica| seems_free(replica, &name, now)) {
+                if is_lost || must_read || monitor.node.read_replica(|replica| seems_free(replica, &name, now)) {
                     self.lost.insert(key, is_lost);
                 }
             }
@@ -51,6 +58,16 @@ impl JobInspector {
             conditions.extend(failed(&name, &runs).into_iter().chain(missed(&name, &runs, now)));
         }
         Some(conditions)
+    }
+
+    /// Also plans the next reads. The pause varies, so that members which started together do not ask together.
+    fn is_read_due(&mut self, replica: &Replica, now: Now) -> bool {
+        if replica.consensus().is_voter(&replica.id().node) || now.mono_ms() < self.read_due_ms {
+            return false;
+        }
+        let pause_ms = READ_PAUSE_MS_MIN.max(READ_PAUSE_MS_EACH * replica.members().present().count() as u64);
+        self.read_due_ms = now.mono_ms() + rand::random_range(pause_ms..2 * pause_ms);
+        true
     }
 
     /// True if [`JobInspector::confirm_lost_locks`] has a question for a quorum.

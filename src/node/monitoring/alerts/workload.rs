@@ -13,7 +13,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
-use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Stray, Vm};
+use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Power, Stray, Vm};
 use serde_json::json;
 
 use super::inspection::{condition, shell_quote, to_timestamp};
@@ -122,14 +122,14 @@ pub(super) fn inspect_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
         (Some((worker, stray)), _) => Some(out_of_control(&vm, worker, *stray)),
         _ if vm.is_expired() => expired(vm),
         (_, Some(crashes)) => Some(crashing(&vm.id, crashes)),
-        _ => not_started(&vm),
+        _ => paused(&vm).or_else(|| not_started(&vm)),
     };
     Some(all.filter_map(trouble).collect())
 }
 
 /// Warns if the worker's name now belongs to another host than the one that got the VM.
 fn earlier_host(monitor: &Monitor, vm: &Vm, worker: &str) -> Option<String> {
-    let ran_at = vm.host_of(worker)?.strip_prefix("node ")?;
+    let ran_at = vm.node_of(worker)?;
     let now_at = Workers::of(&monitor.node).get(worker).ok()?.node?;
     (now_at != ran_at).then(|| format!("The VM ran on an earlier host called {worker}, with the node {ran_at}. "))
 }
@@ -168,6 +168,17 @@ fn crashing(id: &str, Crashes { count, worker, cause, gave_up, .. }: &Crashes) -
         shell_quote(id)
     );
     with_hosts(condition("vm_crashing", id, text, advice), &[worker])
+}
+
+fn paused(vm: &Vm) -> Option<Condition> {
+    let id = &vm.id;
+    let worker = vm.host.as_ref().filter(|host| vm.power == Power::Paused && vm.supervised_on.contains(*host))?;
+    let text = format!("the VM {id} should run, but is paused on {worker}");
+    let advice = format!(
+        "On {worker}, `virsh domstate --reason` says why, such as an error of the disk. Remove the cause, and run \
+         `virsh resume` there"
+    );
+    Some(with_hosts(condition("vm_down", id, text, advice), &[worker]))
 }
 
 fn not_started(vm: &Vm) -> Option<Condition> {

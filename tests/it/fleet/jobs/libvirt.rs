@@ -128,6 +128,12 @@ async fn orders(fleet: &mut Fleet) {
     let new = fleet.successor("a restart by hand", old).await;
     assert_eq!(new.host, old.host);
     fleet.undisturbed("a restart by hand", new).await;
+
+    fleet.sh(new.host, "virsh suspend web");
+    let condition = async || fleet.ask(other(new), "vm show web").map(|vm| vm["condition"].clone());
+    until("the report of a pause", RECOVERY, async || ensure(condition().await? == "paused", "none")).await;
+    fleet.sh(new.host, "virsh resume web");
+    assert_eq!(fleet.settled().await, new);
 }
 
 /// The steps of the package: it replaces the program, reloads the supervisors, and restarts the node.

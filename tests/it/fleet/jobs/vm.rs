@@ -241,6 +241,22 @@ async fn a_worker_is_its_node_and_a_second_host_cannot_use_its_name() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
+async fn a_supervisor_tells_its_host_from_a_clone_that_has_the_same_node() {
+    let site = Site::manual("copied").await;
+    let http = &site.cluster[0].http;
+    let request = json!({ "worker": "ash", "lease_ms": 100, "supervisor": true, "machine": "clone" });
+    http.post("/v1/vms/copied/run", request).await.ok();
+    http.shows("/v1/vms/copied", |vm| vm["lease"] == "expired").await;
+    let report = "vm stop copied --worker ash --token 1";
+    let _ash = site.supervisor("ash --standby", GUEST, report).await;
+    assert!(!site.has_guest());
+    site.cli(report).await.ok();
+    site.line("ash.pids").await;
+    assert!(http.fields("vms/copied").await["granted_to"]["host"].as_str().unwrap().contains(" on machine "));
+}
+
+#[tokio::test]
 #[ignore = "slow: waits for a lease"]
 async fn a_second_host_with_the_same_name_does_not_confirm_the_stop_of_the_first() {
     let site = Site { cluster: Cluster::voting(3).await, id: "twins" };

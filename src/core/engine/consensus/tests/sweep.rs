@@ -645,3 +645,25 @@ fn the_lock_of_a_dead_holder_keeps_its_warning_while_a_member_is_away() {
     world.heal();
     assert!(!is_kept_among_others(&mut world, 100));
 }
+
+#[test]
+fn a_burst_of_other_locks_does_not_push_out_the_lock_of_a_dead_holder() {
+    let mut world = world_of(4);
+    world.nodes.iter_mut().for_each(|node| node.replica.config.limits.away_ms = 5_000);
+    let (voters, away): (Vec<usize>, Vec<usize>) = (0..4).partition(|node| world.is_voter(*node));
+    world.take(away[0], "l", acquire_briefly(1));
+    world.partition(&away, &voters);
+    world.live(200);
+    for round in 0..3 {
+        // Each burst has more registers than the voters keep for warnings.
+        for n in 0..20 * FEW {
+            let name = format!("{round}-{n}");
+            let token = world.take(voters[0], &name, acquire(1));
+            world.change(voters[0], &name, LockChange::Release { token });
+        }
+        world.live(50);
+    }
+    world.live(200);
+    assert!(world.registers() <= 20 * FEW, "{} registers", world.registers());
+    assert!(world.replica(voters[0]).consensus().has_accepted("l"));
+}
