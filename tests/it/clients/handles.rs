@@ -92,12 +92,18 @@ async fn run_until<F: Future>(cut: Cut, future: F) -> Option<F::Output> {
 /// Calls `attempt` with each await point, until it returns true because its future has finished. Then calls it with a
 /// few delays, which let a request in the background get to different steps.
 async fn at_each_cut(mut attempt: impl AsyncFnMut(Cut) -> bool) {
-    let mut point = 0;
+    // On a busy host, other threads can finish the work during the first poll.
+    let mut finished = 0;
+    while attempt(Cut::Waiting(0)).await {
+        finished += 1;
+        assert!(finished < 20, "no future was dropped");
+    }
+    attempt(Cut::Woken(0)).await;
+    let mut point = 1;
     while !attempt(Cut::Waiting(point)).await {
         attempt(Cut::Woken(point)).await;
         point += 1;
     }
-    assert!(point > 0, "no future was dropped");
     for ms in [1, 2, 4, 8, 16, 32] {
         attempt(Cut::Later(Duration::from_millis(ms))).await;
     }
