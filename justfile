@@ -38,13 +38,9 @@ timed:
 mac:
     .ci/run darwin portable
 
-# Run a benchmark: `just bench sustained`. `just bench --help` lists them. Needs an idle machine.
+# Measure the main figures, or run another benchmark: `just bench --help` lists them. Needs an idle machine.
 bench *args:
-    cargo run --profile dist -p folkmoot-bench -- {{args}}
-
-# Measure the main figures, each beside its goal. Needs an idle machine.
-headline out="docs/internals":
-    cargo run --profile dist -p folkmoot-bench -- headline --out {{out}}
+    cargo bench --locked -p folkmoot-bench -- {{args}}
 
 # Count the instructions and allocations of the hot paths, and store them as the baseline. Needs valgrind.
 instructions-baseline:
@@ -69,11 +65,6 @@ lab *args:
     for scenario in simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
         simulations/hosts-behind-nat.toml simulations/thin-links-decide.toml simulations/chaos/*.toml; do \
         cargo run --release --features production -- chaos "$scenario" {{args}} || exit 1; done
-
-# Run 60 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
-trial traces out="target/trial" *args:
-    cargo run --release -p folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
-        --tasks {{traces}}/openb_pods.csv --out {{out}} {{args}}
 
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are
 # the ones of cargo-fuzz, which needs a nightly toolchain.

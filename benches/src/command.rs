@@ -12,8 +12,8 @@ use crate::{headline, heal, load, peers, sustained, trial};
 
 /// Measure this build on this machine.
 ///
-/// This program contains the code of the nodes, so it needs no installed `folkmoot`. Build it with `--profile dist`,
-/// and compare results only if they come from the same machine.
+/// This program contains the code of the nodes, so it needs no installed `folkmoot`. `just bench` builds it as the
+/// packages are built, and runs it. Compare results only if they come from the same machine.
 #[derive(Debug, Clone, Parser)]
 #[command(
     name = "folkmoot-bench",
@@ -75,7 +75,7 @@ fn run(benchmark: &Benchmark, output: Output) -> Result<(), Error> {
 /// The profile of this build. Warns if it is a debug build.
 pub(super) fn profile(output: Output) -> &'static str {
     if cfg!(debug_assertions) {
-        output.say("This is a debug build, which is much slower than the packages. Build with --profile dist.");
+        output.say("This is a debug build, which is much slower than the packages. Use `just bench`.");
     }
     env!("BUILD_PROFILE")
 }

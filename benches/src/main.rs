@@ -7,6 +7,6 @@ fn main() -> std::process::ExitCode {
     // jobs. Their arguments begin with `--api`, and they call this executable with `guard` or `vm`.
     match std::env::args_os().nth(1) {
         Some(command) if matches!(command.to_str(), Some("run" | "--api" | "guard" | "vm")) => folkmoot_cli::main(),
-        _ => folkmoot_bench::main(),
+        _ => folkmoot_benchmarks::main(),
     }
 }

@@ -20,11 +20,12 @@ use tokio::time::{sleep, timeout};
 use super::command::HeadlineSizes;
 use crate::client::Ids;
 use crate::measurement::median;
+use crate::scratch::settle;
 use crate::systems::{metric, scrape};
 
 const BATCH_LEN: usize = 250;
 const RESOLVERS: usize = 64;
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The medians of the processor time in percent of a core, and of the resident memory in MB.
 pub async fn idle(cluster: &Driver, sizes: HeadlineSizes) -> Result<[f64; 2], Error> {
@@ -73,25 +74,6 @@ pub async fn notification_ms(cluster: &Driver, sizes: HeadlineSizes) -> Result<f
     Ok(percentile_ms(&times, 50))
 }
 
-/// In percent of the bytes that all nodes send for a whole document.
-pub async fn saved_by_patches(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
-    let set = || Write::Edits(vec![Edit::Set { field: "power_state".to_owned(), value: json!("stopped") }]);
-    let whole = Vec::from_iter((0..sizes.samples).map(|n| machine("patched", n)));
-    let patches = Vec::from_iter(whole.iter().map(|(address, _)| (address.clone(), set())));
-    let client = cluster.node(0)?.client;
-    let mut bytes = Vec::new();
-    for writes in [whole, patches] {
-        let before = cluster.bytes_sent(0).await?.unwrap_or(0);
-        for write in writes.chunks(1) {
-            send(&client, write).await?;
-        }
-        cluster.wait_equal(TIMEOUT).await?;
-        let sent = cluster.bytes_sent(before).await?;
-        bytes.push(sent.ok_or_else(|| Error::Failed("a node does not count the bytes that it sends".to_owned()))?);
-    }
-    Ok(100.0 * (1.0 - bytes[1] as f64 / bytes[0] as f64))
-}
-
 /// In percent. Leaves the documents in the cluster.
 pub async fn saved_by_compression(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, Error> {
     let client = cluster.node(0)?.client;
@@ -105,6 +87,7 @@ pub async fn checkpoints(cluster: &Driver, sizes: HeadlineSizes) -> Result<f64, 
     let client = cluster.node(0)?.client;
     let request = NewCheckpoint::default();
     client.checkpoints().create(&request).await?;
+    settle();
     let mut rates = Vec::new();
     for round in 0..sizes.rounds {
         let start = Instant::now();
@@ -230,7 +213,7 @@ pub async fn send(client: &Client, writes: &[(Address, Write)]) -> Result<(), Er
 }
 
 /// A document of 20 fields. Its ids, addresses and times are random, because those do not compress.
-fn machine(collection: &str, n: usize) -> (Address, Write) {
+pub fn machine(collection: &str, n: usize) -> (Address, Write) {
     let id = || format!("{:032x}", rand::random::<u128>());
     let [a, b] = rand::random::<[u8; 2]>();
     let time = || 1_800_000_000_000 + u64::from(rand::random::<u32>());

@@ -10,7 +10,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
 use super::targets::{self, TargetRow, row, row_by_ids};
-use super::{alone, cluster, metrics, recovery};
+use super::{alone, cluster, metrics, recovery, updates};
 use crate::client::Ids;
 use crate::measurement::Target::{AtLeast, AtMost};
 use crate::measurement::median;
@@ -71,7 +71,10 @@ async fn measure(run: &Run, sizes: HeadlineSizes, rows: &mut Vec<TargetRow>) {
     run.say("votes, notifications and bytes…");
     let vote = run.keep("the votes", cluster::vote_ms(&three, sizes).await);
     let notification = run.keep("the notifications", cluster::notification_ms(&three, sizes).await);
-    let partial = run.keep("the partial updates", cluster::saved_by_patches(&three, sizes).await);
+    let gossip = run.keep("the bytes of gossip", updates::saved_in_gossip(&three, sizes).await);
+    let subscribe = |text_bytes| updates::saved_for_subscriber(&three, sizes, text_bytes);
+    let partial = run.keep("the updates of large documents", subscribe(updates::TEXT_BYTES).await);
+    let small = run.keep("the updates of small documents", subscribe(0).await);
     run.say("checkpoints…");
     let compression = run.keep("the compression", cluster::saved_by_compression(&three, sizes).await);
     let checkpoints = run.keep("the checkpoints", cluster::checkpoints(&three, sizes).await);
@@ -102,7 +105,9 @@ async fn measure(run: &Run, sizes: HeadlineSizes, rows: &mut Vec<TargetRow>) {
         row("cached reads", cached, "/s", AtLeast(100_000.0)),
         row_by_ids("batched writes", batched, "/s", AtLeast(50_000.0)),
         row("saved by compression", compression, "%", AtLeast(50.0)),
-        row("saved by partial updates", partial, "%", AtLeast(80.0)),
+        row("payload saved by partial updates", partial, "%", AtLeast(80.0))
+            .beside("for a small document", small)
+            .beside("in gossip", gossip),
         row("processor time of an idle node", processor, "% of a core", AtMost(2.0)),
         row("memory of an idle node", memory, "MB", AtMost(45.0)),
         row("cost of the metrics", metrics, "%", AtMost(1.0)),
@@ -156,8 +161,8 @@ pub(super) async fn start(run: &Run, name: &str, nodes: usize, flags: &[String])
 fn explain(page: &mut Page, HeadlineSizes { contested, documents, samples, rounds, .. }: HeadlineSizes) {
     page.paragraph(&format!(
         "Unless a line says otherwise, a client sends requests over HTTP to three nodes on loopback. Each rate, and \
-         the hold of the lock, is the median of {rounds} rounds. Conflicts, merges and batches use random ids. Up to \
-         version 0.3 they used ascending ids, so the last column has that figure too."
+         the hold of the lock, is the median of {rounds} rounds. Conflicts, merges and batches use random ids. \
+         Many other benchmarks use ascending ids, which are easier for a store, so the last column has that figure too."
     ));
     page.list(&[
         format!(
@@ -183,9 +188,14 @@ fn explain(page: &mut Page, HeadlineSizes { contested, documents, samples, round
         "**Cached reads** are hits in the cache of an embedded node, on one thread. **Batched writes** create \
          documents of 100 bytes on a single node, from 8 clients."
             .to_owned(),
-        "**Compression** counts the frames over 1 KiB, while batches create documents that resemble VMs. **A partial \
-         update** changes one of their 20 fields. Its bytes on the network are compared with those of a new document."
-            .to_owned(),
+        "**Compression** counts the frames over 1 KiB, while batches create documents that resemble VMs.".to_owned(),
+        format!(
+            "**A partial update** changes one of the 20 fields of such a document, which also has a text of {} KiB. \
+             The payload is what a subscriber receives on a WebSocket with `deltas`, compared with one without. The \
+             larger the document, the more a delta saves. A small document has only the 20 fields: it is below 1 KiB, \
+             and so comes whole. In gossip, the bytes of its update are compared with those of its creation.",
+            updates::TEXT_BYTES >> 10
+        ),
         "**The memory** is resident, and includes the program.".to_owned(),
         "**The metrics** are a share of the processor time of one busy node. It has history and checkpoints off, which \
          makes this share larger."

@@ -1,7 +1,8 @@
 //! `folkmoot-bench headline`: one table of the main figures, each beside its goal.
 //!
 //! `command` runs the parts, and writes the page. `cluster` measures three real nodes at work, `recovery` their loss,
-//! `alone` a single node, and `metrics` the cost of its metrics. `targets` puts each figure beside its goal.
+//! `updates` the bytes of partial updates, `alone` a single node, and `metrics` the cost of its metrics. `targets` puts
+//! each figure beside its goal.
 
 mod alone;
 mod cluster;
@@ -9,5 +10,6 @@ mod command;
 mod metrics;
 mod recovery;
 mod targets;
+mod updates;
 
 pub use command::{HeadlineArgs, headline};

@@ -1,5 +1,6 @@
 //! The command: it starts the fleet, runs the rounds, and writes the page.
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,9 +12,11 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
 use super::alerts::Alerts;
+use super::causal::Causal;
 use super::fault::{Roles, name};
 use super::fleet::Fleet;
 use super::journal::Journal;
+use super::machine::MachineLoad;
 use super::network::Network;
 use super::round::Trial;
 use super::samples::Samples;
@@ -21,6 +24,7 @@ use super::tasks::Tasks;
 use super::vms::Vms;
 use super::writes::Writes;
 use super::{report, tasks};
+use crate::command::profile;
 
 /// With the default retentions, a node grows for a month, which would hide a leak. These all end in the first third of
 /// the hour.
@@ -39,7 +43,7 @@ pub(super) const RETENTIONS: [&str; 7] = [
 /// The nodes have the default settings, except that most retentions end within ten minutes, and that they flush their
 /// stores more often. One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each round, a host
 /// crashes, restarts or is replaced, the network splits, and all ephemeral hosts are replaced. The load is a cluster
-/// trace, with supervised VMs, workers, merges and discovery.
+/// trace, with supervised VMs, workers, merges and discovery. Further clients check causal order meanwhile.
 ///
 /// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
 /// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
@@ -124,10 +128,13 @@ fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
     let jobs = [vms.supervisors(&args.lease()), tasks::workers(roles, &args.lease())].concat();
     Ok(Trial {
         args,
+        profile: args.program.is_none().then(|| profile(output)),
         fleet: Fleet::new(roles, network, plan, program, jobs)?,
         journal: Journal::new(&out, Duration::from_secs(args.settle_seconds), output)?,
         samples: Samples::new(&out)?,
+        machine: RefCell::new(MachineLoad::new()?),
         alerts: Alerts::default(),
+        causal: RefCell::new(Causal::new(roles)),
         tasks: Tasks::default(),
         writes,
         vms,

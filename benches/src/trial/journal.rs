@@ -21,6 +21,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(150);
 pub enum Oracle {
     Writes,
     Merges,
+    Causal,
     Vms,
     Alerts,
     Tasks,
@@ -29,9 +30,10 @@ pub enum Oracle {
 }
 
 /// The claim of each [`Oracle`], in their order, and what it counts.
-const CLAIMS: [(&str, &str); 7] = [
+const CLAIMS: [(&str, &str); 8] = [
     ("nothing acknowledged is lost", "copies of documents"),
     ("each merge is right", "copies of merges"),
+    ("causal order holds", "lists"),
     ("no VM runs twice", "starts"),
     ("each alert has a cause", "alerts"),
     ("each task is done", "tasks"),

@@ -7,17 +7,21 @@
 //! | `fault` | the roles of the hosts, and the fault of each round |
 //! | `network`, `fleet` | the router that the driver of faults uses, and the jobs of the hosts |
 //! | `writes`, `merges`, `vms`, `tasks`, `discovery` | one kind of load each, with its oracle |
+//! | `causal`, `history` | the clients that check causal order, and its rules |
 //! | `alerts` | the oracle that finds the cause of each alert |
-//! | `journal`, `samples`, `report` | events and violations, measurements, and the page |
+//! | `journal`, `samples`, `machine`, `report` | events and violations, the costs of nodes, the load, and the page |
 //!
 //! Everything runs in one task. After the start, no error ends the trial: it becomes a violation in the journal.
 
 mod alerts;
+mod causal;
 mod command;
 mod discovery;
 mod fault;
 mod fleet;
+mod history;
 mod journal;
+mod machine;
 mod merges;
 mod network;
 mod report;

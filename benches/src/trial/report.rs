@@ -21,7 +21,10 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
     let roles = trial.fleet.roles;
     let verdicts = journal.verdicts();
     let mut page = Page::new(&args.out, "trial", &format!("A trial of {} real nodes", args.nodes))?;
-    page.paragraph(&format!("`folkmoot-bench trial` wrote this page after {:.1} minutes.", journal.minutes()));
+    let build = |profile| format!("the profile `{profile}` of Folkmoot {}", env!("CARGO_PKG_VERSION"));
+    let build = trial.profile.map_or_else(|| "the program of `--program`".to_owned(), build);
+    let minutes = journal.minutes();
+    page.paragraph(&format!("`folkmoot-bench trial` wrote this page after {minutes:.1} minutes, with {build}."));
     let off = name(roles.off());
     let private = names(&roles.behind_nat());
     let thin = name(roles.thin());
@@ -36,7 +39,9 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
         ),
         format!("Ephemeral: {} hosts.", roles.ephemeral().len()),
         format!("Retentions: `{}`. All other settings are the defaults.", RETENTIONS.join(" ")),
+        trial.machine.borrow().summary(),
     ]);
+    page.lines("machine", &trial.machine.borrow().plot())?;
     page.heading("Checks");
     page.table(&["result", "claim", "found right", "violations"], &verdicts.iter().map(check).collect::<Vec<_>>());
     page.list(&verdicts.into_iter().flat_map(|verdict| verdict.examples).collect::<Vec<_>>());

@@ -9,9 +9,10 @@
 //! | 15 % | the load pauses, and the oracles read the nodes |
 //! | 20 % | the idle nodes are measured |
 //!
-//! From the split to the end of the load, each ephemeral host is replaced once.
+//! From the split to the end of the load, each ephemeral host is replaced once. The checker of causal order works
+//! for as long as the load.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -21,10 +22,12 @@ use futures::{StreamExt, stream};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::alerts::Alerts;
+use super::causal::{self, Causal, CausalLoad};
 use super::command::TrialArgs;
 use super::fault::{Fault, Outage, name, names};
 use super::fleet::Fleet;
 use super::journal::{Journal, Oracle, retry, wall_ms};
+use super::machine::MachineLoad;
 use super::merges::{self, Merge};
 use super::samples::Samples;
 use super::tasks::{QUEUE, Tasks};
@@ -42,10 +45,14 @@ const READERS_MAX: usize = 2;
 #[derive(Debug)]
 pub struct Trial<'a> {
     pub args: &'a TrialArgs,
+    /// The profile of the nodes, unless they run another program.
+    pub profile: Option<&'static str>,
     pub fleet: Fleet,
     pub journal: Journal,
     pub samples: Samples,
+    pub machine: RefCell<MachineLoad>,
     pub alerts: Alerts,
+    pub causal: RefCell<Causal>,
     pub writes: Writes,
     pub tasks: Tasks,
     pub vms: Vms,
@@ -76,13 +83,14 @@ impl Trial<'_> {
         fleet.form(journal).await?;
         journal.note("creating the VMs, the queue and the instances");
         merges::declare(&fleet.clients[0]).await?;
+        causal::declare(&fleet.clients[0]).await?;
         vms.create(fleet).await?;
         fleet.run(0, &format!("queue set {QUEUE} --retention {}s", self.args.round().as_secs() * 2 + 300)).await?;
         let all: Vec<usize> = (0..fleet.roles.members).collect();
         for host in &all {
             journal.wait_for(async || discovery::register(fleet, *host).await).await?;
         }
-        // A node that has the instance of the first host also has its earlier writes: the schema and the VMs.
+        // A node that has the instance of the first host also has its earlier writes: the schemas and the VMs.
         for host in fleet.roles.active() {
             journal.wait_for(async || discovery::check(fleet, host, &all, &all).await).await?;
             fleet.start_jobs(host)?;
@@ -101,6 +109,7 @@ impl Trial<'_> {
 
     async fn observe(&self) -> Infallible {
         loop {
+            self.machine.borrow_mut().sample(&self.journal);
             self.inspect().await;
             sleep((self.args.round() / SAMPLES_PER_ROUND).max(Duration::from_secs(1))).await;
         }
@@ -154,7 +163,10 @@ impl Trial<'_> {
                 self.replace_ephemeral(host, round).await;
             }
         };
-        tokio::join!(faults, churn, self.load(&spared, &is_over));
+        let load = async { tokio::join!(faults, churn, self.load(&spared, &is_over)) };
+        // The session tokens of the trace would wait forever for a write that is lost with the disk of its host.
+        let may_write = &|host| spared.get() != Some(host);
+        CausalLoad { causal: &self.causal, fleet, journal, fault: &fault, may_write }.run(length, load).await;
         self.check(&fault, &merges, round).await;
         until(80).await;
         self.samples.measure_idle(fleet, length / 5, journal).await;

@@ -83,10 +83,11 @@ async fn the_headline_has_a_figure_for_each_goal() {
     let dir = tempfile::tempdir().unwrap();
     let rows = bench("headline", dir.path(), &[]).await.json()["results"].take();
     assert_eq!(rows.as_array().unwrap().iter().filter(|row| row["value"].is_number()).count(), 16, "{rows}");
-    assert_eq!(
-        rows.as_array().unwrap().iter().filter(|row| row["with_ascending_ids"].is_number()).count(),
-        5,
-        "{rows}"
-    );
+    let beside =
+        |case: &str| Vec::from_iter(rows.as_array().unwrap().iter().filter_map(|it| it["beside"][case].as_f64()));
+    assert_eq!((beside("with ascending ids").len(), beside("in gossip").len()), (5, 1), "{rows}");
+    // Bytes do not depend on the machine. A large document must come as a delta, and a small one whole.
+    let partial = rows.as_array().unwrap().iter().find(|row| row["beside"]["in gossip"].is_number()).unwrap();
+    assert!(partial["value"].as_f64() > Some(50.0) && beside("for a small document")[0].abs() < 5.0, "{partial}");
     assert!(page(dir.path(), "headline", 0).contains("| a vote | "));
 }

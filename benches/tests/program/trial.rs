@@ -1,4 +1,4 @@
-//! The smallest form of `folkmoot-bench trial`. `just trial` runs the whole hour.
+//! The smallest form of `folkmoot-bench trial`. `docs/internals/hour.md` says how to run the whole hour.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -22,6 +22,11 @@ fn arguments(dir: &Path) -> Vec<String> {
     ["trial", "--nodes=7", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
 }
 
+async fn sabotage(api: &str, command: &str) {
+    let ended = program().args(["--api", api]).args(command.split(' ')).output().await.unwrap();
+    assert!(ended.status.success(), "{command}: {}", String::from_utf8_lossy(&ended.stderr));
+}
+
 #[tokio::test]
 #[ignore = "needs root, `ip` and `nft`"]
 async fn a_tiny_trial_holds() {
@@ -30,8 +35,9 @@ async fn a_tiny_trial_holds() {
     let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), &[]).await;
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
-    assert_eq!(page.matches("| held |").count(), 7, "{page}");
-    for plot in ["memory", "disk", "idle-traffic"] {
+    assert_eq!(page.matches("| held |").count(), 8, "{page}");
+    assert!(page.contains("Load of the machine: on average"), "{page}");
+    for plot in ["machine", "memory", "disk", "idle-traffic"] {
         assert!(page.contains(&format!("(trial/{plot}.svg)")), "{page}");
         assert!(dir.path().join(format!("out/trial/{plot}.svg")).exists());
     }
@@ -61,19 +67,22 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     });
     let schema = dir.path().join("schema.toml");
     fs::write(&schema, "[fields.left]\ntype = 'contested'\nresolver = 'three_way'\nmerge.default = 'max'\n").unwrap();
-    for sabotage in [
+    for command in [
         "incr batches/node-2 count -1",
         &format!("schema put stock {}", schema.display()),
         "service add stray --port 1 --ttl 1s",
+        r#"put causes/node-2-a {"number":1000000}"#,
     ] {
-        let ended = program().args(["--api", &api]).args(sabotage.split(' ')).output().await.unwrap();
-        assert!(ended.status.success(), "{sabotage}: {}", String::from_utf8_lossy(&ended.stderr));
+        sabotage(&api, command).await;
     }
     kill_process(id, Signal::CONT).unwrap();
 
     let expected = [
         ("nothing acknowledged is lost", "batches/node-2 has count"),
         ("each merge is right", "\"base\":"),
+        ("causal order holds", "half a batch"),
+        ("causal order holds", "an effect without its cause"),
+        ("causal order holds", "an older state than before"),
         ("no VM runs twice", " twice"),
         ("each alert has a cause", "stray"),
     ];
@@ -81,6 +90,12 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     while !missing.is_empty() {
         let line = lines.next().unwrap_or_else(|| panic!("the trial did not report {missing:?}"));
         missing.retain(|(claim, detail)| !line.split_once(claim).is_some_and(|(_, rest)| rest.contains(detail)));
+        // Between two rounds, the writes of the hosts vanish. The session has read them, and has written since.
+        if line.contains("the checks took") {
+            kill_process(id, Signal::STOP).unwrap();
+            sabotage(&api, "rm causes/node-* --force").await;
+            kill_process(id, Signal::CONT).unwrap();
+        }
     }
     drop(copies);
     kill_process(id, Signal::INT).unwrap();
