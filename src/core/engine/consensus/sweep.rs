@@ -65,8 +65,8 @@ const EPOCH_US_MAX: u64 = 28 * 3_600_000_000;
 /// The longest pause between two passes if a voter has more than `registers_max / 2` registers, in µs.
 const CROWDED_PAUSE_US_MAX: u64 = 2 * PASS_US;
 
-/// A lock is kept while its next holder must be warned of missing writes. This ends when the locks that are held or have
-/// a warning exceed this many times `Limits::registers`, which takes 8 MB by default. Some member is always absent in a
+/// A lock is kept while its next holder must be warned of missing writes. This ends when the locks that are held or
+/// warned exceed this many times `Limits::registers`, which takes 8 MB by default. Some member is always absent in a
 /// large fleet, and the locks of dead holders must not pile up.
 const WARNINGS_FACTOR: usize = 16;
 
