@@ -92,6 +92,11 @@ impl Bench<'_> {
         Ok(servers)
     }
 
+    /// The directory that holds the data of all servers.
+    pub fn dir(&self) -> &Path {
+        self.data.path()
+    }
+
     pub fn documents(&self) -> u64 {
         self.args.documents.unwrap_or(DOCUMENTS)
     }

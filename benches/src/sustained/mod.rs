@@ -6,6 +6,7 @@
 
 mod backlog;
 mod command;
+mod pauses;
 mod rates;
 mod size;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use folkmoot_terminal::exit::Error;
 
 use super::command::{Bench, CLIENTS};
+use super::pauses::PauseProbe;
 use crate::client::{Ids, Protocol};
 use crate::measurement::{Measurement, Target};
 
@@ -27,11 +28,15 @@ const ASCENDING: Entry = Entry { name: "Folkmoot, separate requests, ascending i
 const ETCD: Entry = Entry { name: "etcd, one connection", system: Protocol::Etcd, ..SEPARATE };
 const REDIS: Entry = Entry { name: "Redis", system: Protocol::Redis, ..SEPARATE };
 
-/// The medians of all rounds.
+/// The figures of one entry.
 struct Speed {
     entry: Entry,
+    /// The median of all rounds.
     rate: Measurement,
+    /// The medians of all rounds.
     latency: Measurement,
+    /// The 99th percentile of each round.
+    tails: Vec<f64>,
 }
 
 pub async fn measure(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Result<(), Error> {
@@ -47,7 +52,8 @@ pub async fn measure(bench: &Bench<'_>, figures: &mut Vec<Measurement>) -> Resul
     let even = take_turns(bench, &compared, Some(LOAD * rates.fold(f64::MAX, f64::min))).await?;
     figures.extend(even.iter().map(|speed| speed.latency.clone()));
     let tail = ratio("99th percentile at the same rate", &even, compared, |speed| speed.latency.p99);
-    figures.extend(tail.map(|it| it.with_target(Target::AtMost(0.25))));
+    figures.extend(tail);
+    figures.extend(worst_tail(&even).map(|it| it.with_target(Target::AtMost(0.5))));
     Ok(())
 }
 
@@ -65,20 +71,25 @@ async fn take_turns(bench: &Bench<'_>, entries: &[Entry], rate: Option<f64>) -> 
             client.ids = ids;
             client.shares_client = shares_client;
             client.rate = rate;
+            let probe = rate.map(|_| PauseProbe::start(bench.dir())).transpose().map_err(cannot_probe)?;
             let (times, took) = client.load(CLIENTS, Duration::from_secs_f64(bench.args.seconds)).await?;
+            let pause = probe.map(PauseProbe::finish).transpose().map_err(cannot_probe)?;
             // A system that went on running would do its postponed work in the turn of another one.
             servers.kill().await;
             let writes = Measurement::rate(format!("{name}: writes"), times.len() as u64, took);
             let latency = Measurement::times(format!("{name}: latency {at}"), &times);
             let per_s = writes.value;
             let p99 = latency.p99.unwrap_or_default();
-            bench.output.say(format!("round {}: {name}: {per_s:.0} writes per second, p99 {p99:.1} ms", round + 1));
+            let mut line = format!("round {}: {name}: {per_s:.0} writes per second, p99 {p99:.1} ms", round + 1);
+            line.extend(pause.map(|pause| format!(", longest pause of the machine {} ms", pause.as_millis())));
+            bench.output.say(line);
             turns[index].0.push(writes);
             turns[index].1.push(latency);
         }
     }
     let speed = |(entry, (rates, latencies)): (Entry, (Vec<Measurement>, Vec<Measurement>))| {
-        Some(Speed { entry, rate: Measurement::median(&rates)?, latency: Measurement::median(&latencies)? })
+        let tails = latencies.iter().filter_map(|latency| latency.p99).collect();
+        Some(Speed { entry, rate: Measurement::median(&rates)?, latency: Measurement::median(&latencies)?, tails })
     };
     Ok(entries.into_iter().zip(turns).filter_map(speed).collect())
 }
@@ -87,4 +98,15 @@ async fn take_turns(bench: &Bench<'_>, entries: &[Entry], rate: Option<f64>) -> 
 fn ratio(what: &str, speeds: &[Speed], pair: [Entry; 2], value: fn(&Speed) -> Option<f64>) -> Option<Measurement> {
     let [ours, theirs] = pair.map(|entry| speeds.iter().find(|speed| speed.entry == entry).and_then(value));
     Some(Measurement::once(format!("{what}: {} / {}", pair[0].name, pair[1].system.name()), ours? / theirs?, "×"))
+}
+
+/// The highest ratio of our 99th percentile to etcd's in any round. A median would hide a round with a stall.
+fn worst_tail(speeds: &[Speed]) -> Option<Measurement> {
+    let [ours, theirs] = [SEPARATE, ETCD].map(|entry| speeds.iter().find(|speed| speed.entry == entry));
+    let ratios = ours?.tails.iter().zip(&theirs?.tails).map(|(ours, theirs)| ours / theirs);
+    Some(Measurement::once("the same ratio in the worst round", ratios.reduce(f64::max)?, "×"))
+}
+
+fn cannot_probe(error: std::io::Error) -> Error {
+    Error::Failed(format!("cannot sync a file beside the data of the servers: {error}"))
 }
