@@ -20,6 +20,10 @@ pub struct Partition {
     pub silent: Vec<String>,
     /// The sides at the moment when the number of separated node pairs was highest. The largest side comes first.
     pub sides: Vec<Side>,
+    /// The nodes whose side is a guess, because no observation proves it, or because it changed during the partition.
+    /// Unless this list is empty, the conflicts cannot be resolved by `majority`.
+    #[serde(default)]
+    pub uncertain: Vec<String>,
     /// The links that failed in only one direction.
     pub one_way: Vec<OneWay>,
     /// Pairs of nodes that lost direct contact, but stayed connected through other nodes of their side.
@@ -97,7 +101,7 @@ impl Partition {
 pub struct Side {
     /// The sorted ids of the nodes on this side.
     pub members: Vec<String>,
-    /// True if a member reports that it reached a quorum. Null if no member has reported.
+    /// True if a member reports that it reached a quorum. Null if no member has reported, or if several sides claim it.
     pub quorum: Option<bool>,
     /// The number of documents that this side changed during the partition. Only reported changes are counted.
     pub changed: u64,

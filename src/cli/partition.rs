@@ -121,9 +121,10 @@ fn resolved_line(conflict: &ResolvedClash) -> String {
 }
 
 fn cells(partition: &PartitionSummary) -> [String; 7] {
-    let PartitionSummary { id, from_ms, until_ms, complete, sides, diverged, conflicts, .. } = partition;
+    let PartitionSummary { id, from_ms, until_ms, complete, sides, uncertain, diverged, conflicts, .. } = partition;
     let sides = sides.iter().map(|names| names.join(" ")).collect::<Vec<_>>().join(" | ");
-    let note = if *complete { "" } else { "incomplete" }.to_owned();
+    let notes = [(!complete).then_some("incomplete"), uncertain.then_some("uncertain")];
+    let note = Vec::from_iter(notes.into_iter().flatten()).join(", ");
     [id.clone(), date(*from_ms), lasted(*from_ms, *until_ms), sides, diverged.to_string(), conflicts.to_string(), note]
 }
 
@@ -144,7 +145,11 @@ fn describe(partition: &Partition) -> Block {
         let changed = many(side.changed, "document");
         lines.push(format!("side {}: {} ({quorum}); changed {changed}", n + 1, all(&side.members)));
     }
-    lines.extend(partition.silent.iter().map(|id| format!("{} has not sent its report yet", named(id))));
+    if !partition.uncertain.is_empty() {
+        lines.push(format!("uncertain: the side of {} is a guess", all(&partition.uncertain)));
+    }
+    let silent = partition.silent.iter().map(named);
+    lines.extend(silent.map(|name| format!("{name} has sent no report yet, and will not if it has restarted")));
     lines.extend(partition.away.iter().map(|id| format!("{} was still unreachable", named(id))));
     lines.extend(partition.one_way.iter().map(|pair| {
         let node = named(&pair.node);

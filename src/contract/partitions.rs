@@ -20,6 +20,9 @@ pub struct PartitionSummary {
     pub complete: bool,
     /// The names of the members on each side.
     pub sides: Vec<Vec<String>>,
+    /// True if the side of some member is a guess.
+    #[serde(default)]
+    pub uncertain: bool,
     /// The number of documents in which the sides came to differ.
     pub diverged: u64,
     /// The number of changed work documents, such as tasks.
@@ -92,6 +95,7 @@ impl From<Partition> for PartitionSummary {
             until_ms: partition.until_ms,
             complete: partition.complete,
             sides: partition.sides.iter().map(|side| side.members.iter().map(named).collect()).collect(),
+            uncertain: !partition.uncertain.is_empty(),
             diverged: partition.diverged.count,
             work: partition.work.count,
             conflicts: partition.conflict_count,

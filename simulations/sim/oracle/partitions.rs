@@ -60,6 +60,9 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
     if !partition.complete {
         return wrong("partitions", format!("all nodes are back, but the report is incomplete: {partition:?}"));
     }
+    if let Some([a, b]) = unreported_loss(partition).filter(|_| !replica.membership().uses_tree()) {
+        return wrong("partitions", format!("neither {a} nor {b} reports the loss of their link: {partition:?}"));
+    }
     let both = written_on_both_sides(cut, ledger);
     let named: BTreeSet<&str> = partition.diverged.names.iter().map(String::as_str).collect();
     let missing = both.iter().find(|name| !named.contains(name.as_str()));
@@ -69,6 +72,18 @@ pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
         }
         None => Ok(()),
     }
+}
+
+/// Finds two nodes on different sides of which neither has lost the other. A full mesh has no such pair.
+fn unreported_loss(partition: &Partition) -> Option<[&String; 2]> {
+    let has_lost = |by: &String, of: &String| {
+        let own = partition.observations.iter().filter(|observation| observation.observer == *by);
+        own.flat_map(|observation| &observation.lost).any(|lost| lost.node == *of)
+    };
+    let (first, others) = partition.sides.split_first()?;
+    let across = others.iter().flat_map(|side| &side.members);
+    let mut pairs = across.flat_map(|b| first.members.iter().map(move |a| [a, b]));
+    pairs.find(|[a, b]| !has_lost(a, b) && !has_lost(b, a))
 }
 
 /// Returns the documents that every side wrote during the cut. Superseded values do not count.

@@ -5,6 +5,9 @@
 //! the observer or an unreachable node. Times that almost overlap count too, unless one node has told the two
 //! partitions apart by writing an observation of each.
 //!
+//! An observation in which all unreachable nodes came back as new processes is combined only with others of its kind.
+//! Such a node may have been down for weeks, and must not stretch the partitions that it missed.
+//!
 //! A report has the id of its earliest observation. You can also find the report by the id of any of its other
 //! observations.
 
@@ -26,7 +29,12 @@ pub const NAMES_MAX: usize = 256;
 pub fn combine_observations(observations: &[(String, Observation)]) -> Vec<Partition> {
     let mut ordered: Vec<&(String, Observation)> = observations.iter().collect();
     ordered.sort_by(|(a, observed), (b, other)| (observed.from_ms, a).cmp(&(other.from_ms, b)));
-    grouped(&ordered).iter().map(|group| partition_of(group)).collect()
+    let (of_restarts, of_cuts): (Vec<_>, Vec<_>) =
+        ordered.into_iter().partition(|(_, observed)| observed.lost.iter().all(|lost| lost.restarted));
+    let groups = grouped(&of_restarts).into_iter().chain(grouped(&of_cuts));
+    let mut partitions = Vec::from_iter(groups.map(|group| partition_of(&group)));
+    partitions.sort_unstable_by(|a, b| (a.from_ms, &a.id).cmp(&(b.from_ms, &b.id)));
+    partitions
 }
 
 /// Groups observations that are sorted by time.
@@ -106,7 +114,7 @@ fn partition_of(group: &[&(String, Observation)]) -> Partition {
     let away: BTreeSet<&str> = all().flat_map(|observed| &observed.away).map(String::as_str).filter(named).collect();
     let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
     let silent = owned(lost.difference(&observers).copied().collect());
-    let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&observed);
+    let WidestSplit { sides, uncertain, one_way, apart_within } = WidestSplit::of(&observed);
     let unrelated: BTreeSet<&String> = all().flat_map(|observed| &observed.unrelated).collect();
     let is_unrelated = |example: &&ConflictRef| unrelated.contains(&example.id);
     let examples = all().flat_map(|observed| &observed.examples).filter(|example| !is_unrelated(example));
@@ -121,6 +129,7 @@ fn partition_of(group: &[&(String, Observation)]) -> Partition {
         complete: silent.is_empty(),
         silent,
         sides,
+        uncertain,
         one_way,
         apart_within,
         away: owned(away),
@@ -257,6 +266,81 @@ mod tests {
             observed(4, 0, 9_000, &[1], &[3]),
         ];
         assert_eq!(sides(&combine_observations(&all)[0]), [nodes(&[1, 2]), nodes(&[3, 4])]);
+    }
+
+    #[test]
+    fn a_node_without_an_observation_does_not_join_the_sides() {
+        // Node 5 had no link to node 1, and says nothing about it.
+        let all = [
+            observed(1, 0, 5_000, &[3], &[2]),
+            observed(2, 0, 5_000, &[3, 5], &[1]),
+            observed(3, 0, 5_000, &[1, 2], &[4, 5]),
+        ];
+        let partition = combine_observations(&all).remove(0);
+        assert_eq!(sides(&partition), [nodes(&[3, 4, 5]), nodes(&[1, 2])]);
+        assert_eq!(partition.uncertain, nodes(&[]));
+    }
+
+    #[test]
+    fn a_side_that_no_observation_proves_is_uncertain() {
+        // Nodes 4 and 5 had no link. They may have been cut off together, or each by itself.
+        let all = [
+            observed(1, 0, 9_000, &[4, 5], &[2, 3]),
+            observed(4, 0, 9_000, &[1], &[]),
+            observed(5, 0, 9_000, &[1], &[]),
+        ];
+        let partition = combine_observations(&all).remove(0);
+        assert_eq!(sides(&partition), [nodes(&[1, 2, 3]), nodes(&[4, 5])]);
+        assert_eq!(partition.uncertain.len(), 1);
+    }
+
+    #[test]
+    fn a_link_whose_loss_nobody_noticed_in_a_short_partition_is_no_proof() {
+        let cut = |reached_by_3: &[u8]| {
+            let all = [
+                observed(1, 0, 3_000, &[3, 4], &[2]),
+                observed(2, 0, 3_000, &[4], &[1, 3]),
+                observed(3, 0, 3_000, &[1], reached_by_3),
+                observed(4, 0, 3_000, &[1, 2], &[3]),
+            ];
+            combine_observations(&all).remove(0)
+        };
+        assert_eq!(sides(&cut(&[4])).len(), 2, "node 3 has noticed it");
+        let unnoticed = cut(&[2, 4]);
+        assert_eq!(unnoticed.uncertain, nodes(&[1, 2, 3, 4]));
+        assert!(unnoticed.apart_within.is_empty(), "nobody knows that others reached both");
+    }
+
+    #[test]
+    fn no_report_shows_a_quorum_on_two_sides() {
+        let all = [observed(1, 0, 9_000, &[4], &[2, 3]), observed(4, 0, 9_000, &[1], &[5, 6])];
+        let partition = combine_observations(&all).remove(0);
+        assert_eq!(Vec::from_iter(partition.sides.iter().map(|side| side.quorum)), [None, None]);
+    }
+
+    #[test]
+    fn the_absence_of_a_node_that_was_down_does_not_stretch_a_partition() {
+        let mut absence = observed(1, 0, 90_000, &[4], &[2, 3]);
+        absence.1.lost[0].restarted = true;
+        let all = [
+            absence,
+            observed(1, 30_000, 40_000, &[3], &[2]),
+            observed(2, 30_000, 40_000, &[3], &[1]),
+            observed(3, 30_000, 40_000, &[1, 2], &[]),
+        ];
+        let [_, cut] = &combine_observations(&all)[..] else { panic!("not two reports") };
+        assert_eq!((cut.from_ms, cut.until_ms, cut.complete), (30_000, 40_000, true));
+    }
+
+    #[test]
+    fn nodes_that_changed_sides_are_uncertain() {
+        // First node 1 is cut off, and then node 3. Node 1 reports both cuts at once.
+        let mut both = observed(1, 0, 30_000, &[2, 3], &[]);
+        both.1.lost.iter_mut().filter(|lost| lost.node == node(2)).for_each(|lost| lost.until_ms = 10_000);
+        let all = [both, observed(2, 15_000, 30_000, &[3], &[1]), observed(3, 15_000, 30_000, &[1, 2], &[])];
+        let partition = combine_observations(&all).remove(0);
+        assert_eq!(sides(&partition), [nodes(&[1, 2]), nodes(&[3])]);
+        assert_eq!(partition.uncertain, nodes(&[1, 2]));
     }
 
     #[test]

@@ -78,7 +78,7 @@ impl Classified for PartitionError {
     fn error_kind(&self) -> ErrorKind {
         match self {
             Self::NotFound(_) => ErrorKind::NotFound,
-            Self::OneSide | Self::NoMajority | Self::NoSuchSide(_) => ErrorKind::Invalid,
+            Self::OneSide | Self::NoMajority | Self::UncertainSides | Self::NoSuchSide(_) => ErrorKind::Invalid,
             Self::Incomplete | Self::Archive(_) => ErrorKind::Unavailable,
             Self::Write(error) => error.error_kind(),
         }

@@ -69,7 +69,7 @@ impl From<PartitionError> for Problem {
             PartitionError::Write(error) => return error.into(),
             PartitionError::NotFound(_) => Kind::NotFound,
             PartitionError::NoSuchSide(_) => Kind::BadJson,
-            PartitionError::OneSide | PartitionError::NoMajority => Kind::NotSettled,
+            PartitionError::OneSide | PartitionError::NoMajority | PartitionError::UncertainSides => Kind::NotSettled,
             _ => Kind::Internal,
         };
         Problem::new(kind, error.to_string())

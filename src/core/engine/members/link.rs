@@ -128,7 +128,7 @@ impl Membership {
     }
 
     /// Updates the liveness of every peer. Reports changes, and the members that cannot be reached. Returns the peers
-    /// that this node needs a link to, and has just lost.
+    /// that this node has just lost.
     pub fn update_liveness(&mut self, cx: &mut MembershipContext<'_>) -> Vec<NodeId> {
         let mut changes = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
@@ -139,6 +139,9 @@ impl Membership {
             if liveness != peer.liveness {
                 peer.liveness = liveness;
                 changes.push((*id, liveness));
+                if liveness == Liveness::Down {
+                    peer.contact.end(peer.last_message_ms);
+                }
             }
         }
         self.tree_due |= !changes.is_empty();
@@ -150,7 +153,7 @@ impl Membership {
             }
         }
         self.update_unreachable(cx);
-        changes.retain(|(peer, liveness)| *liveness == Liveness::Down && self.view(cx).is_wanted_member(peer));
+        changes.retain(|(_, liveness)| *liveness == Liveness::Down);
         changes.into_iter().map(|(peer, _)| peer).collect()
     }
 

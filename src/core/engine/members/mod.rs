@@ -8,6 +8,7 @@
 //! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`inquiry`] | whether the gate of a peer of version 0.4 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats, attributes and reports on its link |
+//! | `contact` | when this node was last in contact with a peer |
 //! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
 //! | [`overview`] | which members are alive, also without a link; the stable clock and the clean-up clock |
 //! | [`freshness`] | whether this node has the data of its cluster, and up to which time |
@@ -22,6 +23,7 @@
 //! | [`ended`] | the starts of members that ended long ago, whose counter shares can be folded |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
+mod contact;
 mod copies;
 pub mod departed;
 pub mod detector;

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use super::contact::ContactPeriods;
 use super::detector::FailureDetector;
 use super::inquiry::GateInquiry;
 use super::member::Members;
@@ -96,6 +97,7 @@ impl Peers {
     /// Adds a link. It replaces an earlier one to the same peer.
     pub(in crate::engine) fn open(&mut self, peer: NodeId, link: Link) {
         let record = self.0.entry(peer).or_insert_with(|| Peer::new(link.since_ms));
+        record.contact.end(record.last_message_ms);
         record.link = Some(link);
     }
 
@@ -135,6 +137,7 @@ pub struct Peer {
     pub detector: FailureDetector,
     /// The result of the latest such estimate.
     pub liveness: Liveness,
+    pub(in crate::engine) contact: ContactPeriods,
     /// The ops that the peer itself reported as durable. This clock is kept when the link breaks.
     pub durable: Clock,
     /// Set while this node lacks ops that the peer reported. Holds the time in ms at which the gap was noticed, and the
@@ -181,6 +184,7 @@ impl Peer {
             link: None,
             detector: FailureDetector::new(HEARTBEAT_MS, now_ms),
             liveness: Liveness::Down,
+            contact: ContactPeriods::default(),
             durable: Clock::new(),
             missing: None,
             link_down_ms: now_ms.saturating_sub(LINK_DOWN_MS),
@@ -252,6 +256,7 @@ impl Peer {
     /// Returns true for the first heartbeat of the link.
     pub(in crate::engine) fn on_heartbeat(&mut self, voters: u64, has_data: bool, now: Now) -> bool {
         self.voters = voters;
+        self.contact.begin(now.mono_ms());
         self.detector.on_heartbeat(now.mono_ms());
         self.link.as_mut().is_some_and(|link| {
             link.has_data = has_data;

@@ -38,7 +38,7 @@ impl<'a> MembershipView<'a> {
     }
 
     /// Like [`Self::wants_link`], but false for nodes that are not members.
-    pub(super) fn is_wanted_member(&self, node: &NodeId) -> bool {
+    pub(in crate::engine) fn is_wanted_member(&self, node: &NodeId) -> bool {
         let is_known =
             self.membership.tree.as_ref().map_or_else(|| self.members().is_present(node), |it| it.contains(node));
         is_known && self.wants_link(node)

@@ -7,6 +7,7 @@
 //! | `reconnection` | compares two members when they meet again |
 //! | `comparison` | compares the documents that the two sides changed |
 //! | `cause` | tells the conflicts that the partition caused from all others |
+//! | `locks` | finds the locks that got a new holder |
 //! | `report` | writes the report once a partition is over |
 //! | [`observation`] | the document: its fields, its limits, and how it is read |
 //!
@@ -18,6 +19,7 @@
 
 mod cause;
 mod comparison;
+mod locks;
 pub mod observation;
 mod reconnection;
 mod report;

@@ -11,7 +11,7 @@ use crate::clock::NodeId;
 /// The maximum length of each list of names in a report. Further names are only counted. A name takes about 60 bytes,
 /// so three full lists take 12 KB.
 pub const NAMES_MAX: usize = 64;
-/// The maximum number of members in one report. No node has more neighbours than this.
+/// The maximum number of members in one report. Only a voter can have links to more.
 pub const MEMBERS_MAX: usize = 512;
 
 /// One node's report of a network partition that has ended: which members it lost and for how long, what each side
@@ -20,14 +20,14 @@ pub const MEMBERS_MAX: usize = 512;
 pub struct Observation {
     /// The node that reports. All members are named by their node ids.
     pub observer: String,
-    /// The start of the partition: the last heartbeat from the member that was lost first. Times are in ms since the
-    /// Unix epoch, by the observer's clock.
+    /// The start of the partition: the last heartbeat from the member that was lost first. Members that restarted count
+    /// only if all did. Times are in ms since the Unix epoch, by the observer's clock.
     pub from_ms: u64,
     /// The end of the partition: the time at which the last member came back.
     pub until_ms: u64,
     /// The members that were unreachable and then came back.
     pub lost: Vec<Lost>,
-    /// The members that the observer could reach all the time.
+    /// The members with which the observer was in contact in the middle of the partition.
     pub reached: Vec<String>,
     /// The members that were still away at the time of the report.
     pub away: Vec<String>,

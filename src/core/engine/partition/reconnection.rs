@@ -5,11 +5,11 @@
 //! Once the missing dots have arrived here, this node finds their documents. The first two members that meet see all
 //! changes. Members that meet later see only the changes that are still missing on one side.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Range;
 
 use super::cause::ExchangedWrites;
-use super::observation::{Moved, NAMES_MAX};
+use super::observation::Observation;
+use super::report::wall_ms;
 use super::tracker::{AwayMember, ChangesBySide, ReturnedMember, SideSearch};
 use super::{PartitionContext, PartitionTracker};
 use crate::clock::{Dot, NodeId};
@@ -19,9 +19,6 @@ use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::work::WorkBudget;
 use crate::engine::{Liveness, Mutant};
 
-/// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
-/// bytes.
-const TOKENS_MAX: usize = 4_096;
 /// To add a name to a large set takes as long as to visit this many documents.
 const NAME_COST: usize = 2;
 
@@ -35,6 +32,11 @@ impl PartitionTracker {
             return;
         }
         let since_ms = record.seen_ms(cx.now).min(cx.now.mono_ms());
+        self.locks.take(since_ms, cx);
+        // A voter has a link to each member. It is too costly to compare its changes with all of them.
+        if !cx.membership.is_wanted_member(&peer) {
+            return;
+        }
         let away = AwayMember {
             since_ms,
             replica: record.replica,
@@ -44,15 +46,13 @@ impl PartitionTracker {
             changed: ChangesBySide::default(),
             exchanged: None,
         };
-        if self.is_empty() {
-            self.tokens = lock_tokens(cx);
-        }
         self.mark_away(peer, away);
     }
 
     /// Notes that this node was frozen since `since_ms`. Its peers have lost it, and their reports need its side. It
     /// may get new links so quickly that none of them is ever down here.
     pub(in crate::engine) fn on_frozen(&mut self, since_ms: u64, cx: &PartitionContext<'_>) {
+        self.frozen = since_ms..cx.now.mono_ms();
         let is_quiet = |peer: &NodeId| cx.membership.peers.get(peer).is_some_and(|record| record.is_quiet());
         for peer in cx.membership.wanted_links().into_iter().filter(is_quiet) {
             self.on_lost(peer, cx);
@@ -61,6 +61,29 @@ impl PartitionTracker {
                 away.is_confirmed = true;
             }
         }
+    }
+
+    /// Reads a new observation. If its observer had lost this node, the report needs this node's side too. But this
+    /// node may have seen no reason to write one: it did not need that link, or the observer had written nothing.
+    pub(in crate::engine) fn on_observation(&mut self, name: &str, cx: &PartitionContext<'_>) {
+        let Some((observer, absence)) = self.unreported_absence(name, cx) else { return };
+        if self.returned.is_empty() {
+            self.moved_locks = self.locks.moved_since(absence.start, cx);
+        }
+        self.returned.entry(observer).or_insert_with(|| ReturnedMember::without_changes(absence));
+    }
+
+    /// The observer of an observation that lists this node as lost, and the time in which this node missed it too.
+    fn unreported_absence(&self, name: &str, cx: &PartitionContext<'_>) -> Option<(NodeId, Range<u64>)> {
+        let observation = Observation::of(&cx.documents.view(name)?.fields)?;
+        let own = cx.membership.own.id.node.to_string();
+        let lost = observation.lost.iter().find(|lost| lost.node == own && !lost.restarted)?;
+        let observer = observation.observer.parse().ok().filter(|observer| !self.away.contains_key(observer))?;
+        let gap = cx.membership.peers.get(&observer)?.contact.last_gap()?;
+        let overlaps = lost.from_ms <= wall_ms(gap.end, cx.now) && wall_ms(gap.start, cx.now) <= lost.until_ms;
+        // A quiet link may have had no message for long before it broke.
+        let since_ms = gap.start.max(gap.end.saturating_sub(lost.until_ms - lost.from_ms));
+        (overlaps && since_ms >= self.reported_until_ms).then_some((observer, since_ms..gap.end))
     }
 
     /// Notes a heartbeat. `contact` is true for the first heartbeat on its link.
@@ -115,7 +138,6 @@ impl PartitionTracker {
         if let Some(earlier) = earlier {
             exchanged.include(&earlier);
         }
-        self.moved_locks = self.locks_moved(cx);
         let until_ms = cx.now.mono_ms();
         let kept_link = !contact;
         let back = ReturnedMember {
@@ -132,14 +154,8 @@ impl PartitionTracker {
             changed,
         };
         self.returned.insert(peer, back);
+        self.moved_locks = self.locks.moved_since(self.began_ms().unwrap_or(since_ms), cx);
         self.comparison = None;
-    }
-
-    fn locks_moved(&self, cx: &PartitionContext<'_>) -> Vec<Moved> {
-        let before = &self.tokens;
-        let tokens = lock_tokens(cx);
-        let moved = tokens.iter().filter(|(name, token)| before.get(*name).is_none_or(|before| before < *token));
-        moved.take(NAMES_MAX).map(|(name, token)| Moved { name: name.to_string(), token: *token }).collect()
     }
 
     /// Returns true if this node could reach `node` all the time. Unknown nodes belong to the other side.
@@ -194,10 +210,4 @@ impl PartitionTracker {
 /// See [`AwayMember::is_confirmed`].
 pub(super) fn is_cut_off(node: &NodeId, cx: &PartitionContext<'_>) -> bool {
     !cx.membership.uses_tree() || cx.membership.voters_reach(node) != Some(true)
-}
-
-/// The tokens of all locks that this voter knows.
-pub(super) fn lock_tokens(cx: &PartitionContext<'_>) -> BTreeMap<Arc<str>, u64> {
-    let tokens = cx.acceptor.document_registers().map(|(name, guard)| (name, guard.lock.token));
-    tokens.filter(|(_, token)| *token > 0).take(TOKENS_MAX).collect()
 }

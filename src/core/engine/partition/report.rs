@@ -1,13 +1,13 @@
 //! Writes the report of a partition once it is over. The same transaction removes the oldest of this node's own
 //! reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::cause::{Cause, ConflictAfterHeal};
 use super::comparison::SideComparison;
 use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, NAMES_MAX, Observation};
-use super::reconnection::{is_cut_off, lock_tokens};
+use super::reconnection::is_cut_off;
 use super::tracker::{AGAIN_MS, FOUND_MAX, ReturnedMember};
 use super::{COLLECTION, FIELD, PartitionContext, PartitionTracker};
 use crate::clock::NodeId;
@@ -16,10 +16,10 @@ use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::DocumentReader;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::work::WorkBudget;
-use crate::engine::{Liveness, Mutant, Now};
+use crate::engine::{Mutant, Now};
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
-/// members, the reports take 8 MB.
+/// members, the reports take 8 MB. That of a voter names all members on its side, which can take 30 KB.
 pub const OBSERVATIONS_MAX: usize = 64;
 /// The number of ids to try for a report. If the clock was set back, an earlier report may already have the same id.
 const IDS_TRIED: u64 = 64;
@@ -80,8 +80,7 @@ impl PartitionTracker {
         if !self.is_due(!cx.documents.conflicts.is_behind(), cx.now.mono_ms()) || !may_write() {
             return None;
         }
-        let since_ms = self.returned.values().map(|back| back.since_ms).min()?;
-        let from_ms = wall_ms(since_ms, cx.now);
+        let from_ms = wall_ms(self.began_ms()?, cx.now);
         let mut ids = (from_ms..from_ms + IDS_TRIED).map(|ms| observation::id(ms, &cx.membership.own.id.node));
         ids.find(|id| cx.documents.state.document(&format!("{COLLECTION}/{id}")).is_none())
     }
@@ -100,10 +99,11 @@ impl PartitionTracker {
             self.not_before_ms = cx.now.mono_ms() + AGAIN_MS;
             return;
         }
+        let ends = self.returned.values().filter(|back| !back.restarted).map(|back| back.until_ms);
+        self.reported_until_ms = ends.fold(self.reported_until_ms, u64::max);
         std::mem::take(&mut self.returned).values_mut().for_each(|back| self.names_to_free.push(&mut back.changed));
         self.comparison = None;
         self.conflicts.clear();
-        self.tokens = if self.is_empty() { BTreeMap::new() } else { lock_tokens(cx) };
     }
 
     fn observation(&self, comparison: &SideComparison, cx: &PartitionContext<'_>) -> Observation {
@@ -117,21 +117,19 @@ impl PartitionTracker {
         if cx.documents.config.planted(Mutant::CutForgotten) && lost.len() > 1 {
             lost.pop();
         }
-        let others = cx.membership.wanted_links();
-        let reached = others
-            .iter()
-            .filter(|node| !self.is_away_or_unreported(node) && cx.membership.liveness(node) != Liveness::Down);
+        let reached = self.reached(cx);
         // In a cluster too large for a full mesh, a member that is away may not be a neighbour any more.
         let away = cx.membership.unreachable().iter().filter(|node| self.away.contains_key(node));
+        let away = Vec::from_iter(away.take(MEMBERS_MAX / 4).map(NodeId::to_string));
         let between = self.conflicts_with(Cause::Partition, cx);
         let of_this_side = self.conflicts_with(Cause::ThisSide, cx);
         Observation {
             observer: cx.membership.own.id.node.to_string(),
-            from_ms: lost.iter().map(|lost| lost.from_ms).min().unwrap_or(cx.now.wall_ms),
+            from_ms: self.began_ms().map_or(cx.now.wall_ms, |began_ms| wall_ms(began_ms, cx.now)),
             until_ms: lost.iter().map(|lost| lost.until_ms).max().unwrap_or(cx.now.wall_ms),
-            reached: reached.take(MEMBERS_MAX / 4).map(NodeId::to_string).collect(),
-            away: away.take(MEMBERS_MAX / 4).map(NodeId::to_string).collect(),
-            quorum: self.had_quorum(cx),
+            reached: reached.iter().take(MEMBERS_MAX - lost.len() - away.len()).map(NodeId::to_string).collect(),
+            away,
+            quorum: had_quorum(&reached, cx),
             here: comparison.here,
             there: comparison.there,
             both: comparison.both.count,
@@ -146,10 +144,19 @@ impl PartitionTracker {
         }
     }
 
-    /// Returns true if this node and the members that it could reach were a quorum.
-    fn had_quorum(&self, cx: &PartitionContext<'_>) -> bool {
-        let reached = |node: &NodeId| *node == cx.membership.own.id.node || !self.is_away_or_unreported(node);
-        cx.membership.electorate.voters.is_some_and(|voters| voters.is_quorum(|voter| reached(&voter.node)))
+    /// The members with which this node was in contact in the middle of the partition. That it did not lose a member is
+    /// no proof, because the two may have got their link only after the heal. The edges prove nothing either: links
+    /// break and return one by one.
+    fn reached(&self, cx: &PartitionContext<'_>) -> BTreeSet<NodeId> {
+        let last_loss_ms = self.returned.values().map(|back| back.since_ms).max().unwrap_or_default();
+        let first_return_ms = self.returned.values().map(|back| back.until_ms).min().unwrap_or_default();
+        let middle_ms = last_loss_ms.midpoint(first_return_ms);
+        if self.frozen.contains(&middle_ms) {
+            return BTreeSet::new();
+        }
+        let in_contact = cx.membership.peers.iter().filter(|(_, peer)| peer.contact.contains(middle_ms));
+        let members = in_contact.map(|(node, _)| *node).filter(|node| cx.membership.members().is_present(node));
+        members.filter(|node| !self.is_away_or_unreported(node)).collect()
     }
 
     /// The conflicts with this cause, by id. They include those that were resolved since the sides met again.
@@ -182,6 +189,12 @@ pub(in crate::engine) fn documents_of_report(id: &str, cx: &PartitionContext<'_>
     names
 }
 
+/// Returns true if this node and the members that it `reached` were a quorum.
+fn had_quorum(reached: &BTreeSet<NodeId>, cx: &PartitionContext<'_>) -> bool {
+    let is_on_this_side = |node: &NodeId| *node == cx.membership.own.id.node || reached.contains(node);
+    cx.membership.electorate.voters.is_some_and(|voters| voters.is_quorum(|voter| is_on_this_side(&voter.node)))
+}
+
 /// The old reports that this node must delete so that its next report does not exceed the limit.
 fn outdated(cx: &PartitionContext<'_>) -> Vec<String> {
     let names = cx.documents.state.visible_in(COLLECTION).map(|(name, _)| name);
@@ -198,6 +211,6 @@ fn is_own(name: &str, cx: &PartitionContext<'_>) -> bool {
 }
 
 /// Converts a time of the monotonic clock to the wall clock.
-fn wall_ms(mono_ms: u64, now: Now) -> u64 {
+pub(super) fn wall_ms(mono_ms: u64, now: Now) -> u64 {
     now.wall_ms.saturating_sub(now.mono_ms().saturating_sub(mono_ms))
 }

@@ -7,6 +7,7 @@ use serde_json::json;
 use super::Observation;
 use super::report::OBSERVATIONS_MAX;
 use crate::clock::NodeId;
+use crate::engine::Limits;
 use crate::engine::test_cluster::TestCluster;
 
 fn observations(world: &TestCluster, node: usize) -> Vec<Observation> {
@@ -191,6 +192,64 @@ fn a_restarted_member_is_reported_if_it_wrote_while_unreachable() {
     assert_eq!(all.len(), 2, "the restarted node writes no report: {all:?}");
     assert!(all.iter().all(|report| report.lost[0].restarted && report.observer != world.id(0).to_string()));
     assert!(all.iter().any(|report| report.there == 1));
+}
+
+#[test]
+fn a_member_that_was_down_before_a_partition_does_not_move_its_start_or_its_quorum() {
+    let mut world = TestCluster::new(5);
+    world.run(20_000);
+    world.partition(&[4], &[0, 1, 2, 3]);
+    world.put(4, "notes/1", json!({ "n": 1 }));
+    world.run(60_000);
+    world.partition(&[0], &[1, 2, 3]);
+    world.settle();
+    world.restart(4, None);
+    world.heal();
+    world.settle();
+    for node in 0..4 {
+        let own = told_by(&world, node);
+        assert!(own.until_ms - own.from_ms < 10_000, "{own:?}");
+        assert_eq!(own.quorum, node != 0);
+    }
+}
+
+#[test]
+fn a_voter_that_this_process_has_never_met_does_not_count_for_its_quorum() {
+    let mut world = TestCluster::new(3);
+    world.run(20_000);
+    world.partition(&[2], &[0, 1]);
+    world.restart(0, None);
+    world.heal_but(&[(0, 2), (1, 2)]);
+    world.settle();
+    world.partition(&[0], &[1]);
+    world.settle();
+    world.heal_but(&[(0, 2), (1, 2)]);
+    world.settle();
+    assert!(!told_by(&world, 0).quorum);
+}
+
+#[test]
+fn in_a_large_cluster_each_lost_member_reports_and_none_claims_to_have_reached_the_other_side() {
+    let limits = Limits { mesh_members: 4, group_members: 3, voters: 3, ..Limits::default() };
+    let mut world = TestCluster::with_limits(12, limits);
+    world.run(30_000);
+    for left in [&[11][..], &[0, 5, 6], &[7, 8, 9, 10]] {
+        let right = Vec::from_iter((0..12).filter(|node| !left.contains(node)));
+        let earlier = observations(&world, 0);
+        world.partition(left, &right);
+        world.settle();
+        world.heal();
+        world.run(20_000);
+        let all = Vec::from_iter(observations(&world, 0).into_iter().filter(|report| !earlier.contains(report)));
+        let observers = BTreeSet::from_iter(all.iter().map(|report| report.observer.clone()));
+        assert!(all.iter().flat_map(lost).all(|node| observers.contains(&node)), "{left:?}");
+        let is_left = |node: &String| ids(&world, left).contains(node);
+        for report in &all {
+            assert!(report.reached.iter().all(|node| is_left(node) == is_left(&report.observer)), "{left:?}");
+        }
+        let named = BTreeSet::from_iter(all.iter().flat_map(|report| &report.reached).chain(&observers));
+        assert_eq!(named.len(), 12, "{left:?}");
+    }
 }
 
 #[test]

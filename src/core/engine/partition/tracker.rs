@@ -5,10 +5,12 @@
 //! with its next heartbeat. Memory is bounded by the number of linked members and by [`CHANGED_MAX`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_set};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::cause::{ConflictAfterHeal, ExchangedWrites};
 use super::comparison::SideComparison;
+use super::locks::LockSnapshots;
 use super::observation::Moved;
 use crate::clock::{Clock, NodeId, ReplicaId, ReplicaTable};
 use crate::engine::Now;
@@ -43,8 +45,7 @@ pub struct PartitionTracker {
     /// `None` until the changes of all members in `back` are known.
     pub(super) comparison: Option<SideComparison>,
     pub(super) names_to_free: NamesToFree,
-    /// The tokens of locks when the partition began, as far as this voter knows them.
-    pub(super) tokens: BTreeMap<Arc<str>, u64>,
+    pub(super) locks: LockSnapshots,
     /// The locks that had a higher token when the last member came back.
     pub(super) moved_locks: Vec<Moved>,
     /// Conflicts found since a member came back, by id. They are kept here, because they may be resolved before the
@@ -52,6 +53,10 @@ pub struct PartitionTracker {
     pub(super) conflicts: BTreeMap<String, ConflictAfterHeal>,
     /// The earliest time for the next report, in ms.
     pub(super) not_before_ms: u64,
+    /// The end of the last partition that this node has reported, in ms. The return of a restarted member is none.
+    pub(super) reported_until_ms: u64,
+    /// The last period in which this process was frozen for so long that its peers closed their links, in ms.
+    pub(super) frozen: Range<u64>,
 }
 
 /// The fields of the replica that the tracking of partitions borrows for one call. All of them are read-only.
@@ -103,6 +108,25 @@ pub(super) struct ReturnedMember {
     pub is_overdue: bool,
     pub exchanged: ExchangedWrites,
     pub changed: ChangesBySide,
+}
+
+impl ReturnedMember {
+    /// A member with which this node has not compared its changes. The member's own report has them.
+    pub fn without_changes(absence: Range<u64>) -> Self {
+        Self {
+            since_ms: absence.start,
+            until_ms: absence.end,
+            restarted: false,
+            kept_link: false,
+            was_partitioned_before: false,
+            low: Clock::new(),
+            high: Clock::new(),
+            has_arrived: true,
+            is_overdue: false,
+            exchanged: ExchangedWrites { merged: Some(Clock::new()), ..ExchangedWrites::default() },
+            changed: ChangesBySide::default(),
+        }
+    }
 }
 
 /// A search in progress for the documents that one side of a partition changed while a member was unreachable. It can
@@ -202,6 +226,12 @@ impl PartitionTracker {
         }
     }
 
+    /// The time at which the partition began, in ms. A member that has restarted may have been down long before, so it
+    /// counts only if no other member came back.
+    pub(super) fn began_ms(&self) -> Option<u64> {
+        self.returned.values().min_by_key(|back| (back.restarted, back.since_ms)).map(|back| back.since_ms)
+    }
+
     /// The time at which the last member came back, in ms.
     fn last_return_ms(&self) -> Option<u64> {
         self.returned.values().map(|back| back.until_ms).max()
@@ -244,30 +274,11 @@ mod tests {
 
     const NODE: NodeId = NodeId([1; 32]);
 
-    fn back(since_ms: u64, until_ms: u64) -> ReturnedMember {
-        let low = Clock::new();
-        let high = Clock::new();
-        let changed = ChangesBySide::default();
-        ReturnedMember {
-            since_ms,
-            until_ms,
-            restarted: false,
-            kept_link: false,
-            was_partitioned_before: false,
-            low,
-            high,
-            has_arrived: true,
-            is_overdue: false,
-            exchanged: ExchangedWrites::default(),
-            changed,
-        }
-    }
-
     #[test]
     fn a_partition_is_reported_once_the_returning_member_stays() {
         let mut cuts = PartitionTracker::default();
         assert!(!cuts.is_due(true, u64::MAX));
-        cuts.returned.insert(NODE, back(1_000, 5_000));
+        cuts.returned.insert(NODE, ReturnedMember::without_changes(1_000..5_000));
         assert!(!cuts.is_due(true, 5_000 + SETTLE_MS - 1));
         assert!(cuts.is_due(true, 5_000 + SETTLE_MS));
         assert!(!cuts.is_due(false, 5_000 + SETTLE_MS), "the search for conflicts is not finished");
@@ -290,7 +301,7 @@ mod tests {
     #[test]
     fn the_wait_for_missing_changes_times_out() {
         let mut cuts = PartitionTracker::default();
-        cuts.returned.insert(NODE, ReturnedMember { has_arrived: false, ..back(0, 1_000) });
+        cuts.returned.insert(NODE, ReturnedMember { has_arrived: false, ..ReturnedMember::without_changes(0..1_000) });
         assert!(!cuts.is_due(true, 1_000 + PATIENCE_MS - 1));
         assert!(cuts.is_due(true, 1_000 + PATIENCE_MS));
     }

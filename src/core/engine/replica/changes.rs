@@ -15,7 +15,7 @@ use crate::engine::members::{fence, forgetting};
 use crate::engine::schemas::{self, ADVISOR, ADVISOR_MODEL, POLICIES, RecheckScope, Schemas};
 use crate::engine::sync::joining::{FinishedCatchUp, SliceOutcome};
 use crate::engine::vms::{self, VmIndex};
-use crate::engine::{Event, Now, Replica};
+use crate::engine::{Event, Now, Replica, partition};
 
 /// The collections whose documents the engine itself uses.
 const READ_BY_ENGINE: [&str; 6] =
@@ -182,6 +182,10 @@ impl Replica {
                 self.schemas.record_definition(self.state.document(name));
                 self.schemas.set_advisor(self.view(name));
                 RecheckScope::Everything
+            }
+            Some((partition::COLLECTION, _)) => {
+                self.partitions.on_observation(name, &lend!(cuts, self, now));
+                RecheckScope::Nothing
             }
             Some((collection, _)) if collections::find(collection).is_none() => {
                 self.consensus.on_user_document_changed(name, &self.state, now);

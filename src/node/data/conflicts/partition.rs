@@ -45,6 +45,12 @@ pub enum PartitionError {
     /// The report does not show exactly one side with a quorum.
     #[error("the report does not show exactly one side with a quorum: keep `newest`, or name a side")]
     NoMajority,
+    /// The report is not sure which nodes were on the side with the quorum.
+    #[error(
+        "the report is not sure of the side of every node: check the sides with `folkmoot partition show`, and then \
+         name the side to keep"
+    )]
+    UncertainSides,
     /// This text names no side.
     #[error("`{0}` is not a side: use majority, newest, or a number or a node from `folkmoot partition show`")]
     NoSuchSide(String),
@@ -360,6 +366,7 @@ fn kept_side(partition: &Partition, keep: &str) -> Result<Option<usize>, Partiti
     match keep {
         _ if sides.len() < 2 => Err(PartitionError::OneSide),
         "newest" => Ok(None),
+        "majority" if !partition.uncertain.is_empty() => Err(PartitionError::UncertainSides),
         "majority" => only(&|n| sides[*n].quorum == Some(true)).map(Some).ok_or(PartitionError::NoMajority),
         _ => only(&|n| keep.parse() == Ok(n + 1))
             .or_else(|| only(&|n| sides[*n].members.iter().any(is_named)))
@@ -385,6 +392,24 @@ mod tests {
             }
         };
         tokio::time::timeout(Duration::from_secs(60), poll).await.expect(what);
+    }
+
+    #[test]
+    fn the_majority_is_refused_while_a_side_is_a_guess() {
+        let side = |members: &[&str], quorum: bool| json!({ "members": members, "quorum": quorum, "changed": 1 });
+        let none = json!({ "count": 0, "names": [] });
+        // A node of version 0.4 answers without `uncertain`.
+        let report = json!({
+            "id": "p", "from_ms": 0, "until_ms": 9_000, "complete": true, "silent": [], "away": [],
+            "sides": [side(&["a", "b"], true), side(&["c"], false)], "one_way": [], "apart_within": [],
+            "diverged": none, "work": none, "locks": [], "conflict_count": 0, "conflicts": [], "names": {},
+            "observations": [],
+        });
+        let mut partition: Partition = serde_json::from_value(report).unwrap();
+        assert_eq!(kept_side(&partition, "majority").unwrap(), Some(0));
+        partition.uncertain.push("b".to_owned());
+        assert!(matches!(kept_side(&partition, "majority"), Err(PartitionError::UncertainSides)));
+        assert_eq!(kept_side(&partition, "a").unwrap(), Some(0));
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -14,8 +14,8 @@ const SUMMARY = {
   Lasted: (partition) => duration(partition.until_ms - partition.from_ms),
   Sides: (partition) => partition.sides.map((side) => names(side.toSorted())).join('  |  '),
   Conflicts: (partition) => number(partition.conflicts),
-  Report: ({ id, complete }) => html`<a href=${link('partition', { id })}>Open the report</a>
-    ${' '}${!complete && badge('incomplete')}`,
+  Report: ({ id, complete, uncertain }) => html`<a href=${link('partition', { id })}>Open the report</a>
+    ${' '}${!complete && badge('incomplete')}${' '}${uncertain && badge('uncertain')}`,
 };
 
 export function PastPartitions() {
@@ -44,7 +44,8 @@ function summary(report) {
   const named = (node) => report.names[node] ?? nameOf(node);
   const quorum = (side) => (side.quorum === null ? 'quorum unknown' : `${side.quorum ? 'with' : 'without'} a quorum`);
   const remarks = [
-    ...report.silent.map((node) => `${named(node)} has not sent its report yet, so this one may be incomplete.`),
+    ...(report.uncertain.length > 0 ? [`The side of ${names(report.uncertain.map(named))} is a guess.`] : []),
+    ...report.silent.map((node) => `${named(node)} has sent no report yet, and will not if it has restarted.`),
     ...report.away.map((node) => `${named(node)} was still unreachable.`),
     ...report.one_way.map(({ node, could_not_reach: other }) =>
       `${named(node)} could not reach ${named(other)}, but ${named(other)} could reach ${named(node)}.`),
