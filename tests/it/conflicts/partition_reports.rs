@@ -186,6 +186,25 @@ async fn each_of_two_partitions_in_a_row_reports_only_the_conflicts_that_it_caus
     assert!(cluster[1].cli(&["conflicts", "show", id]).await.failed(4).contains(confirmed));
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_member_that_is_off_adds_no_older_locks_to_a_report() {
+    let mut cluster = Cluster::voting(5).await;
+    cluster[4].kill();
+    for (earlier, lock) in ["first", "second"].into_iter().enumerate() {
+        cluster.partition(&[&[0, 1, 2], &[3]]).await;
+        for node in 0..3 {
+            let has_lost_both = |view: &Value| view["unreachable"].as_array().is_some_and(|lost| lost.len() == 2);
+            cluster[node].http.shows("/v1/cluster", has_lost_both).await;
+        }
+        cluster[0].cli(&["lock", "acquire", lock]).await.ok();
+        cluster.heal().await;
+        wait_for_observations(&cluster, 4 * (earlier + 1)).await;
+        let report = cluster[0].cli(&["partition", "show", "--json"]).await.json();
+        assert_eq!(report["locks"], json!([{ "name": lock, "token": 1 }]));
+    }
+}
+
 /// More conflicts than fit into a report, or into one page.
 const BULK: usize = 300;
 
