@@ -26,13 +26,13 @@ mod session;
 pub use self::clocks::{BaseRound, ClockEntry, ClockReport, RequestClock};
 pub use self::lane::Lane;
 pub use self::presence::{
-    HOST_METRICS_BYTES_MAX, HeartbeatKind, HeartbeatStatus, HostMetrics, MemberAttributes, Overview, ProcessPhase,
-    Reachability, Timestamps,
+    HOST_METRICS_BYTES_MAX, HeartbeatKind, HeartbeatStatus, HostMetrics, IncarnationKeys, MemberAttributes, Overview,
+    ProcessPhase, ReachReport, Reachability, Timestamps,
 };
 pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMode};
 
-/// The newest version of the protocol. It adds [`Message::RequiredLevel`], the [frontier](super::frontier) and the
-/// [`ProcessPhase`] to version 3, and its nodes need no [inquiry](super::members::inquiry).
+/// The newest version of the protocol. It adds [`Message::RequiredLevel`], the [frontier](super::frontier), the
+/// [`ProcessPhase`] and the [`IncarnationKeys`] to version 3, and its nodes need no [inquiry](super::members::inquiry).
 pub const PROTOCOL: u16 = 4;
 /// The newest version that Folkmoot 0.4 speaks.
 pub const PROTOCOL_OF_0_4: u16 = 3;
@@ -180,7 +180,7 @@ pub enum Message<'a> {
     /// A voter's view of all members.
     Overview(Overview),
     /// The members that the sender can reach. It reports them while it is cut off from all voters.
-    Reach(BTreeSet<NodeId>),
+    Reach(ReachReport),
     /// Asks a voter how many nodes have these ops on their disks.
     CountCopies(Clock),
     /// The answer to [`Message::CountCopies`].
@@ -390,19 +390,13 @@ impl Message<'_> {
                     w.u64(heard.0);
                 }
             }
-            Message::Overview(Overview { stable, cleanup, reached, away, unwritable }) => {
+            Message::Overview(overview) => {
                 w.u8(OVERVIEW);
-                references.write(&mut w, ClockRole::Cleanup, cleanup, named);
-                references.write(&mut w, ClockRole::Stable, stable, named);
-                references.write_reached(&mut w, reached);
-                write_nodes(&mut w, away);
-                if !unwritable.is_empty() {
-                    write_nodes(&mut w, unwritable);
-                }
+                overview.write(&mut w, references, named);
             }
-            Message::Reach(nodes) => {
+            Message::Reach(report) => {
                 w.u8(REACH);
-                write_nodes(&mut w, nodes);
+                report.write(&mut w);
             }
             Message::CountCopies(clock) => {
                 w.u8(COUNT_COPIES);
@@ -600,16 +594,8 @@ impl Message<'_> {
                 clock: references.read(&mut r, ClockRole::Present, names)?,
                 down: read_all(&mut r, 40, |r| Ok((NodeId(r.array()?), HybridTime(r.u64()?))))?.into_iter().collect(),
             }),
-            OVERVIEW => {
-                let mut cleanup = references.read(&mut r, ClockRole::Cleanup, names)?;
-                let stable = references.read(&mut r, ClockRole::Stable, names)?;
-                cleanup.join(&stable);
-                let reached = references.read_reached(&mut r)?;
-                let away = read_nodes(&mut r)?;
-                let unwritable = if r.is_empty() { BTreeSet::new() } else { read_nodes(&mut r)? };
-                Message::Overview(Overview { stable, cleanup, reached, away, unwritable })
-            }
-            REACH => Message::Reach(read_nodes(&mut r)?),
+            OVERVIEW => Message::Overview(Overview::read(&mut r, references, names)?),
+            REACH => Message::Reach(ReachReport::read(&mut r)?),
             COUNT_COPIES => Message::CountCopies(references.read(&mut r, ClockRole::Counted, names)?),
             COPIES => Message::Copies {
                 copies: read_size(&mut r, u32::MAX as usize)?,

@@ -13,8 +13,8 @@ use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
     BaseRound, ClockEntry, ClockReport, ComparedSet, Digests, FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello,
-    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, RequestClock,
-    SyncGoal, SyncMode, Timestamps,
+    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, ReachReport,
+    RequestClock, SyncGoal, SyncMode, Timestamps,
 };
 use folkmoot_core::engine::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
 use serde_json::json;
@@ -134,10 +134,10 @@ fn samples() -> Vec<Message<'static>> {
             cleanup: Clock::from_iter([(Slot(0), 2), (Slot(1), 5)]),
             reached: std::sync::Arc::new([replica.node, NodeId([5; 32])].into()),
             away: [replica.node].into_iter().collect(),
-            unwritable: [].into(),
+            ..Overview::default()
         }),
         Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),
-        Message::Reach([replica.node, NodeId([5; 32])].into()),
+        Message::Reach(ReachReport { nodes: [replica.node, NodeId([5; 32])].into(), ..ReachReport::default() }),
         Message::Copies { copies: 39, clock: Clock::from_iter([(Slot(1), 5)]) },
         Message::Freed(FreedClock { since: 3, clock: Clock::from_iter([(Slot(1), 5)]) }),
         Message::SyncChunk { session: 8, index: 3, left_bytes: 70_000, body: cells().leak() },
@@ -229,6 +229,12 @@ fn samples() -> Vec<Message<'static>> {
         start(Some(frontier[..0].into())),
         heartbeat(ProcessPhase::Starting),
         heartbeat(ProcessPhase::Stopping),
+        Message::Overview(Overview {
+            reached: std::sync::Arc::new([replica.node].into()),
+            incarnations: std::sync::Arc::new([0x05_0403_0201].into()),
+            ..Overview::default()
+        }),
+        Message::Reach(ReachReport { nodes: [replica.node].into(), incarnations: [0x05_0403_0201].into() }),
     ];
     let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
     of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).collect()

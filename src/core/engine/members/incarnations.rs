@@ -64,12 +64,23 @@ impl MembershipView<'_> {
         }
     }
 
+    /// True if the member has restarted, and its new member document has not arrived here. This node may then lack all
+    /// writes of the new incarnation.
+    pub fn is_unannounced(&self, node: &NodeId) -> bool {
+        let Some(announced) = self.members().get(node).and_then(|member| member.replica) else { return false };
+        match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
+            _ if *node == self.own.id.node => false,
+            Some(peer) => peer.replica.is_some_and(|linked| linked != announced),
+            None => self.others_reach_another_incarnation(&announced),
+        }
+    }
+
     fn live_incarnation(&self, node: &NodeId) -> Option<ReplicaId> {
         let replica = match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
             _ if *node == self.own.id.node => Some(self.own.id),
             _ if !self.members().is_present(node) || !self.is_reached(node) => None,
             Some(peer) => peer.replica,
-            None => self.members().get(node)?.replica,
+            None => self.members().get(node)?.replica.filter(|it| !self.others_reach_another_incarnation(it)),
         };
         replica.filter(|_| !self.cannot_write(node))
     }

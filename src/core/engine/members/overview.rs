@@ -9,6 +9,9 @@
 //! tells the other group which members of its own group it reaches. The gateway there tells its own group. No report
 //! flows back to its source, so a dead member cannot stay alive in a loop.
 //!
+//! Each report also names the incarnations that the members run. A report can overtake the first writes of a restarted
+//! member, and must not make what it wrote before the restart look current again.
+//!
 //! Two clocks come from the overviews:
 //!
 //! - The *stable clock* covers the ops on the disk of every member. It stops while one member is off.
@@ -25,8 +28,8 @@ use std::sync::Arc;
 use super::membership::MembershipContext;
 use super::peer::Peer;
 use super::{Membership, MembershipView};
-use crate::clock::{Clock, NodeId};
-use crate::engine::message::{Message, Overview};
+use crate::clock::{Clock, NodeId, ReplicaId};
+use crate::engine::message::{IncarnationKeys, Message, Overview, PROTOCOL_OF_0_4, ReachReport};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant};
 
@@ -69,6 +72,8 @@ pub(super) struct VoterlessReach {
     pub is_voterless: bool,
     /// The members that the neighbours reach. Empty while this node hears a voter.
     pub members: BTreeSet<NodeId>,
+    /// The incarnations that these members run.
+    incarnations: IncarnationKeys,
 }
 
 impl<'a> MembershipView<'a> {
@@ -133,6 +138,17 @@ impl<'a> MembershipView<'a> {
         let received = &self.membership.overviews.received;
         let is_reached = own == Some(true) || received.values().any(|overview| overview.reached.contains(node));
         (own.is_some() || !received.is_empty()).then_some(is_reached)
+    }
+
+    /// True if the voters or the neighbours reach the node of this incarnation, but none of them reaches this
+    /// incarnation. A voter of version 0.4 does not tell which one it reaches.
+    pub(super) fn others_reach_another_incarnation(&self, replica: &ReplicaId) -> bool {
+        let Membership { reach, overviews, .. } = self.membership;
+        let of_neighbours = reach.members.contains(&replica.node).then_some(&reach.incarnations);
+        let reaching = overviews.received.values().filter(|overview| overview.reached.contains(&replica.node));
+        let of_voters = reaching.map(|overview| &*overview.incarnations).filter(|keys| !keys.is_empty());
+        let mut reports = of_voters.chain(of_neighbours).peekable();
+        reports.peek().is_some() && !reports.any(|keys| keys.contains(&replica.key()))
     }
 
     /// True if this voter or another one hears from the node, even if it is no member.
@@ -222,23 +238,31 @@ impl Membership {
         }
         let peers = || cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down);
         let own = cx.own.id.node;
-        let Overview { reached, unwritable, .. } = &mut self.overviews.own;
+        let Overview { reached, unwritable, incarnations, .. } = &mut self.overviews.own;
         // The links share this set, and compare its address first.
         if !reached.contains(&own) || !peers().map(|(node, _)| node).eq(reached.iter().filter(|node| **node != own)) {
             *reached = Arc::new(peers().map(|(node, _)| *node).chain([own]).collect());
+        }
+        let replicas = peers().filter_map(|(_, peer)| peer.replica).chain([cx.own.id]);
+        let keys: IncarnationKeys = replicas.map(|replica| replica.key()).collect();
+        if **incarnations != keys {
+            *incarnations = Arc::new(keys);
         }
         let refusing = peers().filter(|(_, peer)| peer.cannot_write).map(|(node, _)| *node);
         *unwritable = refusing.chain(self.cannot_write.then_some(own)).collect();
         let is_new = self.overviews.own != self.overviews.sent;
         let lacks = |(node, peer): (&NodeId, &mut Peer)| {
             let link = peer.link.as_mut().filter(|link| link.established)?;
-            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some(*node)
+            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some((*node, link.protocol))
         };
         let receivers: Vec<_> = cx.peers.iter_mut().filter_map(lacks).collect();
         if !receivers.is_empty() {
             self.overviews.sent = self.overviews.own.clone();
             let message = Message::Overview(self.overviews.own.clone());
-            receivers.into_iter().for_each(|peer| cx.send(peer, &message));
+            let for_0_4 = Message::Overview(Overview { incarnations: Arc::default(), ..self.overviews.own.clone() });
+            for (peer, protocol) in receivers {
+                cx.send(peer, if protocol > PROTOCOL_OF_0_4 { &message } else { &for_0_4 });
+            }
         }
     }
 
@@ -250,16 +274,26 @@ impl Membership {
         };
         let voters = cx.electorate.voters.map(Voters::nodes).unwrap_or_default();
         let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
-        let before = self.overviews.received.values().map(|overview| (&overview.reached, &overview.unwritable));
-        self.tree_due |= !before.eq(received.values().map(|overview| (&overview.reached, &overview.unwritable)));
+        let before = self.overviews.received.values().map(|it| (&it.reached, &it.unwritable, &it.incarnations));
+        self.tree_due |= !before.eq(received.values().map(|it| (&it.reached, &it.unwritable, &it.incarnations)));
         self.overviews.received = received;
     }
 
-    pub fn on_reach(&self, peer: NodeId, mut members: BTreeSet<NodeId>, cx: &mut MembershipContext<'_>) {
-        members.retain(|node| self.members.contains_key(node));
+    pub fn on_reach(&self, peer: NodeId, mut report: ReachReport, cx: &mut MembershipContext<'_>) {
+        report.nodes.retain(|node| self.members.contains_key(node));
         if let Some(link) = cx.peers.link_mut(&peer) {
-            link.reach = members;
+            link.reach = report;
         }
+    }
+
+    /// The report of a neighbour. If it names no incarnations, as in version 0.4, the member documents stand in.
+    fn with_incarnations(&self, report: &ReachReport) -> ReachReport {
+        let mut report = report.clone();
+        if report.incarnations.is_empty() {
+            let announced = report.nodes.iter().filter_map(|node| self.members.get(node)?.replica);
+            report.incarnations = announced.map(|replica| replica.key()).collect();
+        }
+        report
     }
 
     /// Collects the reports of the neighbours, and sends the own reports that have changed.
@@ -272,13 +306,16 @@ impl Membership {
             return;
         }
         let is_mate = |node: &NodeId| tree.is_some_and(|tree| tree.is_in_own_group(node));
-        let [mut members, mut within, mut beyond] = <[BTreeSet<NodeId>; 3]>::default();
+        let [mut reached, mut within, mut beyond] = <[ReachReport; 3]>::default();
         for (node, peer) in cx.peers.iter().filter(|(_, peer)| tree.is_some() && peer.liveness != Liveness::Down) {
-            let Some(link) = peer.established() else { continue };
-            members.extend(&link.reach);
-            match is_mate(node) {
-                true => _ = within.insert(*node),
-                false => beyond.extend(link.reach.iter().chain([node])),
+            let Some((link, replica)) = peer.established().zip(peer.replica) else { continue };
+            let report = self.with_incarnations(&link.reach);
+            reached.merge(&report);
+            if is_mate(node) {
+                within.add(&replica);
+            } else {
+                beyond.add(&replica);
+                beyond.merge(&report);
             }
         }
         let mut reports = Vec::new();
@@ -286,15 +323,21 @@ impl Membership {
             let report = if is_mate(node) { &beyond } else { &within };
             if let Some(link) = peer.link.as_mut().filter(|link| link.established && link.sent_reach != *report) {
                 link.sent_reach.clone_from(report);
-                reports.push((*node, Message::Reach(report.clone())));
+                let mut report = report.clone();
+                if link.protocol <= PROTOCOL_OF_0_4 {
+                    report.incarnations.clear();
+                }
+                reports.push((*node, Message::Reach(report)));
             }
         }
+        let ReachReport { nodes: members, incarnations } = reached;
         let since_ms = tree.map(|_| self.reach.since_ms.unwrap_or(cx.now.mono_ms()));
         let start_ms = (START_MS_PER_MEMBER * self.members.present_len() as u64).min(START_MS_MAX);
         let wait_ms = VOTERLESS_MS + if self.reach.had_voter_overview { 0 } else { start_ms };
         let is_voterless = since_ms.is_some_and(|since_ms| cx.now.mono_ms() >= since_ms + wait_ms);
         self.tree_due |= is_voterless != self.reach.is_voterless || members != self.reach.members;
-        self.reach = VoterlessReach { since_ms, is_voterless, members, ..self.reach };
+        self.tree_due |= incarnations != self.reach.incarnations;
+        self.reach = VoterlessReach { since_ms, is_voterless, members, incarnations, ..self.reach };
         for (peer, report) in reports {
             cx.send(peer, &report);
         }

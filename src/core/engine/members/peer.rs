@@ -1,7 +1,7 @@
 //! What this node knows about each other node: a [`Peer`] holds its liveness and the ops that it has stored, and a
 //! [`Link`] holds the state of the current connection to it, if there is one.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::contact::ContactPeriods;
@@ -13,7 +13,7 @@ use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
 use crate::engine::message::{
-    FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_4, ProcessPhase,
+    FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_4, ProcessPhase, ReachReport,
 };
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
@@ -328,9 +328,9 @@ pub struct Link {
     /// This node has sent its last overview to the peer.
     pub has_overview: bool,
     /// The members that the peer reaches, if it hears no voter.
-    pub reach: BTreeSet<NodeId>,
+    pub reach: ReachReport,
     /// The last such report that this node sent to the peer.
-    pub sent_reach: BTreeSet<NodeId>,
+    pub sent_reach: ReachReport,
     /// The revision of the freed clock that this node has sent to the peer.
     pub freed_revision: u64,
     /// The size of the live batches that the peer has sent since this node last reported to it.
@@ -373,8 +373,8 @@ impl Link {
             syncing: None,
             overview: None,
             has_overview: false,
-            reach: BTreeSet::new(),
-            sent_reach: BTreeSet::new(),
+            reach: ReachReport::default(),
+            sent_reach: ReachReport::default(),
             freed_revision: 0,
             unreported_bytes: 0,
             awaited: None,

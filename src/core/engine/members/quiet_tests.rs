@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
+use super::peer::Peer;
 use crate::clock::{Clock, HybridTime};
 use crate::engine::message::Message;
 use crate::engine::partition::observations;
@@ -136,6 +137,81 @@ fn a_start_is_at_work_until_it_cannot_write_or_ends() {
     let view = world.replica(reader).membership();
     assert!(view.is_live(&world.replica(writer).id()));
     assert!((8_000..=10_000).contains(&view.not_live_for_ms(&first, world.now).unwrap()));
+}
+
+/// Reboots `host`, and delays its first write. The nodes in `side` must learn that the host is back, but none of them
+/// may trust what it wrote before the reboot.
+fn check_reboot(world: &mut TestCluster, host: usize, side: &[usize]) {
+    let old = world.replica(host).id();
+    let cut = world.cut.clone();
+    world.partition(&[host], side);
+    world.run(15_000);
+    world.restart(host, None);
+    world.cut = cut;
+    for _ in 0..150 {
+        world.run(100);
+        for node in side {
+            let view = world.replica(*node).membership();
+            assert!(!view.is_live(&old), "n{node}");
+            assert!(view.liveness(&old.node) == Liveness::Down || view.is_unannounced(&old.node), "n{node}");
+        }
+    }
+    let views = || side.iter().map(|node| world.replica(*node).membership());
+    assert!(views().all(|view| view.liveness(&old.node) == Liveness::Alive));
+    assert!(views().any(|view| view.link_liveness(&old.node) == Liveness::Down));
+
+    world.announce(host);
+    world.run(3_000);
+    let new = world.replica(host).id();
+    for node in side {
+        let view = world.replica(*node).membership();
+        assert!(view.is_live(&new) && !view.is_unannounced(&new.node), "n{node}");
+    }
+}
+
+#[test]
+fn the_voters_do_not_bring_the_old_start_of_a_rebooted_host_back() {
+    let (mut world, _, host) = large();
+    check_reboot(&mut world, host, &Vec::from_iter((0..10).filter(|node| *node != host)));
+}
+
+#[test]
+fn the_neighbours_do_not_bring_the_old_start_of_a_rebooted_host_back() {
+    let (mut world, _, host) = large();
+    let mut side = members(&world);
+    let voters = Vec::from_iter((0..10).filter(|node| !side.contains(node)));
+    world.partition(&voters, &side);
+    world.run(20_000);
+    side.retain(|node| *node != host);
+    check_reboot(&mut world, host, &side);
+}
+
+#[test]
+fn the_reports_to_version_0_4_name_no_incarnations_and_are_believed() {
+    let mut world = TestCluster::of_version_0_4(10, 2);
+    for node in &mut world.nodes {
+        node.replica.config.limits.mesh_members = 4;
+        node.replica.config.limits.group_members = 3;
+        node.replica.membership.tree_due = true;
+    }
+    let check = |world: &TestCluster, side: &[usize]| {
+        for reader in side.iter().map(|node| world.replica(*node)) {
+            assert!(side.iter().all(|node| reader.membership().is_live(&world.replica(*node).id())));
+            for link in reader.peers().values().filter_map(Peer::established) {
+                assert!(link.reach.incarnations.is_empty());
+                assert!(link.overview.iter().all(|overview| overview.incarnations.is_empty()));
+            }
+        }
+    };
+    world.run(15_000);
+    check(&world, &Vec::from_iter(0..10));
+
+    let side = members(&world);
+    let voters = Vec::from_iter((0..10).filter(|node| !side.contains(node)));
+    world.partition(&voters, &side);
+    world.run(15_000);
+    assert!(side.iter().any(|node| !world.replica(*node).membership.reach.members.is_empty()));
+    check(&world, &side);
 }
 
 #[test]

@@ -4,8 +4,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::read_size;
-use crate::clock::{Clock, NodeId};
+use super::references::{ClockRole, DeltaReferences, REACHED_MAX};
+use super::{read_all, read_nodes, read_size, write_nodes};
+use crate::clock::{Clock, NodeId, ReplicaId, Slot};
+use crate::document::batch::PeerSlots;
 use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// The maximum size of the metrics of one host. Those of 4,096 hosts fit into a message.
@@ -118,7 +120,24 @@ pub struct Overview {
     pub away: BTreeSet<NodeId>,
     /// The reached nodes that refuse writes. Protocol 1 does not have them.
     pub unwritable: BTreeSet<NodeId>,
+    /// The incarnations that the reached nodes run.
+    pub incarnations: Arc<IncarnationKeys>,
 }
+
+/// The members that a node reaches while it is cut off from all voters. It reports them to its neighbours.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReachReport {
+    pub nodes: BTreeSet<NodeId>,
+    /// The incarnations that they run.
+    pub incarnations: IncarnationKeys,
+}
+
+/// The [keys](ReplicaId::key) of the incarnations that some nodes run. From them, a node without a link to a member
+/// can tell that the member has restarted. The set is empty on a link with version 0.4.
+pub type IncarnationKeys = BTreeSet<u64>;
+
+/// The size of a [key](ReplicaId::key), in bytes.
+const KEY_BYTES: usize = 5;
 
 /// The latest measurements of one host, such as its load, in the form in which nodes send them to each other.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -159,6 +178,65 @@ impl HeartbeatStatus {
     }
 }
 
+impl Overview {
+    /// Leaves out the empty sets at the end, because older versions do not know them.
+    pub(super) fn write(&self, w: &mut ByteWriter, references: &mut DeltaReferences, named: &mut Vec<Slot>) {
+        references.write(w, ClockRole::Cleanup, &self.cleanup, named);
+        references.write(w, ClockRole::Stable, &self.stable, named);
+        references.write_reached(w, &self.reached);
+        write_nodes(w, &self.away);
+        if !self.unwritable.is_empty() || !self.incarnations.is_empty() {
+            write_nodes(w, &self.unwritable);
+        }
+        if !self.incarnations.is_empty() {
+            references.write_incarnations(w, &self.incarnations);
+        }
+    }
+
+    pub(super) fn read(
+        r: &mut ByteReader<'_>,
+        references: &mut DeltaReferences,
+        names: &PeerSlots,
+    ) -> Result<Self, DecodeError> {
+        let mut cleanup = references.read(r, ClockRole::Cleanup, names)?;
+        let stable = references.read(r, ClockRole::Stable, names)?;
+        cleanup.join(&stable);
+        let reached = references.read_reached(r)?;
+        let away = read_nodes(r)?;
+        let unwritable = if r.is_empty() { BTreeSet::new() } else { read_nodes(r)? };
+        let incarnations = if r.is_empty() { Arc::default() } else { references.read_incarnations(r)? };
+        Ok(Self { stable, cleanup, reached, away, unwritable, incarnations })
+    }
+}
+
+impl ReachReport {
+    pub fn add(&mut self, replica: &ReplicaId) {
+        self.nodes.insert(replica.node);
+        self.incarnations.insert(replica.key());
+    }
+
+    pub fn merge(&mut self, other: &Self) {
+        self.nodes.extend(&other.nodes);
+        self.incarnations.extend(&other.incarnations);
+    }
+
+    pub(super) fn write(&self, w: &mut ByteWriter) {
+        write_nodes(w, &self.nodes);
+        if !self.incarnations.is_empty() {
+            write_keys(w, &self.incarnations);
+        }
+    }
+
+    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, DecodeError> {
+        let nodes = read_nodes(r)?;
+        let incarnations = if r.is_empty() { IncarnationKeys::new() } else { read_keys(r)? };
+        if incarnations.len() > REACHED_MAX {
+            return Err(DecodeError::Bounds("the incarnations that a neighbour reaches"));
+        }
+        Ok(Self { nodes, incarnations })
+    }
+}
+
 impl HostMetrics {
     pub(super) fn write(&self, w: &mut ByteWriter) {
         w.raw(&self.node.0);
@@ -173,4 +251,18 @@ impl HostMetrics {
         let length = read_size(r, HOST_METRICS_BYTES_MAX)?;
         Ok(Self { node, age_ms, values: r.raw(length)?.into() })
     }
+}
+
+pub(super) fn write_keys(w: &mut ByteWriter, keys: &IncarnationKeys) {
+    w.varint(keys.len() as u64);
+    keys.iter().for_each(|key| w.raw(&key.to_le_bytes()[..KEY_BYTES]));
+}
+
+pub(super) fn read_keys(r: &mut ByteReader<'_>) -> Result<IncarnationKeys, DecodeError> {
+    let read_key = |r: &mut ByteReader<'_>| {
+        let mut bytes = [0; 8];
+        bytes[..KEY_BYTES].copy_from_slice(r.raw(KEY_BYTES)?);
+        Ok(u64::from_le_bytes(bytes))
+    };
+    read_all(r, KEY_BYTES, read_key).map(BTreeSet::from_iter)
 }

@@ -12,13 +12,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::presence::{IncarnationKeys, read_keys, write_keys};
 use super::{read_nodes, read_pairs, write_nodes, write_pairs};
 use crate::clock::{Clock, NodeId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::{ByteReader, ByteWriter, DecodeError};
 
 /// Far more nodes than a voter can have links to. Without a bound, differences could add up for ever.
-const REACHED_MAX: usize = 1 << 16;
+pub(super) const REACHED_MAX: usize = 1 << 16;
 
 /// The purpose of a vector clock in a message. A link remembers the last clock of each role, so that the next one can
 /// be sent as a difference from it.
@@ -56,12 +57,14 @@ pub struct DeltaReferences {
     clocks: [Clock; ClockRole::COUNT],
     /// The nodes that a voter reached in its last overview.
     reached: Arc<BTreeSet<NodeId>>,
+    /// The incarnations that they ran.
+    incarnations: Arc<IncarnationKeys>,
 }
 
 impl DeltaReferences {
     /// The references of a new link with this [base](crate::engine::wire::base).
     pub fn new(base: &Clock) -> Self {
-        Self { clocks: std::array::from_fn(|_| base.clone()), reached: Arc::default() }
+        Self { clocks: std::array::from_fn(|_| base.clone()), ..Self::default() }
     }
 
     pub fn set(&mut self, role: ClockRole, clock: &Clock) {
@@ -107,6 +110,23 @@ impl DeltaReferences {
             return Err(DecodeError::Bounds("the nodes that a voter reaches"));
         }
         Ok(self.reached.clone())
+    }
+
+    /// Writes only the incarnations that were added or removed since the last overview.
+    pub fn write_incarnations(&mut self, w: &mut ByteWriter, keys: &Arc<IncarnationKeys>) {
+        let before = std::mem::replace(&mut self.incarnations, keys.clone());
+        write_keys(w, &if Arc::ptr_eq(&before, keys) { BTreeSet::new() } else { &*before ^ &**keys });
+    }
+
+    pub fn read_incarnations(&mut self, r: &mut ByteReader<'_>) -> Result<Arc<IncarnationKeys>, DecodeError> {
+        let changed = read_keys(r)?;
+        if !changed.is_empty() {
+            self.incarnations = Arc::new(&*self.incarnations ^ &changed);
+        }
+        if self.incarnations.len() > REACHED_MAX {
+            return Err(DecodeError::Bounds("the incarnations that a voter reaches"));
+        }
+        Ok(self.incarnations.clone())
     }
 }
 

@@ -276,7 +276,7 @@ impl Replica {
                     &mut lend!(links, self, now),
                 );
             }
-            Message::Reach(members) => self.membership.on_reach(peer, members, &mut lend!(members, self, now)),
+            Message::Reach(report) => self.membership.on_reach(peer, report, &mut lend!(members, self, now)),
             Message::Overview(overview) => {
                 if let Some(link) = self.peers.link_mut(&peer) {
                     link.overview = Some(Arc::new(overview));

@@ -133,16 +133,11 @@ impl MemberHosts {
     }
 }
 
+/// A node withdraws its outdated results before it announces a new start. So until that announcement has arrived, this
+/// node may still have the results from before a reboot.
 fn is_down(replica: &Replica, node: &NodeId) -> bool {
-    replica.membership().liveness(node) == Liveness::Down || is_unannounced(replica, node)
-}
-
-/// True if the member has restarted, and its new member document has not arrived here. A node withdraws its outdated
-/// results before it writes that document, so until then, this node may still have the results from before a reboot.
-fn is_unannounced(replica: &Replica, node: &NodeId) -> bool {
-    let linked = replica.peers().get(node).filter(|_| replica.membership().link_liveness(node) != Liveness::Down);
-    let announced = replica.members().get(node).and_then(|member| member.replica);
-    linked.and_then(|peer| peer.replica).zip(announced).is_some_and(|(linked, announced)| linked != announced)
+    let membership = replica.membership();
+    membership.liveness(node) == Liveness::Down || membership.is_unannounced(node)
 }
 
 /// The hosts in these multiaddresses. The address of a circuit names the relay, and not the member.
