@@ -158,6 +158,20 @@ impl FieldsChange {
         FieldsOutcome::Done
     }
 
+    /// True if an earlier attempt, which proposed this version, may have been applied although `recent` lacks it.
+    fn may_be_forgotten(&self, proposed: u64, guard: &DocumentRegister) -> bool {
+        let DecidedFields { recent, values, .. } = &guard.fields;
+        if let Some((_, oldest)) = recent.front() {
+            return recent.len() == RECENT_MAX && *oldest > proposed;
+        }
+        // The voters may have freed the register, and so forgotten the requests up to the floor. But each field keeps
+        // the version of its last change, so an attempt that has changed a value has left a trace.
+        let may_be_freed = !values.is_empty() && proposed <= guard.lock.floor;
+        let may_have_written = values.values().any(|field| field.version >= proposed);
+        let may_have_released = self.release && self.token.is_some_and(|token| token != guard.lock.token);
+        may_be_freed && (may_have_written || may_have_released)
+    }
+
     fn change_lock(&self, change: &LockChange, guard: &mut DocumentRegister) -> LockVerdict {
         match &self.handover {
             Some(handover) => handover.apply(change, guard),
@@ -167,18 +181,11 @@ impl FieldsChange {
 
     /// Applies the whole change or nothing. Discard `guard` unless the result is `Done`.
     pub(in crate::engine) fn apply(&self, guard: &mut DocumentRegister) -> FieldsOutcome {
-        let recent = &guard.fields.recent;
-        if recent.iter().any(|(request, _)| *request == self.request) {
+        if guard.fields.recent.iter().any(|(request, _)| *request == self.request) {
             return self.done_again(guard);
         }
-        // True if an earlier attempt may have been applied and then forgotten. `recent` has only the last writes. After
-        // the voters freed the register, all writes up to the floor are forgotten.
-        let forgotten = |proposed: u64| match recent.front() {
-            None => !guard.fields.is_empty() && proposed <= guard.lock.floor,
-            Some((_, oldest)) => recent.len() == RECENT_MAX && *oldest > proposed,
-        };
         let is_read = self.take.is_none() && self.set.is_empty() && !self.release;
-        if !is_read && self.proposed.is_some_and(forgotten) {
+        if !is_read && self.proposed.is_some_and(|proposed| self.may_be_forgotten(proposed, guard)) {
             return FieldsOutcome::Unknown;
         }
         let before = guard.clone();
@@ -301,6 +308,26 @@ mod tests {
         assert_eq!(guard.apply_fields_change(&never), FieldsOutcome::Done, "no earlier attempt proposed a value");
         let read = FieldsChange { proposed: Some(1), ..change(0) };
         assert_eq!(guard.apply_fields_change(&read), FieldsOutcome::Done, "a read can always be repeated");
+    }
+
+    #[test]
+    fn after_its_register_was_freed_a_write_is_repeated_only_if_it_has_left_no_trace() {
+        let freed = |guard: &DocumentRegister| {
+            let published = DecidedFields { recent: VecDeque::new(), ..guard.fields.clone() };
+            let mut rebuilt = DocumentRegister::rebuild(100, published);
+            rebuilt.lock.floor = 100;
+            rebuilt
+        };
+        let mut guard = DocumentRegister::default();
+        guard.apply_fields_change(&set(1, "a"));
+        let again = FieldsChange { proposed: Some(2), ..set(2, "b") };
+        assert_eq!(freed(&guard).apply_fields_change(&again), FieldsOutcome::Done, "the first attempt was lost");
+        let release = FieldsChange { token: Some(1), release: true, proposed: Some(2), ..change(2) };
+        assert_eq!(freed(&guard).apply_fields_change(&release), FieldsOutcome::Unknown, "it changes no value");
+        guard.apply_fields_change(&set(2, "b"));
+        assert_eq!(freed(&guard).apply_fields_change(&again), FieldsOutcome::Unknown, "it was applied");
+        guard.apply_fields_change(&set(3, "a"));
+        assert_eq!(freed(&guard).apply_fields_change(&again), FieldsOutcome::Unknown, "and then overwritten");
     }
 
     #[test]

@@ -392,6 +392,28 @@ fn an_attempt_starts_again_when_a_new_epoch_begins() {
 }
 
 #[test]
+fn a_write_to_a_freed_register_is_decided_although_a_new_epoch_begins() {
+    let mut world = world_of(4);
+    let (spare, voters) = world.spare();
+    world.declare_host();
+    world.place_vms(0..40);
+    world.live(400);
+    assert!(voters.iter().all(|node| world.replica(*node).consensus().acceptor().document_register("vms/7").is_none()));
+    // After a read, the write needs no `Prepare`. So its first attempt proposes a value in the old epoch.
+    world.decide(spare, "vms/7", FieldsChange::read(RequestId(2)), &[]);
+    world.drain_wires();
+    let epoch = world.replica(spare).consensus().voters().unwrap().in_new_epoch(0).unwrap();
+    let now = world.now;
+    for node in voters {
+        world.nodes[node].replica.with_consensus(now, |consensus, cx| consensus.on_voters(epoch.clone(), cx));
+        world.carry_out(node);
+    }
+    assert_eq!(world.decide(spare, "vms/7", moves(3, Some("ash"), "elm"), &[]).outcome, FieldsOutcome::Done);
+    world.settle();
+    assert!((0..4).all(|node| world.get(node, "vms/7")["host"] == "elm"));
+}
+
+#[test]
 fn voters_keep_decided_fields_until_a_returning_evicted_member_has_them() {
     let mut world = world_of(4);
     world.declare_host();
