@@ -16,8 +16,10 @@ const FAILURES_MIN: u32 = 2;
 const RETRY_MS_MIN: u64 = 500;
 /// The longest wait between two requests, so that an opened firewall is noticed within a minute.
 const RETRY_MS_MAX: u64 = 60_000;
-/// The failures of a peer still count for this long after its link has ended. Otherwise a restart of that peer could
-/// change this node's reachability, and with it the choice of voters.
+/// This many failures in a row take 15 to 35 s, which is longer than the usual stall of an overloaded host.
+const LASTING_FAILURES: u32 = 6;
+/// Lasting failures of a peer still count for this long after its link has ended. Otherwise a restart of that peer
+/// could change this node's reachability, and with it the choice of voters.
 const REMEMBERED_MS: u64 = 600_000;
 
 /// Concludes whether this node is behind a NAT, from the attempts of its peers to dial it back. It also schedules the
@@ -56,7 +58,7 @@ impl ReachabilityTracker {
             }
         }
         self.peers.retain(|id, peer| {
-            links.contains_key(id) || peer.failures >= FAILURES_MIN && now < peer.seen_at + REMEMBERED_MS
+            links.contains_key(id) || peer.failures >= LASTING_FAILURES && now < peer.seen_at + REMEMBERED_MS
         });
         self.conclude();
         let worst = links.keys().max_by_key(|id| self.peers.get(*id).map(|peer| peer.failures));

@@ -129,7 +129,7 @@ fn advertised_addresses_replace_the_others_and_observed_ones_are_added() {
 }
 
 #[test]
-fn one_peer_that_fails_twice_means_nat_until_it_has_been_away_for_long() {
+fn one_peer_that_keeps_failing_means_nat_until_it_has_been_away_for_long() {
     let [near, far] = [1, 2].map(|n| (NodeId([n; 32]), LinkId(n.into())));
     let mut reach = ReachabilityTracker::default();
     let both = BTreeMap::from([near, far]);
@@ -142,9 +142,37 @@ fn one_peer_that_fails_twice_means_nat_until_it_has_been_away_for_long() {
         assert!(reach.next_due_ms(now).is_some_and(|at| at <= now + 5_000));
         assert_eq!(reach.take_due_requests(&both, now + 5_000), [far]);
     }
+    for now in [15_000, 30_000, 45_000, 60_000] {
+        reach.on_answer(&far.0, far.1, Some(false), now);
+        reach.take_due_requests(&both, now);
+    }
     for (now, expected) in [(100_000, BehindNat), (700_000, Reachable)] {
         assert_eq!((reach.take_due_requests(&BTreeMap::from([near]), now), reach.reachability()), (vec![], expected));
     }
+}
+
+#[test]
+fn two_timeouts_count_only_until_the_peer_succeeds_or_its_link_ends() {
+    let [near, far] = [1, 2].map(|n| (NodeId([n; 32]), LinkId(n.into())));
+    let both = BTreeMap::from([near, far]);
+    let after_timeouts = || {
+        let mut reach = ReachabilityTracker::default();
+        reach.take_due_requests(&both, 0);
+        reach.on_answer(&near.0, near.1, Some(true), 0);
+        reach.on_answer(&far.0, far.1, Some(false), 3_000);
+        reach.on_answer(&far.0, far.1, Some(false), 6_500);
+        assert_eq!(reach.reachability(), BehindNat);
+        reach
+    };
+
+    let mut reach = after_timeouts();
+    assert_eq!(reach.take_due_requests(&both, 7_500), [far]);
+    reach.on_answer(&far.0, far.1, Some(true), 7_600);
+    assert_eq!(reach.reachability(), Reachable);
+
+    let mut reach = after_timeouts();
+    reach.take_due_requests(&BTreeMap::from([near]), 7_000);
+    assert_eq!(reach.reachability(), Reachable);
 }
 
 #[test]
