@@ -41,7 +41,7 @@ impl Classified for WriteError {
             Self::NotDurable(_) | Self::NotReplicated { .. } => ErrorKind::NotDurable,
             Self::Busy { .. } | Self::Fenced(_) => ErrorKind::Unavailable,
             Self::ShuttingDown | Self::Broken(_) => ErrorKind::Stopped,
-            Self::Decide(error) => error.error_kind(),
+            Self::Decide(error) | Self::NotDeleted { error, .. } => error.error_kind(),
         }
     }
 }
@@ -85,10 +85,10 @@ impl Classified for TaskError {
 impl Classified for VmError {
     fn error_kind(&self) -> ErrorKind {
         match self {
-            Self::NotFound(_) => ErrorKind::NotFound,
+            Self::NotFound(_) | Self::Deleted(_) => ErrorKind::NotFound,
             Self::Exists(_) => ErrorKind::PreconditionFailed,
             Self::Runs { .. } | Self::Manual { .. } | Self::Pinned { .. } | Self::NotSilent { .. } => ErrorKind::Held,
-            Self::Namesake { .. } | Self::Stray { .. } => ErrorKind::Held,
+            Self::Namesake { .. } | Self::OtherHardware { .. } | Self::Stray { .. } => ErrorKind::Held,
             Self::NoRoom { .. } => ErrorKind::NoRoom,
             Self::NotRunBy { .. } => ErrorKind::NotHolder,
             Self::KeptStopped(_) | Self::Withheld(_) => ErrorKind::WrongState,

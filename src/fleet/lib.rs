@@ -14,6 +14,7 @@ pub mod alerts;
 pub mod cache;
 pub mod capacity;
 pub mod deciding;
+pub mod deletion;
 pub mod disaster;
 mod error;
 pub mod handover;

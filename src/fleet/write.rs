@@ -128,6 +128,17 @@ pub enum WriteError {
         /// The worker that runs it.
         host: String,
     },
+    /// The deletion of a task, of a VM with orders, of a job's record or of a capacity needs a decision, which failed.
+    /// No document was deleted, but the voters may have cancelled or emptied some. Repeat the request.
+    #[error("{address} was not deleted, because the voters must first end their decisions about it: {error}")]
+    NotDeleted {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// Why the decision failed.
+        error: DecideError,
+    },
     /// Only the creation of a task says what it waits for.
     #[error(
         "a write cannot change `{field}` of {address}: to let a task wait for others, create it with `folkmoot task \
@@ -202,8 +213,8 @@ pub enum WriteError {
         /// The cause, as readable text.
         detail: String,
     },
-    /// The write is stored on this node, but too few replicas confirmed it in time.
-    #[error("the write is stored on this node, but only {reached} of {wanted} replicas confirmed it in time")]
+    /// This node has applied the write, but too few replicas confirmed it in time.
+    #[error("this node has applied the write, but only {reached} of {wanted} replicas confirmed it in time")]
     NotReplicated {
         /// The number of replicas that the request asked for.
         wanted: u16,

@@ -175,7 +175,7 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
     }
     let mut fields = json!({
         "queue": spec.queue, "payload": spec.payload, "priority": spec.priority, "created_ms": now_ms,
-        "max_attempts": spec.max_attempts, "backoff_ms": spec.backoff_ms, FROM_MS: now_ms + spec.delay_ms,
+        "max_attempts": spec.max_attempts, "backoff_ms": spec.backoff_ms, FROM_MS: now_ms.saturating_add(spec.delay_ms),
     });
     if !spec.after.is_empty() {
         let mut seen = BTreeSet::new();

@@ -7,17 +7,16 @@
 use std::ops::RangeInclusive;
 
 pub use folkmoot_base::tasks::{Retention, RetentionChange};
+use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::Decision;
-use futures::future::join_all;
 use serde_json::{Map, Value as Json};
 
 use super::workflow::address;
-use super::{DECIDED_AT_ONCE, Task, TaskError, TaskState, Tasks, task};
-use crate::deciding::{decide, decide_before_creation};
-use crate::host::Host;
-use crate::leases::read_lock;
+use super::{Ended, Task, TaskError, TaskState, Tasks, task};
+use crate::deciding::{decide, read_decided};
+use crate::host::{Host, read_fields};
 use crate::wall_clock::plausible_ms;
 
 /// The collection with the settings of queues. A queue without a document has the defaults.
@@ -74,35 +73,68 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
     Ok(())
 }
 
-/// Tells the voters that a plain write has deleted these tasks. Otherwise the next task with such an id would get the
-/// state and the result of the old one. It fails without a quorum, and if a task has changed just before its
-/// deletion.
-pub async fn free_ids<H: Host>(host: &H, deleted: &[Task]) -> Result<(), TaskError> {
-    for tasks in deleted.chunks(DECIDED_AT_ONCE) {
-        join_all(tasks.iter().map(|task| free_id(host, task))).await.into_iter().collect::<Result<(), _>>()?;
-    }
-    Ok(())
+/// The decision [before a client deletes](crate::deletion) the task, unless its retention has already ended.
+pub(crate) fn last_decision<H: Host>(host: &H, task: &Task) -> Option<Decision> {
+    let now_ms = host.read_replica(|replica| plausible_ms(replica, host.now()));
+    (!task.is_expired()).then(|| task::withdraw(task, now_ms))
 }
 
-async fn free_id<H: Host>(host: &H, task: &Task) -> Result<(), TaskError> {
-    let is_untouched = task.state == TaskState::Pending && task.attempt == 0;
-    if is_untouched || task.expired.is_some() {
+/// The `created_ms` for a task that this node creates now. That is its wall clock, unless the clock is behind the
+/// deletion of an earlier task with the id, for which the voters would then take the new one.
+pub(super) async fn creation_ms<H: Host>(host: &H, address: &Address) -> u64 {
+    let wall_ms = host.now().wall_ms;
+    let (deleted_ms, must_ask) = host.read_replica(|replica| {
+        let existence = replica.state().document(address.as_str()).and_then(|document| document.cell(EXISTENCE_KEY));
+        let deleted_ms = existence.iter().flat_map(|cell| cell.entries()).map(|entry| entry.at.ms()).max();
+        // Most ids are new, so a member that does not vote asks only if it has a reason.
+        let is_ahead = |member| replica.clock_reports().reported_until(&member).ms() > wall_ms;
+        let is_voter = replica.consensus().position(&replica.id().node).is_some();
+        (deleted_ms, is_voter || deleted_ms.is_some() || replica.members().present().any(is_ahead))
+    });
+    let expired_ms = if must_ask { expired_ms(host, address).await } else { None };
+    expired_ms.or(deleted_ms).map_or(wall_ms, |ms| wall_ms.max(ms.saturating_add(1)))
+}
+
+/// Gives a task that a plain put creates a `created_ms`, if the voters would otherwise take it for a deleted one.
+pub async fn mark_as_new<H: Host>(host: &H, address: &Address, fields: &mut Map<String, Json>) {
+    let here = read_fields(host, address).map(|(fields, _)| Task::of(address.id(), &fields, Vec::new()));
+    if here.is_some_and(|task| !task.is_expired()) {
+        return;
+    }
+    let created_ms = fields.get("created_ms").and_then(Json::as_u64);
+    if let Some(ms) = expired_ms(host, address).await.filter(|ms| created_ms <= Some(*ms)) {
+        fields.insert("created_ms".to_owned(), host.now().wall_ms.max(ms.saturating_add(1)).into());
+    }
+}
+
+/// Undoes the last decision about a deleted task that an import, a restore or a resolution has brought back.
+pub async fn reinstate<H: Host>(tasks: &Tasks<H>, address: &Address) -> Result<(), TaskError> {
+    // The read also writes the decisions into the document.
+    if expired_ms(&tasks.host, address).await.is_none() {
         return Ok(());
     }
-    let address = address(&task.id)?;
-    let token = if task.state.is_held() { Some(read_lock(host, address.as_str()).await?.token) } else { None };
-    decide_before_creation(host, host.new_request_id(), &address, &task::free_id(task, token)).await?;
-    Ok(())
+    let plan = |task: &Task| Ok(if task.is_expired() { task::reinstate(task) } else { Decision::default() });
+    tasks.decide(address.id(), plan).await.map(drop)
 }
 
-/// The decision that undoes [`free_ids`], if an import has brought the deleted task back. `here` are its fields now.
-pub fn after_import(exported: &Task, here: &Map<String, Json>) -> Option<Decision> {
-    let freed = here.get("expired").filter(|at| exported.expired.is_none() && **at == exported.created_ms)?;
-    let tests = vec![("expired".to_owned(), Some(freed.clone()))];
-    Some(Decision { tests, set: vec![("expired".to_owned(), None)], ..Decision::default() })
+/// When the retention of a task with this id has ended, if the voters remember one and can be reached.
+async fn expired_ms<H: Host>(host: &H, address: &Address) -> Option<u64> {
+    let may_remember = host.read_replica(|replica| {
+        let is_voter = replica.consensus().position(&replica.id().node).is_some();
+        (!is_voter || replica.consensus().has_accepted(address.as_str())) && replica.membership().has_quorum()
+    });
+    if !may_remember {
+        return None;
+    }
+    read_decided(host, address).await.ok()?.fields.get("expired")?.as_u64()
 }
 
 /// Removes the decisions about a deleted task from a new task with its id, so that plain reads do not show them.
 pub async fn clear_leftovers<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TaskError> {
-    tasks.decide(id, |task| Ok(task::clear_leftovers(task))).await.map(drop)
+    let plan = |task: &Task| {
+        let decision = task::clear_leftovers(task);
+        // A node that still has the deleted task can claim it from now on. These writes make it wait for the new one.
+        Ok(if task.has_leftovers() { tasks.with_writes(task, Some(&Ended::GivenBack), decision) } else { decision })
+    };
+    tasks.decide(id, plan).await.map(drop)
 }

@@ -7,6 +7,9 @@ use serde_json::{Map, Value as Json, json};
 
 use super::{ERROR_MAX, FROM_MS, TaskError, TaskState, check_worker};
 
+/// The error of a task that its deletion has cancelled.
+const DELETED: &str = "the task was deleted";
+
 /// The outcome that a worker reports for its attempt to run a task.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ended {
@@ -144,13 +147,30 @@ pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
     Ok(decision)
 }
 
-/// Lets any task that is created after this deleted one use its id. It keeps the result, which an import may need.
-/// `token` is that of the task's worker, who loses the lock.
-pub(super) fn free_id(task: &Task, token: Option<u64>) -> Decision {
-    let mut decision = transition(task, task.state, [("expired", json!(task.created_ms))]);
-    decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
-    decision.tests.push(("expired".to_owned(), None));
-    Decision { token, release: token.is_some(), ..decision }
+/// Ends the retention of a task in any state, because somebody deletes it. An unfinished task is cancelled, so that
+/// nobody claims it any more. The result stays, because an import may need it.
+pub(super) fn withdraw(task: &Task, now_ms: u64) -> Decision {
+    // As in `expire`, a copy that a member has created a little later must not count as new.
+    let expired = ("expired", json!(now_ms.max(task.created_ms)));
+    if task.state.is_finished() {
+        let mut decision = transition(task, task.state, [expired]);
+        decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
+        return decision;
+    }
+    let attempt = attempt_value(task.attempt.saturating_sub(task.state.is_held().into()));
+    let set = [expired, ("error", json!(DELETED)), ("worker", Json::Null), ("attempt", attempt)];
+    transition(task, TaskState::Cancelled, set)
+}
+
+/// Undoes [`withdraw`] for a task that has been brought back.
+pub(super) fn reinstate(task: &Task) -> Decision {
+    let was_unfinished = task.state == TaskState::Cancelled && task.error.as_deref() == Some(DELETED);
+    let mut decision = match was_unfinished {
+        true => transition(task, TaskState::Pending, [("expired", Json::Null), ("error", Json::Null)]),
+        false => transition(task, task.state, [("expired", Json::Null)]),
+    };
+    decision.tests.push(("expired".to_owned(), task.expired.map(Json::from)));
+    decision
 }
 
 /// Removes the decided fields that a deleted task with the same id has left in the document of this task.

@@ -9,6 +9,7 @@ use folkmoot_core::engine::session::{Dropped, SessionToken};
 use serde_json::{Map, Value as Json};
 
 use super::queue_index::QueueIndex;
+use super::retention::creation_ms;
 use super::task::{ENDED_CLOCK, PUSHED_CLOCK};
 use super::{COLLECTION, EARLIER_RESULTS, Ended, Task, TaskError, TaskSpec, TaskState, fields_of, is_task, task};
 use crate::deciding::{DecideError, Decided, decide, read_decided};
@@ -92,7 +93,9 @@ impl<H: Host> Tasks<H> {
 
     /// The fields of a task that this node creates now. Waits a moment for prerequisites that have not arrived.
     pub async fn new_fields(&self, id: &str, spec: &TaskSpec) -> Result<Map<String, Json>, TaskError> {
-        let mut fields = fields_of(spec, self.host.now().wall_ms)?;
+        let exists = self.get(id).is_ok();
+        let created_ms = if exists { self.host.now().wall_ms } else { creation_ms(&self.host, &address(id)?).await };
+        let mut fields = fields_of(spec, created_ms)?;
         // If the task exists, its creator must learn that, also after the prerequisites have been deleted.
         if !spec.after.is_empty() && self.get(id).is_err() {
             let results = self.admit_prerequisites(id, &spec.after).await?;
@@ -107,7 +110,7 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Adds the writes of an attempt to the decision that ends it. `ended` is `None` if the lease has run out.
-    fn with_writes(&self, task: &Task, ended: Option<&Ended>, mut decision: Decision) -> Decision {
+    pub(super) fn with_writes(&self, task: &Task, ended: Option<&Ended>, mut decision: Decision) -> Decision {
         let mut earlier = task.ended_clock.clone();
         match ended {
             None => earlier.merge(&SessionToken::INCOMPLETE),
@@ -173,6 +176,10 @@ impl<H: Host> Tasks<H> {
         let inputs = self.inputs(&task);
         let refusal = match self.host.read_replica(|replica| check_takes_work(replica, worker)) {
             Err(withheld) => withheld.into(),
+            // This node has claimed a deleted task, and has only now received the next one with its id.
+            Ok(()) if self.get(id).is_ok_and(|now| now.created_ms != task.created_ms) => {
+                TaskError::Contended(id.to_owned())
+            }
             Ok(()) if !inputs.blockers.is_empty() => TaskError::Blocked(inputs.blockers),
             Ok(()) => return Ok(Claim { task, results: inputs.results, lease, grant }),
         };

@@ -22,6 +22,7 @@ use folkmoot_core::engine::paxos::{Decision, QuorumError};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
+use super::deletion::DELETED_CREATIONS;
 use super::namesakes::origin_field;
 use super::running::{ORDER_ATTEMPTS_MAX, address};
 use super::{FailoverMode, Vm, VmCaller, VmError, Vms, restored};
@@ -79,10 +80,11 @@ pub fn from_backup(fields: Map<String, Json>) -> Map<String, Json> {
 
 /// The decision that gives an imported VM its failover, its pin and its order to stay stopped. `set` has the decided
 /// fields of [`from_backup`], and `here` the fields in this cluster. A VM that exists here keeps its own decisions.
-pub fn decision_of_backup(set: Vec<(String, Option<Json>)>, here: &Map<String, Json>) -> Decision {
-    if !here.is_empty() {
+pub fn decision_of_backup(mut set: Vec<(String, Option<Json>)>, here: &Map<String, Json>) -> Decision {
+    if !here.is_empty() || set.is_empty() {
         return Decision::default();
     }
+    set.push((DELETED_CREATIONS.to_owned(), None));
     Decision { tests: vec![("host".to_owned(), None)], set, ..Decision::default() }
 }
 

@@ -7,6 +7,7 @@
 //! | `failover` | decided by a quorum | while it is set, no worker takes the VM from its host: see `failover` |
 //! | `pinned_to` | decided by a quorum | while it is set, only this worker gets the VM: see `failover` |
 //! | `granted_to` | decided by a quorum | no second host acts as the VM's worker: see `namesakes` |
+//! | `deleted_creations` | decided by a quorum | no worker starts a deleted VM: see `deletion` |
 //! | `standbys` | `orset`, of workers | each start empties it: see `supervision` |
 //! | `crashes` | `lww` | a long series of crashes stops the VM: see `supervision` |
 //! | `strays` | `map`, by worker | no other worker gets the VM meanwhile: see `supervision` |
@@ -23,6 +24,7 @@
 //! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM or ran it last |
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
+mod deletion;
 mod failover;
 mod namesakes;
 pub mod running;
@@ -33,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+pub(crate) use deletion::last_decision;
 pub use failover::{VmRenewer, decision_of_backup, from_backup};
 pub use folkmoot_base::vms::{Crashes, FailoverMode, Migration, Size, Stray, VmSpec};
 use folkmoot_core::document::collections::VM_LEASE_ENDED;
@@ -177,7 +180,7 @@ pub enum VmError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// The name of the caller's hardware is not valid.
-    #[error("`machine` must have 1 to {} letters and digits", namesakes::MACHINE_BYTES_MAX)]
+    #[error("`machine` must be ids of letters and digits, joined by `-`, in at most {} bytes", namesakes::MACHINE_BYTES_MAX)]
     Machine,
     /// The VM has reached its limit of these parts.
     #[error("a VM can have at most {PARTS_MAX} {0}: remove or hide one first")]
@@ -210,6 +213,9 @@ pub enum VmError {
     /// This node has no VM with this id.
     #[error("VM `{0}` does not exist on this node")]
     NotFound(String),
+    /// The voters have agreed to the deletion of the VM, but this node still has it.
+    #[error("VM `{0}` has been deleted. If it stays in the list, repeat `folkmoot rm vms/{0}`")]
+    Deleted(String),
     /// This id is already in use.
     #[error("VM `{0}` already exists")]
     Exists(String),
@@ -294,6 +300,22 @@ pub enum VmError {
         /// The other host, as in [`Origin::host`].
         host: String,
         /// The command that frees the VM from the other host.
+        advice: String,
+    },
+    /// The VM was started under the same worker name and from the same node or address, but on other hardware.
+    #[error(
+        "the worker `{worker}` got VM `{id}` on other hardware ({host}): the mainboard or the network cards differ. \
+         If this host is a clone, give it its own `name` and data directory. If it has new hardware, or the other \
+         host is gone, {advice}"
+    )]
+    OtherHardware {
+        /// The name of the VM.
+        id: String,
+        /// The name of the worker.
+        worker: String,
+        /// The host that got the VM, as in [`Origin::host`].
+        host: String,
+        /// What frees the VM from that hardware.
         advice: String,
     },
     /// The VM may run on a worker, out of the control of any supervisor.
@@ -559,7 +581,7 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
     let of_run = ["running_on", "running_under", namesakes::RUNNING_FROM, "supervised_under", VM_LEASE_ENDED];
-    let of_hosts = ["host", "migration", failover::PINNED_TO, namesakes::ORIGIN];
+    let of_hosts = ["host", "migration", failover::PINNED_TO, namesakes::ORIGIN, deletion::DELETED_CREATIONS];
     for field in of_hosts.into_iter().chain(of_run).chain(supervision::FIELDS) {
         fields.remove(field);
     }

@@ -12,6 +12,7 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
+use super::deletion::guard_claim;
 use super::failover::{free_and_pin, mode_in, pin_field};
 use super::namesakes::{MACHINE_BYTES_MAX, ON_MACHINE, RUNNING_FROM, origin_field};
 use super::supervision::end_of_stray;
@@ -95,11 +96,11 @@ impl<H: Host> Vms<H> {
         Self { remote, ..self }
     }
 
-    /// Makes a handle for a caller that names its hardware. Fails unless the name has 1 to 64 letters and digits.
+    /// Makes a handle for a caller that names its hardware. Fails unless the name consists of ids of letters and
+    /// digits with `-` between them, and has at most 256 bytes.
     pub fn for_machine(self, machine: Option<String>) -> Result<Self, VmError> {
-        let is_valid = |name: &String| {
-            (1..=MACHINE_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_alphanumeric())
-        };
+        let is_id = |id: &str| !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        let is_valid = |name: &String| name.len() <= MACHINE_BYTES_MAX && name.split('-').all(is_id);
         if machine.as_ref().is_none_or(is_valid) { Ok(Self { machine, ..self }) } else { Err(VmError::Machine) }
     }
 
@@ -337,11 +338,13 @@ impl<H: Host> Vms<H> {
         let id = address.id().to_owned();
         let origin = self.origin_of(worker);
         let mut vm = self.get(address.id())?;
+        let (mut fields, _) = read_fields(&self.host, address).unwrap_or_default();
         for _ in 0..ORDER_ATTEMPTS_MAX {
             let mut claim = vm.claim(Take { holder: worker.to_owned(), lease, request: self.host.new_request_id() });
             claim.set.push(origin_field(Some(&origin)));
             // This node may not have heard that another host has got the VM under this name.
             claim.tests.extend((!vm.failover.is_auto()).then(|| origin_field(vm.origin.as_ref())));
+            guard_claim(&self.host, address, &fields, &mut claim)?;
             claim.tests.truncate(if self.host.planted(Mutant::ManualTakenOver) { 1 } else { usize::MAX });
             match decide(&self.host, self.host.new_request_id(), address, &claim).await {
                 Err(DecideError::Held { holder, token, .. }) => {
@@ -353,7 +356,8 @@ impl<H: Host> Vms<H> {
                 Err(DecideError::Differs { .. }) => {}
                 decided => return Ok(decided?),
             }
-            vm = Vm::of(&id, &read_decided(&self.host, address).await?.fields, Vec::new());
+            fields = read_decided(&self.host, address).await?.fields;
+            vm = Vm::of(&id, &fields, Vec::new());
             vm.check_origin(caller, &origin)?;
             if let Some(host) = vm.host.clone().filter(|host| host != worker && !vm.failover.is_auto()) {
                 let token = read_lock(&self.host, address.as_str()).await?.token;

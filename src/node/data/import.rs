@@ -99,7 +99,6 @@ pub(crate) async fn import_document(
     let schema = node.schema_of(address.collection());
     let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
     let is_task = address.collection() == tasks::COLLECTION && tasks::is_task(address.id());
-    let task = is_task.then(|| tasks::Task::of(address.id(), &exported, Vec::new()));
     let wanted = match address.collection() {
         vms::COLLECTION => vms::from_backup(exported),
         _ if is_task => tasks::restored(exported, node.wall_ms()),
@@ -128,10 +127,6 @@ pub(crate) async fn import_document(
     // Decide again now that the document exists. This writes the decided fields into the document, even if the
     // voters have already deleted the first decision.
     decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-    if let Some(undo) = task.and_then(|task| tasks::retention::after_import(&task, &current_fields(node, address))) {
-        let undone = decide_before_creation(node, node.new_request_id(), address, &undo).await;
-        undone.map_err(|error| ImportError::from(error).after_write(address))?;
-    }
     let mut here = node.if_intact(|| current_fields(node, address))?;
     here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
     let mut kept = differing_fields(&wanted, &here);

@@ -322,6 +322,12 @@ impl From<WriteError> for Problem {
             WriteError::Definition { address, error, .. } => of_definition(address.collection(), &error, said),
             WriteError::Broken(broken) => broken.into(),
             WriteError::Busy { .. } => advised(Kind::Busy, "try again"),
+            WriteError::NotDeleted { error: DecideError::Quorum(error), .. } => {
+                let mut problem = Self::from(error);
+                problem.detail = format!("{said}. Repeat the deletion when this node reaches a majority of the voters");
+                problem
+            }
+            WriteError::NotDeleted { error, .. } => error.into(),
             WriteError::Decide(error) => error.into(),
             WriteError::NotReplicated { wanted, reached } => {
                 let advice = "other members get the write once they can be reached: `folkmoot status` lists them";

@@ -73,6 +73,7 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::Prerequisites { index, .. }
         | WriteError::UnknownClock { index, .. }
         | WriteError::Unrelated { index, .. }
+        | WriteError::NotDeleted { index, .. }
         | WriteError::Definition { index, .. }
         | WriteError::Runs { index, .. }
         | WriteError::Plan { index, .. }

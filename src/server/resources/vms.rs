@@ -243,6 +243,7 @@ impl From<VmError> for Problem {
         let said = error.to_string();
         match error {
             VmError::NotFound(_) => Self::new(Kind::NotFound, format!("{said}: create it with `folkmoot vm create`")),
+            VmError::Deleted(_) => Self::new(Kind::NotFound, said),
             VmError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
             VmError::Runs { worker, token, .. } => {
                 let advice = "to wait until it is free or its lease has run out, use `--wait` (`wait_ms`)";
@@ -251,9 +252,10 @@ impl From<VmError> for Problem {
             VmError::Manual { worker, token, .. } => {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
-            VmError::Pinned { worker, .. } | VmError::Namesake { worker, .. } | VmError::Stray { worker, .. } => {
-                Self::new(Kind::Held, said).with("holder", worker)
-            }
+            VmError::Pinned { worker, .. }
+            | VmError::Namesake { worker, .. }
+            | VmError::OtherHardware { worker, .. }
+            | VmError::Stray { worker, .. } => Self::new(Kind::Held, said).with("holder", worker),
             VmError::NoRoom { .. } => Self::new(Kind::NoRoom, format!("{said}; nothing was changed")),
             VmError::NotRunBy { .. } => Self::new(
                 Kind::NotHolder,

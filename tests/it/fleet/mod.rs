@@ -2,6 +2,7 @@
 
 pub mod cache;
 pub mod capacity;
+pub mod deletion;
 pub mod discovery;
 pub mod drain;
 pub mod idle;

@@ -222,6 +222,20 @@ impl DataNode {
         check_disk_space(self, &transaction.writes).map(|()| turn)
     }
 
+    /// Fails if the transaction would be refused now. Returns false if a document has changed during the check.
+    pub(super) fn dry_run(&self, transaction: &Transaction) -> Result<bool, WriteError> {
+        self.check_accepts_writes()?;
+        let (_, planned) = block_in_place(|| self.plan_on_copies(transaction))?;
+        self.inner.with_replica(|replica, _| {
+            check_under_lock(self, replica, transaction)?;
+            if !replica.is_plan_current(&planned) {
+                return Ok(false);
+            }
+            let ops = replica.rebased_ops(*planned);
+            check_ops(&self.requester, replica, transaction, &ops).map(|()| true)
+        })?
+    }
+
     fn plan_on_copies(
         &self,
         Transaction { writes, .. }: &Transaction,

@@ -6,6 +6,7 @@
 //! | `check_values` | JSON cannot hold the value of an edit | |
 //! | `check_request` | its document is reserved, or it is an unusable definition | all but `Client` and `Forced` |
 //! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but `Client` |
+//! | `ask_voters` | it deletes a document with decisions, and the voters have not ended them | `Upkeep` |
 //! | `check_accepts_writes` | the node is stopping or locked out, or its disk has failed | |
 //! | `check_disk_space` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |

@@ -11,11 +11,13 @@
 //! | `multi_write` | applies the writes of a shared request in one step |
 //! | `update_locks` | lets the updates of one document wait for each other |
 //! | `decision` | turns a write into a decision of the voters |
+//! | `deletion` | asks the voters if a task, a VM, a job's record or a capacity is deleted or returns |
 //! | `durability` | waits for the disks |
 
 mod apply;
 mod checks;
 pub(crate) mod decision;
+mod deletion;
 mod durability;
 mod group;
 mod multi_write;

@@ -14,6 +14,7 @@ use futures::FutureExt;
 
 use super::apply::{AppliedTransaction, PlanSource, QUICK_BYTES_MAX, Transaction};
 use super::checks::{check_disk_space, check_request};
+use super::deletion::may_need_voters;
 use super::{DocumentWrite, Durability, WriteError, WriteId, WriteOrigin};
 use crate::SessionToken;
 use crate::data::idempotency::ReplayedAnswer;
@@ -113,7 +114,8 @@ fn checked(
             return None;
         }
         let writes = writes?;
-        let is_slow = writes.iter().any(|it| it.deletes_task() || impact::needs_effect_check(it.address.collection()));
+        let is_slow =
+            writes.iter().any(|it| may_need_voters(it) || impact::needs_effect_check(it.address.collection()));
         let passes = !is_slow
             && check_request(node, WriteOrigin::Client, &writes).is_ok()
             && check_disk_space(node, &writes).is_ok();

@@ -90,12 +90,6 @@ impl DocumentWrite {
         self.address.collection() == vms::COLLECTION && matches!(self.body, WriteBody::Delete)
     }
 
-    pub(super) fn deletes_task(&self) -> bool {
-        matches!(self.body, WriteBody::Delete)
-            && self.address.collection() == tasks::COLLECTION
-            && tasks::is_task(self.address.id())
-    }
-
     /// The size of everything in the document that the write reads or replaces.
     pub(super) fn touched_bytes(&self, document: &Document, schema: &Schema) -> usize {
         let WriteBody::Edits(edits) = &self.body else { return document.live_bytes() };

@@ -4,7 +4,6 @@
 use folkmoot_core::document::{Address, Indivisible};
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::{Now, Replica};
-use folkmoot_fleet::tasks::{Task, retention};
 use folkmoot_fleet::{Host, deciding};
 use serde_json::{Map, Value as Json};
 use tokio::sync::OwnedMutexGuard;
@@ -12,6 +11,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::apply::{AppliedTransaction, Transaction};
 use super::checks::{check_effects, check_request, check_values};
 use super::decision::Decision;
+use super::deletion::{ask_voters, may_need_voters, reinstate_tasks};
 use super::durability::{wait_clock_durable, wait_for_durability, wait_seq_on_disk};
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId, WriteOrigin};
 #[cfg(doc)]
@@ -99,28 +99,20 @@ impl DataNode {
             warn_if_variants_can_mix(self);
         }
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
-        let deleted_tasks = self.tasks_deleted_by(&writes);
-        let transaction = Transaction::new(origin, writes, durability);
+        let mut transaction = Transaction::new(origin, writes, durability);
+        let mut restored_tasks = Vec::new();
+        if origin != WriteOrigin::Upkeep && transaction.writes.iter().any(may_need_voters) {
+            restored_tasks = Box::pin(ask_voters(self, &mut transaction)).await?;
+        }
         let bytes = transaction.bytes;
         let applied = self.apply(transaction).await;
         drop(update_lock);
         share_thread(bytes).await;
         let applied = applied?;
-        // A deletion needs no quorum, so it stands even if the voters do not hear of it.
-        if !deleted_tasks.is_empty()
-            && let Err(error) = Box::pin(retention::free_ids(self, &deleted_tasks)).await
-        {
-            tracing::warn!(%error, "the voters still remember deleted tasks: do not use their ids again");
+        if !restored_tasks.is_empty() {
+            Box::pin(reinstate_tasks(self, &restored_tasks)).await;
         }
         self.finish_write(applied, durability).await
-    }
-
-    fn tasks_deleted_by(&self, writes: &[DocumentWrite]) -> Vec<Task> {
-        let task_of = |write: &DocumentWrite| {
-            let view = self.read_replica(|replica| replica.view(write.address.as_str()))?;
-            Some(Task::of(write.address.id(), &view.fields, Vec::new()))
-        };
-        writes.iter().filter(|write| write.deletes_task()).filter_map(task_of).collect()
     }
 
     /// Like [`Node::write`], for the edits of applications. They write only differences.

@@ -196,10 +196,11 @@ async fn an_import_restores_a_missing_record_but_does_not_rewind_one() {
     assert_eq!((start("01").await.ok(), start("02").await.ok()), ("", "ran\n"));
     assert!(import().await.stderr.contains("runs"), "the import must report the record that it kept");
     assert_eq!(start("02").await.ok(), "");
-    // Now only the voters have the record.
+    // A deleted record is missing, so the older one takes its place.
     new[0].cli(&["del", "locks/l"]).await.ok();
-    import().await;
-    assert_eq!(start("02").await.ok(), "");
+    import().await.ok();
+    assert_eq!(start("01").await.ok(), "");
+    assert_eq!(start("02").await.ok(), "ran\n");
 }
 
 #[tokio::test]

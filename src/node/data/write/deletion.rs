@@ -1,0 +1,143 @@
+//! Keeps the decisions about a deleted task, VM, job or capacity away from the next one with its name. The voters
+//! [decide before the deletion](folkmoot_fleet::deletion), so a deletion that needs them fails without a quorum.
+
+use folkmoot_core::document::{Address, builtin};
+use folkmoot_fleet::tasks::{self, DECIDED_AT_ONCE, Tasks, retention};
+use folkmoot_fleet::{Host, deletion, vms};
+use futures::future::join_all;
+
+use super::apply::Transaction;
+use super::decision::{DecideError, Decision};
+use super::{DocumentWrite, WriteBody, WriteError};
+use crate::data::DataNode;
+
+/// A worker changes a task three times in each attempt. The last round only finds that nothing is left to decide.
+const ROUNDS_MAX: usize = 8;
+
+/// True if the write must go through [`ask_voters`].
+pub(super) fn may_need_voters(write: &DocumentWrite) -> bool {
+    match write.body {
+        WriteBody::Delete => deletion::may_need_decision(&write.address),
+        WriteBody::Put(_) | WriteBody::Restore(_) => is_task(&write.address),
+        _ => false,
+    }
+}
+
+/// Prepares the deletions of the transaction, and its puts of new tasks. Returns the tasks that it brings back, for
+/// [`reinstate_tasks`].
+pub(super) async fn ask_voters(node: &DataNode, transaction: &mut Transaction) -> Result<Vec<Address>, WriteError> {
+    decide_deletions(node, transaction).await?;
+    let mut restored = Vec::new();
+    let mut puts = Vec::new();
+    for DocumentWrite { address, body, .. } in transaction.writes.iter_mut().filter(|it| is_task(&it.address)) {
+        match body {
+            // A new field must not hide that the document is unrelated to tasks, for which it is refused.
+            WriteBody::Put(fields) if fields.keys().any(|field| is_field_of_task(field)) => {
+                puts.push(retention::mark_as_new(node, address, fields))
+            }
+            WriteBody::Restore(_) if !node.read_replica(|replica| replica.state().is_visible(address.as_str())) => {
+                restored.push(address.clone());
+            }
+            _ => {}
+        }
+    }
+    while !puts.is_empty() {
+        join_all(puts.drain(puts.len().saturating_sub(DECIDED_AT_ONCE)..)).await;
+    }
+    Ok(restored)
+}
+
+/// Lets tasks run again that their deletion had cancelled. After a failure, a task stays cancelled, and says why.
+pub(super) async fn reinstate_tasks(node: &DataNode, restored: &[Address]) {
+    let tasks = Tasks::on(node.clone());
+    for chunk in restored.chunks(DECIDED_AT_ONCE) {
+        let outcomes = join_all(chunk.iter().map(|address| retention::reinstate(&tasks, address))).await;
+        for (address, outcome) in chunk.iter().zip(outcomes) {
+            if let Err(error) = outcome {
+                tracing::warn!(%address, %error, "the task still counts as deleted: delete it, and restore it again");
+            }
+        }
+    }
+}
+
+fn is_task(address: &Address) -> bool {
+    address.collection() == tasks::COLLECTION && tasks::is_task(address.id())
+}
+
+fn is_field_of_task(field: &str) -> bool {
+    builtin(tasks::COLLECTION).is_some_and(|schema| schema.field(field).is_some())
+}
+
+async fn decide_deletions(node: &DataNode, transaction: &mut Transaction) -> Result<(), WriteError> {
+    for _ in 0..ROUNDS_MAX {
+        let deletions = transaction.writes.iter().enumerate().filter(|(_, it)| matches!(it.body, WriteBody::Delete));
+        let planned: Vec<(usize, Decision)> =
+            deletions.filter_map(|(index, write)| Some((index, deletion::plan(node, &write.address)?))).collect();
+        if planned.is_empty() {
+            return Ok(());
+        }
+        // A transaction that is refused anyway must cancel nothing. This comes after the plans, so a document that has
+        // changed since fails either here or at the voters.
+        if !node.dry_run(transaction)? {
+            continue;
+        }
+        for chunk in planned.chunks(DECIDED_AT_ONCE) {
+            let writes = &mut transaction.writes;
+            let proposals = chunk
+                .iter()
+                .map(|(index, decision)| deletion::propose(node, &writes[*index].address, decision.clone()));
+            let outcomes = join_all(proposals).await;
+            for ((index, _), outcome) in chunk.iter().zip(outcomes) {
+                let write = &mut writes[*index];
+                if outcome.map_err(|error| refusal(*index, &write.address, error))? {
+                    // The condition held, and the decision itself has changed the tag.
+                    write.if_match = None;
+                }
+            }
+        }
+    }
+    Err(WriteError::Busy { detail: "the voters keep changing a document that the request deletes".to_owned() })
+}
+
+fn refusal(index: usize, address: &Address, error: DecideError) -> WriteError {
+    let address = address.clone();
+    match error {
+        DecideError::Held { holder, .. } if address.collection() == vms::COLLECTION => {
+            WriteError::Runs { index, address, host: holder }
+        }
+        error => WriteError::NotDeleted { index, address, error },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
+    use folkmoot_fleet::vms::{VmError, VmSpec};
+
+    use super::*;
+    use crate::{Durability, Node};
+
+    /// This is the state of a node that the deletion has not reached, or whose deletion has failed after the decision.
+    #[tokio::test]
+    async fn a_node_that_still_has_a_deleted_vm_does_not_start_it() {
+        let node = Node::builder().start().await.unwrap();
+        while !node.data().read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5)) {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let spec = VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() };
+        node.vms().create("7", &spec).await.unwrap();
+        node.vms().keep_stopped("7", true).await.unwrap();
+        let address: Address = "vms/7".parse().unwrap();
+        let decision = deletion::plan(node.data(), &address).unwrap();
+        assert_eq!(deletion::propose(node.data(), &address, decision).await, Ok(true));
+
+        let vms = vms::Vms::on(node.data().clone());
+        let run = async || vms.run("7", "ash", Duration::from_secs(600), Duration::ZERO).await;
+        assert_eq!(run().await, Err(VmError::Deleted("7".to_owned())));
+        node.write(vec![DocumentWrite::new(address, WriteBody::Delete)], Durability::Memory).await.unwrap();
+        node.vms().create("7", &spec).await.unwrap();
+        run().await.unwrap();
+    }
+}
