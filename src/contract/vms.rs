@@ -27,7 +27,8 @@ pub struct VmRunRequest {
     /// Set by `folkmoot vm run ID -- COMMAND`. While it has the lease, only its own report releases the VM.
     #[serde(default)]
     pub supervisor: bool,
-    /// Identifies the hardware of the worker, in up to 64 letters and digits. Cloned hosts may differ in nothing else.
+    /// The ids of the worker's hardware, such as its network cards: letters and digits, with `-` between the ids, in
+    /// up to 256 bytes. Cloned hosts may differ in nothing else. A host stays the same if it only gains or loses ids.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
 }

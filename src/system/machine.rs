@@ -1,5 +1,6 @@
 //! Tells apart hosts that were cloned from one image, and therefore share their files, such as `/etc/machine-id`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -8,23 +9,24 @@ const PLACEHOLDER_UUID: &str = "03000200-0400-0500-0006-000700080009";
 /// The `addr_assign_type` of an address that is built into its card.
 const PERMANENT_ADDRESS: &str = "0";
 
-/// A text that no other running host has: the UUID of the mainboard, which only root may read, or else the address of a
-/// network card. Without both it is the id of this boot, so the host looks like another one after a reboot. `None`
-/// except on Linux.
-pub fn identity() -> Option<String> {
-    identity_below(Path::new("/"))
+/// The ids that the hardware of this host has and its clones lack, in order: the UUID of the mainboard, which only root
+/// may read, or else the addresses of the network cards. They outlast a reboot. The list is empty if there are none, as
+/// in many containers, and on other systems than Linux.
+pub fn hardware_ids() -> Vec<String> {
+    hardware_ids_below(Path::new("/"))
 }
 
-fn identity_below(root: &Path) -> Option<String> {
+fn hardware_ids_below(root: &Path) -> Vec<String> {
     let uuid = read(&root.join("sys/class/dmi/id/product_uuid")).filter(|uuid| uuid != PLACEHOLDER_UUID);
-    uuid.or_else(|| lowest_card_address(root)).or_else(|| read(&root.join("proc/sys/kernel/random/boot_id")))
+    uuid.map_or_else(|| card_addresses(root), |uuid| vec![uuid])
 }
 
-fn lowest_card_address(root: &Path) -> Option<String> {
-    let interfaces = fs::read_dir(root.join("sys/class/net")).ok()?.flatten().map(|entry| entry.path());
-    // Virtual interfaces have no device, and clones can give them the same address.
-    let cards = interfaces.filter(|interface| interface.join("device").exists());
-    cards.filter_map(|card| permanent_address(&card)).min()
+fn card_addresses(root: &Path) -> Vec<String> {
+    let interfaces = fs::read_dir(root.join("sys/class/net")).into_iter().flatten().flatten().map(|entry| entry.path());
+    // Virtual interfaces have no device, and clones can give them the same address. The virtual functions of a card
+    // (SR-IOV) can get new addresses at each boot.
+    let cards = interfaces.filter(|card| card.join("device").exists() && !card.join("device/physfn").exists());
+    Vec::from_iter(BTreeSet::from_iter(cards.filter_map(|card| permanent_address(&card))))
 }
 
 fn permanent_address(card: &Path) -> Option<String> {
@@ -50,11 +52,11 @@ mod tests {
                 fs::create_dir_all(file.parent().unwrap()).unwrap();
                 fs::write(file, format!("{text}\n")).unwrap();
             }
-            identity_below(root.path()).unwrap()
+            hardware_ids_below(root.path()).join(" ")
         };
-        assert_eq!(identity_with(&[("proc/sys/kernel/random/boot_id", "boot")]), "boot");
+        assert_eq!(identity_with(&[("proc/sys/kernel/random/boot_id", "boot")]), "");
         let loopback = [("sys/class/net/lo/address", "00"), ("sys/class/net/lo/addr_assign_type", "0")];
-        assert_eq!(identity_with(&loopback), "boot");
+        assert_eq!(identity_with(&loopback), "");
         let card = [("sys/class/net/eth0/address", "0b"), ("sys/class/net/eth0/addr_assign_type", "0")];
         identity_with(&card);
         assert_eq!(identity_with(&[("sys/class/net/eth0/device", "")]), "0b");
@@ -65,6 +67,8 @@ mod tests {
         ];
         assert_eq!(identity_with(&bonded), "0b");
         assert_eq!(identity_with(&[("sys/class/dmi/id/product_uuid", PLACEHOLDER_UUID)]), "0b");
+        identity_with(&[("sys/class/net/usb0/address", "01"), ("sys/class/net/usb0/addr_assign_type", "0")]);
+        assert_eq!(identity_with(&[("sys/class/net/usb0/device", "")]), "01 0b");
         assert_eq!(identity_with(&[("sys/class/dmi/id/product_uuid", "board")]), "board");
     }
 }

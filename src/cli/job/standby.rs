@@ -37,9 +37,15 @@ pub fn marks(id: &str, worker: &str, token: u64) -> [(&'static str, String); 3] 
     [(VM, id.to_owned()), (WORKER, worker.to_owned()), (FENCING_TOKEN, token.to_string())]
 }
 
-/// Tells this host from its clones. It is a hash, because every reader of the VM sees it.
-static MACHINE: LazyLock<Option<String>> =
-    LazyLock::new(|| machine::identity().map(|identity| blake3::hash(identity.as_bytes()).to_hex()[..16].to_owned()));
+/// The most ids of the hardware that a supervisor names. They must fit into the `machine` of a request.
+const HARDWARE_IDS_MAX: usize = 19;
+
+/// Tells this host from its clones, if its hardware can. The ids are hashed, because every reader of the VM sees them.
+static MACHINE: LazyLock<Option<String>> = LazyLock::new(|| {
+    let hash = |id: &String| blake3::hash(id.as_bytes()).to_hex()[..12].to_owned();
+    let hashes = Vec::from_iter(machine::hardware_ids().iter().take(HARDWARE_IDS_MAX).map(hash));
+    (!hashes.is_empty()).then(|| hashes.join("-"))
+});
 
 /// A VM, and the worker for which a supervisor wants it.
 #[derive(Clone, Copy)]

@@ -6,9 +6,9 @@
 //!
 //! A request from the node's own host comes from that node, and any other from its IP address. Both outlast a reboot.
 //! But clones with a copied data directory share their node, and hosts behind a NAT share their address. So a
-//! supervisor also names its *machine*, which it derives from the hardware.
+//! supervisor also names its *machine*, which is a list of ids from the hardware.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
@@ -21,7 +21,7 @@ pub(super) const ORIGIN: &str = "granted_to";
 pub(super) const RUNNING_FROM: &str = "running_from";
 /// Separates the two parts of an [`Origin::host`].
 pub(super) const ON_MACHINE: &str = " on machine ";
-pub(super) const MACHINE_BYTES_MAX: usize = 64;
+pub(super) const MACHINE_BYTES_MAX: usize = 256;
 
 /// A worker, and the host from which it has asked for a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,11 +47,12 @@ fn parts(host: &str) -> (&str, Option<&str>) {
     host.split_once(ON_MACHINE).map_or((host, None), |(route, machine)| (route, Some(machine)))
 }
 
-/// A caller that names no machine may be on any.
-fn is_same_host(known: &str, asking: &str) -> bool {
-    let (known_route, known_machine) = parts(known);
-    let (route, machine) = parts(asking);
-    known_route == route && known_machine.zip(machine).is_none_or(|(known, asking)| known == asking)
+/// A caller that names no machine may be on any. A host can gain or lose a card. But one common id is not enough,
+/// because the management cards of some servers all have the same address.
+fn is_same_machine(known: Option<&str>, asking: Option<&str>) -> bool {
+    let known = BTreeSet::from_iter(known.into_iter().flat_map(|ids| ids.split('-')));
+    let asking = BTreeSet::from_iter(asking.into_iter().flat_map(|ids| ids.split('-')));
+    known.is_subset(&asking) || asking.is_subset(&known)
 }
 
 impl Vm {
@@ -67,15 +68,25 @@ impl Vm {
     }
 
     /// Fails if the VM belongs to another host with the same worker name. With automatic failover, only a supervisor
-    /// draws conclusions from its name, so other callers may come from anywhere.
+    /// draws conclusions from its name, so other callers may come from anywhere. And the hardware matters only while
+    /// the worker has the lease or a stray copy, because the VM ends with its lease.
     pub fn check_origin(&self, caller: VmCaller, asking: &Origin) -> Result<(), VmError> {
         let Origin { worker, host } = asking;
-        let Some(other) = self.host_of(worker).filter(|known| !is_same_host(known, host)) else { return Ok(()) };
-        if self.failover.is_auto() && caller == VmCaller::Other {
+        let Some(other) = self.host_of(worker) else { return Ok(()) };
+        let (other_route, other_machine) = parts(other);
+        let (route, machine) = parts(host);
+        let is_auto = self.failover.is_auto();
+        let is_host = self.host.as_ref() == Some(worker);
+        let has_ended = is_auto && !is_host && !self.strays.contains_key(worker);
+        let is_same_host = route == other_route && (has_ended || is_same_machine(other_machine, machine));
+        if is_same_host || is_auto && caller == VmCaller::Other {
             return Ok(());
         }
         let id = self.id.clone();
-        let advice = if self.host.as_ref() == Some(worker) || self.running_on.contains(worker) {
+        let advice = if is_auto && is_host {
+            // A report of the stop would now order the VM to stay stopped.
+            "wait until its lease has ended".to_owned()
+        } else if is_host || self.running_on.contains(worker) {
             let report = format!("report the stop with `folkmoot vm stop {id} --worker {worker}");
             match self.running_under.get(worker).copied().or(self.lease_ended.map(|end| end.token)) {
                 Some(token) => format!("{report} --token {token}`"),
@@ -87,7 +98,12 @@ impl Vm {
         } else {
             return Ok(());
         };
-        Err(VmError::Namesake { id, worker: worker.clone(), host: other.to_owned(), advice })
+        let worker = worker.clone();
+        let host = other.to_owned();
+        if route == other_route {
+            return Err(VmError::OtherHardware { id, worker, host, advice });
+        }
+        Err(VmError::Namesake { id, worker, host, advice })
     }
 }
 
@@ -110,11 +126,17 @@ mod tests {
         assert!(!is_refused("node a on machine 1", "node a on machine 1"));
         assert!(!is_refused("node a on machine 1", "node a"));
         assert!(!is_refused("node a", "node a on machine 1"));
+        assert!(!is_refused("node a on machine 2", "node a on machine 1-2"));
+        assert!(!is_refused("node a on machine 1-2", "node a on machine 2"));
+        assert!(is_refused("node a on machine 1-2", "node a on machine 1-3"));
     }
 
     #[test]
     fn the_advice_names_the_token_or_the_command_that_prints_it() {
-        let advice = |fields| refusal(fields, "node a", "node b").unwrap();
+        let advice = |mut fields: Json| {
+            fields["failover"] = json!("manual");
+            refusal(fields, "node a", "node b").unwrap()
+        };
         assert!(advice(json!({ "host": "ash", "running_under": { "ash": 7 } })).ends_with("--token 7`"));
         assert!(advice(json!({ "host": "ash", "lease_ended": { "token": 8, "renewal": 0 } })).ends_with("--token 8`"));
         assert!(advice(json!({ "host": "ash" })).contains("`folkmoot lock show vms/db`"));

@@ -406,6 +406,24 @@ async fn a_clone_with_the_same_node_and_name_does_not_get_a_vm_with_manual_failo
     run_on("a b").await.refused(422, "bad-vm");
     let heartbeat = json!({ "worker": "ash", "host": "ash", "machine": "clone" });
     assert!(http.post("/v1/vms/7/heartbeat", heartbeat).await.ok()["namesake"].is_string());
-    // After a reboot, the host itself goes on.
-    run_on("first").await.ok();
+    assert!(refusal.contains("on other hardware"), "{refusal}");
+    // After a reboot, the host itself goes on, even with one more network card.
+    run_on("card-first").await.ok();
+}
+
+#[tokio::test]
+async fn a_host_with_new_hardware_gets_a_vm_with_automatic_failover_when_the_lease_has_ended() {
+    let cluster = cluster(1).await;
+    let http = &cluster[0].http;
+    let run_on = async |machine: &str| {
+        let request = json!({ "worker": "ash", "lease_ms": 60_000, "supervisor": true, "machine": machine });
+        http.post("/v1/vms/7/run", request).await
+    };
+    let old = json!({ "worker": "ash", "lease_ms": 100, "supervisor": true, "machine": "old" });
+    http.post("/v1/vms/7/run", old).await.ok();
+    http.shows("/v1/vms/7", |vm| vm["host"].is_null() && vm["running_on"] == json!(["ash"])).await;
+    let heartbeat = json!({ "worker": "ash", "host": "ash", "machine": "new" });
+    assert!(http.post("/v1/vms/7/heartbeat", heartbeat).await.ok()["namesake"].is_null());
+    run_on("new").await.ok();
+    assert!(run_on("old").await.refused(423, "held").contains("wait until its lease has ended"));
 }

@@ -241,7 +241,7 @@ async fn a_worker_is_its_node_and_a_second_host_cannot_use_its_name() {
 }
 
 #[tokio::test]
-#[cfg_attr(portable, ignore = "needs Linux: it supervises a VM")]
+#[ignore = "needs Linux, and a network card or a readable UUID of the mainboard"]
 async fn a_supervisor_tells_its_host_from_a_clone_that_has_the_same_node() {
     let site = Site::manual("copied").await;
     let http = &site.cluster[0].http;
