@@ -60,16 +60,20 @@ pub fn scratch() -> io::Result<File> {
     tempfile::tempfile()
 }
 
-/// The device and the inode of a file. Do not read the file's timestamps here. If a program reads them, Linux 6.13 and
-/// later give the next write a new timestamp. The sync must then also write the inode, which took 60 µs longer.
-pub fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
+/// The device and the inode of a file, and its length. Do not read the file's timestamps here. If a program reads them,
+/// Linux 6.13 and later give the next write a new timestamp. The sync must then also write the inode, which took 60 µs
+/// longer.
+pub fn inode_and_len_at(path: &Path) -> io::Result<((u64, u64), u64)> {
     #[cfg(not(portable))]
-    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
-        Ok(file) => return Ok((rustix::fs::makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),
+    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE) {
+        Ok(file) => {
+            let device = rustix::fs::makedev(file.stx_dev_major, file.stx_dev_minor);
+            return Ok(((device, file.stx_ino), file.stx_size));
+        }
         Err(Errno::NOSYS) => {}
         Err(error) => return Err(error.into()),
     }
-    fs::metadata(path).map(|file| (file.dev(), file.ino()))
+    fs::metadata(path).map(|file| ((file.dev(), file.ino()), file.len()))
 }
 
 /// Two paths have the same value if they are on the same mount. `None` if the path does not exist.

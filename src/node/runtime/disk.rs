@@ -249,9 +249,13 @@ fn next_job<T>(jobs: &mpsc::Receiver<T>, mut on_idle: impl FnMut()) -> Option<T>
 }
 
 fn keep_log_files(node: &Runtime, log: Option<&mut LogWriter>) {
-    // The commit of the flush fails for the same reason, and reports it.
-    if log.is_some_and(|log| log.keep_files().is_err()) && node.disk_failure().is_none() {
-        let _ = node.with_replica(Replica::flush_store);
+    match log.map_or(Ok(()), LogWriter::keep_files) {
+        Err(error) if error.is_damage() => {
+            let _ = node.with_replica(|replica, now| node.rewrites.start_after(&error, node, replica, now));
+        }
+        // The commit of the flush fails for the same reason, and reports it.
+        Err(_) if node.disk_failure().is_none() => _ = node.with_replica(Replica::flush_store),
+        _ => {}
     }
 }
 
@@ -388,7 +392,8 @@ impl Runtime {
             }
             Err(error) => {
                 replica.handle(Input::PersistFailed { ticket, reason: error.cause() }, now);
-                if kind == WriteKind::Flush && self.rewrites.start_after(error, self, replica, now) {
+                let may_rewrite = kind == WriteKind::Flush || kind == WriteKind::Append && error.is_damage();
+                if may_rewrite && self.rewrites.start_after(error, self, replica, now) {
                     return;
                 }
                 let is_full = matches!(error, StoreError::Full { .. });

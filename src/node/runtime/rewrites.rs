@@ -1,6 +1,6 @@
 //! Decides when the node writes a new store from its memory. It does so in four cases:
 //!
-//! - The store is damaged.
+//! - The store or its log is damaged.
 //! - The store is mostly garbage. The less space is left, the less garbage it may have.
 //! - A compaction of all runs is due, and a rewrite writes less.
 //! - A write has failed on a full disk, but a new store would fit.
@@ -138,7 +138,7 @@ impl StoreRewrites {
         !node.is_stopping() && node.with_replica(start).unwrap_or(false)
     }
 
-    /// Starts a rewrite if it helps against this error of a flush or a compaction. Returns true if it has.
+    /// Starts a rewrite if it helps against this error of the disk. Returns true if it has.
     pub(super) fn start_after(&self, error: &StoreError, node: &Runtime, replica: &mut Replica, now: Now) -> bool {
         let is_full = matches!(error, StoreError::Full { .. });
         if error.is_damage() {

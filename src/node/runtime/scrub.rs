@@ -33,7 +33,7 @@ impl Scrubber {
     /// Call this each time that the store thread has finished its work.
     pub fn on_written(&mut self, store: &Store, dir: &DataDir) {
         self.modified = None;
-        keep_key_files(store, dir);
+        keep_small_files(store, dir);
     }
 
     /// Call this when no flush has come for [`CHECK_FILES_EVERY`].
@@ -41,7 +41,7 @@ impl Scrubber {
         if node.is_stopping() {
             return;
         }
-        keep_key_files(store, dir);
+        keep_small_files(store, dir);
         // The node is already trying to get out of these.
         if node.rewrites.has_damage() || node.disk_failure().is_some() {
             return;
@@ -76,10 +76,10 @@ impl Scrubber {
     }
 }
 
-fn keep_key_files(store: &Store, dir: &DataDir) {
+fn keep_small_files(store: &Store, dir: &DataDir) {
     // Without the store's directory, the path may belong to another node by now.
     let is_own_dir = store.check_files().err().is_none_or(|error| error.is_damage());
-    if is_own_dir && let Err(error) = dir.keep_key_files() {
-        tracing::error!(%error, "a key file in the data directory was deleted, and the node cannot write it again");
+    if is_own_dir && let Err(error) = dir.keep_small_files() {
+        tracing::error!(%error, "a file in the data directory was deleted, and the node cannot write it again");
     }
 }

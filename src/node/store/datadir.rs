@@ -26,23 +26,26 @@ const CLUSTER_ID: &str = "cluster.id";
 const CLUSTER_KEYS_MAGIC: &[u8] = b"folkmoot-cluster-keys 1\n";
 /// The largest secret file is `cluster.keys`. It has up to 5 keys, each with up to 4,096 ids of 32 bytes.
 const SECRET_BYTES_MAX: u64 = 2 << 20;
-/// Without these files, the next start could not read its data, would be another node, or could not reach its cluster.
-const KEY_FILES: [&str; 3] = [data_key::NAME, NODE_KEY, CLUSTER_KEYS];
+/// The small files that a running node writes again if they get lost. Without them, the next start could not read its
+/// data, would be another node, could not reach its cluster, or would not know the past of the directory.
+const KEPT_FILES: [&str; 8] =
+    [data_key::NAME, NODE_KEY, CLUSTER_KEYS, CLUSTER_ID, "remote", "restored", "store/FORMAT.copy", "store/FORMAT"];
+const LOCK: &str = "lock";
 
 /// A locked data directory. The lock is released when this value is dropped or the process ends.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
     cipher: Option<Cipher>,
-    lock: File,
-    /// The files of [`KEY_FILES`] that exist. An open file stays readable after its deletion.
-    key_files: Mutex<BTreeMap<&'static str, File>>,
+    lock: Mutex<File>,
+    /// The last known content of each of the [`KEPT_FILES`] that exists.
+    kept_files: Mutex<BTreeMap<&'static str, Zeroizing<Vec<u8>>>>,
 }
 
 impl Drop for DataDir {
     /// Closing the file is not enough: a child process has a copy of the descriptor until it calls `exec`.
     fn drop(&mut self) {
-        let _ = self.lock.unlock();
+        let _ = self.lock.lock().unlock();
     }
 }
 
@@ -50,31 +53,10 @@ impl DataDir {
     /// Creates the directory (mode 0700) if it is missing, and locks it. With the user's `key`, a new directory is
     /// encrypted. Fails if the key does not fit an existing directory.
     pub fn lock(path: &Path, key: Option<&Cipher>) -> Result<Self, DataDirError> {
-        let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
         ownership::create_secure_dir(path)?;
         data_key::check_format(path)?;
-        let mut lock = File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits() as i32)
-            .open(path.join("lock"))
-            .map_err(io("write to"))?;
-        // Everybody who can read the file can lock it, and version 0.3 has left it readable.
-        lock.set_permissions(Permissions::from_mode(0o600)).map_err(io("write to"))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(DataDirError::Locked { path: path.to_owned(), holder: holder(&mut lock) });
-            }
-            Err(TryLockError::Error(cause)) => return Err(io("lock")(cause)),
-        }
-        // The process id is only for the error message of a second process. The lock itself keeps that process out.
-        lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
-        writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
-        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, lock, key_files: Mutex::default() })
+        let lock = Mutex::new(take_lock(path)?);
+        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, lock, kept_files: Mutex::default() })
     }
 
     /// Replaces the user's key of an encrypted directory that is not in use.
@@ -157,31 +139,40 @@ impl DataDir {
         {
             tracing::warn!(%error, "cannot write the file {CLUSTER_ID}; the next start tries again");
         }
+        self.kept_files.lock().insert(CLUSTER_ID, Zeroizing::new(print_cluster(cluster).into_bytes()));
     }
 
     /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.
     pub fn save_cluster_keys(&self, body: &[u8]) -> Result<(), DataDirError> {
         let bytes = Zeroizing::new([CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat());
         // The old keys must not come back in the place of the new ones.
-        let mut key_files = self.key_files.lock();
+        let mut kept_files = self.kept_files.lock();
         self.write_secret(CLUSTER_KEYS, &bytes)?;
-        key_files.remove(CLUSTER_KEYS);
-        key_files.extend(File::open(self.path.join(CLUSTER_KEYS)).map(|file| (CLUSTER_KEYS, file)));
+        kept_files.remove(CLUSTER_KEYS);
+        kept_files.extend(read_small_file(&self.path.join(CLUSTER_KEYS)).map(|content| (CLUSTER_KEYS, content)));
         Ok(())
     }
 
-    /// Writes each key file again that somebody has deleted since the last call.
-    pub(crate) fn keep_key_files(&self) -> io::Result<()> {
-        let mut key_files = self.key_files.lock();
-        for name in KEY_FILES {
+    /// Writes each small file again that somebody has deleted or emptied since the last call.
+    pub(crate) fn keep_small_files(&self) -> Result<(), DataDirError> {
+        if matches!(self.path.join(LOCK).try_exists(), Ok(false)) {
+            *self.lock.lock() = take_lock(&self.path)?;
+        }
+        let mut kept_files = self.kept_files.lock();
+        for name in KEPT_FILES {
             let path = self.path.join(name);
-            if let Some(deleted) = key_files.get_mut(name).filter(|_| matches!(path.try_exists(), Ok(false))) {
-                deleted.rewind()?;
-                let len = deleted.metadata()?.len().min(SECRET_BYTES_MAX);
-                durable::write_file(&path, &secret::read(deleted.try_clone()?, len)?, 0o600)?;
-                tracing::warn!(path = %path.display(), "a key file was deleted. The node wrote it again");
+            let found = read_small_file(&path);
+            let is_lost = |kept: &&Zeroizing<Vec<u8>>| match &found {
+                Ok(content) => content.is_empty() && !kept.is_empty(),
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if let Some(kept) = kept_files.get(name).filter(is_lost) {
+                let unwritten = |cause| DataDirError::Io { what: "write", path: path.clone(), cause };
+                durable::write_file(&path, kept, 0o600).map_err(unwritten)?;
+                tracing::warn!(path = %path.display(), "this file was deleted or emptied. The node wrote it again");
+            } else {
+                kept_files.extend(found.map(|content| (name, content)));
             }
-            key_files.extend(File::open(&path).map(|file| (name, file)));
         }
         Ok(())
     }
@@ -305,6 +296,38 @@ fn advice(cause: &io::Error) -> &'static str {
     }
 }
 
+fn read_small_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    let file = File::open(path)?;
+    let len = file.metadata()?.len().min(SECRET_BYTES_MAX);
+    secret::read(file, len)
+}
+
+fn take_lock(path: &Path) -> Result<File, DataDirError> {
+    let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
+    let mut lock = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits() as i32)
+        .open(path.join(LOCK))
+        .map_err(io("write to"))?;
+    // Everybody who can read the file can lock it, and version 0.3 has left it readable.
+    lock.set_permissions(Permissions::from_mode(0o600)).map_err(io("write to"))?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            return Err(DataDirError::Locked { path: path.to_owned(), holder: holder(&mut lock) });
+        }
+        Err(TryLockError::Error(cause)) => return Err(io("lock")(cause)),
+    }
+    // The process id is only for the error message of a second process. The lock itself keeps that process out.
+    lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
+    writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
+    Ok(lock)
+}
+
 fn holder(lock: &mut File) -> String {
     let mut text = String::new();
     let read = lock.take(32).read_to_string(&mut text);
@@ -342,7 +365,7 @@ mod tests {
     fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let first = DataDir::lock(dir.path(), None).unwrap();
-        let _in_a_child = first.lock.try_clone().unwrap();
+        let _in_a_child = first.lock.lock().try_clone().unwrap();
         drop(first);
         DataDir::lock(dir.path(), None).unwrap();
     }
@@ -416,12 +439,12 @@ mod tests {
         let running = DataDir::lock(dir.path(), Some(&user)).unwrap();
         let seed = running.node_key().unwrap();
         running.save_cluster_keys(b"old").unwrap();
-        running.keep_key_files().unwrap();
+        running.keep_small_files().unwrap();
         running.save_cluster_keys(b"rotated").unwrap();
         for name in ["data.key", "node.key", "cluster.keys"] {
             fs::remove_file(dir.path().join(name)).unwrap();
         }
-        running.keep_key_files().unwrap();
+        running.keep_small_files().unwrap();
         drop(running);
         let restarted = DataDir::lock(dir.path(), Some(&user)).unwrap();
         assert_eq!(restarted.node_key().unwrap(), seed);

@@ -5,18 +5,23 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use folkmoot_system::files::{drop_cache, inode_at};
+use folkmoot_system::files::{drop_cache, inode_and_len_at};
 use rustix::io::Errno;
 
 /// Replaces a file. After a power cut, the file has either its complete old content or its complete new content.
 pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    write_file_with(path, mode, |mut file| file.write_all(bytes))
+}
+
+/// Like [`write_file`], for a content that depends on the new file.
+pub(super) fn write_file_with(path: &Path, mode: u32, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut tmp = path.as_os_str().to_owned();
     tmp.push(".tmp");
     // A crash may have left a file with another mode. `mode` below applies only to a new file.
     remove_if_present(tmp.as_ref())?;
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp)?;
-    file.write_all(bytes)?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp)?;
+    fill(&file)?;
     file.sync_all()?;
     fs::rename(&tmp, path)?;
     sync_dir(dir)
@@ -98,9 +103,14 @@ impl FileIdentity {
 
     /// True if the path still leads to the file.
     pub fn is_in_place(&self) -> io::Result<bool> {
-        match inode_at(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            found => Ok(found? == self.inode),
+        Ok(self.len_in_place()?.is_some())
+    }
+
+    /// The length of the file, or `None` if the path no longer leads to it.
+    pub fn len_in_place(&self) -> io::Result<Option<u64>> {
+        match inode_and_len_at(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            found => found.map(|(inode, len)| (inode == self.inode).then_some(len)),
         }
     }
 

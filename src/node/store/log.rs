@@ -13,8 +13,9 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::rows::log::{LogAppend, RecordCipher};
+use folkmoot_core::engine::rows::log::{LogAppend, RecordCipher, SECTOR_BYTES};
 
 use super::checked::{RESERVE_BYTES, check_free_space};
 use super::contract::{StoreError, WriteEffect};
@@ -30,6 +31,9 @@ const GROWTH_BYTES: u64 = 256 << 10;
 /// Zeros are written one page at a time. After a larger write, Linux caches the file in larger units, and each sync
 /// takes about 40 µs longer.
 const PAGE_BYTES: usize = 4 << 10;
+/// An append after a pause of this length first reads the last sector back. That finds an older copy of the file, which
+/// can have the same length. Appends in quick succession save the system call.
+const READ_BACK_AFTER: Duration = Duration::from_millis(10);
 
 /// The directory with the files of a write-ahead log, and their cipher if they are encrypted. It lists, reads and
 /// deletes these files.
@@ -101,6 +105,9 @@ pub struct LogWriter {
     store_dir: (File, FileIdentity),
     watermark: Watermark,
     current: Option<OpenFile>,
+    /// Set if the current file has lost records. No append succeeds until a flush has begun the next file.
+    damage: Option<String>,
+    appended_at: Instant,
 }
 
 #[derive(Debug)]
@@ -113,6 +120,8 @@ struct OpenFile {
     end: u64,
     /// The length of the file, including the zeros at its end.
     len: u64,
+    /// The sector that ends at `end`.
+    last_sector: [u8; SECTOR_BYTES],
 }
 
 impl LogWriter {
@@ -124,7 +133,7 @@ impl LogWriter {
             _ => unchanged(cause),
         })?;
         let store_dir = FileIdentity::open(&store_dir(data_dir)).map_err(unchanged)?;
-        Ok(Self { dir, store_dir, watermark, current: None })
+        Ok(Self { dir, store_dir, watermark, current: None, damage: None, appended_at: Instant::now() })
     }
 
     /// The files of this log.
@@ -168,7 +177,8 @@ impl LogWriter {
         durable::sync_dir(&self.dir.path)
     }
 
-    /// Writes a record and syncs it. After an error, the next call must pass the same record.
+    /// Writes a record and syncs it. After an error, the next call must pass the same record. After
+    /// [`StoreError::Damaged`], the log lacks earlier records, so the caller must rewrite the store instead.
     pub fn append(&mut self, append: &LogAppend) -> Result<(), StoreError> {
         // If the directory has gone in the middle of the write, the system only says that a file is missing.
         self.write_record(append).map_err(|error| self.store_dir.1.check().err().map_or(error, unchanged))
@@ -178,17 +188,19 @@ impl LogWriter {
         if append.starts_file() {
             self.start_file(append.number).map_err(unchanged)?;
         }
-        if self.current.as_ref().is_some_and(|current| current.open_path.check().is_err()) {
-            self.restore_deleted_files().map_err(unchanged)?;
+        if let Some(what) = self.damage.clone() {
+            return Err(StoreError::Damaged { what });
         }
+        self.keep_current_file(self.appended_at.elapsed() >= READ_BACK_AFTER)?;
         let current = self.current.as_mut().ok_or_else(|| unchanged(io::Error::other("no log file is open")))?;
         let bytes = append.sectors_with(self.dir.cipher());
         let end = current.end + bytes.len() as u64;
         let mut len = current.len;
         let unknown = |cause| StoreError::from_io(cause, WriteEffect::Unknown);
         if end > len {
-            check_free_space(&self.dir.path, RESERVE_BYTES + bytes.len() as u64 + GROWTH_BYTES)?;
-            len = end.next_multiple_of(GROWTH_BYTES);
+            check_free_space(&self.dir.path, RESERVE_BYTES + (bytes.len() + PAGE_BYTES) as u64 + GROWTH_BYTES)?;
+            // Only a page of zeros gives the file this length, so there must be at least one.
+            len = (end + PAGE_BYTES as u64).next_multiple_of(GROWTH_BYTES);
             let mut pages = (end.next_multiple_of(PAGE_BYTES as u64)..len).step_by(PAGE_BYTES);
             pages.try_for_each(|at| current.file.write_all_at(&[0; PAGE_BYTES], at)).map_err(unknown)?;
         }
@@ -197,35 +209,53 @@ impl LogWriter {
         self.watermark.raise(append.number).map_err(unknown)?;
         current.end = end;
         current.len = len;
+        current.last_sector = *bytes.last_chunk().unwrap_or(&current.last_sector);
+        self.appended_at = Instant::now();
         Ok(())
     }
 
     /// Writes the open files again if somebody has deleted them. Call this now and then in a pause between appends.
-    pub fn keep_files(&mut self) -> io::Result<()> {
-        let Some(current) = &self.current else { return Ok(()) };
-        if current.open_path.is_in_place()? && self.watermark.open_path.is_in_place()? {
-            return Ok(());
-        }
+    /// Returns [`StoreError::Damaged`] once if the log has lost records, which a rewrite of the store makes up for.
+    pub fn keep_files(&mut self) -> Result<(), StoreError> {
         // A flush can delete the current file before the next one has begun.
-        self.current.take_if(|current| current.first < self.dir.needed_from.load(Ordering::SeqCst));
-        self.restore_deleted_files()
+        let needed_from = self.dir.needed_from.load(Ordering::SeqCst);
+        self.current.take_if(|current| current.first < needed_from);
+        self.keep_watermark().map_err(unchanged)?;
+        self.keep_current_file(true)
     }
 
-    fn restore_deleted_files(&mut self) -> io::Result<()> {
+    fn keep_current_file(&mut self, reads_back: bool) -> Result<(), StoreError> {
+        let Some(current) = &self.current else { return Ok(()) };
+        let len = current.open_path.len_in_place().unwrap_or(None);
+        let is_cut = len.is_some_and(|len| len < current.len);
+        if is_cut || (reads_back || len.is_none()) && !current.has_last_sector().map_err(unchanged)? {
+            let what = format!("{} was truncated or overwritten", current.open_path.path.display());
+            self.damage = Some(what.clone());
+            self.current = None;
+            return Err(StoreError::Damaged { what });
+        }
+        if len.is_some() {
+            return Ok(());
+        }
+        self.keep_watermark().map_err(unchanged)?;
+        self.current.as_mut().map_or(Ok(()), OpenFile::write_again).map_err(unchanged)
+    }
+
+    fn keep_watermark(&mut self) -> io::Result<()> {
         // If the directory was replaced, its files may belong to another process.
         self.store_dir.1.check()?;
         if !self.watermark.open_path.is_in_place()? {
             self.dir.create()?;
             self.watermark = Watermark::open(&self.dir.path)?;
         }
-        let deleted = self.current.as_mut().filter(|current| current.open_path.check().is_err());
-        deleted.map_or(Ok(()), OpenFile::write_again)
+        self.watermark.repair()
     }
 
     fn start_file(&mut self, first: u64) -> io::Result<()> {
-        // The previous file stays deleted, because a flush has its records.
+        // The previous file stays deleted or damaged, because a flush has its records.
         self.current.take_if(|previous| previous.open_path.check().is_err());
-        self.restore_deleted_files()?;
+        self.damage = None;
+        self.keep_watermark()?;
         if let Some(previous) = self.current.take() {
             previous.file.set_len(previous.end)?;
         }
@@ -234,12 +264,22 @@ impl LogWriter {
         durable::remove_if_present(&path)?;
         let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         durable::sync_dir(&self.dir.path)?;
-        self.current = Some(OpenFile { first, open_path: FileIdentity::of(&file, path)?, file, end: 0, len: 0 });
+        let open_path = FileIdentity::of(&file, path)?;
+        self.current = Some(OpenFile { first, open_path, file, end: 0, len: 0, last_sector: [0; SECTOR_BYTES] });
         Ok(())
     }
 }
 
 impl OpenFile {
+    fn has_last_sector(&self) -> io::Result<bool> {
+        let Some(at) = self.end.checked_sub(SECTOR_BYTES as u64) else { return Ok(true) };
+        let mut sector = [0; SECTOR_BYTES];
+        match self.file.read_exact_at(&mut sector, at) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            read => read.map(|()| sector == self.last_sector),
+        }
+    }
+
     /// Writes the file again after it was deleted, for example by a script that cleans up `*.log`.
     fn write_again(&mut self) -> io::Result<()> {
         let path = self.open_path.path.clone();
@@ -248,8 +288,9 @@ impl OpenFile {
         durable::write_file(&path, &bytes, 0o600)?;
         tracing::warn!(path = %path.display(), "a file of the write-ahead log was deleted. The node wrote it again");
         let file = File::options().read(true).write(true).open(&path)?;
-        *self =
-            Self { first: self.first, open_path: FileIdentity::of(&file, path)?, file, end: self.end, len: self.end };
+        self.open_path = FileIdentity::of(&file, path)?;
+        self.file = file;
+        self.len = self.end;
         Ok(())
     }
 }

@@ -8,13 +8,15 @@
 //!
 //! ```text
 //! WATERMARK    number of a durable batch · xxh3-64 of it (8 bytes each, little endian) · 8 random bytes, if the
-//!              file replaces a lost one
+//!              file replaces a lost one or a deleted one · 8 bytes that keep the disk id of the deleted one
 //! ```
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,17 +36,31 @@ pub(super) fn create_with_new_disk_id(dir: &Path, number: u64) -> io::Result<()>
     durable::write_file(&dir.join(NAME), &bytes, 0o600)
 }
 
+/// Replaces the file by one that has this [`disk_id`], although its inode is new. Only a node that has all its votes in
+/// memory may do this. A copy of the new file has another id, as always.
+pub(super) fn create_with_disk_id(dir: &Path, id: u64) -> io::Result<()> {
+    durable::write_file_with(&dir.join(NAME), 0o600, |mut file| {
+        let random = rand::random::<[u8; 8]>();
+        let mask = id ^ hash_of(file.metadata()?.ino(), &random);
+        file.write_all(&[to_bytes(0).as_slice(), &random, &mask.to_le_bytes()].concat())
+    })
+}
+
 /// An id that differs between this directory and a copy of it. The id is a hash of the watermark file's inode number
 /// and of its random bytes. Neither changes, because the file is only rewritten in place.
 pub(super) fn disk_id(dir: &Path) -> u64 {
     let path = dir.join(NAME);
     let Ok(metadata) = std::fs::metadata(&path) else { return 0 };
-    let mut id = metadata.ino().to_le_bytes().to_vec();
-    let mut random = [0; 8];
-    if File::open(path).and_then(|file| file.read_exact_at(&mut random, LEN as u64)).is_ok() {
-        id.extend(random);
-    }
-    xxh3_64(&id)
+    let word_at = |at: usize| {
+        let mut word = [0; 8];
+        File::open(&path).and_then(|file| file.read_exact_at(&mut word, at as u64)).ok().map(|()| word)
+    };
+    let random = word_at(LEN).map_or_else(Vec::new, Vec::from);
+    hash_of(metadata.ino(), &random) ^ word_at(LEN + 8).map_or(0, u64::from_le_bytes)
+}
+
+fn hash_of(inode: u64, random: &[u8]) -> u64 {
+    xxh3_64(&[&inode.to_le_bytes(), random].concat())
 }
 
 /// A small file with the number of the last durable batch or log record. It reveals that a store or a log has lost its
@@ -53,12 +69,27 @@ pub(super) fn disk_id(dir: &Path) -> u64 {
 pub(super) struct Watermark {
     file: File,
     pub open_path: FileIdentity,
+    /// The [`disk_id`] at the time of opening.
+    pub disk_id: u64,
+    /// The number that this process has written last, or 0.
+    written: AtomicU64,
 }
 
 impl Watermark {
     pub fn open(dir: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(dir.join(NAME))?;
-        Ok(Self { open_path: FileIdentity::of(&file, dir.join(NAME))?, file })
+        let open_path = FileIdentity::of(&file, dir.join(NAME))?;
+        Ok(Self { file, open_path, disk_id: disk_id(dir), written: AtomicU64::new(0) })
+    }
+
+    /// False if another program has damaged the file, or has put an older number into it.
+    pub fn is_intact(&self) -> io::Result<bool> {
+        Ok(self.read()?.is_some_and(|number| number >= self.written.load(Relaxed)))
+    }
+
+    /// Writes the last number again, unless the file [is intact](Self::is_intact).
+    pub fn repair(&self) -> io::Result<()> {
+        if self.is_intact()? { Ok(()) } else { self.raise(self.written.load(Relaxed)) }
     }
 
     /// The number of a batch that is durable; `None` when the file is damaged.
@@ -74,7 +105,9 @@ impl Watermark {
 
     /// Overwrites the file within one sector, so it needs no space on a full disk.
     pub fn raise(&self, number: u64) -> io::Result<()> {
-        self.file.write_all_at(&to_bytes(number), 0)
+        self.file.write_all_at(&to_bytes(number), 0)?;
+        self.written.store(number, Relaxed);
+        Ok(())
     }
 }
 
@@ -89,6 +122,17 @@ fn to_bytes(number: u64) -> [u8; LEN] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_file_can_keep_the_disk_id_but_its_copy_has_another() {
+        let dir = tempfile::tempdir().unwrap();
+        let copy = tempfile::tempdir().unwrap();
+        create_with_disk_id(dir.path(), 77).unwrap();
+        Watermark::open(dir.path()).unwrap().raise(7).unwrap();
+        assert_eq!(disk_id(dir.path()), 77);
+        std::fs::copy(dir.path().join(NAME), copy.path().join(NAME)).unwrap();
+        assert_ne!(disk_id(copy.path()), 77);
+    }
 
     #[test]
     fn a_watermark_persists_and_its_damage_is_detected() {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
@@ -137,6 +137,74 @@ async fn an_idle_node_writes_its_deleted_files_again() {
         fs::remove_dir_all(&dir).unwrap();
         node.http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("folkmoot export")).await;
         assert!(!dir.exists());
+    }
+}
+
+/// Kills the node, and checks that it starts with these notes, and as the voter that it was.
+async fn restarts_with(node: &mut Node, notes: &[&str]) {
+    node.kill();
+    node.restart().await;
+    assert_eq!(Vec::from_iter(node.http.list("notes").await.into_iter().map(|(id, _)| id)), notes);
+    node.http.post("/v1/locks/l", json!({ "holder": "ada", "lease_ms": 100, "wait_ms": 5_000 })).await.ok();
+}
+
+/// Writes a note, and returns what each file of the store has contained before.
+async fn write_after_backup(node: &Node, id: &str) -> Vec<(PathBuf, Vec<u8>)> {
+    let paths = files::below(&node.launch.data_dir.join("store"));
+    let backup = Vec::from_iter(paths.into_iter().filter_map(|path| Some((path.clone(), fs::read(path).ok()?))));
+    node.http.put(&format!("notes/{id}"), json!({})).await.ok();
+    backup
+}
+
+#[tokio::test]
+async fn a_write_after_the_truncation_of_the_log_saves_the_earlier_ones_too() {
+    for (store, _) in STORES {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let node = &mut cluster[0];
+        node.http.put("notes/a", json!({})).await.ok();
+        fs::write(files::newest_log(&node.launch.data_dir).unwrap(), "").unwrap();
+        node.http.put("notes/b", json!({})).await.ok();
+        node.http.put("notes/c", json!({})).await.ok();
+        restarts_with(node, &["a", "b", "c"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_node_repairs_a_store_that_an_old_copy_has_overwritten() {
+    for ((store, _), has_flushed) in STORES.into_iter().flat_map(|store| [(store, false), (store, true)]) {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let node = &mut cluster[0];
+        node.http.put("notes/a", json!({})).await.ok();
+        let backup = write_after_backup(node, "b").await;
+        if has_flushed {
+            for group in 0..2 * (files::FLUSH_BYTES >> 20) as usize + 2 {
+                put(&node.http, group).await.ok();
+            }
+        }
+        backup.iter().for_each(|(path, bytes)| fs::write(path, bytes).unwrap());
+        node.http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("store_repaired")).await;
+        restarts_with(node, &["a", "b"]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_idle_node_survives_the_loss_of_all_its_files_as_a_voter() {
+    let losses: [fn(&Path); 2] = [|file| fs::remove_file(file).unwrap(), |file| fs::write(file, "").unwrap()];
+    for ((store, _), lose) in STORES.into_iter().flat_map(|store| losses.map(|lose| (store, lose))) {
+        let mut cluster = Cluster::start_on(&[store]).await;
+        let node = &mut cluster[0];
+        let id = node.id().to_owned();
+        let dir = node.launch.data_dir.clone();
+        node.http.put("notes/a", json!({})).await.ok();
+        files::below(&dir).iter().filter(|file| file.is_file()).for_each(|file| lose(file));
+        node.http.shows("/v1/cluster", |view| view["alerts"].to_string().contains("store_repaired")).await;
+        node.http.put("notes/b", json!({})).await.ok();
+        assert!(fs::File::open(dir.join("lock")).unwrap().try_lock().is_err(), "the directory is still locked");
+        assert!(files::size(&dir.join("cluster.id")) > 0);
+        restarts_with(node, &["a", "b"]).await;
+        assert_eq!(node.id(), id);
     }
 }
 

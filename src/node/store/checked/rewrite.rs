@@ -22,7 +22,7 @@ use crate::store::durable::FileIdentity;
 use crate::store::open::open_raw_backend;
 use crate::store::record::{flat_key, seal, stored_trees};
 use crate::store::redo::{self, RedoReader};
-use crate::store::watermark::{self, Watermark};
+use crate::store::watermark::{self, Watermark, disk_id};
 use crate::store::{StoreError, StoreKind, redb, sled};
 
 /// The directory of an unfinished new store.
@@ -76,6 +76,12 @@ impl Store {
             if !identity.is_in_place().map_err(unchanged)? {
                 return Err(self.mark_damaged(format!("{} was deleted or replaced", identity.path.display())));
             }
+        }
+        // This also reveals an older copy of the whole store, which is intact in itself.
+        if let Some(watermark) = &self.watermark
+            && !(watermark.is_intact().map_err(unchanged)? && watermark.disk_id == disk_id(&files.dir.1.path))
+        {
+            return Err(self.mark_damaged(format!("{} was overwritten", watermark.open_path.path.display())));
         }
         Ok(())
     }
@@ -227,13 +233,14 @@ impl Store {
         }
     }
 
-    /// A watermark may be lower than the last batch, so an unreadable one can begin again at zero.
+    /// A watermark may be lower than the last batch, so a new one can begin at zero. It keeps the disk id, because the
+    /// new store has all votes.
     fn repair_watermark(&mut self, dir: &Path) -> io::Result<()> {
         let Some(old) = &self.watermark else { return Ok(()) };
-        if !old.open_path.is_in_place()? {
-            watermark::create(dir)?;
+        if !old.open_path.is_in_place()? || old.disk_id != disk_id(dir) {
+            watermark::create_with_disk_id(dir, old.disk_id)?;
             self.watermark = Some(Watermark::open(dir)?);
-        } else if old.read()?.is_none() {
+        } else if !old.is_intact()? {
             old.raise(0)?;
         }
         Ok(())
