@@ -209,6 +209,7 @@ pub fn describe(Receipt { dot, durability, version, put_as_edit, replayed, .. }:
         (Some(version), _) => format!("decided by a quorum, version {version}"),
         (None, None) => String::from("nothing to write: the document already has these values"),
         (None, Some(_)) => match durability {
+            Durability::Replicas(1) => String::from("saved on 1 node"),
             Durability::Replicas(count) => format!("saved on {count} nodes"),
             Durability::Memory => String::from("written on this node, but not saved yet"),
             Durability::Local | Durability::Quorum => String::from("saved on this node"),

@@ -13,7 +13,7 @@ pub enum Durability {
     /// On this disk. Survives a power cut.
     #[default]
     Local,
-    /// On the disks of this many nodes, including this one. All ephemeral nodes together count as one.
+    /// On the disks of this many nodes. All ephemeral nodes together count as one.
     Replicas(u16),
     /// Decided by a majority of the voters. Only for fields of the type `quorum`.
     Quorum,

@@ -558,7 +558,7 @@ impl Operation {
         // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
         match durability {
             _ if health::is_check(self.path) => {}
-            Some(Durability::Replicas(2..)) => turn.enter(&api.pools.others).await?,
+            Some(Durability::Replicas(_)) => turn.enter(&api.pools.others).await?,
             _ if self.method == Method::GET => turn.enter(&api.pools.reads).await?,
             _ if is_small => turn.enter_part(&api.pools.work, Some(&api.pools.small_writes)).await?,
             _ if writes_documents(self.path) => turn.enter_part(&api.pools.work, Some(&api.pools.large_writes)).await?,

@@ -31,7 +31,7 @@ pub(crate) static DURABILITY: Parameter = Parameter {
     name: "durability",
     takes: Takes::Durability,
     description: "When the write is acknowledged. `memory`: this node has applied it. `local` (default): it is on this \
-           node's disk and survives a power cut. `replicas:N`: it is on the disks of N nodes, including this one. All \
+           node's disk and survives a power cut. `replicas:N`: it is on the disks of N nodes. All \
            ephemeral members count as one node. `quorum`: a majority of the voters has decided it; only for patches of \
            fields of the type `quorum`.",
 };

@@ -316,10 +316,12 @@ async fn a_member_continues_if_another_cluster_gets_the_address_of_its_only_peer
 async fn a_member_without_a_disk_counts_as_no_copy() {
     let cluster = Cluster::start_on(&["sled", "memory"]).await;
     cluster.agree().await;
-    let refused = cluster[0].cli(&["put", "notes/a", "{}", "--durability", "replicas:2"]).await;
-    assert!(refused.stderr.contains("members without a disk do not count"), "{}", refused.stderr);
-    // The node that takes a write always counts itself.
-    cluster[1].http.put("notes/a?durability=replicas:2", json!({})).await.ok();
+    for writer in 0..2 {
+        let refused = cluster[writer].cli(&["put", "notes/a", "{}", "--durability", "replicas:2"]).await;
+        assert!(refused.stderr.contains("members without a disk do not count"), "{}", refused.stderr);
+    }
+    cluster[1].http.put("notes/a?durability=replicas:1", json!({})).await.ok();
+    cluster[0].http.get("/v1/docs/notes/a").await.ok();
     let left = cluster[0].cli(&["members", "leave", "--yes"]).await;
     assert!(left.ok().contains("has left") && left.stderr.contains("Keep its disk"), "{}", left.stderr);
 }
@@ -330,7 +332,8 @@ async fn a_member_without_a_disk_confirms_no_write_in_the_place_of_one_that_is_c
     let cluster = Cluster::start_on(&["sled", "sled", "memory"]).await;
     cluster.voters(3).await;
     cluster.partition(&[&[0, 2], &[1]]).await;
-    assert_eq!(cluster[0].http.put("notes/a?durability=replicas:2", json!({})).await.status, 504);
+    let write = async |writer: usize| cluster[writer].http.put("notes/a?durability=replicas:2", json!({})).await.status;
+    assert_eq!(tokio::join!(write(0), write(2)), (504, 504));
     cluster.heal().await;
     cluster.agree().await;
     cluster[0].http.put("notes/b?durability=replicas:2", json!({})).await.ok();

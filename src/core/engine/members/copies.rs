@@ -4,8 +4,8 @@
 //! Peers report their durable ops. In a large cluster, a node may have fewer peers than a write needs. It then asks the
 //! voters, because all members report to them.
 //!
-//! All ephemeral members together count as one disk, because a whole group of such hosts often ends at once. Another
-//! member without a disk does not count, unless no member has one, as in the cluster of a test.
+//! All ephemeral members together count as one disk, because a whole group of such hosts often ends at once. A member
+//! without a disk does not count, not even for its own writes, unless no member has one, as in the cluster of a test.
 
 use super::membership::MembershipContext;
 use super::peer::Peer;
@@ -16,12 +16,12 @@ use crate::engine::paxos::Voters;
 use crate::engine::{Event, Mutant};
 
 impl<'a> MembershipView<'a> {
-    /// Counts the nodes that have stored all ops in `clock` on disk. This node counts too.
+    /// Counts the nodes that have stored all ops in `clock` on disk, including this node.
     pub fn copies_of_clock(&self, clock: &Clock) -> usize {
         self.copies(|durable| durable.covers_all(clock))
     }
 
-    /// Counts the nodes that have stored this replica's ops up to `seq` on disk. This node counts too.
+    /// Counts the nodes that have stored this replica's ops up to `seq` on disk, including this node.
     pub fn copies_of_own_ops(&self, seq: u64) -> usize {
         let has = |durable: &Clock| durable.get(self.own.slot) >= seq;
         if self.config.planted(Mutant::HearsayAcknowledged) {
@@ -43,18 +43,17 @@ impl<'a> MembershipView<'a> {
 
     fn copies(&self, has: impl Fn(&Clock) -> bool) -> usize {
         let counted = self.membership.counted_copies.iter().rev().find(|(_, clock)| has(clock));
-        self.reported_copies(&self.own.id.node, &has).max(counted.map_or(0, |(copies, _)| *copies))
+        self.reported_copies(&has).max(counted.map_or(0, |(copies, _)| *copies))
     }
 
-    fn reported_copies(&self, writer: &NodeId, has: impl Fn(&Clock) -> bool) -> usize {
+    fn reported_copies(&self, has: impl Fn(&Clock) -> bool) -> usize {
         // The disk of an evicted member is gone.
         let counts = |(node, peer): &(&NodeId, &Peer)| {
             has(&peer.durable)
-                && (*node == writer || self.counts_as_copy(node))
+                && self.counts_as_copy(node)
                 && (peer.link.is_some() || !self.membership.members.get(*node).is_some_and(|member| member.left))
         };
-        let own = &self.own.id.node;
-        let own_counts = has(self.durable) && (own == writer || self.counts_as_copy(own));
+        let own_counts = has(self.durable) && self.counts_as_copy(&self.own.id.node);
         let own = own_counts.then_some(self.config.expiry.is_ephemeral);
         let peers = self.peers.iter().filter(counts).map(|(node, _)| self.may_be_ephemeral(node));
         disks(own.into_iter().chain(peers))
@@ -64,14 +63,19 @@ impl<'a> MembershipView<'a> {
     pub fn copies_max(&self) -> usize {
         let others = self.membership.members.present().filter(|node| *node != self.own.id.node);
         let others = others.filter(|node| self.counts_as_copy(node));
-        disks(others.map(|node| self.may_be_ephemeral(&node)).chain([self.config.expiry.is_ephemeral]))
+        let own = self.counts_as_copy(&self.own.id.node).then_some(self.config.expiry.is_ephemeral);
+        disks(others.map(|node| self.may_be_ephemeral(&node)).chain(own))
     }
 
     /// False if the member has no disk, although this node or another member has one.
     pub fn counts_as_copy(&self, node: &NodeId) -> bool {
         let members = &self.membership.members;
         let has_any_disk = || self.config.has_disk || members.present_entries().any(|(_, it)| !it.is_diskless);
-        members.get(node).is_none_or(|member| !member.is_diskless) || !has_any_disk()
+        let has_disk = match *node == self.own.id.node {
+            true => self.config.has_disk,
+            false => members.get(node).is_none_or(|member| !member.is_diskless),
+        };
+        has_disk || !has_any_disk()
     }
 
     /// A node without a member document counts as ephemeral, because the document of a new member can arrive after its
@@ -99,7 +103,7 @@ impl Membership {
     }
 
     pub fn on_count_copies(&self, peer: NodeId, clock: Clock, cx: &mut MembershipContext<'_>) {
-        let copies = self.view(cx).reported_copies(&peer, |durable| durable.covers_all(&clock));
+        let copies = self.view(cx).reported_copies(|durable| durable.covers_all(&clock));
         cx.send(peer, &Message::Copies { copies, clock });
     }
 

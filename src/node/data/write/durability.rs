@@ -47,8 +47,9 @@ impl DataNode {
 pub(super) fn awaited(durability: Durability) -> AwaitedDurability {
     match durability {
         Durability::Memory => AwaitedDurability::No,
-        Durability::Replicas(2..) => AwaitedDurability::Members,
-        Durability::Local | Durability::Replicas(_) | Durability::Quorum => AwaitedDurability::Here,
+        // Even a single copy must be on another member if this node has no disk.
+        Durability::Replicas(_) => AwaitedDurability::Members,
+        Durability::Local | Durability::Quorum => AwaitedDurability::Here,
     }
 }
 
