@@ -14,6 +14,7 @@ from .errors import FolkmootError, Refused, StartError, Unavailable
 from .nodes import OVERDUE_TIMEOUT, PROBE_TIMEOUT
 from .process import LEFT_FILE, Process, Setting
 from .runner import blocking
+from .session import log
 from .target import Target
 
 
@@ -78,15 +79,20 @@ class AsyncNode(AsyncClient, _Attributes):
         return str((await self.request("GET", "/v1/invite"))["join"])
 
     async def leave(self) -> None:
-        """Leaves the cluster forever, and stops the node. Call this before you delete the data directory."""
+        """Leaves the cluster forever, and stops the node. Call this before you delete the data directory.
+
+        It logs a warning if no permanent member with a disk remains. Keep the directory in that case.
+        """
         await self.flush()
         # The node stops at once, and no other user must start it again.
         (mark := self._process.directory / LEFT_FILE).touch()
         try:
-            await self.request("POST", "/v1/leave")
+            left = await self.request("POST", "/v1/leave")
         except (Refused, Unavailable):
             mark.unlink(missing_ok=True)
             raise
+        if left.get("last_copy"):
+            log.warning("%s may have the last copy of the data, so keep this directory", self._process.directory)
         await self.close()
 
     async def _close(self) -> None:

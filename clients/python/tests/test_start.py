@@ -196,6 +196,16 @@ def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) ->
         assert first.get("notes/b")
 
 
+def test_only_the_last_node_that_leaves_warns_of_the_last_copy(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with folkmoot.start(tmp_path / "a") as first, folkmoot.start(tmp_path / "b", first.invite()) as second:
+        second.leave()
+        assert "last copy" not in caplog.text
+        first.leave()
+        assert f"{tmp_path / 'a'} may have the last copy" in caplog.text
+
+
 @pytest.mark.parametrize("ephemeral", [True, False])
 def test_a_node_can_join_as_an_ephemeral_member(tmp_path: Path, ephemeral: bool) -> None:
     with folkmoot.start(tmp_path / "a") as first:
