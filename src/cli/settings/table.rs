@@ -147,6 +147,9 @@ settings! {
 
     /// The store: sled, redb, or memory (all data is lost when the node stops).
     ///
+    /// With `memory`, a restart also loses the node's votes, and `/readyz` succeeds before it votes again. Before you
+    /// restart the next voter, wait until `folkmoot members ls --voters` shows a higher version than before the
+    /// restart, without `changing`. Otherwise the cluster can lose its quorum and need `folkmoot members recover`.
     /// `sled` and `redb` write equally fast. You cannot change the store of an existing data directory.
     store: StoreKind = one("sled|redb|memory", str::parse).default("sled")
         => ToBuilder(Builder::store);
