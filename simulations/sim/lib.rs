@@ -79,7 +79,7 @@
 //! | `quorum_requests`, `flows` | questions to the voters; the workflows that a node runs |
 //! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
-//! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | clients |
+//! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `deletion`, `fences` | clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
 //! | `retention` | the upkeep of the nodes, and the clients whose data it removes |
 //! | `knowledge` | clients that share statements, and decide their conflicts |
@@ -111,6 +111,7 @@ mod conflict_actions;
 mod conflicting_writes;
 #[doc(hidden)]
 pub mod decisions;
+mod deletion;
 mod disk;
 mod driver;
 mod events;

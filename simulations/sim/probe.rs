@@ -199,6 +199,7 @@ probes! {
     LostEditFreed, "an edit that has lost against a deletion is freed";
     RemovedSharesFreed, "the record of removed increments is freed";
     KeyForgotten, "an old idempotency key is deleted";
+    DeletionDecided, "the voters end their decisions about a task or VM that a client deletes";
     TaskDeleted, "a finished task is deleted after its retention";
     SilentWorkerRemoved, "an automatic worker is removed after a long silence";
     DepartedRemoved, "what a former member has left behind is removed";

@@ -13,6 +13,7 @@ use folkmoot_fleet::tasks::{
 };
 use serde_json::{Value as Json, json};
 
+use super::deletion::delete;
 use super::driver::Driver;
 use super::flows::SimHost;
 use super::oracle::decisions::DecisionHistory;
@@ -137,16 +138,18 @@ impl Tasks {
         }
     }
 
-    /// Deletes some of the finished tasks, and puts the others again with a new priority. A node that is cut off may
-    /// put a task that the others have finished and deleted.
+    /// Deletes some of the tasks, mostly finished ones, and puts the others again with a new priority. A node that is cut
+    /// off may put a task that the others have finished and deleted.
     fn change_task(&mut self, world: &mut World, home: usize, task: usize) -> Option<(Address, Write)> {
         let mut fields = world.hosts[home].replica()?.view(&name(task))?.fields;
-        let is_deleted = task % 2 == 1 && task_at(world, home, task)?.state == TaskState::Done;
-        if is_deleted {
-            world.decided.on_deleted(&name(task));
+        let address = Address::parse(&name(task)).ok()?;
+        let is_done = task_at(world, home, task)?.state == TaskState::Done;
+        if task % 2 == 1 && (is_done || self.rng.happens(0.1)) {
+            world.begin_flow(home, None, move |host| async move { _ = delete(&host, &address).await });
+            return None;
         }
         fields.insert("priority".into(), json!(self.rng.below(100)));
-        Some((Address::parse(&name(task)).ok()?, if is_deleted { Write::Delete } else { Write::Put(fields) }))
+        Some((address, Write::Put(fields)))
     }
 
     fn begin_shift(world: &mut World, home: usize, shift: Shift) {

@@ -19,6 +19,7 @@ use folkmoot_fleet::vms::{
 use folkmoot_fleet::{Host, capacity};
 use serde_json::Map;
 
+use super::deletion::delete;
 use super::driver::Driver;
 use super::exemption::Exemption;
 use super::flows::SimHost;
@@ -73,6 +74,11 @@ fn name(vm: usize) -> String {
     format!("{COLLECTION}/v{vm}")
 }
 
+fn creation(vm: usize) -> Option<(Address, Write)> {
+    let spec = VmSpec { cpus: 1, memory_mb: 64, disks: [("root".to_owned(), 10)].into(), ..VmSpec::default() };
+    Some((Address::parse(&name(vm)).ok()?, Write::Put(fields_of(&spec).ok()?)))
+}
+
 fn room_of(host: usize) -> String {
     format!("{}/{}", capacity::COLLECTION, worker(host))
 }
@@ -88,8 +94,7 @@ impl Vms {
     }
 
     fn new_vm(&mut self) -> Option<(Address, Write)> {
-        let spec = VmSpec { cpus: 1, memory_mb: 64, disks: [("root".to_owned(), 10)].into(), ..VmSpec::default() };
-        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(fields_of(&spec).ok()?));
+        let made = creation(self.made)?;
         self.made += 1;
         Some(made)
     }
@@ -119,6 +124,7 @@ impl Vms {
         let to = worker(self.rng.index(hosts));
         match self.rng.below(20) {
             0 => Self::offer_room(world, home, transaction),
+            1 if draw < 4 => self.create_again(world, place),
             1 => Self::stop_with_invented_token(world, place, &to),
             2..5 if world.plan.scenario.cluster.manual_failover => self.change_failover(world, place, draw < 6),
             _ => return self.operate(world, place, draw, to),
@@ -156,6 +162,21 @@ impl Vms {
             }),
         }
         None
+    }
+
+    /// An operator deletes a VM that no worker holds as far as this node knows, and creates a new one with its id.
+    fn create_again(&mut self, world: &mut World, place: Place) {
+        let Some((address, put)) = creation(place.1) else { return };
+        self.order(world, place, move |vms| async move {
+            if vms.get(address.id()).is_ok_and(|vm| !vm.is_held()) {
+                match delete(&vms.host, &address).await {
+                    Ok(true) => _ = vms.host.write(&[(address, put)]),
+                    Ok(false) | Err(DecideError::Held { .. }) => {}
+                    Err(error) => return Err(VmError::Decide(error)),
+                }
+            }
+            Ok(())
+        });
     }
 
     /// An operator reports that a worker has stopped a VM. The report has a token that was never granted, so the node
