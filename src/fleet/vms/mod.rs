@@ -180,7 +180,10 @@ pub enum VmError {
     #[error(transparent)]
     Name(#[from] NameError),
     /// The name of the caller's hardware is not valid.
-    #[error("`machine` must be ids of letters and digits, joined by `-`, in at most {} bytes", namesakes::MACHINE_BYTES_MAX)]
+    #[error(
+        "`machine` must be ids of letters and digits, joined by `-`, in at most {} bytes",
+        namesakes::MACHINE_BYTES_MAX
+    )]
     Machine,
     /// The VM has reached its limit of these parts.
     #[error("a VM can have at most {PARTS_MAX} {0}: remove or hide one first")]

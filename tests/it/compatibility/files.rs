@@ -3,6 +3,7 @@
 //! The node was killed at the end of the recording. So its last writes are only in the log and in the shipped changes.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::ops::ControlFlow;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -201,6 +202,13 @@ pub fn of_version(version: &str, dir: &Path) -> Launch {
 fn unpack(folder: &Path, store: &str, to: &Path) {
     let archive = File::open(folder.join(format!("{store}.tar.gz"))).unwrap();
     tar::Archive::new(GzDecoder::new(archive)).unpack(to).unwrap();
+    // A node knows a copy by the inode of this file, which can be the recorded one by chance. Further bytes change the
+    // disk's id too.
+    for entry in fs::read_dir(to).unwrap() {
+        if let Ok(mut watermark) = File::options().append(true).open(entry.unwrap().path().join("store/WATERMARK")) {
+            watermark.write_all(b"unpacked").unwrap();
+        }
+    }
 }
 
 async fn check(store: &str) {

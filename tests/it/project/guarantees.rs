@@ -62,7 +62,8 @@ fn each_proof_of_a_guarantee_exists() {
         let source = fs::read_to_string(root.join(format!("tests/it/{}.rs", module.replace("::", "/"))));
         tests_in(&source.unwrap_or_default()).iter().any(|(test, _)| test == name)
     };
-    let columns: [(&str, &dyn Fn(&str) -> bool); 3] =
+    type Exists<'a> = &'a dyn Fn(&str) -> bool;
+    let columns: [(&str, Exists<'_>); 3] =
         [("oracle", &is_oracle), ("planted bug", &is_planted_bug), ("test", &is_test)];
 
     let mut wrong = Vec::new();

@@ -77,6 +77,7 @@ impl Node {
             joins: false,
             rebuilt: false,
             disk_id: 0,
+            has_disk: true,
             max_clock_skew_ms: 500,
             replace_voters_after_ms: 120_000,
             expiry: Default::default(),
