@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -286,8 +286,11 @@ async fn kills_during_a_repair_lose_no_write_and_no_vote() {
             let grant = node.http.post(&lock, json!({ "holder": "test", "lease_ms": 600_000 })).await.ok();
             // The node takes a copy in the place of its file for damage, but a start can read it.
             fs::copy(dir.join(file), dir.join("other")).unwrap();
+            let inode_of = |name: &str| fs::metadata(dir.join(name)).unwrap().ino();
+            let damaged = inode_of("other");
             fs::rename(dir.join("other"), dir.join(file)).unwrap();
-            while !dir.join("copy").exists() {
+            // A small store can be rewritten during one request. Its file is then another one.
+            while !dir.join("copy").exists() && inode_of(file) == damaged {
                 put(&node.http, groups).await.ok();
                 groups += 1;
                 assert!(groups < 100, "{store}: no rewrite");
