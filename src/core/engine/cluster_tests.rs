@@ -281,7 +281,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     // voter's first overview names both nodes, with 32 bytes each.
     // Protocol 2 adds its kind and the count of votes to a heartbeat, and a new link gets a clock report at once.
     // Each node's report of the partition lists one dependency, in 3 bytes.
-    let bound = 600 + 2 * (57 + 21 + 32 + 25 + 3) + 2 * 25 * (48 + 6 + 1 + 2);
+    // With protocol 4, the overview also counts the incarnations, and names each in 5 bytes.
+    let bound = 600 + 1 + 2 * (57 + 21 + 32 + 25 + 3 + 5) + 2 * 25 * (48 + 6 + 1 + 2);
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }
 

@@ -83,7 +83,9 @@ impl PartitionTracker {
         let overlaps = lost.from_ms <= wall_ms(gap.end, cx.now) && wall_ms(gap.start, cx.now) <= lost.until_ms;
         // A quiet link may have had no message for long before it broke.
         let since_ms = gap.start.max(gap.end.saturating_sub(lost.until_ms - lost.from_ms));
-        (overlaps && since_ms >= self.reported_until_ms).then_some((observer, since_ms..gap.end))
+        // An absence can have no length. If its report did not cover it, two nodes would answer each other for ever.
+        let is_unreported = since_ms >= self.reported_until_ms && gap.end > self.reported_until_ms;
+        (overlaps && is_unreported).then_some((observer, since_ms..gap.end))
     }
 
     /// Notes a heartbeat. `contact` is true for the first heartbeat on its link.

@@ -296,3 +296,20 @@ fn an_observer_deletes_its_oldest_reports() {
         assert_eq!(observations(&world, 0).iter().filter(|report| report.observer == id).count(), OBSERVATIONS_MAX);
     }
 }
+
+#[test]
+fn nodes_stop_answering_each_other_after_a_link_has_flapped() {
+    let mut world = TestCluster::new(2);
+    world.put(0, "notes/a", json!({ "n": 1 }));
+    world.run(500);
+    for cut_ms in [5_000, 0] {
+        world.partition(&[0], &[1]);
+        world.run(cut_ms);
+        world.heal();
+        world.drain_wires();
+    }
+    world.settle();
+    let observations = world.replica(0).state().visible_in(super::COLLECTION).count();
+    assert!(observations <= 4, "two nodes have made {observations} observations of two cuts");
+    assert!(world.has_converged());
+}
