@@ -90,11 +90,7 @@ impl Simulation {
                 let hosts = driver.world.stayers();
                 let answers = |host| Some((host, driver.lend(host, None, views::answers)?));
                 let mut all = Vec::from_iter(hosts.into_iter().filter_map(answers));
-                // An overview has only differences. A voter that sends one twice thereby lies about whom it reaches.
-                let has_replay = driver.world.plan.scenario.faults.iter().any(|it| it.does == Some(Attack::Replay));
-                if views::check_alike(&all).is_err()
-                    && driver.world.probes.exempt_if(Exemption::LyingMember, has_replay)
-                {
+                if views::check_alike(&all).is_err() && exempt_false_overviews(&mut driver.world) {
                     all.iter_mut().for_each(|(_, answers)| views::forget_reachability(answers));
                 }
                 (0, views::check_alike(&all))
@@ -257,4 +253,11 @@ fn skip_time(driver: &mut Driver, us: u64) {
         driver.input(host, Input::Tick);
         driver.continue_host(host);
     }
+}
+
+/// True if a hostile member repeats its messages. An overview has only differences, so a voter that sends one twice
+/// thereby lies about whom it reaches.
+pub(super) fn exempt_false_overviews(world: &mut World) -> bool {
+    let has_replay = world.plan.scenario.faults.iter().any(|it| it.does == Some(Attack::Replay));
+    world.probes.exempt_if(Exemption::LyingMember, has_replay)
 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use super::acting::Acting;
 use super::ageing::check_first_day;
+use super::closing::exempt_false_overviews;
 use super::decisions;
 use super::driver::Driver;
 use super::exemption::Exemption;
@@ -223,7 +224,10 @@ impl Simulation {
             |driver| verdict(driver).is_ok(),
             |_| (),
         );
-        self.driver.world.record_verdict(0, verdict(&self.driver));
+        let last = verdict(&self.driver);
+        if last.is_err() && !exempt_false_overviews(&mut self.driver.world) {
+            self.driver.world.record_verdict(0, last);
+        }
     }
 
     fn check_end(&mut self) {
