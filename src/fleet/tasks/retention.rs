@@ -81,30 +81,46 @@ pub(crate) fn last_decision<H: Host>(host: &H, task: &Task) -> Option<Decision> 
 
 /// The `created_ms` for a task that this node creates now. That is its wall clock, unless the clock is behind the
 /// deletion of an earlier task with the id, for which the voters would then take the new one.
-pub(super) async fn creation_ms<H: Host>(host: &H, address: &Address) -> u64 {
+pub async fn creation_ms<H: Host>(host: &H, address: &Address) -> u64 {
     let wall_ms = host.now().wall_ms;
-    let (deleted_ms, must_ask) = host.read_replica(|replica| {
-        let existence = replica.state().document(address.as_str()).and_then(|document| document.cell(EXISTENCE_KEY));
-        let deleted_ms = existence.iter().flat_map(|cell| cell.entries()).map(|entry| entry.at.ms()).max();
-        // Most ids are new, so a member that does not vote asks only if it has a reason.
-        let is_ahead = |member| replica.clock_reports().reported_until(&member).ms() > wall_ms;
-        let is_voter = replica.consensus().position(&replica.id().node).is_some();
-        (deleted_ms, is_voter || deleted_ms.is_some() || replica.members().present().any(is_ahead))
-    });
+    let deleted_ms = deleted_ms(host, address);
+    // Most ids are new, so a member that does not vote asks only if it has a reason.
+    let must_ask = deleted_ms.is_some()
+        || host.read_replica(|replica| {
+            let reports = replica.clock_reports();
+            let is_ahead = |member| {
+                reports.reported_until(&member).ms() > wall_ms
+                    || reports.clock_ahead_ms(&member) > replica.config().max_clock_skew_ms
+            };
+            replica.consensus().position(&replica.id().node).is_some() || replica.members().present().any(is_ahead)
+        });
     let expired_ms = if must_ask { expired_ms(host, address).await } else { None };
     expired_ms.or(deleted_ms).map_or(wall_ms, |ms| wall_ms.max(ms.saturating_add(1)))
 }
 
-/// Gives a task that a plain put creates a `created_ms`, if the voters would otherwise take it for a deleted one.
+/// Gives the fields of a plain put a `created_ms` with which the voters do not take the task for a deleted one.
 pub async fn mark_as_new<H: Host>(host: &H, address: &Address, fields: &mut Map<String, Json>) {
     let here = read_fields(host, address).map(|(fields, _)| Task::of(address.id(), &fields, Vec::new()));
-    if here.is_some_and(|task| !task.is_expired()) {
-        return;
-    }
-    let created_ms = fields.get("created_ms").and_then(Json::as_u64);
-    if let Some(ms) = expired_ms(host, address).await.filter(|ms| created_ms <= Some(*ms)) {
-        fields.insert("created_ms".to_owned(), host.now().wall_ms.max(ms.saturating_add(1)).into());
-    }
+    let given_ms = fields.get("created_ms").and_then(Json::as_u64);
+    let created_ms = match (here.filter(|task| !task.is_expired()), given_ms) {
+        (Some(_), Some(_)) => None,
+        // The put would remove the time that tells this task from a deleted one.
+        (Some(task), None) => Some(task.created_ms).filter(|ms| *ms > 0),
+        (None, None) => Some(creation_ms(host, address).await),
+        (None, Some(given_ms)) => {
+            let ended_ms = expired_ms(host, address).await.or_else(|| deleted_ms(host, address));
+            ended_ms.filter(|ms| given_ms <= *ms).map(|ms| host.now().wall_ms.max(ms.saturating_add(1)))
+        }
+    };
+    fields.extend(created_ms.map(|ms| ("created_ms".to_owned(), ms.into())));
+}
+
+/// When the last task with this id was deleted, or else created, if this node still has a trace of it.
+fn deleted_ms<H: Host>(host: &H, address: &Address) -> Option<u64> {
+    host.read_replica(|replica| {
+        let existence = replica.state().document(address.as_str())?.cell(EXISTENCE_KEY)?;
+        existence.entries().map(|entry| entry.at.ms()).max()
+    })
 }
 
 /// Undoes the last decision about a deleted task that an import, a restore or a resolution has brought back.

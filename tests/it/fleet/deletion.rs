@@ -137,6 +137,34 @@ async fn a_task_is_new_although_the_clock_of_its_creator_is_behind_or_a_put_crea
 }
 
 #[tokio::test]
+async fn a_task_that_a_plain_write_creates_without_a_quorum_is_new() {
+    let cluster = Cluster::voting(3).await;
+    let majority = &cluster[0].http;
+    let ids = ["put", "put-twice", "merged", "patched", "edited"];
+    for id in ids {
+        create(majority, id, "old").await;
+        complete(majority, id, &claim(majority, id).await.ok()).await.ok();
+        majority.delete(&format!("tasks/{id}")).await.ok();
+    }
+    let cut_off = cut_off_last(&cluster).await;
+    let fields = json!({ "payload": "new" });
+    for id in ["put", "put-twice", "put-twice"] {
+        cut_off.put(&format!("tasks/{id}"), fields.clone()).await.ok();
+    }
+    let merge_patch = [("content-type", "application/merge-patch+json")];
+    cut_off.ask("PATCH", "/v1/docs/tasks/merged?upsert=true", &merge_patch, fields).await.ok();
+    let json_patch = [("content-type", "application/json-patch+json")];
+    let steps = json!([{ "op": "add", "path": "/payload", "value": "new" }]);
+    cut_off.ask("PATCH", "/v1/docs/tasks/patched?upsert=true", &json_patch, steps).await.ok();
+    cut_off.ops("tasks/edited", json!([{ "field": "payload", "set": "new" }])).await.ok();
+    cluster.heal().await;
+    cluster.agree().await;
+    for id in ids {
+        claim_new(majority, id).await;
+    }
+}
+
+#[tokio::test]
 async fn a_refused_deletion_cancels_nothing_and_an_import_undoes_a_deletion() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];

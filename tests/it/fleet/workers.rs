@@ -208,8 +208,9 @@ async fn agents_join_report_their_state_and_leave_over_http() {
     assert_eq!((&ada["role"], &ada["state"], &ada["data"]["shard"]), (&json!("lead"), &json!("planning"), &json!(3)));
     assert_eq!(ada["alive"], true);
     // A task has its own state. The state of an agent does not change it.
-    http.put("tasks/t-1", json!({ "payload": "mail" })).await.ok();
-    assert_eq!(http.fields("tasks/t-1").await, json!({ "payload": "mail" }));
+    let task = json!({ "payload": "mail", "created_ms": 1 });
+    http.put("tasks/t-1", task.clone()).await.ok();
+    assert_eq!(http.fields("tasks/t-1").await, task);
     assert_eq!(http.document("tasks/t-1/agents/ada").await["inferred"], Value::Null, "all are declared");
 
     let send = async |from: &str, body: Value| {

@@ -1,14 +1,17 @@
 //! Keeps the decisions about a deleted task, VM, job or capacity away from the next one with its name. The voters
 //! [decide before the deletion](folkmoot_fleet::deletion), so a deletion that needs them fails without a quorum.
 
-use folkmoot_core::document::{Address, builtin};
+use folkmoot_core::document::{Address, Edit, builtin};
 use folkmoot_fleet::tasks::{self, DECIDED_AT_ONCE, Tasks, retention};
 use folkmoot_fleet::{Host, deletion, vms};
 use futures::future::join_all;
+use json_patch::jsonptr::PointerBuf;
+use json_patch::{AddOperation, Patch, PatchOperation};
+use serde_json::Value as Json;
 
 use super::apply::Transaction;
 use super::decision::{DecideError, Decision};
-use super::{DocumentWrite, WriteBody, WriteError};
+use super::{DocumentWrite, Missing, WriteBody, WriteError};
 use crate::data::DataNode;
 
 /// A worker changes a task three times in each attempt. The last round only finds that nothing is left to decide.
@@ -19,32 +22,54 @@ pub(super) fn may_need_voters(write: &DocumentWrite) -> bool {
     match write.body {
         WriteBody::Delete => deletion::may_need_decision(&write.address),
         WriteBody::Put(_) | WriteBody::Restore(_) => is_task(&write.address),
-        _ => false,
+        _ => write.missing == Missing::Create && is_task(&write.address),
     }
 }
 
-/// Prepares the deletions of the transaction, and its puts of new tasks. Returns the tasks that it brings back, for
+/// Prepares the deletions of the transaction, and its writes of new tasks. Returns the tasks that it brings back, for
 /// [`reinstate_tasks`].
 pub(super) async fn ask_voters(node: &DataNode, transaction: &mut Transaction) -> Result<Vec<Address>, WriteError> {
     decide_deletions(node, transaction).await?;
     let mut restored = Vec::new();
-    let mut puts = Vec::new();
-    for DocumentWrite { address, body, .. } in transaction.writes.iter_mut().filter(|it| is_task(&it.address)) {
-        match body {
-            // A new field must not hide that the document is unrelated to tasks, for which it is refused.
-            WriteBody::Put(fields) if fields.keys().any(|field| is_field_of_task(field)) => {
-                puts.push(retention::mark_as_new(node, address, fields))
-            }
-            WriteBody::Restore(_) if !node.read_replica(|replica| replica.state().is_visible(address.as_str())) => {
-                restored.push(address.clone());
-            }
+    let mut creations = Vec::new();
+    for write in transaction.writes.iter_mut().filter(|it| is_task(&it.address)) {
+        let is_missing = !node.read_replica(|replica| replica.state().is_visible(write.address.as_str()));
+        match write.body {
+            WriteBody::Restore(_) if is_missing => restored.push(write.address.clone()),
+            WriteBody::Put(_) => creations.push(mark_as_new(node, write)),
+            _ if is_missing && write.missing == Missing::Create => creations.push(mark_as_new(node, write)),
             _ => {}
         }
     }
-    while !puts.is_empty() {
-        join_all(puts.drain(puts.len().saturating_sub(DECIDED_AT_ONCE)..)).await;
+    while !creations.is_empty() {
+        join_all(creations.drain(creations.len().saturating_sub(DECIDED_AT_ONCE)..)).await;
     }
     Ok(restored)
+}
+
+/// Adds the time of its creation to a task. A write without any field of a task stays as it is, because the new field
+/// would hide that the document is unrelated to tasks, for which it is refused.
+async fn mark_as_new(node: &DataNode, write: &mut DocumentWrite) {
+    let DocumentWrite { address, body, .. } = write;
+    match body {
+        WriteBody::Put(fields) | WriteBody::MergePatch(Json::Object(fields))
+            if fields.keys().any(|field| is_field_of_task(field)) =>
+        {
+            retention::mark_as_new(node, address, fields).await;
+        }
+        WriteBody::Edits(edits) if edits.iter().any(|edit| is_field_of_task(edit.field())) => {
+            let value = retention::creation_ms(node, address).await.into();
+            edits.insert(0, Edit::Set { field: "created_ms".to_owned(), value });
+        }
+        WriteBody::JsonPatch(Patch(steps))
+            if steps.iter().filter_map(|step| step.path().first()).any(|field| is_field_of_task(field.encoded())) =>
+        {
+            let path = PointerBuf::from_tokens(["created_ms"]);
+            let value = retention::creation_ms(node, address).await.into();
+            steps.insert(0, PatchOperation::Add(AddOperation { path, value }));
+        }
+        _ => {}
+    }
 }
 
 /// Lets tasks run again that their deletion had cancelled. After a failure, a task stays cancelled, and says why.
