@@ -13,6 +13,9 @@ use crate::members::evict;
 
 const EVERY: Duration = Duration::from_secs(2);
 const CHECKS_BEFORE_EVICTION: u32 = 5;
+/// A voter takes a few seconds to notice that a host is lost. So without a link to the other member, this node believes
+/// only after so many checks in a row that both are alive.
+const CHECKS_BEFORE_BELIEF: u32 = 5;
 
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
@@ -22,15 +25,24 @@ pub(super) async fn replace_namesakes<H: UpkeepHost>(host: H) {
     let stored = host.load(StateFile::Namesakes).unwrap_or_default();
     let mut seen_alive: BTreeSet<NodeId> =
         String::from_utf8_lossy(&stored).lines().filter_map(|id| id.parse().ok()).collect();
-    let mut seen = BTreeMap::<NodeId, u32>::new();
+    // For each namesake, the number of checks in a row that have found it alive, or unreachable.
+    let mut alive_for = BTreeMap::<NodeId, u32>::new();
+    let mut dead_for = BTreeMap::<NodeId, u32>::new();
     let has_namesake = |replica: &Replica| namesakes(replica).next().is_some();
     loop {
         if !host.read_replica(has_namesake) {
-            seen.clear();
+            alive_for.clear();
+            dead_for.clear();
             until_members(&host, has_namesake).await;
         }
-        for other in host.read_replica(live_namesakes) {
-            if !seen_alive.insert(other) {
+        let alive = host.read_replica(live_namesakes);
+        alive_for.retain(|member, _| alive.contains(member));
+        for other in alive {
+            let looks = alive_for.entry(other).or_default();
+            *looks = looks.saturating_add(1);
+            let is_linked = host.read_replica(|replica| replica.membership().link_liveness(&other) == Liveness::Alive);
+            let is_certain = is_linked || *looks >= CHECKS_BEFORE_BELIEF;
+            if !is_certain || !seen_alive.insert(other) {
                 continue;
             }
             tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
@@ -40,9 +52,9 @@ pub(super) async fn replace_namesakes<H: UpkeepHost>(host: H) {
             }
         }
         let dead = host.read_replica(|replica| unreachable_namesakes(replica, host.now()));
-        seen.retain(|member, _| dead.contains(member));
+        dead_for.retain(|member, _| dead.contains(member));
         for old in dead {
-            let looks = seen.entry(old).or_default();
+            let looks = dead_for.entry(old).or_default();
             *looks += 1;
             if *looks == CHECKS_BEFORE_EVICTION && seen_alive.contains(&old) {
                 tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
