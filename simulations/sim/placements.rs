@@ -52,8 +52,10 @@ fn name(worker: usize) -> String {
     format!("{COLLECTION}/w{worker}")
 }
 
+/// Some things have the names of VMs, as in the manual. The upkeep must not take them for the leftovers of runs.
 fn thing(thing: usize) -> String {
-    format!("t/{thing}")
+    let collection = if thing % 2 == 0 { "vms" } else { "t" };
+    format!("{collection}/{thing}")
 }
 
 fn amount(amount: u64) -> Amounts {

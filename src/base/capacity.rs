@@ -87,6 +87,9 @@ pub struct Placed {
     /// The number of the placement among those of its replica.
     #[serde(skip)]
     pub n: u64,
+    /// True if the start of a VM has made the placement, which then ends with that run.
+    #[serde(skip)]
+    pub for_run: bool,
     /// True if the replica that placed the thing is gone. In that case, only a quorum can release the thing.
     pub settled: bool,
 }

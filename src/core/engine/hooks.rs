@@ -174,6 +174,8 @@ mutants! {
     OwnerGoesOn, "owner-goes-on", "the host of a VM does not stop it when the lease ends";
     AnyTokenStops, "any-token-stops", "any request can stop a VM, whatever its token is";
     RoomNotFreed, "room-not-freed", "the capacity of a stopped VM is not freed";
+    RoomFreedEarly, "room-freed-early", "the capacity of a running VM is freed";
+    AnyRoomFreed, "any-room-freed", "the upkeep of VMs also frees a reservation that was made by hand";
     StateBeforeLock, "state-before-lock", "a host records that it runs a VM before a quorum has agreed";
     LeaseNotAwaited, "lease-not-awaited", "a lease counts as expired as soon as somebody reads it";
     EvictedAlone, "evicted-alone", "a member is evicted although no quorum agreed";

@@ -82,19 +82,22 @@ impl EscrowAccount {
         Ok(if self.enforced { amounts.minus(&self.unspent().plus(&freed)) } else { Amounts::default() })
     }
 
-    /// Returns the edits that place a thing. The thing must fit into the right. Call [`EscrowAccount::record_placed`]
-    /// after the write.
-    pub fn place(&self, thing: &str, amounts: &Amounts) -> Vec<Edit> {
-        let value = json!(Placement { n: self.next, amounts: amounts.clone() });
-        vec![Edit::SetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica), value }]
+    /// The next placement of a thing. The start of a VM does not take over what somebody has reserved by hand.
+    pub fn next_placement(&self, thing: &str, amounts: &Amounts, for_run: bool) -> Placement {
+        let for_run = for_run && self.placed.get(thing).is_none_or(|earlier| earlier.for_run);
+        Placement { n: self.next, amounts: amounts.clone(), for_run }
     }
 
-    /// Records a placement, and returns its number.
-    pub fn record_placed(&mut self, thing: &str, amounts: &Amounts) -> u64 {
-        let n = self.next;
-        self.next += 1;
-        self.placed.insert(thing.to_owned(), Placement { n, amounts: amounts.clone() });
-        n
+    /// Returns the edits that place a thing. The thing must fit into the right. Call [`EscrowAccount::record_placed`]
+    /// after the write.
+    pub fn place(&self, thing: &str, placement: &Placement) -> Vec<Edit> {
+        vec![Edit::SetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica), value: json!(placement) }]
+    }
+
+    /// Records the result of [`EscrowAccount::next_placement`].
+    pub fn record_placed(&mut self, thing: &str, placement: Placement) {
+        self.next = placement.n + 1;
+        self.placed.insert(thing.to_owned(), placement);
     }
 
     /// Returns the edits that release a thing, if this replica placed it. Call [`EscrowAccount::record_released`] after
@@ -200,7 +203,7 @@ mod tests {
     fn place(account: &mut EscrowAccount, thing: &str, amount: u64) -> Amounts {
         let lacks = account.shortfall(thing, &mb(amount)).unwrap();
         if lacks.is_nothing() {
-            account.record_placed(thing, &mb(amount));
+            account.record_placed(thing, account.next_placement(thing, &mb(amount), false));
         }
         lacks
     }

@@ -11,19 +11,13 @@ use crate::host::{AsyncLock, locked};
 /// this limit.
 const ACCOUNTS_MAX: usize = 4_096;
 
-/// The maximum number of entries in `EscrowAccounts::maybe_unused`, for all workers together.
-const MAYBE_UNUSED_MAX: usize = 1_024;
-
 /// This process's bookkeeping of worker capacity: one [`EscrowAccount`] for each worker on which it reserves capacity,
-/// and the reservations that are in progress or may be unused. `T` is the time type of the host's clock.
+/// and the reservations that are in progress. `T` is the time type of the host's clock.
 #[derive(Debug)]
 pub struct EscrowAccounts<T> {
     all: Mutex<BTreeMap<String, Arc<SharedAccount<T>>>>,
     /// Things for which this process is currently looking for capacity.
     starting: Mutex<Vec<String>>,
-    /// Pairs of a worker and a thing. This process reserved capacity for the thing, but does not know whether the
-    /// reservation is used.
-    maybe_unused: Mutex<BTreeSet<(String, String)>>,
 }
 
 /// A guard that a workflow holds while it starts a thing, such as a VM, on a worker. Until the guard is dropped, the
@@ -42,7 +36,7 @@ impl Drop for StartGuard<'_> {
 
 impl<T> Default for EscrowAccounts<T> {
     fn default() -> Self {
-        Self { all: Mutex::default(), starting: Mutex::default(), maybe_unused: Mutex::default() }
+        Self { all: Mutex::default(), starting: Mutex::default() }
     }
 }
 
@@ -74,33 +68,12 @@ impl<T> EscrowAccounts<T> {
         locked(&self.starting).iter().any(|moving| moving == thing)
     }
 
-    /// Remembers a reservation that may be unused. It is released later if no VM uses it. If `MAYBE_UNUSED_MAX` is
-    /// reached, this call does nothing, and the reservation stays until the thing is released.
-    pub fn mark_maybe_unused(&self, worker: &str, thing: &str) {
-        let mut suspected = locked(&self.maybe_unused);
-        if suspected.len() < MAYBE_UNUSED_MAX {
-            suspected.insert((worker.to_owned(), thing.to_owned()));
-        }
-    }
-
-    /// The things on a worker whose placements must be checked again.
-    pub fn maybe_unused(&self, worker: &str) -> Vec<String> {
-        locked(&self.maybe_unused).iter().filter(|(of, _)| of == worker).map(|(_, thing)| thing.clone()).collect()
-    }
-
-    /// Removes a thing from [`Self::maybe_unused`].
-    pub fn clear_maybe_unused(&self, worker: &str, thing: &str) {
-        locked(&self.maybe_unused).remove(&(worker.to_owned(), thing.to_owned()));
-    }
-
-    /// Forgets the accounts and the suspicions on workers whose capacity is gone. `exists` may lock the replica.
+    /// Forgets the accounts on workers whose capacity is gone. `exists` may lock the replica.
     pub fn retain(&self, exists: impl Fn(&str) -> bool) {
         let mut workers: BTreeSet<String> = locked(&self.all).keys().cloned().collect();
-        workers.extend(locked(&self.maybe_unused).iter().map(|(worker, _)| worker.clone()));
         workers.retain(|worker| !exists(worker));
         // A workflow that still has an account finishes with it first.
         locked(&self.all).retain(|worker, held| !workers.contains(worker) || Arc::strong_count(held) > 1);
-        locked(&self.maybe_unused).retain(|(worker, _)| !workers.contains(worker));
     }
 
     /// The workers on which this process has an account.
@@ -132,12 +105,11 @@ impl<T> EscrowAccounts<T> {
         Some(held)
     }
 
-    /// True if the periodic work must run even though no document has changed: a reservation may be unused, or a right
-    /// is idle and should be given back.
+    /// True if the periodic work must run even though no document has changed, because a right is idle and should be
+    /// given back.
     pub fn has_work(&self) -> bool {
         let all: Vec<Arc<SharedAccount<T>>> = locked(&self.all).values().cloned().collect();
-        let has_suspicions = !locked(&self.maybe_unused).is_empty();
-        has_suspicions || all.iter().any(|held| locked(&held.account).is_idle())
+        all.iter().any(|held| locked(&held.account).is_idle())
     }
 
     /// The unused rights of this replica, over all workers.

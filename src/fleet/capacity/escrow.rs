@@ -47,6 +47,10 @@ pub struct Placement {
     pub n: u64,
     /// How much the thing uses of each resource.
     pub amounts: Amounts,
+    /// True if the start of a VM has made the placement, which then ends with that run. Any other placement stays until
+    /// somebody releases it. Version 0.4 drops this mark when it changes the settled placements.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub for_run: bool,
 }
 
 impl Escrow {
@@ -182,7 +186,7 @@ mod tests {
     use crate::capacity::mb;
 
     fn thing(n: u64, amount: u64) -> Placement {
-        Placement { n, amounts: mb(amount) }
+        Placement { n, amounts: mb(amount), for_run: false }
     }
 
     fn hundred() -> Escrow {

@@ -14,6 +14,7 @@ use folkmoot_core::engine::hooks::Mutant;
 
 use super::accounts::SharedAccount;
 use super::unreserved::check_room;
+use super::usage::{drop_cell, placed};
 use super::{
     Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, EscrowAccount, Placed, RECALLS, RESOURCES_MAX,
     check_amounts, check_thing,
@@ -105,6 +106,27 @@ impl<H: Host> Capacities<H> {
     /// more, and if necessary asks the other nodes for their unused rights. The function returns
     /// after the placement is on this node's disk.
     pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
+        self.place_as(worker, thing, amounts, false).await
+    }
+
+    /// Like [`Capacities::place`], for the start of a VM. The upkeep releases such a placement once the VM does not run
+    /// on the worker.
+    pub(crate) async fn place_for_run(
+        &self,
+        worker: &str,
+        thing: &str,
+        amounts: &Amounts,
+    ) -> Result<Placed, CapacityError> {
+        self.place_as(worker, thing, amounts, true).await
+    }
+
+    async fn place_as(
+        &self,
+        worker: &str,
+        thing: &str,
+        amounts: &Amounts,
+        for_run: bool,
+    ) -> Result<Placed, CapacityError> {
         address(worker)?;
         check_thing(thing)?;
         self.read_enforced(worker).await?;
@@ -123,7 +145,7 @@ impl<H: Host> Capacities<H> {
         let held = self.shared_account(worker)?;
         let deadline = self.host.monotonic_now() + RECALL_WAIT;
         for _ in 0..TRIES_MAX {
-            match self.try_place(worker, &held, thing, amounts)? {
+            match self.try_place(worker, &held, thing, amounts, for_run)? {
                 Some(placed) => {
                     self.host.wait_durable().await?;
                     return Ok(placed);
@@ -213,6 +235,7 @@ impl<H: Host> Capacities<H> {
         held: &SharedAccount<H::Time>,
         thing: &str,
         amounts: &Amounts,
+        for_run: bool,
     ) -> Result<Option<Placed>, CapacityError> {
         let mut account = locked(&held.account);
         let (capacity, version) = self.read_with_version(worker)?;
@@ -224,10 +247,11 @@ impl<H: Host> Capacities<H> {
         }
         // A thing that is placed again gets a new number, because an unreachable node may have asked to drop the old
         // placement.
-        self.host.edit(&address(worker)?, account.place(thing, amounts))?;
-        let n = account.record_placed(thing, amounts);
-        let by = account.replica.clone();
-        Ok(Some(Placed { thing: thing.to_owned(), amounts: amounts.clone(), by, n, settled: false }))
+        let placement = account.next_placement(thing, amounts, for_run);
+        self.host.edit(&address(worker)?, account.place(thing, &placement))?;
+        let placed = placed(&account.replica, thing, &placement, false);
+        account.record_placed(thing, placement);
+        Ok(Some(placed))
     }
 
     /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
@@ -278,19 +302,16 @@ impl<H: Host> Capacities<H> {
         Ok(released)
     }
 
-    /// Returns this process's own placement of `thing`, unless the placement is void.
-    pub fn own_placement(&self, worker: &str, thing: &str) -> Result<Option<Placed>, CapacityError> {
-        let capacity = self.read(worker)?;
-        let me = self.me().to_string();
-        Ok(capacity
-            .placements()
-            .0
-            .into_iter()
-            .find(|placed| placed.thing == thing && placed.by == me && !placed.settled))
-    }
-
-    /// Releases a placement of this process. Other replicas' placements of the same thing stay.
-    pub async fn release_own(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
+    /// Releases a placement for which [`Capacities::is_of_this_host`] holds. Other placements of the same thing stay.
+    pub(crate) async fn release_own(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
+        if placed.settled {
+            // The entry in `placed` goes first, because it would look like a void placement afterwards.
+            if self.read(worker)?.n_of(&placed.by, &placed.thing) == Some(placed.n) {
+                self.host.edit(&address(worker)?, vec![drop_cell(&placed.by, &placed.thing)])?;
+                self.host.wait_durable().await?;
+            }
+            return self.decide(worker, |_, escrow| Ok(escrow.forget(&placed.by, &placed.thing))).await.map(drop);
+        }
         if let Some(held) = self.host.escrow_accounts().get(worker) {
             let mut account = locked(&held.account);
             let is_there = account.placed.get(&placed.thing).is_some_and(|now| now.n == placed.n);
@@ -302,13 +323,13 @@ impl<H: Host> Capacities<H> {
         Ok(self.host.wait_durable().await?)
     }
 
-    /// Releases a placement of an earlier process of this node.
-    pub async fn release_settled(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
-        self.decide(worker, |_, escrow| Ok(escrow.forget(&placed.by, &placed.thing))).await.map(drop)
+    /// True if this process has made the placement, or an earlier process of this host whose right has ended.
+    pub(crate) fn is_of_this_host(&self, placed: &Placed) -> bool {
+        placed.by == self.me().to_string() || self.is_left_behind(placed)
     }
 
     /// True if an earlier process of this host made the placement.
-    pub fn is_left_behind(&self, placed: &Placed) -> bool {
+    fn is_left_behind(&self, placed: &Placed) -> bool {
         let by = placed.by.parse::<ReplicaId>();
         placed.settled && by.is_ok_and(|by| self.host.read_replica(|replica| replica.membership().is_predecessor(&by)))
     }

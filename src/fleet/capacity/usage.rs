@@ -171,7 +171,7 @@ impl Capacity {
             !self.freed.contains(&freed)
         };
         let left = left.filter(stays);
-        left.map(|placed| (placed.thing, Placement { n: placed.n, amounts: placed.amounts })).collect()
+        left.map(|Placed { thing, n, amounts, for_run, .. }| (thing, Placement { n, amounts, for_run })).collect()
     }
 
     /// The number of a placement.
@@ -252,7 +252,7 @@ impl Capacity {
     }
 }
 
-fn drop_cell(by: &str, thing: &str) -> Edit {
+pub(super) fn drop_cell(by: &str, thing: &str) -> Edit {
     Edit::UnsetKey { field: PLACED.into(), key: format!("{by}/{thing}") }
 }
 
@@ -262,12 +262,13 @@ fn split_key(key: &str) -> Option<(&str, &str)> {
     Some((&key[..slash], &key[slash + 1..]))
 }
 
-fn placed(replica: &str, thing: &str, placement: &Placement, settled: bool) -> Placed {
+pub(super) fn placed(replica: &str, thing: &str, placement: &Placement, settled: bool) -> Placed {
     Placed {
         thing: thing.to_owned(),
         amounts: placement.amounts.clone(),
         by: replica.to_owned(),
         n: placement.n,
+        for_run: placement.for_run,
         settled,
     }
 }

@@ -48,13 +48,14 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
         for (name, count) in host.document_names(&prefixes[0]).into_iter().zip(1..) {
             let worker = &name[prefixes[0].len()..];
             let could_decide = may_decide(&host);
-            if let Err(error) = maintain_one(&capacities, worker).await {
+            let outcome = maintain_one(&capacities, worker).await;
+            complete = complete.filter(|_| outcome == Ok(true) && could_decide && may_decide(&host));
+            if let Err(error) = outcome {
                 if logged.get(worker) != Some(&error) {
                     tracing::warn!(worker, %error, "cannot update the capacity of a worker; trying again");
                 }
                 errors.insert(worker.to_owned(), error);
             }
-            complete = complete.filter(|_| errors.is_empty() && could_decide && may_decide(&host));
             if count % WORKERS_AT_ONCE == 0 {
                 tick(&host, EVERY).await;
             }
@@ -64,9 +65,9 @@ pub(super) async fn maintain<H: UpkeepHost>(host: H) {
     }
 }
 
-/// Skips a capacity that is gone by now, or that this version cannot read.
-async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -> Result<(), CapacityError> {
-    let Ok(capacity) = capacities.read(worker) else { return Ok(()) };
+/// Skips a capacity that is gone by now, or that this version cannot read. Returns false if work is left.
+async fn maintain_one<H: UpkeepHost>(capacities: &Capacities<H>, worker: &str) -> Result<bool, CapacityError> {
+    let Ok(capacity) = capacities.read(worker) else { return Ok(true) };
     capacities.maintain(&capacity).await?;
     Vms::on(capacities.host.clone()).release_unused_capacity(&capacity).await
 }

@@ -27,6 +27,7 @@
 mod deletion;
 mod failover;
 mod namesakes;
+mod reservations;
 pub mod running;
 mod supervision;
 mod upkeep;

@@ -19,7 +19,7 @@ use super::supervision::end_of_stray;
 use super::{
     COLLECTION, FailoverMode, Migration, Origin, Stray, Vm, VmError, check_worker, migration_decision, started, stopped,
 };
-use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
+use crate::capacity::Capacities;
 use crate::deciding::{DecideError, Decided, decide, read_decided};
 use crate::host::{Host, either, read_fields};
 use crate::leases::{Grant, lease_state, read_lock, renew};
@@ -223,82 +223,13 @@ impl<H: Host> Vms<H> {
         let run = self.take(caller, id, worker, lease).await;
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
         let runs_there = matches!(error, VmError::Runs { worker: holder, .. } if holder == worker);
-        if runs_there && !vm.running_on.contains(worker) {
-            // Another request has started the VM on this worker, and may be using this reservation.
-            self.host.escrow_accounts().mark_maybe_unused(worker, &placed.thing);
-        } else if let Err(error) = Capacities::on(self.host.clone()).release_own(worker, &placed).await {
-            tracing::warn!(id, worker, %error, "cannot release the room of a VM that did not start");
+        // If another request has started the VM on this worker, it may be using this reservation.
+        let may_be_used = runs_there && !vm.running_on.contains(worker);
+        // The upkeep would release it too, but the caller may want the room for its next request.
+        if !may_be_used && let Err(error) = Capacities::on(self.host.clone()).release_own(worker, &placed).await {
+            tracing::warn!(id, worker, %error, "cannot release the room of a VM that did not start; trying again later");
         }
         run
-    }
-
-    /// Reserves capacity for the VM on the worker. Returns the reservation only if it is new.
-    async fn reserve_capacity(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmError> {
-        let capacity = Capacities::on(self.host.clone());
-        let read = match capacity.read_enforced(worker).await {
-            Err(CapacityError::NoWorker(_)) => return Ok(None),
-            read => read?,
-        };
-        let has_size = |(fields, _): (Map<String, Json>, _)| fields.get("size").is_some_and(|size| !size.is_null());
-        if vm.size.is_none() && read_fields(&self.host, &address(&vm.id)?).is_some_and(has_size) {
-            return Err(VmError::UnknownSize);
-        }
-        let size =
-            vm.size.map_or_else(Vec::new, |size| vec![("cpus", u64::from(size.cpus)), ("memory_mb", size.memory_mb)]);
-        let wanted: Amounts = size.into_iter().filter(|(resource, _)| read.escrow.limits.has(resource)).collect();
-        if wanted.is_nothing() {
-            return Ok(None);
-        }
-        let placed = capacity.place(worker, &document_name(&vm.id), &wanted).await?;
-        let was_there = |before: &Placed| before.thing == placed.thing && before.by == placed.by;
-        let is_new = !read.placements().0.iter().any(was_there);
-        Ok(Some(placed).filter(|_| is_new))
-    }
-
-    /// Releases unused reservations of VMs. Earlier processes and failed requests can leave such reservations behind.
-    pub async fn release_unused_capacity(&self, read: &Capacity) -> Result<(), CapacityError> {
-        let capacity = Capacities::on(self.host.clone());
-        for placed in read.placements().0.iter().filter(|placed| capacity.is_left_behind(placed)) {
-            if self.is_unused(placed, &read.worker).await? {
-                capacity.release_settled(&read.worker, placed).await?;
-            }
-        }
-        for thing in self.host.escrow_accounts().maybe_unused(&read.worker) {
-            let placed = capacity.own_placement(&read.worker, &thing)?;
-            if let Some(placed) = &placed
-                && !self.is_unused(placed, &read.worker).await?
-            {
-                continue;
-            }
-            if let Some(placed) = placed {
-                capacity.release_own(&read.worker, &placed).await?;
-            }
-            self.host.escrow_accounts().clear_maybe_unused(&read.worker, &thing);
-        }
-        Ok(())
-    }
-
-    /// True if the VM does not run on the worker, and no request is starting it. Checks the local
-    /// document first, and then asks a quorum.
-    async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, CapacityError> {
-        let Some((COLLECTION, id)) = placed.thing.split_once('/') else { return Ok(false) };
-        let runs = self.get(id).is_ok_and(|vm| vm.running_on.contains(worker));
-        if runs || !self.host.read_replica(|replica| replica.membership().has_quorum()) {
-            return Ok(false);
-        }
-        // A process may have got the lock, and then died before it marked the VM as running.
-        let decided = read_decided(&self.host, &address(id)?).await?;
-        let is_its_host = decided.fields.get("host").and_then(Json::as_str) == Some(worker);
-        Ok(!is_its_host && !self.host.escrow_accounts().is_starting(&placed.thing))
-    }
-
-    /// Releases the reservation of a VM. After a failure, the VM still counts as stopped, and an operator must release
-    /// the reservation.
-    async fn release_capacity(&self, id: &str, worker: &str) {
-        match Capacities::on(self.host.clone()).release_in_memory(worker, &document_name(id)).await {
-            Ok(_) | Err(CapacityError::NoWorker(_)) => {}
-            Err(error) => tracing::warn!(id, worker, %error, "cannot release the room of a stopped VM"),
-        }
     }
 
     async fn take(&self, caller: VmCaller, id: &str, worker: &str, lease: Duration) -> Result<VmRun<H::Time>, VmError> {

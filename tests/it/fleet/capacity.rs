@@ -1,5 +1,7 @@
 //! The capacity of a worker is never exceeded, even if both sides of a partition place things at the same time.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Http, LIMIT, Node, Reply, eventually, run_with_input, until};
@@ -186,6 +188,76 @@ async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     let again = place(&node.http, "vms/7", 300).await.ok();
     assert_eq!(again["settled"], true, "a repeated request finds the settled placement");
     place(&node.http, "vms/8", 700).await.ok();
+}
+
+/// Waits until exactly these things are placed, and no placement is void.
+async fn until_placed(http: &Http, things: &[&str]) {
+    until("the right things are placed", LIMIT, async || {
+        let shown = read(http).await;
+        let placed = shown["placements"].as_array().unwrap().iter().map(|placed| placed["thing"].as_str().unwrap());
+        if placed.eq(things.iter().copied()) && shown["void"] == json!([]) { Ok(()) } else { Err(shown.to_string()) }
+    })
+    .await;
+}
+
+async fn create_vm(http: &Http, id: &str) {
+    http.post(&format!("/v1/vms/{id}"), json!({ "cpus": 1, "memory_mb": 100 })).await.ok();
+}
+
+async fn run_vm(http: &Http, id: &str, worker: &str, lease_ms: u64) -> Value {
+    let request = json!({ "worker": worker, "lease_ms": lease_ms, "wait_ms": 20_000 });
+    http.post(&format!("/v1/vms/{id}/run"), request).await.ok()["token"].clone()
+}
+
+#[tokio::test]
+async fn a_restart_keeps_the_reservations_of_running_vms_and_those_made_by_hand() {
+    let mut cluster = cluster(1).await;
+    let http = &cluster[0].http;
+    create_vm(http, "planned").await;
+    place(http, "vms/planned", 100).await.ok();
+    place(http, "vms/7", 300).await.ok();
+    create_vm(http, "running").await;
+    run_vm(http, "running", "ash", 600_000).await;
+    cluster[0].kill();
+    cluster.restart(0).await;
+    let http = &cluster[0].http;
+    http.shows("/v1/capacity/ash", |shown| shown["rights"] == json!({})).await;
+    // The upkeep looks for unused reservations twice a second.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    until_placed(http, &["vms/7", "vms/planned", "vms/running"]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for a partition and for leases"]
+async fn the_reservation_of_a_vm_ends_if_the_other_side_of_a_partition_has_deleted_the_vm() {
+    let mut cluster = cluster(3).await;
+    let [a, b, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
+    for id in ["deleted", "leased", "replaced", "restarted", "stays"] {
+        create_vm(&a, id).await;
+    }
+    cluster.agree().await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    run_vm(&a, "stays", "ash", 600_000).await;
+    run_vm(&a, "leased", "ash", 600_000).await;
+    c.delete("vms/leased").await.ok();
+    let mut tokens = Vec::new();
+    for (http, id) in [(&a, "deleted"), (&a, "replaced"), (&b, "restarted")] {
+        tokens.push((id, run_vm(http, id, "ash", 1_000).await));
+        c.delete(&format!("vms/{id}")).await.ok();
+    }
+    create_vm(&c, "replaced").await;
+    cluster[1].kill();
+    cluster.heal().await;
+    cluster.restart(1).await;
+    cluster.agree().await;
+    run_vm(&c, "replaced", "oak", 600_000).await;
+    cluster.agree().await;
+    // The node refuses the reports about VMs that are gone.
+    for (id, token) in tokens {
+        a.ask("DELETE", &format!("/v1/vms/{id}/run"), &[], json!({ "worker": "ash", "token": token })).await;
+    }
+    // A VM may run until its lease ends, even if it is deleted.
+    until_placed(&a, &["vms/leased", "vms/stays"]).await;
 }
 
 #[tokio::test]
