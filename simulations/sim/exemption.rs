@@ -119,6 +119,8 @@ exemptions! {
         "Release or discard soon, because until then the nodes have different data and keep their tombstones.";
     RestartAfterDiscard, "an operator restarts a node whose writes were discarded", "cluster/alerts.md",
         "A replica still runs, although its writes were discarded. Restart its node with a join string.";
+    DeletionRepeated, "an operator repeats the deletion of a VM, which had failed half-way", "fleet/vms.md",
+        "If `rm` fails after that, the VM stays in the list but cannot start, so repeat the command.";
     UpgradeFinished, "an operator upgrades a host before the check for leftovers", "cluster/operate.md",
         "**New features wait behind a gate**, so that old and new nodes understand each other in the meantime.";
     LostHostEvicted, "an operator evicts a lost member before the check for leftovers", "limits.md",

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::QuorumError;
 use folkmoot_fleet::capacity::{Amounts, Capacities};
 use folkmoot_fleet::deciding::{DecideError, read_decided};
@@ -64,6 +65,8 @@ struct Owner {
     ends: Duration,
     /// True if the VM runs on after that.
     is_lasting: bool,
+    /// True if the worker had a reservation for the VM when the run began.
+    has_room: bool,
 }
 
 fn id(vm: usize) -> String {
@@ -177,6 +180,13 @@ impl Vms {
             }
             Ok(())
         });
+    }
+
+    /// A deletion has failed after its decision. In the final check, an operator repeats it, as the error advises.
+    fn repeat_deletion(&mut self, world: &mut World, place: Place) {
+        if world.probes.exempt_if(Exemption::DeletionRepeated, self.closing.is_some()) {
+            self.create_again(world, place);
+        }
     }
 
     /// An operator reports that a worker has stopped a VM. The report has a token that was never granted, so the node
@@ -309,6 +319,11 @@ impl Vms {
             world.probes.reached_if(Probe::VmBecameAuto, owner.is_lasting && !is_lasting);
             owner.ends = ends;
             owner.is_lasting = is_lasting;
+            let lacks_room =
+                world.hosts[place.0].replica().and_then(|replica| is_reserved(replica, place)) == Some(false);
+            if owner.has_room && lacks_room {
+                world.record_verdict(place.0, wrong("vms", format!("v{} runs, but its reservation is gone", place.1)));
+            }
         }
         self.check_owner(world, place);
     }
@@ -366,13 +381,18 @@ async fn serve(host: SimHost, caller: VmCaller, vm: usize, lease: Duration, is_a
     let worker = worker(host.index());
     let place = (host.index(), vm);
     let orders = host.query(move |programs, _| programs.vms.pins.orders(vm)).await;
-    if let Ok(run) = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await {
+    let started = vms.run_as(caller, &id(vm), &worker, lease, Duration::ZERO).await;
+    if matches!(started, Err(VmError::Deleted(_))) {
+        host.report(move |programs, world| programs.vms.repeat_deletion(world, place));
+    }
+    if let Ok(run) = started {
         let token = run.grant.token;
         let orders = orders.filter(|_| !run.failover.is_auto());
         let mut keeper = LeaseKeeper::of(VmRenewer::new(vms.clone(), run.failover), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
-            let owner = Owner { token, ends: keeper.ends_at(), is_lasting: keeper.is_lasting() };
+            let has_room = host.read_replica(|replica| is_reserved(replica, place) == Some(true));
+            let owner = Owner { token, ends: keeper.ends_at(), is_lasting: keeper.is_lasting(), has_room };
             host.report(move |programs, world| programs.vms.vm_runs(world, place, owner, is_awaited));
             while let Ok(renewed) = either(keeper.renewed(), host.stop_ordered(vm)).await {
                 if let Err(lost) = renewed {
@@ -470,6 +490,13 @@ impl Simulation {
 fn vm_at(world: &World, (host, vm): Place) -> Option<Vm> {
     let view = world.hosts[host].replica()?.view(&name(vm))?;
     Some(Vm::of(&name(vm), &view.fields, Vec::new()))
+}
+
+/// True if the worker of a host has a valid reservation for the VM. `None` if the worker has no capacity, as after the
+/// deletion of all data at the end of a run.
+fn is_reserved(replica: &Replica, (host, vm): Place) -> Option<bool> {
+    let read = capacity::Capacity::of(&worker(host), &replica.view(&room_of(host))?.fields, false).ok()?;
+    Some(read.placements().0.iter().any(|placed| placed.thing == name(vm)))
 }
 
 /// The placements on the worker of a host, if it has any.
