@@ -10,6 +10,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::fence::{self, FIELD, Fence, FenceState};
 use folkmoot_core::engine::paxos::lock::RequestId;
 use folkmoot_core::engine::paxos::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
+use folkmoot_core::engine::state::JoinStage;
 use folkmoot_core::engine::write::WriteError;
 use serde_json::json;
 
@@ -23,7 +24,7 @@ use super::rng::Rng;
 use super::simulation::Simulation;
 use super::trace::What;
 use super::workload::Transaction;
-use super::world::{Next, World};
+use super::world::{Due, Next, World};
 
 /// Maximum number of discards in a run. A node whose writes are discarded restarts without its documents. It is not a
 /// voter for a while.
@@ -150,11 +151,14 @@ pub(super) fn restart_discarded(driver: &mut Driver, host: usize) {
         matches!(replica.check_unfenced(), Err(WriteError::Fenced { state: FenceState::Discarded, .. }))
     };
     let is_due = |replica: &Replica| fence(replica) == Some(FenceState::Discarded) || asks_again(replica);
-    if driver.world.hosts[host].replica().is_some_and(is_due) {
-        driver.world.probes.exempt(Exemption::RestartAfterDiscard);
-        driver.stop(host, false);
-        driver.world.after(0, Next::Start { host });
+    let Some(replica) = driver.world.hosts[host].replica().filter(|replica| is_due(replica)) else { return };
+    // A real node that stops first finishes and saves a join that its readers already see. The decision may be in it.
+    if replica.state().join_stage() == Some(JoinStage::Revealed) {
+        return driver.world.due_at(host, driver.world.now_us + RESTART_US, Due::Discarded);
     }
+    driver.world.probes.exempt(Exemption::RestartAfterDiscard);
+    driver.stop(host, false);
+    driver.world.after(0, Next::Start { host });
 }
 
 impl Simulation {
