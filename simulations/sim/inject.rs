@@ -172,7 +172,11 @@ impl Faults {
                 // The operator notices the copy and stops it.
                 let copies =
                     (0..driver.world.hosts.len()).filter(|host| driver.world.hosts[*host].copy_of == Some(node));
-                copies.collect::<Vec<_>>().into_iter().for_each(|copy| driver.stop(copy, false));
+                for copy in Vec::from_iter(copies) {
+                    driver.stop(copy, false);
+                    // The cluster may have refused it, and then its next start is already due.
+                    driver.world.hosts[copy].has_vanished = true;
+                }
             }
             Hostile => {
                 driver.world.hosts[node].attack = None;
