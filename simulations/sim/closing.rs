@@ -133,14 +133,15 @@ impl Simulation {
                 .filter_map(|replica| replica.consensus().voters())
                 .flat_map(|it| &it.set)
                 .all(|voter| world.staying_replicas().any(|it| it.consensus().store() == voter.store));
+            let warning = world.staying_replicas().flat_map(leftovers::warning_locks).collect();
             let mut used = BTreeSet::new();
             for host in driver.world.stayers() {
                 let Some(sim_host) = driver.world.hosts[host].process.as_ref().map(|it| it.sim_host.clone()) else {
                     continue;
                 };
                 let cache = driver.programs.caches.at(&sim_host);
-                if let Some(failed @ Err(_)) =
-                    driver.lend(host, None, |_| leftovers::check(&cache, frees && counts_registers, &mut used))
+                if let Some(failed @ Err(_)) = driver
+                    .lend(host, None, |_| leftovers::check(&cache, frees && counts_registers, &warning, &mut used))
                 {
                     return (host, failed);
                 }

@@ -204,7 +204,7 @@ impl Simulation {
         // still be in flight. Its arrival changes the clocks.
         let is_settled = |driver: &Driver| {
             let may_differ = driver.world.divergence_is_planned() || Some(clocks(&driver.world)) != agreed_at;
-            let is_busy = disks_write(&driver.world) || Acting::actors_are_busy(&driver.world);
+            let is_busy = disks_write(&driver.world) || joins(&driver.world) || Acting::actors_are_busy(&driver.world);
             !is_busy && (!may_differ || nodes_agree(&driver.world)) && !has_unreported_partitions(&driver.world)
         };
         self.pursue(self.driver.world.now_us + 10_000_000, LOOK_MS * 1_000, is_settled, |_| ());
@@ -350,8 +350,12 @@ fn nodes_agree(world: &World) -> bool {
     // If one node has the data of the cluster, all nodes must get it.
     let data_spread = replicas.clone().all(|replica| replica.membership().has_data())
         || !replicas.clone().any(|replica| replica.membership().has_data());
-    let are_joined = replicas.clone().all(|replica| replica.state().join_stage().is_none());
-    up && members && data_spread && are_joined && agreement::agree(replicas)
+    up && members && data_spread && !joins(world) && agreement::agree(replicas)
+}
+
+/// True if a node joins a catch-up. Equal nodes do that too, while a batch waits for an op that a crash has lost.
+fn joins(world: &World) -> bool {
+    world.staying_replicas().any(|replica| replica.state().join_stage().is_some())
 }
 
 /// True if a node has not yet reported a partition that has ended.

@@ -59,13 +59,28 @@ fn warns_of_writes(replica: &Replica, name: &str) -> bool {
     fields.is_empty() && (has_lost_write || has_lasting_warning || may_lack && !replica.membership().away().is_empty())
 }
 
+/// The locks that must stay, as this voter knows them. The others cannot free their copies either, even if they have
+/// missed the last holder.
+pub fn warning_locks(replica: &Replica) -> impl Iterator<Item = String> {
+    documents_with_register(replica).filter(|name| warns_of_writes(replica, name)).map(str::to_owned)
+}
+
+fn documents_with_register(replica: &Replica) -> impl Iterator<Item = &str> {
+    replica.consensus().acceptor().registers().filter_map(|(name, _)| name.strip_prefix(DOCUMENT_REGISTER_PREFIX))
+}
+
 pub fn is_kept(name: &str) -> bool {
     let is_counter = name.strip_prefix(messages::COLLECTION).is_some_and(|id| id == format!("/{}", messages::COUNTER));
     is_counter || BOUNDED.contains(&collection_of(name))
 }
 
-/// Adds the exemptions that it has needed to `used`.
-pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool, used: &mut BTreeSet<Exemption>) -> Verdict {
+/// `warning` has the [`warning_locks`] of all nodes. Adds the exemptions that it has needed to `used`.
+pub fn check<H: UpkeepHost>(
+    cache: &Cache<H>,
+    frees_registers: bool,
+    warning: &BTreeSet<String>,
+    used: &mut BTreeSet<Exemption>,
+) -> Verdict {
     let host = &cache.host;
     let tables = [
         ("index of tasks", Tasks::on(host.clone()).with_index(|index| usize::from(!index.is_empty()))),
@@ -75,7 +90,6 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool, used: &mut 
     ];
     host.read_replica(|replica| {
         let state = replica.state();
-        let ballots = replica.consensus();
         // To the nodes, the time that the run skips can look like a partition.
         let is_new_record = |name: &str, document: &Document| {
             let mut entries = document.live_cells().flat_map(|cell| cell.live_entries());
@@ -92,15 +106,14 @@ pub fn check<H: UpkeepHost>(cache: &Cache<H>, frees_registers: bool, used: &mut 
         let allowed = |node| if replica.members().is_forgotten(node) { BYTES_PER_MARK } else { BYTES_PER_START };
         let most: usize = state.replica_table().iter().map(|(_, id)| allowed(&id.node)).sum();
         let bytes: usize = documents().map(|(name, document)| name.len() + document.bytes()).sum();
-        let names = ballots.acceptor().registers().filter_map(|(name, _)| name.strip_prefix(DOCUMENT_REGISTER_PREFIX));
-        let unused = Vec::from_iter(names.filter(|name| !is_about_member(replica, name)));
+        let unused = Vec::from_iter(documents_with_register(replica).filter(|name| !is_about_member(replica, name)));
         let mut registers = unused.len().saturating_sub(replica.config().limits.registers);
         if registers > 0 && !frees_registers {
             used.insert(Exemption::RegistersKept);
             registers = 0;
         } else if registers > 0 {
             used.insert(Exemption::LockKeptForWarning);
-            registers = registers.saturating_sub(unused.iter().filter(|name| warns_of_writes(replica, name)).count());
+            registers = registers.saturating_sub(unused.iter().filter(|name| warning.contains(**name)).count());
         }
         let indexes = replica.indexes().iter().filter(|(of, _)| !state.collections().any(|(name, _)| name == *of));
         let counts = [
