@@ -159,7 +159,8 @@ impl Escrow {
             let things = next.settled.entry(gone.to_owned()).or_default();
             for (thing, placement) in placed {
                 let twice = things.get(&thing).map(|earlier| earlier.amounts.clone()).unwrap_or_default();
-                things.insert(thing, Placement { amounts: placement.amounts.plus(&twice), ..placement });
+                let for_run = placement.for_run && things.get(&thing).is_none_or(|earlier| earlier.for_run);
+                things.insert(thing, Placement { amounts: placement.amounts.plus(&twice), for_run, ..placement });
             }
         }
         Ok(next)

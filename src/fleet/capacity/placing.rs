@@ -110,14 +110,19 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Like [`Capacities::place`], for the start of a VM. The upkeep releases such a placement once the VM does not run
-    /// on the worker.
+    /// on the worker. If somebody has reserved more for the VM by hand through this process, that stays.
     pub(crate) async fn place_for_run(
         &self,
         worker: &str,
         thing: &str,
         amounts: &Amounts,
     ) -> Result<Placed, CapacityError> {
-        self.place_as(worker, thing, amounts, true).await
+        let me = self.me().to_string();
+        let is_by_hand =
+            |placed: &Placed| placed.thing == thing && placed.by == me && !placed.settled && !placed.for_run;
+        let by_hand = self.read(worker)?.placements().0.into_iter().find(is_by_hand);
+        let surplus = by_hand.map(|placed| placed.amounts.minus(amounts)).unwrap_or_default();
+        self.place_as(worker, thing, &amounts.plus(&surplus), true).await
     }
 
     async fn place_as(
@@ -136,10 +141,13 @@ impl<H: Host> Capacities<H> {
         {
             return Err(withheld.into());
         }
-        if let Some(placed) = self.placed_elsewhere(worker, thing, amounts)? {
+        // A placement for a run ends by itself, so it cannot stand in for one that must stay.
+        let is_same =
+            |placed: &Placed| placed.thing == thing && placed.amounts == *amounts && (for_run || !placed.for_run);
+        if let Some(placed) = self.placed_elsewhere(worker, is_same)? {
             return Ok(placed);
         }
-        if let Some(settled) = self.find_settled(worker, thing, amounts).await? {
+        if let Some(settled) = self.find_settled(worker, is_same).await? {
             return Ok(settled);
         }
         let held = self.shared_account(worker)?;
@@ -196,12 +204,15 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Checks if another node already made the same placement, so that the thing is not placed twice.
-    fn placed_elsewhere(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, CapacityError> {
+    fn placed_elsewhere(
+        &self,
+        worker: &str,
+        is_same: impl Fn(&Placed) -> bool,
+    ) -> Result<Option<Placed>, CapacityError> {
         let capacity = self.read(worker)?;
         let me = self.me().to_string();
         let is_so = |placed: &Placed| {
-            let same = placed.thing == thing && placed.amounts == *amounts;
-            same && !placed.settled && placed.by != me && !capacity.is_asked_to_drop(placed)
+            is_same(placed) && !placed.settled && placed.by != me && !capacity.is_asked_to_drop(placed)
         };
         Ok(capacity.placements().0.into_iter().find(is_so))
     }
@@ -211,12 +222,10 @@ impl<H: Host> Capacities<H> {
     async fn find_settled(
         &self,
         worker: &str,
-        thing: &str,
-        amounts: &Amounts,
+        is_same: impl Fn(&Placed) -> bool,
     ) -> Result<Option<Placed>, CapacityError> {
         let find = |capacity: &Capacity| {
-            let is_so =
-                |placed: &Placed| placed.thing == thing && placed.amounts == *amounts && self.is_left_behind(placed);
+            let is_so = |placed: &Placed| is_same(placed) && self.is_left_behind(placed);
             capacity.placements().0.into_iter().find(is_so)
         };
         let mut capacity = self.read(worker)?;

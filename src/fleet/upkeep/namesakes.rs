@@ -15,7 +15,7 @@ const EVERY: Duration = Duration::from_secs(2);
 const CHECKS_BEFORE_EVICTION: u32 = 5;
 /// A voter takes a few seconds to notice that a host is lost. So without a link to the other member, this node believes
 /// only after so many checks in a row that both are alive.
-const CHECKS_BEFORE_BELIEF: u32 = 5;
+const CHECKS_BEFORE_BELIEF: u32 = 6;
 
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is

@@ -7,6 +7,7 @@
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
+use super::failover::mode_in;
 use super::running::{address, document_name};
 use super::{COLLECTION, Vm, VmError, Vms};
 use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
@@ -91,7 +92,9 @@ impl<H: Host> Vms<H> {
         if decided.fields.get("host").and_then(Json::as_str) != Some(worker) {
             return Ok(Usage::Unused);
         }
-        if !matches!(self.get(id), Err(VmError::NotFound(_))) {
+        let is_deleted = matches!(self.get(id), Err(VmError::NotFound(_)));
+        // With manual failover, a VM may outlive its lease.
+        if !is_deleted || !mode_in(&decided.fields).is_auto() {
             return Ok(Usage::Used);
         }
         // The voters never take a deleted VM from its host, so only the lease tells whether it may still run.

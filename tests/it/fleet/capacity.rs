@@ -228,6 +228,22 @@ async fn a_restart_keeps_the_reservations_of_running_vms_and_those_made_by_hand(
 }
 
 #[tokio::test]
+async fn a_run_neither_shrinks_nor_replaces_a_reservation_that_was_made_by_hand() {
+    let cluster = cluster(3).await;
+    let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
+    create_vm(&a, "large").await;
+    place(&a, "vms/large", 200).await.ok();
+    run_vm(&a, "large", "ash", 600_000).await;
+    assert_eq!(read(&a).await["used"], json!({ "memory_mb": 200 }));
+
+    create_vm(&a, "7").await;
+    run_vm(&a, "7", "ash", 600_000).await;
+    cluster.agree().await;
+    let by_hand = place(&b, "vms/7", 100).await.ok();
+    assert!(by_hand["by"].as_str().unwrap().starts_with(cluster[1].id()), "{by_hand}");
+}
+
+#[tokio::test]
 #[ignore = "slow: waits for a partition and for leases"]
 async fn the_reservation_of_a_vm_ends_if_the_other_side_of_a_partition_has_deleted_the_vm() {
     let mut cluster = cluster(3).await;
