@@ -118,13 +118,14 @@ fn widest_losses(summaries: &[ObservationSummary]) -> BTreeSet<Pair<'_>> {
     let mut lasting: BTreeMap<Pair<'_>, usize> = BTreeMap::new();
     let mut widest = BTreeSet::new();
     for (_, begins, pair) in events {
+        // The widest moment is just before a loss ends. A copy at each beginning would take quadratic time.
+        if !begins && lasting.len() > widest.len() {
+            widest = lasting.keys().copied().collect();
+        }
         let count = lasting.entry(pair).or_default();
         *count = if begins { *count + 1 } else { count.saturating_sub(1) };
         if *count == 0 {
             lasting.remove(&pair);
-        }
-        if lasting.len() > widest.len() {
-            widest = lasting.keys().copied().collect();
         }
     }
     widest
