@@ -11,8 +11,10 @@ use crate::clock::NodeId;
 /// The maximum length of each list of names in a report. Further names are only counted. A name takes about 60 bytes,
 /// so three full lists take 12 KB.
 pub const NAMES_MAX: usize = 64;
-/// The maximum number of members in one report. Only a voter can have links to more.
-pub const MEMBERS_MAX: usize = 512;
+/// The maximum number of members in one report. A voter has links to all members, so this is as many as the default
+/// of [`Limits::peers`](crate::engine::Limits::peers), near which a node raises an alert. If all of them were lost,
+/// they take 600 KB, which still fits into one value. Version 0.4 ignores a report with more than 512.
+pub const MEMBERS_MAX: usize = 4_096;
 
 /// One node's report of a network partition that has ended: which members it lost and for how long, what each side
 /// changed, and which conflicts arose. The size of every field is bounded.

@@ -19,7 +19,7 @@ use crate::engine::work::WorkBudget;
 use crate::engine::{Mutant, Now};
 
 /// The maximum number of reports to keep for each node. A report is rarely larger than 4 KB. In a full mesh of 32
-/// members, the reports take 8 MB. That of a voter names all members on its side, which can take 30 KB.
+/// members, the reports take 8 MB. That of a voter names all members, which takes 70 to 150 bytes each.
 pub const OBSERVATIONS_MAX: usize = 64;
 /// The number of ids to try for a report. If the clock was set back, an earlier report may already have the same id.
 const IDS_TRIED: u64 = 64;
@@ -113,14 +113,14 @@ impl PartitionTracker {
             until_ms: wall_ms(back.until_ms, cx.now),
             restarted: back.restarted,
         };
-        let mut lost: Vec<Lost> = self.returned.iter().map(lost).take(MEMBERS_MAX / 2).collect();
+        let mut lost: Vec<Lost> = self.returned.iter().map(lost).take(MEMBERS_MAX).collect();
         if cx.documents.config.planted(Mutant::CutForgotten) && lost.len() > 1 {
             lost.pop();
         }
         let reached = self.reached(cx);
         // In a cluster too large for a full mesh, a member that is away may not be a neighbour any more.
         let away = cx.membership.unreachable().iter().filter(|node| self.away.contains_key(node));
-        let away = Vec::from_iter(away.take(MEMBERS_MAX / 4).map(NodeId::to_string));
+        let away = Vec::from_iter(away.take(MEMBERS_MAX - lost.len()).map(NodeId::to_string));
         let between = self.conflicts_with(Cause::Partition, cx);
         let of_this_side = self.conflicts_with(Cause::ThisSide, cx);
         Observation {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use super::Observation;
+use super::observation::Lost;
 use super::report::OBSERVATIONS_MAX;
 use crate::clock::NodeId;
 use crate::engine::Limits;
@@ -70,6 +71,26 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
     );
     assert_eq!((first.conflicts, first.examples[0].document.as_str()), (1, "tasks/1"));
     assert_eq!(observations(&world, 0), observations(&world, 4));
+}
+
+#[test]
+fn a_report_has_room_for_as_many_lost_members_as_a_node_can_have_peers() {
+    let mut world = TestCluster::new(2);
+    world.partition(&[0], &[1]);
+    world.set(1, "notes/1", "by", 1);
+    world.settle();
+    world.heal();
+    world.settle();
+    let mut report = told_by(&world, 0);
+    let member = |number: usize| {
+        let mut id = [0; 32];
+        id[..size_of::<usize>()].copy_from_slice(&number.to_be_bytes());
+        Lost { node: NodeId(id).to_string(), ..report.lost[0].clone() }
+    };
+    report.lost = (0..Limits::default().peers).map(member).collect();
+    world.put(0, "partitions/large", report.fields().into());
+    world.settle();
+    assert!(observations(&world, 1).contains(&report));
 }
 
 #[test]
