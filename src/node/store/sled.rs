@@ -134,11 +134,20 @@ impl Sled {
         Ok(head.and_then(|head| head.first_chunk().map(|count| u32::from_le_bytes(*count))).unwrap_or(0))
     }
 
-    /// sled would go on writing behind the end of a file that was truncated. It cuts off only whole segments itself.
-    fn check_length(&mut self) -> Result<(), StoreError> {
+    /// Call this before each write, because sled would go on writing behind the end of a file that was truncated. sled
+    /// itself cuts off only whole segments, which it does in the background.
+    fn check_length_before_write(&mut self) -> Result<(), StoreError> {
+        self.check_length(|len| len > 0 && len.is_multiple_of(SEGMENT_BYTES as u64))
+    }
+
+    /// During a write, sled can cut off segments and then begin a new one. But it never cuts off the first.
+    fn check_length_after_write(&mut self) -> Result<(), StoreError> {
+        self.check_length(|len| len >= SEGMENT_BYTES as u64)
+    }
+
+    fn check_length(&mut self, may_be_cut_by_sled: impl FnOnce(u64) -> bool) -> Result<(), StoreError> {
         let len = self.file.metadata().map_err(|cause| StoreError::from_io(cause, WriteEffect::Unknown))?.len();
-        let is_cut_by_sled = len > 0 && len.is_multiple_of(SEGMENT_BYTES as u64);
-        if len < self.len && !is_cut_by_sled {
+        if len < self.len && !may_be_cut_by_sled(len) {
             return Err(StoreError::Damaged { what: format!("its file was truncated to {len} bytes") });
         }
         self.len = len;
@@ -230,12 +239,14 @@ impl Backend for Sled {
         if !CLEANING_BYTES.contains(&self.cleaning_bytes) {
             return Ok(false);
         }
+        self.check_length_before_write()?;
         let tree = self.db.open_tree(CLEANING_TREE).map_err(sled_error)?;
         // sled skips a write that changes nothing.
         for value in [[0], [1]].iter().cycle().take(MOVED_PAGES_MAX * WRITES_PER_CONSOLIDATION) {
             tree.insert([], value).map_err(sled_error)?;
         }
         let bytes = self.sync()?;
+        self.check_length_after_write()?;
         let spent = if bytes < IDLE_STEP_BYTES { self.cleaning_bytes / 2 } else { bytes };
         self.cleaning_bytes = self.cleaning_bytes.saturating_sub(spent);
         Ok(true)
@@ -246,7 +257,7 @@ impl Backend for Sled {
     }
 
     fn write(&mut self, writes: &FlatWrites) -> Result<(), StoreError> {
-        self.check_length()?;
+        self.check_length_before_write()?;
         let mut batch = Batch::default();
         let mut partless = Range::default();
         for (key, value) in writes {
@@ -263,7 +274,7 @@ impl Backend for Sled {
         }
         self.cleaning_bytes = (self.cleaning_bytes + bytes_of(writes)).min(*CLEANING_BYTES.end());
         self.sync()?;
-        self.check_length()
+        self.check_length_after_write()
     }
 
     fn checksums(&self, keys: &mut dyn Iterator<Item = &Vec<u8>>) -> Result<Vec<Option<u64>>, StoreError> {
@@ -374,6 +385,43 @@ mod tests {
         let [_, middle, last] = [0, 60, 120].map(|first| (first..first + 60).map(&mut flush).max().unwrap());
         // Even without a rewrite, the file must stay within ten times the size of the data, which is 4.4 MB.
         assert!(last <= middle + middle / 4 && last <= 44_000_000, "{middle} bytes, and then {last}");
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_file_that_sled_has_cut_and_extended_in_one_write_is_not_damaged() {
+        // sled frees its segments in the background, so not every attempt has such a write.
+        assert!((0..200).any(|_| shrinks_to_within_a_segment()));
+    }
+
+    /// Writes and deletes large values in a new store. Returns true if a write has left the file shorter, but not at
+    /// the end of a segment.
+    fn shrinks_to_within_a_segment() -> bool {
+        let dir = tempfile::tempdir().unwrap();
+        let mut backend = Sled::open(dir.path()).unwrap();
+        let len = || dir.path().join(FILE).metadata().unwrap().len();
+        let steps = [(100, true), (100, false), (33, true)].into_iter().cycle();
+        steps.take(12).enumerate().any(|(step, (count, is_put))| {
+            while backend.reclaim_space().unwrap() {}
+            let before = len();
+            let value = is_put.then(|| vec![step as u8; 100_000]);
+            backend.write(&(0..count).map(|key| (vec![key], value.clone())).collect()).unwrap();
+            len() < before && !len().is_multiple_of(SEGMENT_BYTES as u64)
+        })
+    }
+
+    #[test]
+    fn nothing_is_written_to_a_file_that_another_program_has_truncated() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut backend = Sled::open(dir.path()).unwrap();
+        let writes = FlatWrites::from([(vec![1], Some(vec![7; 2 * SEGMENT_BYTES]))]);
+        backend.write(&writes).unwrap();
+        for len in [SEGMENT_BYTES as u64 + 4_096, 4_096, 0] {
+            backend.file.set_len(len).unwrap();
+            assert!(backend.reclaim_space().is_err_and(|error| error.is_damage()), "{len}");
+            assert!(backend.write(&writes).is_err_and(|error| error.is_damage()), "{len}");
+            assert_eq!(backend.file.metadata().unwrap().len(), len);
+        }
     }
 
     #[test]
