@@ -54,7 +54,7 @@ fn name(worker: usize) -> String {
 
 /// Some things have the names of VMs, as in the manual. The upkeep must not take them for the leftovers of runs.
 fn thing(thing: usize) -> String {
-    let collection = if thing % 2 == 0 { "vms" } else { "t" };
+    let collection = if thing.is_multiple_of(2) { "vms" } else { "t" };
     format!("{collection}/{thing}")
 }
 
