@@ -13,9 +13,11 @@
 //! | [`inspection`] | what the doctor reads about another process |
 //! | [`machine`] | tells this host from its clones |
 //! | [`memory`] | the memory of the host, and huge pages |
+//! | [`private`] | files with secrets that only their user can read |
 //! | [`process`] | the resources that a process uses, and the name of this one |
 //! | [`signals`] | signals, and the terminal that sends them |
 //! | [`sockets`] | the owners of ports, sockets that are found by name, and waiting for many sockets |
+//! | [`users`] | the user at the other end of a TCP connection |
 
 pub mod clock;
 pub mod descendants;
@@ -24,9 +26,11 @@ pub mod foreign;
 pub mod inspection;
 pub mod machine;
 pub mod memory;
+pub mod private;
 pub mod process;
 pub mod signals;
 pub mod sockets;
+pub mod users;
 
 const IS_PORTABLE: bool = cfg!(portable);
 

@@ -1,0 +1,98 @@
+//! Files in `~/.folkmoot` that only their user can read. Where [the user of a connection](crate::users) cannot be
+//! found, a program proves its user by knowing the secret in such a file.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use rustix::process::geteuid;
+use tempfile::NamedTempFile;
+
+/// The path of such a file. It need not exist.
+#[derive(Debug, Clone)]
+pub struct PrivateFile(PathBuf);
+
+impl PrivateFile {
+    /// The key that all nodes of this user use in place of a cluster key.
+    pub fn of_peers() -> io::Result<Self> {
+        Self::named("peers")
+    }
+
+    /// The secret of the API on this port of loopback. It is valid only while its node has the port.
+    pub fn of_port(port: u16) -> io::Result<Self> {
+        Self::named(&port.to_string())
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub fn read(&self) -> io::Result<String> {
+        self.check_dir()?;
+        fs::read_to_string(&self.0)
+    }
+
+    /// Replaces the file in one step.
+    pub fn write(&self, secret: &str) -> io::Result<()> {
+        self.draft(secret)?.persist(&self.0)?;
+        Ok(())
+    }
+
+    /// Writes the file unless it exists. If several processes do this at once, all of them then read the same secret.
+    pub fn write_if_missing(&self, secret: &str) -> io::Result<()> {
+        match self.draft(secret)?.persist_noclobber(&self.0) {
+            Err(failure) if failure.error.kind() != ErrorKind::AlreadyExists => Err(failure.error),
+            _ => Ok(()),
+        }
+    }
+
+    fn named(name: &str) -> io::Result<Self> {
+        let home = std::env::home_dir().filter(|home| home.is_absolute());
+        let home = home.ok_or_else(|| io::Error::other("this user has no home directory: set HOME"))?;
+        Ok(Self(home.join(".folkmoot").join(name)))
+    }
+
+    fn dir(&self) -> &Path {
+        self.0.parent().unwrap_or(&self.0)
+    }
+
+    fn draft(&self, secret: &str) -> io::Result<NamedTempFile> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
+        self.check_dir()?;
+        let mut draft = NamedTempFile::new_in(self.dir())?;
+        draft.write_all(secret.as_bytes())?;
+        draft.as_file().sync_all()?;
+        Ok(draft)
+    }
+
+    fn check_dir(&self) -> io::Result<()> {
+        let dir = fs::metadata(self.dir())?;
+        if dir.uid() != geteuid().as_raw() || dir.mode() & 0o077 != 0 {
+            return Err(io::Error::other(format!("other users have access to {}: delete it", self.dir().display())));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn the_first_secret_stays_and_an_open_directory_is_refused() {
+        let home = tempfile::tempdir().unwrap();
+        let file = PrivateFile(home.path().join(".folkmoot/peers"));
+        file.write_if_missing("first").unwrap();
+        file.write_if_missing("second").unwrap();
+        assert_eq!(file.read().unwrap(), "first");
+        assert_eq!(fs::metadata(file.path()).unwrap().mode() & 0o777, 0o600);
+        file.write("third").unwrap();
+        assert_eq!(file.read().unwrap(), "third");
+
+        fs::set_permissions(file.dir(), fs::Permissions::from_mode(0o770)).unwrap();
+        assert!(file.read().is_err() && file.write("fourth").is_err());
+    }
+}
