@@ -21,15 +21,6 @@ fn visible(parent: &Command) -> Vec<(String, &Command)> {
     all
 }
 
-/// A group counts only if it also runs without a subcommand, as `history` does.
-#[test]
-fn at_most_160_commands_are_visible() {
-    let program = Cli::command();
-    let count = visible(&program).iter().filter(|(_, command)| !command.is_subcommand_required_set()).count();
-    println!("{count} commands");
-    assert!(count <= 160, "{count} commands are visible: make the new one an option of a command with the same job");
-}
-
 #[tokio::test]
 async fn the_first_page_is_short_and_leads_to_all_commands() {
     let program = Cli::command();

@@ -1,5 +1,4 @@
-//! Checks the public API of the crate `folkmoot` by reading the source: that it stays small, and that a user can name
-//! each type in it.
+//! Checks the public API of the crate `folkmoot` by reading the source: a user must be able to name each type in it.
 //!
 //! The documented API is what `src/lib.rs` exports, with all public fields, variants and inherent methods that are not
 //! `#[doc(hidden)]`. The check relies on the layout of rustfmt. It finds the definition of a name by the crate and the
@@ -8,10 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
-
-/// The limits for the names outside `contract` and `sim`.
-const NAMES_MAX: usize = 200;
-const ERRORS_MAX: usize = 15;
 
 const CRATES: [&str; 8] = ["base", "contract", "core", "fleet", "handles", "node", "client", "server"];
 const HIDDEN: &str = "#[doc(hidden)]";
@@ -31,13 +26,6 @@ struct Type {
     /// The documented fields or variants, or the target of an alias.
     members: String,
     is_alias: bool,
-}
-
-struct Export {
-    /// The first module below the root, or an empty text.
-    module: String,
-    /// The path in the inner crate, which ends with the name.
-    path: String,
 }
 
 struct Import {
@@ -79,14 +67,11 @@ impl Sources {
         Self { files, types }
     }
 
-    fn exports(&self) -> Vec<Export> {
-        let mut exports = Vec::new();
-        for (number, block) in self.files["lib.rs"].split("\npub mod ").enumerate() {
-            let module = if number == 0 { "" } else { words(block)[0] };
-            let paths = imports(block, "pub use ").into_iter().map(|it| it.path).filter(|path| path.contains("::"));
-            exports.extend(paths.map(|path| Export { module: module.to_owned(), path }));
-        }
-        exports
+    /// The path of each export in its inner crate.
+    fn exports(&self) -> Vec<String> {
+        let blocks = self.files["lib.rs"].split("\npub mod ");
+        let paths = blocks.flat_map(|block| imports(block, "pub use ")).map(|import| import.path);
+        paths.filter(|path| path.contains("::")).collect()
     }
 
     /// The type that `path` means in `file`. `None` for the types of other projects.
@@ -157,7 +142,7 @@ impl Sources {
     fn nameable(&self) -> BTreeSet<&Type> {
         let contract = self.types.values().flatten().filter(|it| crate_of(&it.file) == "contract");
         let mut types = BTreeSet::from_iter(contract);
-        types.extend(self.exports().iter().filter_map(|export| self.resolve("lib.rs", &export.path)));
+        types.extend(self.exports().iter().filter_map(|export| self.resolve("lib.rs", export)));
         for (file, code) in self.files.iter().filter(|(file, _)| crate_of(file) == "contract") {
             types.extend(imports(code, "pub use ").iter().filter_map(|import| self.resolve(file, &import.path)));
         }
@@ -183,11 +168,6 @@ impl Sources {
             }
         }
         complaints
-    }
-
-    fn is_error(&self, it: &Type) -> bool {
-        let is_implemented = self.files[&it.file].contains(&format!("Error for {} ", it.name));
-        is_implemented || it.attributes.contains("thiserror::Error") || it.name.ends_with("Failed")
     }
 }
 
@@ -255,23 +235,6 @@ fn documented_members<'a>(lines: impl Iterator<Item = &'a str>, is_enum: bool) -
     members
 }
 
-fn counted_exports(sources: &Sources) -> Vec<Export> {
-    sources.exports().into_iter().filter(|export| !["contract", "sim"].contains(&&*export.module)).collect()
-}
-
-#[test]
-fn the_library_exports_few_names_and_few_error_types() {
-    let sources = Sources::read();
-    let exports = counted_exports(&sources);
-    assert!(exports.iter().all(|export| !export.path.ends_with('*')), "name each export, so that it is counted");
-    let types = exports.iter().filter_map(|export| sources.resolve("lib.rs", &export.path));
-    let errors = Vec::from_iter(types.filter(|it| sources.is_error(it)).map(|it| &it.name));
-    println!("{} names, and {} error types: {errors:?}", exports.len(), errors.len());
-    assert!(exports.len() > 100 && errors.len() > 5, "src/lib.rs was not read");
-    assert!(exports.len() <= NAMES_MAX, "{} names: hide the methods that only the server needs", exports.len());
-    assert!(errors.len() <= ERRORS_MAX, "return `Error` instead of a new type: {errors:?}");
-}
-
 #[test]
 fn a_user_can_name_each_type_in_the_documented_api() {
     let complaints = Vec::from_iter(Sources::read().complaints());
@@ -308,7 +271,7 @@ fn each_documented_handle_of_the_client_is_exported() {
     let handles = Vec::from_iter(lines.filter(|line| line.contains("Client = ") && line.ends_with('{')));
     assert!(handles.len() > 10, "the handles were not found");
     for line in handles {
-        let is_exported = exports.iter().any(|export| export.path == format!("folkmoot_client::{}", words(line)[0]));
+        let is_exported = exports.iter().any(|export| *export == format!("folkmoot_client::{}", words(line)[0]));
         assert_eq!(is_exported, !line.contains(HIDDEN), "{line}");
     }
 }

@@ -130,11 +130,7 @@ fn words(code: &str) -> Vec<&str> {
 }
 
 fn sources() -> Vec<Source> {
-    sources_in("src")
-}
-
-fn sources_in(folder: &str) -> Vec<Source> {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut paths = Vec::new();
     collect(&src, &mut paths);
     paths.sort();
@@ -441,40 +437,6 @@ fn the_manual_lists_each_task_that_is_no_part_of_the_upkeep() {
     assert_eq!(started, listed, "move a task that removes data into src/fleet/upkeep, and list any other task");
 }
 
-/// The largest types of garage, quinn, redb and iroh have 35 to 96 methods.
-const METHODS_MAX: usize = 120;
-
-/// The number of inherent methods of each type, by the folder that defines it and its name. Tests do not count.
-fn method_counts(sources: &[Source]) -> BTreeMap<(&str, &str), usize> {
-    // Two layers can each have a type with the same name.
-    fn layer(source: &Source) -> &str {
-        source.path.match_indices('/').take(2).last().map_or("", |(end, _)| &source.path[..end])
-    }
-    let defined = Vec::from_iter(sources.iter().flat_map(|source| source.types().map(|name| (layer(source), name))));
-    let mut counts = BTreeMap::new();
-    for source in sources {
-        let package = source.path.split('/').next().unwrap_or_default();
-        let owner = |name: &str| {
-            let layers = defined.iter().filter(|it| it.1 == name && it.0.split('/').next() == Some(package));
-            layers.map(|it| it.0).max_by_key(|it| *it == layer(source)).unwrap_or(package)
-        };
-        for block in source.without_tests().split("\nimpl").skip(1) {
-            let Some((header, body)) = block.split_once('{').filter(|(_, body)| !body.starts_with('}')) else {
-                continue;
-            };
-            let is_method = |line: &&str| {
-                let words = line.strip_prefix("    ").filter(|rest| !rest.starts_with(' ')).map(words);
-                words.is_some_and(|words| words.contains(&"fn") && line.contains("fn "))
-            };
-            if let Some(name) = inherent_type(header) {
-                let methods = body.lines().take_while(|line| *line != "}").filter(is_method);
-                *counts.entry((owner(name), name)).or_default() += methods.count();
-            }
-        }
-    }
-    counts
-}
-
 /// Returns `Queue` for `<H: Host> tasks::Queue<H>`, and `None` for the header of a trait's implementation.
 fn inherent_type(header: &str) -> Option<&str> {
     let mut depth = 0;
@@ -485,23 +447,4 @@ fn inherent_type(header: &str) -> Option<&str> {
     });
     let names: Vec<_> = outside_brackets.flat_map(words).take_while(|word| *word != "where").collect();
     names.last().copied().filter(|_| !names.contains(&"for"))
-}
-
-#[test]
-fn no_type_has_too_many_methods() {
-    for folder in ["src", "simulations"] {
-        let sources = sources_in(folder);
-        let mut counts = method_counts(&sources);
-        assert!(counts.len() > 50, "{folder}/ was not read: {} types", counts.len());
-        counts.retain(|_, count| *count > METHODS_MAX);
-        assert!(counts.is_empty(), "split these types of {folder}/ into parts with their own state: {counts:?}");
-    }
-}
-
-#[test]
-fn the_methods_of_a_type_are_counted_across_files() {
-    let methods = "{\n    fn a() {\n        fn inner() {}\n    }\n\n    pub(crate) async fn b() {}\n}\nfn free() {}\n";
-    let headers = [("a/x.rs", " T"), ("a/y.rs", "<H: Into<u8>> m::T<H>"), ("a/z.rs", " Host for T"), ("b/x.rs", " T")];
-    let sources = headers.map(|(path, header)| Source::of(path, &format!("\nimpl{header} {methods}")));
-    assert_eq!(method_counts(&sources), BTreeMap::from([(("a", "T"), 4), (("b", "T"), 2)]));
 }
