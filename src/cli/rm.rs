@@ -11,7 +11,7 @@ use futures::{StreamExt, stream};
 use serde_json::json;
 
 use crate::deletion::{confirm, count_with_examples};
-use crate::selection::Documents;
+use crate::selection::{Documents, quoted};
 use crate::write::{WriteFlags, describe};
 
 /// Deletions that run at the same time share a write to the disk.
@@ -25,11 +25,11 @@ Examples:
   folkmoot rm vms/vm-1
   folkmoot ls 'notes/draft-*'          # shows what the next command deletes
   folkmoot rm 'notes/draft-*'          # says how many, and asks
-  folkmoot rm notes/ --force           # does not ask, as a script needs it
+  folkmoot rm 'notes/*' --force        # does not ask, as a script needs it
   folkmoot rm \"=notes/$id\"             # in a script: one document, whatever $id is
 
-`notes/` selects the WHOLE collection, and so does \"notes/$id\" if $id is empty. With = in front,
-an empty id is an error. In Folkmoot's own collections, `rm` takes only one document at a time.
+With --force, a name must not end with a slash, because \"notes/$id\" would delete the whole collection
+if $id is empty. In Folkmoot's own collections, `rm` takes only one document at a time.
 
 The command first lists the names, and then deletes them one by one. It deletes a listed document
 even if somebody has changed it or created it again since. Documents with other names stay.")]
@@ -56,6 +56,14 @@ pub async fn rm(RmArgs { documents, force, flags }: RmArgs, output: Output) -> R
     }
     let (collection, start) = documents.in_one_collection("rm")?;
     check_not_builtin(collection)?;
+    if force && documents.ends_with_slash() {
+        return Err(Error::Usage(format!(
+            "{}, and may be a name whose id is an empty variable. Nothing was changed. To delete all these documents, \
+             end with a star: {}",
+            extent(&documents, collection),
+            quoted(&format!("{documents}*"))
+        )));
+    }
     let names = list(&client, &documents, collection, start).await?;
     if names.is_empty() {
         return Err(Error::Nothing(format!("`{documents}` selects no document: `folkmoot ls` lists the collections")));
@@ -63,9 +71,10 @@ pub async fn rm(RmArgs { documents, force, flags }: RmArgs, output: Output) -> R
     // Ask even for one document, because `rm "jobs/$id"` selects the collection if the variable is empty.
     if !force {
         let plan = format!("{}: this would delete {}", extent(&documents, collection), count_with_examples(&names));
+        let all = if documents.ends_with_slash() { "end with a star, and add --force" } else { "add --force" };
         let advice = format!(
             "To delete one document in a script, write \"={collection}/$id\", which fails if $id is empty. To delete \
-             all that are selected, add --force"
+             all that are selected, {all}"
         );
         confirm(&plan, &advice, output)?;
     }

@@ -120,6 +120,11 @@ impl Documents {
         matches!(self.form, Form::Pattern(_))
     }
 
+    /// True if the text is what `"jobs/$id"` becomes when the variable is empty.
+    pub fn ends_with_slash(&self) -> bool {
+        self.address().is_none() && self.text.ends_with('/')
+    }
+
     /// The text with which all selected names begin.
     pub fn start(&self) -> &str {
         match &self.form {

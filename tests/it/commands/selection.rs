@@ -138,7 +138,8 @@ async fn the_same_text_selects_the_same_documents_in_every_command() {
         }
     }
     for (text, selected) in cases {
-        for line in [format!("rm {text} --force"), format!("restore {text} --at {start} --force")] {
+        let star = if text.ends_with('/') { "*" } else { "" };
+        for line in [format!("rm {text}{star} --force"), format!("restore {text} --at {start} --force")] {
             cli(node, &line).await.ok();
             let left = names(&cli(node, "export p*").await);
             assert_eq!(&expected(&all) - &left, expected(selected), "{line}");
@@ -173,7 +174,7 @@ async fn a_script_deletes_many_documents_only_with_a_flag() {
     assert_eq!(node.http.list("prices").await.len(), 4);
     assert!(cli(node, &format!("restore prices/ --at {at} --yes")).await.ok().contains("3 deleted"));
     assert!(cli(node, "rm prices/").await.failed(2).contains("delete 1 document "));
-    assert_eq!(cli(node, "rm prices/ --force").await.ok(), "deleted 1 document\n");
+    assert_eq!(cli(node, "rm prices/* --force").await.ok(), "deleted 1 document\n");
 }
 
 #[tokio::test]
@@ -204,16 +205,18 @@ async fn rm_takes_only_one_document_of_a_built_in_collection() {
 }
 
 #[tokio::test]
-async fn rm_says_that_an_empty_id_selects_everything() {
+async fn rm_with_an_empty_id_deletes_nothing() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
     node.http.put("c/a/1", json!({})).await.ok();
     for (text, extent) in [("c/", "WHOLE collection"), ("c/a/", "WHOLE prefix")] {
         let ended = cli(node, &format!("rm {text}")).await;
         assert!(ended.failed(2).contains(extent) && ended.stderr.contains("=c/$id"), "{ended:?}");
+        let forced = cli(node, &format!("rm {text} --force")).await;
+        assert!(forced.failed(2).contains(&format!("'{text}*'")), "{forced:?}");
     }
     cli(node, "rm =c/ --force").await.failed(2);
-    assert_eq!(cli(node, "rm c/ --yes").await.ok(), "deleted 1 document\n");
+    assert_eq!(cli(node, "rm c/* --yes").await.ok(), "deleted 1 document\n");
 }
 
 #[tokio::test]
@@ -223,7 +226,7 @@ async fn rm_that_stops_says_how_many_documents_may_be_gone() {
         cluster[0].http.put(&format!("k/{id}"), json!({})).await.ok();
     }
     cluster[1].kill();
-    let ended = cli(&cluster[0], "rm k/ --force --durability replicas:2").await;
+    let ended = cli(&cluster[0], "rm k/* --force --durability replicas:2").await;
     assert_ne!(ended.code, Some(0));
     assert!(ended.stderr.contains("after deleting 0 documents. Up to 16 more may be deleted"), "{ended:?}");
     assert!(cluster[0].http.list("k").await.len() >= 20 - 16);
@@ -254,7 +257,7 @@ async fn the_advice_of_a_restore_works_in_a_script() {
         node.http.put(name, json!({})).await.ok();
     }
     let at = written_at(node, "cfg/app/a").await;
-    cli(node, "rm cfg/ --force").await.ok();
+    cli(node, "rm cfg/* --force").await.ok();
     for flag in ["--dry-run", "--yes"] {
         let ended = cli(node, &format!("restore cfg/app/ --at {at} {flag}")).await;
         let said = ended.failed(2);
