@@ -53,6 +53,22 @@ pub async fn of_service(client: &Client, name: &str) -> Result<Vec<InstanceStatu
     Ok(read(client, InstanceQuery { service: Some(name.to_owned()), ..InstanceQuery::default() }).await?.0)
 }
 
+/// Fails if this host has the service at another port under the default id. The user may mean a second instance.
+pub async fn check_is_only(client: &Client, service: &str, port: u16) -> Result<(), Error> {
+    let mut others = of_service(client, service).await?;
+    others.retain(|other| other.instance.id == service && other.instance.spec.port != port);
+    if others.is_empty() {
+        return Ok(());
+    }
+    let node = client.workers().own().await?.worker;
+    let Some(old) = others.iter().find(|other| Some(&other.instance.node) == node.as_ref()) else { return Ok(()) };
+    Err(Error::Usage(format!(
+        "this host already has an instance of {service}, at the port {}. Nothing was changed. To add a second one, give \
+         it its own --id. To replace the first, add --id {service}",
+        old.instance.spec.port
+    )))
+}
+
 /// Prints the list, and prints it again after each change.
 pub async fn watch(client: &Client, mut query: InstanceQuery, output: Output) -> Result<(), Error> {
     let mut shown = None;

@@ -222,7 +222,12 @@ pub async fn service(RemoteArgs { api, command }: RemoteArgs<ServiceCommand>, ou
     let client = api.client()?;
     match command {
         ServiceCommand::Add(args) => match args.port {
-            Some(port) => register(&client, args.instance(port), output).await,
+            Some(port) => {
+                if args.id.is_none() {
+                    instance::check_is_only(&client, &args.name, port).await?;
+                }
+                register(&client, args.instance(port), output).await
+            }
             None => define(&client, args.spec()?, output).await,
         },
         ServiceCommand::Ls(args) => list(&client, args, output).await,

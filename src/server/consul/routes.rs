@@ -29,7 +29,7 @@ use crate::http::permits::RequestPermit;
 use crate::http::problem::{Kind, Problem};
 use crate::http::serve::Api;
 use crate::http::via::Channel;
-use crate::resources::instances::{changed, check_instance, check_reader, register_as, started, visible};
+use crate::resources::instances::{changed, check_instance, check_reader, check_registration, started, visible};
 
 const INDEX: &str = "x-consul-index";
 const BODY: &[Accepted] = &[(JSON, OBJECT)];
@@ -118,7 +118,8 @@ async fn serve(
         ConsulRoute::Read(_) => {}
         ConsulRoute::Register => {
             let (service, id, spec) = registration::parse(body.json()?)?;
-            register_as(&api.node, &call.caller, (&service, &id), spec).await?;
+            check_registration(&api.node, &call.caller, &service, &id)?;
+            instances.replace(&service, &id, spec).await?;
         }
         ConsulRoute::Deregister(id) => {
             let own = call.found(instances.own(id), "service", id)?;

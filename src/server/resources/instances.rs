@@ -35,7 +35,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/instances/{service}/{id}", "registerInstance", register)
         .needs(Role::Write, Subject::Handler)
         .needs_no_key()
-        .description("Registers an instance on this node, or replaces its instance with this id.")
+        .description("Registers an instance on this node, or replaces the service's instance with this id.")
         .problems_of(WRITES);
     api.on("DELETE /v1/instances/{service}/{id}", "removeInstance", remove)
         .needs(Role::Write, Subject::Handler)
@@ -89,20 +89,14 @@ pub(crate) fn visible(
 }
 
 /// A registration also needs access to the instance that it replaces, and to the service that it joins.
-pub(crate) async fn register_as(
-    node: &Node,
-    caller: &Caller,
-    (service, id): (&str, &str),
-    spec: InstanceSpec,
-) -> HandlerResult<Instance> {
+pub(crate) fn check_registration(node: &Node, caller: &Caller, service: &str, id: &str) -> HandlerResult<()> {
     let check = |service: &str| caller.check_document(&format!("{INSTANCES}/{service}/{}/{id}", node.name()));
     check(service)?;
     // Discovery ignores the case of a name, but the scope of a token does not.
     if !caller.has_collection(INSTANCES) {
         node.instances().spellings(service).iter().try_for_each(|spelling| check(spelling))?;
     }
-    node.instances().own(id).iter().try_for_each(|old| check_instance(caller, old))?;
-    Ok(node.instances().register(service, id, spec).await?)
+    node.instances().own(id).iter().try_for_each(|old| check_instance(caller, old))
 }
 
 /// Waits a moment if the node has just started.
@@ -158,7 +152,8 @@ async fn register(req: ApiRequest, spec: InstanceSpec) -> HandlerResult<Instance
         let cause = "clients cannot connect to the port 0: register the port on which the program listens";
         return Err(ServiceError::Instance(cause.to_owned()).into());
     }
-    register_as(&req.node, &req.caller, (req.name(), req.second_name()), spec).await
+    check_registration(&req.node, &req.caller, req.name(), req.second_name())?;
+    Ok(req.node.instances().register(req.name(), req.second_name(), spec).await?)
 }
 
 async fn remove(req: ApiRequest) -> HandlerResult<Instance> {

@@ -256,3 +256,19 @@ async fn an_instance_needs_a_port() {
     let refused = cli(&cluster[0], "service add web --port 0").await;
     assert!(refused.code != Some(0) && refused.stderr.contains("the port 0"), "{refused:?}");
 }
+
+#[tokio::test]
+async fn a_second_instance_replaces_the_first_only_on_request() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    cli(node, "service add web --port 80").await.ok();
+    cli(node, "service add web --port 80 --tag eu").await.ok();
+    assert!(cli(node, "service add web --port 81").await.failed(2).contains("--id web"));
+    let refused = cli(node, "service add db --port 82 --id web").await;
+    assert!(refused.code != Some(0) && refused.stderr.contains("another service"), "{refused:?}");
+    let port = async || node.http.get("/v1/instances?service=web").await.ok()["items"][0]["endpoint"].to_string();
+    assert!(port().await.contains(":80"));
+
+    cli(node, "service add web --port 81 --id web").await.ok();
+    assert!(port().await.contains(":81"));
+}

@@ -94,8 +94,23 @@ impl Instances {
         run_blocking(move || drop(instances.catalog())).await;
     }
 
-    /// Registers an instance on this node, or replaces its instance with this id.
+    /// Registers an instance on this node, or replaces the service's instance with this id. All services of a node
+    /// share the ids, so this fails if another service has it.
     pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, Error> {
+        if self.own(id).is_some_and(|old| !old.service.eq_ignore_ascii_case(service)) {
+            // The caller may have no access to the other service, so the error does not name it.
+            let cause = format!(
+                "another service has an instance with the id `{id}` on this node: choose another id, or remove that \
+                 instance with `folkmoot service rm`"
+            );
+            return Err(ServiceError::Instance(cause).into());
+        }
+        self.replace(service, id, spec).await
+    }
+
+    /// Like [`Instances::register`], but also replaces the instance of another service, as Consul does.
+    #[doc(hidden)]
+    pub async fn replace(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, Error> {
         let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
