@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::document::{Address, Write};
 
-use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Position, Priority, plan_send};
+use folkmoot_fleet::messages::{Delivery, Inbox, MessageError, OutgoingMessage, Position, Priority, plan_send};
 
 use super::driver::Driver;
 use super::oracle::ledger::GlobalDot;
@@ -17,7 +17,7 @@ use super::world::World;
 
 /// A mailbox keeps few messages, so that a short run fills it.
 const KEPT_MAX: usize = 12;
-/// The last receiver rarely reads, so its mailbox overflows. The others are in the group.
+/// The last receiver rarely reads, so its mailbox fills up. The others are in the group.
 const RECEIVERS: usize = 3;
 const GROUP: &str = "builders";
 const RECIPIENTS: [&str; 5] = ["r0", "r1", "r2", "group:builders", "all"];
@@ -101,8 +101,15 @@ impl Messages {
         durability: Durability,
     ) -> Option<(String, (String, GlobalDot))> {
         let world = &mut driver.world;
-        let sending = match plan_send(world.hosts[home].replica()?, outgoing, KEPT_MAX, world.now(home)) {
+        let replica = world.hosts[home].replica()?;
+        let sending = match plan_send(replica, outgoing, KEPT_MAX, world.now(home)) {
             Ok(sending) => sending,
+            Err(MessageError::MailboxFull { .. }) => {
+                let verdict = self.history.check_refusal(replica, outgoing, KEPT_MAX);
+                world.probes.reached(Probe::MessageRefused);
+                world.record_verdict(home, verdict);
+                return None;
+            }
             Err(error) => {
                 world.record_verdict(home, wrong("messages", format!("a valid message is refused: {error}")));
                 return None;

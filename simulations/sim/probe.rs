@@ -154,6 +154,7 @@ probes! {
     MessageReceived, "a receiver acknowledges a message";
     MessageRepeated, "a node recognises a repeated message by its id";
     MessageCopied, "a node writes a repeated message again, because it lacks the first copy";
+    MessageRefused, "the full mailbox of one receiver refuses a message";
     MessageDropped, "a full mailbox drops a message, and tells the sender";
     DropNoticed, "a receiver learns that a full mailbox dropped messages";
     MessageExpired, "a node removes expired messages";

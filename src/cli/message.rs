@@ -17,7 +17,8 @@ use crate::shared_args::{IdempotencyKeyArg, RemoteArgs};
 /// Send messages to one worker or agent, to a group, or to all.
 ///
 /// A receiver gets its messages at any node, also after it was offline. It gets them until it acknowledges them. A
-/// mailbox keeps 1,000 messages of each priority. If it drops one, the sender and the receiver are told.
+/// mailbox keeps 1,000 messages of each priority. Then that of one receiver refuses new ones, whereas that of a group
+/// drops its oldest, and tells the sender and the receivers.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

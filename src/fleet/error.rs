@@ -151,6 +151,7 @@ impl Classified for MessageError {
     fn error_kind(&self) -> ErrorKind {
         match self {
             Self::Full | Self::TooManyWatches(_) => ErrorKind::Unavailable,
+            Self::MailboxFull { .. } => ErrorKind::WrongState,
             Self::Write(error) => error.error_kind(),
             _ => ErrorKind::Invalid,
         }

@@ -1,5 +1,5 @@
 //! No message is lost, none is shown again to a receiver that acknowledged it, and the messages of one sender and
-//! priority keep their order. If a full mailbox drops a message, a sender and the receiver both learn of it.
+//! priority keep their order. Only a shared mailbox drops a message, and a sender and the receiver both learn of it.
 //!
 //! These promises have exceptions:
 //!
@@ -86,6 +86,9 @@ impl MessageHistory {
         let receiver = self.receivers.entry(inbox.name.clone()).or_default();
         let message = match delivery {
             Delivery::Message(message) => message,
+            Delivery::Dropped(dropped) if matches!(dropped.to, Recipient::One(_)) => {
+                return wrong(ORACLE, format!("the mailbox of {name} has dropped an unread message"));
+            }
             Delivery::Dropped(dropped) => {
                 receiver.notices_us.insert((dropped.to.clone(), dropped.priority), now_us);
                 let is_cause = |sent: &Sent| {
@@ -117,6 +120,17 @@ impl MessageHistory {
             return wrong(ORACLE, format!("{name} gets the message {index} after {last}, which its sender sent later"));
         }
         *last = index.max(*last);
+        Ok(())
+    }
+
+    /// Checks that only the mailbox of one receiver refuses a message, and only while it has `kept_max` others.
+    pub fn check_refusal(&self, replica: &Replica, refused: &OutgoingMessage, kept_max: usize) -> Verdict {
+        let lane = (&refused.to, refused.priority);
+        let others = self.sent.iter().filter(|sent| (&sent.outgoing.to, sent.outgoing.priority) == lane);
+        let kept = others.flat_map(|sent| &sent.copies).filter(|(name, _)| replica.state().is_visible(name)).count();
+        if kept < kept_max || !matches!(refused.to, Recipient::One(_)) {
+            return wrong(ORACLE, format!("the mailbox {} refuses a message while it has {kept}", refused.to));
+        }
         Ok(())
     }
 

@@ -427,9 +427,8 @@ fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
 #[test]
 #[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_messages_are_found() {
-    let of_messages =
-        [Mutant::MessageOvertakes, Mutant::LateMessageSkipped, Mutant::PositionIgnored, Mutant::DropUntold];
-    for mutant in of_messages {
+    use Mutant::{DropUntold, LateMessageSkipped, MessageOvertakes, PositionIgnored, UnreadDropped};
+    for mutant in [MessageOvertakes, LateMessageSkipped, PositionIgnored, DropUntold, UnreadDropped] {
         check_found("messages-arrive", mutant, "messages");
     }
 }

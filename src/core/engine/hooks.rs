@@ -221,6 +221,7 @@ mutants! {
     LateMessageSkipped, "late-message-skipped", "a position has one number for a mailbox, not one for each writer";
     PositionIgnored, "position-ignored", "a node ignores the position that a receiver presents";
     DropUntold, "drop-untold", "a full mailbox drops a message, and leaves no notice for the receiver";
+    UnreadDropped, "unread-dropped", "the full mailbox of one receiver drops an unread message";
     FailuresAddedUp, "failures-added-up", "a node that takes over a service continues the failure count of another";
     StandbyTrusted, "standby-trusted", "a standby counts failures although it has never reached the service";
     ChecksSkipped, "checks-skipped", "a node checks a service only at every second interval";

@@ -183,6 +183,17 @@ pub enum MessageError {
          was changed"
     )]
     Full,
+    /// The mailbox of one receiver is full of unread messages of this priority.
+    #[error(
+        "the mailbox of `{receiver}` is full with {KEPT_MAX} unread messages of the priority {priority}: send again when \
+         the receiver has acknowledged some, as `folkmoot message ls --ack` does; nothing was changed"
+    )]
+    MailboxFull {
+        /// The name of the receiver.
+        receiver: String,
+        /// The priority of the refused message.
+        priority: Priority,
+    },
     /// A name does not make a valid address of a document.
     #[error("{0}; nothing was changed")]
     Address(#[from] AddressError),

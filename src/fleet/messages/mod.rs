@@ -10,7 +10,8 @@
 //!    in `ARCHITECTURE.md`), and those messages have lower numbers.
 //! 2. A node gets the messages of a stream in order and without gaps. So one number for each stream says what a
 //!    receiver has acknowledged. A late message from the other side of a partition is in another stream.
-//! 3. If a full mailbox drops a message, a *notice* takes its place in the stream.
+//! 3. The full mailbox of one receiver refuses the sender. A shared one drops its oldest message, and a *notice* takes
+//!    its place in the stream.
 //!
 //! | file | purpose |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Plans the writes that put a message into its mailbox, and that drop old messages if the mailbox is full. The caller
+//! Plans the writes that put a message into its mailbox, and that make room if the mailbox is full. The caller
 //! must apply the writes as one transaction, before it releases the replica's lock.
 
 use std::collections::BTreeMap;
@@ -11,14 +11,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Envelope, MessageKey, NUMBER, TTL_MS};
 use super::message::{MESSAGES_MAX, MessageError, OutgoingMessage, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
-use super::position::{NUMBER_MAX, Position};
+use super::position::NUMBER_MAX;
 use super::reading::stored_position;
 
 /// One send drops at most this many messages. A mailbox can be over its limit by more than one, because nodes send
 /// concurrently.
 const DROPS_MAX: usize = 64;
 
-/// The plan for sending one message: the writes to apply, and the older messages that they drop from a full mailbox.
+/// The plan for sending one message: the writes to apply, and the older messages that they drop from a shared mailbox.
 #[derive(Clone, Debug, Default)]
 pub struct SendPlan {
     /// Identifies the message.
@@ -64,7 +64,7 @@ pub fn plan_send(
         writes.push((Address::parse(expired.name)?, Write::Delete));
     }
     let mut sending = SendPlan { id, writes, dropped: Vec::new() };
-    sending.make_room(replica, outgoing, &kept, kept_max, now)?;
+    sending.make_room(replica, outgoing, kept, kept_max, now)?;
     Ok(sending)
 }
 
@@ -89,34 +89,82 @@ fn next_number(replica: &Replica, counter: &Address, now: Now) -> u64 {
     (last.unwrap_or_default() + 1).max(now.wall_ms.min(NUMBER_MAX / 2))
 }
 
+/// Without the wall clock, an age is never too high.
+fn has_surely_expired(replica: &Replica, entry: &MessageKey<'_>, now: Now) -> bool {
+    entry.is_expired(replica, Now { wall_ms: 0, ..now })
+}
+
 impl SendPlan {
-    /// Drops acknowledged messages first, and then the oldest ones. So each stream loses only its first messages.
     fn make_room(
         &mut self,
         replica: &Replica,
         outgoing: &OutgoingMessage,
-        kept: &[MessageKey<'_>],
+        kept: Vec<MessageKey<'_>>,
         kept_max: usize,
         now: Now,
     ) -> Result<(), MessageError> {
-        let (notices, mut messages): (Vec<&MessageKey<'_>>, Vec<_>) = kept.iter().partition(|entry| entry.is_notice());
-        let excess = (messages.len() + 1).saturating_sub(kept_max).min(DROPS_MAX);
-        if excess == 0 {
+        let (notices, mut messages): (Vec<_>, Vec<_>) = kept.into_iter().partition(MessageKey::is_notice);
+        if messages.len() < kept_max {
             return Ok(());
         }
-        // Nobody knows who reads a shared mailbox.
-        let acknowledged = match &outgoing.to {
-            Recipient::One(name) => stored_position(replica, outgoing.task.as_deref(), name),
-            _ => Position::default(),
+        messages.sort_by_key(|entry| entry.number);
+        // Nobody knows who reads a shared mailbox, so no acknowledgement can free it.
+        let Recipient::One(receiver) = &outgoing.to else {
+            return self.drop_oldest(replica, outgoing, &messages, &notices, kept_max, now);
         };
-        let is_unread = |entry: &MessageKey<'_>| acknowledged.number(entry.offset().stream) < entry.number;
-        messages.sort_by_cached_key(|entry| (is_unread(entry), entry.number));
+        match self.clear_read(replica, outgoing, receiver, &messages, kept_max, now) {
+            // A report has no sender who could try again, and its conflict stays in the list anyway.
+            Err(MessageError::MailboxFull { .. })
+                if outgoing.is_report() || planted(replica, Mutant::UnreadDropped) =>
+            {
+                self.drop_oldest(replica, outgoing, &messages, &notices, kept_max, now)
+            }
+            cleared => cleared,
+        }
+    }
+
+    /// Deletes the acknowledged and expired messages of one receiver. Unread ones stay, even above the limit.
+    fn clear_read(
+        &mut self,
+        replica: &Replica,
+        outgoing: &OutgoingMessage,
+        receiver: &str,
+        messages: &[MessageKey<'_>],
+        kept_max: usize,
+        now: Now,
+    ) -> Result<(), MessageError> {
+        let acknowledged = stored_position(replica, outgoing.task.as_deref(), receiver);
+        let needed = (messages.len() + 1).saturating_sub(kept_max);
+        let (read, unread): (Vec<_>, Vec<_>) =
+            messages.iter().partition(|entry| acknowledged.number(entry.offset().stream) >= entry.number);
+        // Only the document says whether a message has expired, so the acknowledged ones come first.
+        let expired = unread.into_iter().filter(|entry| has_surely_expired(replica, entry, now));
+        let spare: Vec<MessageKey<'_>> = read.into_iter().chain(expired).take(needed).collect();
+        if spare.len() < needed {
+            return Err(MessageError::MailboxFull { receiver: receiver.to_owned(), priority: outgoing.priority });
+        }
+        for entry in spare.into_iter().take(DROPS_MAX) {
+            self.writes.push((Address::parse(entry.name)?, Write::Delete));
+        }
+        Ok(())
+    }
+
+    /// Drops the oldest messages, so that each stream loses only its first ones, and leaves a notice in their place.
+    fn drop_oldest(
+        &mut self,
+        replica: &Replica,
+        outgoing: &OutgoingMessage,
+        messages: &[MessageKey<'_>],
+        notices: &[MessageKey<'_>],
+        kept_max: usize,
+        now: Now,
+    ) -> Result<(), MessageError> {
+        let excess = (messages.len() + 1).saturating_sub(kept_max).min(DROPS_MAX);
         let mut last_dropped: BTreeMap<&str, u64> = BTreeMap::new();
-        for entry in messages.into_iter().take(excess) {
+        for entry in messages.iter().take(excess) {
             self.writes.push((Address::parse(entry.name)?, Write::Delete));
             let Some(document) = replica.state().document(entry.name) else { continue };
-            // Without the wall clock, an age is never too high.
-            if is_unread(entry) && !entry.is_expired(replica, Now { wall_ms: 0, ..now }) {
+            if !has_surely_expired(replica, entry, now) {
                 self.dropped.extend(layout::envelope(document).map(|message| message.id));
                 last_dropped.insert(entry.stream, entry.number);
             }

@@ -75,36 +75,74 @@ fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
     assert!(bob.plan_acknowledgement(net.replica(0), &early).unwrap().is_none());
 }
 
+fn is_refused(net: &TestCluster, node: usize, to: &str) -> bool {
+    let planned = plan_send(net.replica(node), &draft("ada", to, "refused"), KEPT, net.now);
+    planned.err() == Some(MessageError::MailboxFull { receiver: to.to_owned(), priority: Priority::Normal })
+}
+
 #[test]
-fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
+fn the_full_mailbox_of_one_receiver_refuses_the_sender_until_a_message_is_acknowledged_or_expires() {
     let mut net = TestCluster::new(1);
     let bob = Inbox::of("bob");
-    let to_bob = |net: &mut TestCluster, id: &str| {
-        send(net, 0, OutgoingMessage { id: Some(id.into()), ..draft("ada", "bob", id) }).dropped
-    };
-    to_bob(&mut net, "1");
+    let outgoing = |id: &str| OutgoingMessage { id: Some(id.into()), ..draft("ada", "bob", id) };
+    send(&mut net, 0, outgoing("1"));
     let first = read(&net, 0, &bob, &Position::default()).next();
+    send(&mut net, 0, outgoing("2"));
+    send(&mut net, 0, OutgoingMessage { ttl_ms: Some(500), ..outgoing("3") });
+    assert!(is_refused(&net, 0, "bob"));
+    assert!(send(&mut net, 0, outgoing("2")).writes.is_empty(), "a repeat needs no room");
+
     acknowledge(&mut net, 0, &bob, &first);
-    assert_eq!(["2", "3", "4", "4"].map(|id| to_bob(&mut net, id).len()), [0; 4]);
-    assert_eq!(unread(&net, 0, &bob), ["2", "3", "4"]);
-    assert_eq!(["5", "6"].map(|id| to_bob(&mut net, id)), [["2"], ["3"]]);
-    assert_eq!(unread(&net, 0, &bob), ["dropped in bob", "4", "5", "6"]);
+    assert_eq!(send(&mut net, 0, outgoing("4")).dropped, [""; 0]);
+    assert!(is_refused(&net, 0, "bob"));
+    net.advance_time(800);
+    assert_eq!(send(&mut net, 0, outgoing("5")).dropped, [""; 0]);
+    assert_eq!(unread(&net, 0, &bob), ["2", "4", "5"]);
+}
+
+#[test]
+fn a_mailbox_that_both_sides_of_a_partition_have_filled_keeps_all_messages() {
+    let mut net = TestCluster::new(2);
+    let bob = Inbox::of("bob");
+    net.partition(&[0], &[1]);
+    for (node, body) in [(0, "1"), (0, "2"), (0, "3"), (1, "4"), (1, "5"), (1, "6")] {
+        send(&mut net, node, draft("ada", "bob", body));
+    }
+    net.heal();
+    net.settle();
+    assert!(is_refused(&net, 0, "bob"));
+    let page = read(&net, 0, &bob, &Position::default());
+    assert_eq!(bodies(&page), ["1", "2", "3", "4", "5", "6"]);
+
+    let (_, after_4) = page.deliveries().nth(3).unwrap();
+    acknowledge(&mut net, 0, &bob, &after_4);
+    send(&mut net, 0, draft("ada", "bob", "7"));
+    assert_eq!(unread(&net, 0, &bob), ["5", "6", "7"]);
+}
+
+#[test]
+fn a_full_shared_mailbox_drops_its_oldest_message_and_tells_both_sides() {
+    let mut net = TestCluster::new(1);
+    let dropped = ["1", "2", "3", "4", "5"]
+        .map(|id| send(&mut net, 0, OutgoingMessage { id: Some(id.into()), ..draft("ada", "all", id) }).dropped);
+    assert_eq!(dropped, [&[][..], &[], &[], &["1"], &["2"]]);
+    assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["dropped in all", "3", "4", "5"]);
 }
 
 #[test]
 fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
     let mut net = TestCluster::new(2);
     let bob = Inbox::of("bob");
-    for (to, body) in [("bob", "1"), ("all", "2"), ("bob", "3")] {
+    for (to, body) in [("all", "1"), ("bob", "2"), ("all", "3")] {
         send(&mut net, 0, draft("ada", to, body));
     }
     net.settle();
     net.partition(&[0], &[1]);
     for body in ["4", "5", "6"] {
-        send(&mut net, 0, draft("ada", "bob", body));
+        send(&mut net, 0, draft("ada", "all", body));
     }
     let page = read(&net, 0, &bob, &Position::default());
-    assert_eq!(bodies(&page), ["dropped in bob", "2", "4", "5", "6"]);
+    assert_eq!(bodies(&page), ["dropped in all", "2", "4", "5", "6"]);
     let (_, after_2) = page.deliveries().nth(1).unwrap();
     assert_eq!(bodies(&read(&net, 1, &bob, &after_2)), [""; 0]);
 }

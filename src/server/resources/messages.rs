@@ -45,11 +45,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .honours_key_with(|req, first| Box::pin(async move { Ok(sent(&req, first.into())) }))
         .description(
             "Sends a message to one receiver, to a group, or to all. A mailbox keeps 1,000 messages of each priority. \
-             If it is full, it drops its oldest message, and `dropped` names it.",
+             If that of one receiver is full of unread ones, the message is refused. A full shared mailbox drops its \
+             oldest message, and `dropped` names it.",
         )
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Sent>()
-        .problems(&[Kind::BadMessage, Kind::DoesNotFit, Kind::Frozen]);
+        .problems(&[Kind::BadMessage, Kind::MailboxFull, Kind::DoesNotFit, Kind::Frozen]);
     api.on("GET /v1/messages", "listMessages", list)
         .needs(Role::Read, Subject::Handler)
         .description(
@@ -186,6 +187,7 @@ impl From<MessageError> for Problem {
             MessageError::Write(error) => return error.into(),
             MessageError::TooManyWatches(_) => return WatchError::TooMany.into(),
             MessageError::Full => Kind::Busy,
+            MessageError::MailboxFull { .. } => Kind::MailboxFull,
             _ => Kind::BadMessage,
         };
         Self::new(kind, error.to_string())

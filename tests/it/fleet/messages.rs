@@ -64,33 +64,47 @@ async fn a_receiver_changes_sides_in_a_partition_and_gets_each_message_once() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_mailbox_keeps_a_thousand_messages_and_tells_both_sides_of_a_drop() {
-    let mut cluster = Cluster::start(1).await;
-    let http = cluster[0].http.clone();
-    http.post("/v1/messages", json!({ "to": "ash", "body": "urgent", "priority": "urgent" })).await.ok();
+async fn a_full_shared_mailbox_tells_both_sides_of_a_drop() {
+    let cluster = Cluster::start(1).await;
     for n in 0..1_000 {
-        let message = json!({ "to": "ash", "body": n, "id": n.to_string() });
-        assert_eq!(http.post("/v1/messages?durability=memory", message).await.ok()["dropped"], json!([]));
+        let message = json!({ "to": "all", "body": n, "id": n.to_string() });
+        cluster[0].http.post("/v1/messages?durability=memory", message).await.ok();
     }
     for _ in 0..2 {
-        let sent = cluster[0].cli(&["message", "send", "ash", "1000", "--idempotency-key", "k"]).await;
+        let sent = cluster[0].cli(&["message", "send", "all", "1000", "--idempotency-key", "k"]).await;
         assert!(!sent.ok().is_empty() && sent.stderr.contains("and dropped 0"), "{sent:?}");
     }
+    let listed = cluster[0].cli(&["message", "ls", "ash", "--limit", "2"]).await;
+    assert_eq!(listed.rows(), "normal\t-\tanonymous\tall\t1\n");
+    assert!(listed.stderr.contains("dropped normal messages that you missed"), "{listed:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_full_mailbox_of_one_receiver_refuses_the_sender_and_loses_nothing() {
+    let mut cluster = Cluster::start(1).await;
+    let http = cluster[0].http.clone();
+    for n in 0..1_000 {
+        http.post("/v1/messages?durability=memory", json!({ "to": "ash", "body": n })).await.ok();
+    }
+    assert_eq!(http.post("/v1/messages", json!({ "to": "ash", "body": 1_000 })).await.status, 409);
+    let refused = cluster[0].cli(&["message", "send", "ash", "1000"]).await;
+    assert!(refused.failed(5).contains("the mailbox of `ash` is full"), "{refused:?}");
+    http.post("/v1/messages", json!({ "to": "ash", "body": "urgent", "priority": "urgent" })).await.ok();
     cluster[0].kill();
     cluster.restart(0).await;
 
-    let listed = cluster[0].cli(&["message", "ls", "ash", "--limit", "3", "--ack"]).await;
-    assert_eq!(listed.rows(), "urgent\t-\tanonymous\tash\turgent\nnormal\t-\tanonymous\tash\t1\n");
-    assert!(listed.stderr.contains("dropped normal messages that you missed"), "{listed:?}");
+    let listed = cluster[0].cli(&["message", "ls", "ash", "--limit", "2", "--ack"]).await;
+    assert_eq!(listed.rows(), "urgent\t-\tanonymous\tash\turgent\nnormal\t-\tanonymous\tash\t0\n");
     let http = cluster[0].http.clone();
-    assert_eq!(send(&http, "ash", 1_001).await["dropped"], json!([]), "the receiver has acknowledged the oldest one");
+    assert_eq!(send(&http, "ash", 1_000).await["dropped"], json!([]));
     let mut rest = Vec::new();
     let mut page = json!({ "next": "", "more": true });
     while page["more"] == true {
         page = http.get(&format!("/v1/inboxes/ash?limit=1000&since={}", page["next"].as_str().unwrap())).await.ok();
         rest.extend(page["items"].as_array().unwrap().iter().map(|item| item["body"].as_u64().unwrap()));
     }
-    assert_eq!(rest, (2..=1_001).collect::<Vec<_>>());
+    assert_eq!(rest, (1..=1_000).collect::<Vec<_>>());
 }
 
 #[tokio::test]
