@@ -129,7 +129,7 @@ pub use folkmoot_contract::{Consistency, Durability};
 pub use folkmoot_fleet::write::Broken;
 pub use folkmoot_handles::{Collection, CollectionEvent, Handle, Written};
 #[cfg(feature = "node")]
-pub use folkmoot_node::{Builder, Node, Receipt, RunError, WriteId};
+pub use folkmoot_node::{Builder, LoopbackTrust, Node, Receipt, RunError, WriteId};
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use folkmoot_sim as sim;

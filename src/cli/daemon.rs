@@ -32,6 +32,17 @@ pub struct Orders {
     pub settings: Option<NodeSettings>,
 }
 
+/// The flags with which other parts of Folkmoot start a node. They are no settings.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct HiddenFlags {
+    /// Shorten the retentions that have no setting to minutes, so that a test can see their end.
+    #[arg(long, hide = true)]
+    short_retentions: bool,
+    /// Give a new cluster a key even if it listens only on loopback, so that `invite` works.
+    #[arg(long, hide = true)]
+    create_key: bool,
+}
+
 /// Runs a node until it gets a stop command, leaves its cluster, is refused as a member, or breaks. Calls `ready` when
 /// the API accepts requests. `restore` names a checkpoint, if the node starts from one.
 ///
@@ -40,7 +51,7 @@ pub async fn run(
     mut config: Config,
     encryption_key: Option<Secret>,
     mut restore: Option<CheckpointSource>,
-    short_retentions: bool,
+    hidden: HiddenFlags,
     ready: impl FnOnce(&Ready, &Node) + Send,
     orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
@@ -49,7 +60,7 @@ pub async fn run(
         let at_first = |line: &Ready, node: &Node| ready.take().into_iter().for_each(|ready| ready(line, node));
         let once = config.clone();
         let bound = &mut config.settings.api;
-        let run = run_once(once, &encryption_key, restore.take(), short_retentions, at_first, orders.clone(), bound);
+        let run = run_once(once, &encryption_key, restore.take(), hidden, at_first, orders.clone(), bound);
         match Box::pin(run).await {
             Err(RunError::Forgotten) => {}
             ended => return ended,
@@ -62,7 +73,7 @@ async fn run_once(
     Config { settings, given }: Config,
     encryption_key: &Option<Secret>,
     restore: Option<CheckpointSource>,
-    short_retentions: bool,
+    hidden: HiddenFlags,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
     bound: &mut SocketAddr,
@@ -86,7 +97,8 @@ async fn run_once(
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
     *bound = address;
     let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
-    let builder = setup.into_builder()?.faults_file(faults_file).short_retentions(short_retentions);
+    let builder = setup.into_builder()?.faults_file(faults_file);
+    let builder = builder.short_retentions(hidden.short_retentions).create_key(hidden.create_key);
     // The API must serve while the node joins: `status` shows the progress, and each read warns of the missing data.
     let builder = builder.join_wait(Duration::ZERO);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
@@ -95,7 +107,8 @@ async fn run_once(
         tracing::info!("the data directory and the checkpoints are encrypted");
     }
     if node.keys().has_key()
-        && settings.trust_loopback
+        && !hidden.create_key
+        && settings.trust_loopback.value != folkmoot_node::LoopbackTrust::Off
         && !settings.listen.iter().chain(&settings.advertise).any(|address| is_exposed(address))
     {
         tracing::warn!(

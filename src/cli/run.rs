@@ -71,9 +71,8 @@ pub struct RunArgs {
     /// Rotate this file when it is full. Stderr must append to it.
     #[arg(long, value_name = "FILE", hide = true)]
     pub rotate_log: Option<PathBuf>,
-    /// Shorten the retentions that have no setting to minutes, so that a test can see their end.
-    #[arg(long, hide = true)]
-    pub short_retentions: bool,
+    #[command(flatten)]
+    pub hidden: daemon::HiddenFlags,
 }
 
 pub async fn run(args: RunArgs, output: Output) -> Result<(), Error> {
@@ -121,7 +120,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
         node.data().supervisor().spawn("signals", TaskLifetime::UntilNodeStops, async { _ = signals.await });
         announce(ready, node, output);
     };
-    let ended = daemon::run(config, key, restore, args.short_retentions, on_ready, received).await;
+    let ended = daemon::run(config, key, restore, args.hidden, on_ready, received).await;
     log::flush();
     Ok(ended?)
 }
@@ -137,6 +136,12 @@ fn announce(ready: &Ready, running: &Node, output: Output) {
     let Ready { node, api, listen, .. } = ready;
     let text = || format!("folkmoot node {node} serves {api} and listens on {}", listen.join(" "));
     let _ = output.either(&Line { event: "ready", ready }, text);
+    // Under a service manager, stdout is the log, which must not get the secret.
+    if let Some(link) =
+        folkmoot_system::private::login_link(api).filter(|_| output.stdout_is_terminal() && !output.json)
+    {
+        let _ = output.line(format!("To open the dashboard, use this secret link: {link}"));
+    }
     if api.starts_with("https://") && !output.json {
         let _ = output.line("To connect a client from another host, run here: folkmoot token create NAME --role read");
     }

@@ -23,7 +23,7 @@ use crate::fleet::services::CheckSettings;
 use crate::recovery::checkpoints::{Schedule, Source};
 use crate::secret::Secret;
 use crate::store::{Cipher, StoreKind};
-use crate::{EmbeddingsEndpoint, Node, net};
+use crate::{EmbeddingsEndpoint, LoopbackTrust, Node, net};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
@@ -40,7 +40,8 @@ pub struct Builder {
     join_wait: Duration,
     swarm_key: Option<Secret>,
     insecure: bool,
-    trust_loopback: bool,
+    trust_loopback: LoopbackTrust,
+    creates_key: bool,
     chaos: bool,
     host_report: bool,
     embeddings: Option<EmbeddingsEndpoint>,
@@ -90,7 +91,8 @@ impl Node {
             join_wait: Duration::from_secs(10),
             swarm_key: None,
             insecure: false,
-            trust_loopback: true,
+            trust_loopback: LoopbackTrust::Own,
+            creates_key: false,
             chaos: false,
             host_report: false,
             embeddings: None,
@@ -222,10 +224,20 @@ impl Builder {
         self
     }
 
-    /// With `false`, the node needs a cluster key even if it listens only on loopback. Otherwise any user of this host
-    /// can join the cluster, and can then read and change everything.
-    pub fn trust_loopback(mut self, on: bool) -> Self {
-        self.trust_loopback = on;
+    /// Sets which users of this host can join without a cluster key. By default, these are the user of this process and
+    /// root. A server for the node has its own `Options`, with the same default.
+    ///
+    /// `true` is [`LoopbackTrust::On`]. `false` is [`LoopbackTrust::Off`], with which the node needs a cluster key even
+    /// if it listens only on loopback.
+    pub fn trust_loopback(mut self, trust: impl Into<LoopbackTrust>) -> Self {
+        self.trust_loopback = trust.into();
+        self
+    }
+
+    /// Gives a new cluster a key even if it listens only on loopback, so that it has a join string from the start.
+    #[doc(hidden)]
+    pub fn create_key(mut self, on: bool) -> Self {
+        self.creates_key = on;
         self
     }
 

@@ -92,7 +92,7 @@ pub use folkmoot_handles::{
 pub use handle::Node;
 pub use monitoring::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
 pub use monitoring::cluster::Cluster;
-pub use net::LinkFaults;
+pub use net::{LinkFaults, LoopbackTrust};
 pub use recovery::audit::{Audit, AuditError};
 pub use recovery::checkpoints::{
     Checkpoints, CheckpointsError, Export as CheckpointExport, Schedule, Source as CheckpointSource,

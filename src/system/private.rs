@@ -9,6 +9,22 @@ use std::path::{Path, PathBuf};
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
+use crate::users;
+
+/// The secret that a client sends in place of a token, if `api` is the URL of a node of this user that needs one. Read
+/// it for each request, because each start of the node makes a new one.
+///
+/// The name `localhost` does not count, because another user could have the same port of `::1`.
+pub fn secret_of(api: &str) -> Option<String> {
+    let port = api.strip_prefix("http://127.0.0.1:").filter(|_| !users::can_be_found())?;
+    PrivateFile::of_port(port.split('/').next()?.parse().ok()?).and_then(|file| file.read()).ok()
+}
+
+/// The link that logs a browser in to the dashboard at `api`, if that is necessary. It contains the secret.
+pub fn login_link(api: &str) -> Option<String> {
+    secret_of(api).map(|secret| format!("{api}/#login={secret}"))
+}
+
 /// The path of such a file. It need not exist.
 #[derive(Debug, Clone)]
 pub struct PrivateFile(PathBuf);

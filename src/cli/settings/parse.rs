@@ -10,6 +10,7 @@ use std::str::FromStr;
 use folkmoot_contract::has_secret;
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::TTL_MAX;
+use folkmoot_node::LoopbackTrust;
 use folkmoot_node::net::parse_listen_address;
 use folkmoot_terminal::local::on_off;
 use serde::Serialize;
@@ -89,6 +90,14 @@ pub fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
         "auto" => Ok(None),
         _ => on_off(text).map(Some).map_err(|error| format!("{error} nor `auto`")),
     }
+}
+
+pub fn loopback_trust(text: &str) -> Result<Parsed<LoopbackTrust>, String> {
+    let value = match text {
+        "own" => LoopbackTrust::Own,
+        _ => on_off(text).map_err(|error| format!("{error} nor `own`"))?.into(),
+    };
+    Ok(Parsed { text: value.to_string(), value })
 }
 
 pub fn listen(text: &str) -> Result<String, String> {

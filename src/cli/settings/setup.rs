@@ -9,7 +9,7 @@ use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
 use folkmoot_node::net::is_exposed;
 use folkmoot_node::recovery::checkpoints::Schedule;
-use folkmoot_node::{AlertSettings, Builder, CheckSettings, KeyRetention, Node, RunError};
+use folkmoot_node::{AlertSettings, Builder, CheckSettings, KeyRetention, LoopbackTrust, Node, RunError};
 use folkmoot_server::{CertificateFiles, Options};
 
 use crate::secrets::read_swarm_key;
@@ -33,7 +33,7 @@ pub struct Setup {
     pub(super) mdns: Option<bool>,
     pub(super) swarm_key_file: Option<PathBuf>,
     pub(super) allow: BTreeSet<NodeId>,
-    pub(super) trust_loopback: bool,
+    pub(super) trust_loopback: LoopbackTrust,
     pub(super) is_ephemeral: bool,
     pub(super) keeps_history: Option<bool>,
     pub(super) history: Retention,
@@ -80,7 +80,8 @@ impl Setup {
 
     pub fn api_options(&self) -> Result<Options, RunError> {
         let mut options = self.server.clone();
-        options.loopback_needs_token = !self.trust_loopback;
+        options.loopback_needs_token = self.trust_loopback == LoopbackTrust::Off;
+        options.trusts_all_users = self.trust_loopback == LoopbackTrust::On;
         options.certificate = match (&self.tls_cert, &self.tls_key) {
             (Some(chain), Some(key)) => Some(Arc::new(CertificateFiles::load(chain, key).map_err(wrong)?)),
             (None, None) => None,

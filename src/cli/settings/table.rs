@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use folkmoot_core::clock::{Millis, NodeId};
 use folkmoot_node::store::StoreKind;
-use folkmoot_node::{Builder, CheckTarget, JoinSetting, NamedCommand};
+use folkmoot_node::{Builder, CheckTarget, JoinSetting, LoopbackTrust, NamedCommand};
 use folkmoot_server::ApiName;
 use folkmoot_terminal::local::on_off;
 
@@ -104,12 +104,12 @@ settings! {
     consul_api: Option<SocketAddr> = optional("ADDR", parse::socket).checks_secrets_itself()
         => ToDaemon; // `daemon::run` binds it.
 
-    /// Let every user of this host use the API over loopback without a token, as an admin. With `off`, only the Unix
-    /// socket needs no token, and nodes on this host also need the cluster key.
+    /// The users of this host who are admins over loopback without a token, and whose nodes need no cluster key. `own`
+    /// means the node's user and root, and `on` means every user. With `off`, only the Unix socket needs no token.
     ///
     /// See [programs on the same host](tokens.md#programs-on-the-same-host).
-    trust_loopback: bool = one("on|off", on_off).default("on")
-        => ToSetup(|setup, on| setup.trust_loopback = on);
+    trust_loopback: Parsed<LoopbackTrust> = one("own|on|off", parse::loopback_trust).default("own")
+        => ToSetup(|setup, trust| setup.trust_loopback = trust.value);
 
     /// Use the certificate chain in this PEM file for the API. The node notices when the file changes.
     ///

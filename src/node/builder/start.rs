@@ -34,7 +34,7 @@ use crate::runtime::stop::{RuntimeOwner, wait_for_closed_ports};
 use crate::runtime::supervisor::TaskLifetime;
 use crate::secret::Secret;
 use crate::store::{CheckpointKeys, DataDir, StoreKind, disk_id};
-use crate::{Cache, Checkpoints, Instances, Knowledge, Node, Services, net};
+use crate::{Cache, Checkpoints, Instances, Knowledge, LoopbackTrust, Node, Services, net};
 
 impl Builder {
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
@@ -123,7 +123,8 @@ impl Builder {
         let history = ArchiveHandle::open(store.as_ref().and(dir.as_deref()), retention)?;
         store.iter().for_each(|(_, log)| history.0.recover_from_log(log.dir()));
         let known = loaded.cluster.is_some() || restores;
-        let config = net::Config { secret_key: seed, keys: start.network_keys(), ..self.network.clone() };
+        let mut config = net::Config { secret_key: seed, keys: start.network_keys(), ..self.network.clone() };
+        config.own_user_only = config.keys.is_none() && self.keeps_other_users_out();
         if config.listen.iter().any(|address| net::has_fixed_port(address)) {
             wait_for_closed_ports().await;
         }
@@ -338,10 +339,17 @@ impl Builder {
         // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
         let needs_key = !self.insecure && self.network.allow.is_none();
         let open = self.network.listen.iter().chain(&self.network.advertise).find(|address| net::is_exposed(address));
-        let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
+        let exposed = open.or(self.network.listen.first().filter(|_| self.trust_loopback == LoopbackTrust::Off));
         let exposed = exposed.filter(|_| needs_key).cloned();
         let swarm_key = self.swarm_key.take();
-        Ok(KeySettings { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
+        let joins = !self.network.seeds.is_empty();
+        let creates_key = self.creates_key && !joins && self.keeps_other_users_out();
+        Ok(KeySettings { string, swarm_key, exposed, joins, creates_key })
+    }
+
+    /// False if the settings let in everybody on this host, or name the nodes that may connect.
+    fn keeps_other_users_out(&self) -> bool {
+        self.trust_loopback != LoopbackTrust::On && !self.insecure && self.network.allow.is_none()
     }
 
     fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<OpenedStore, RunError> {

@@ -9,7 +9,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use folkmoot_core::clock::ClusterId;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -51,9 +51,13 @@ impl AddressClaim {
         self.name == hash(name.as_bytes())
     }
 
-    /// Sends the claim. The caller needs a timeout, because this waits as long as the system tries to connect.
+    /// Sends the claim. The caller needs a timeout, because this waits until the other end closes the connection.
     pub async fn send(self, to: SocketAddr) -> io::Result<()> {
-        TcpStream::connect(to).await?.write_all([MAGIC, self.cluster, self.name].as_flattened()).await
+        let mut socket = TcpStream::connect(to).await?;
+        socket.write_all([MAGIC, self.cluster, self.name].as_flattened()).await?;
+        // A node on this host may look up the user of the connection, and a closed one has none.
+        let _ = socket.read_u8().await;
+        Ok(())
     }
 
     /// The sockets that get the claims for a member with these multiaddrs. Leaves out loopback addresses if the member

@@ -32,6 +32,8 @@ pub struct Config {
     pub keys: Option<NetworkKeys>,
     /// Only these nodes are dialled and accepted. `None` accepts every node. The pre-shared key still applies.
     pub allow: Option<BTreeSet<NodeId>>,
+    /// On this host, only nodes of the same user and of root are dialled and accepted. This works only with TCP.
+    pub own_user_only: bool,
     /// Find nodes on the local network by multicast. This has no effect if the node listens only on loopback addresses,
     /// or if the host has more than 64 IPv4 addresses.
     pub mdns: bool,
@@ -55,6 +57,7 @@ impl Config {
             seeds: Vec::new(),
             keys: None,
             allow: None,
+            own_user_only: false,
             mdns: false,
             kademlia: false,
             limits: TransportLimits::default(),
@@ -177,6 +180,15 @@ pub enum Error {
     /// An address to listen on does not belong to this host.
     #[error("cannot listen on {address}: this host does not have the address. Start its interface, or use another one")]
     NoSuchAddress {
+        /// The address in the settings.
+        address: String,
+    },
+    /// A node that accepts only its own user cannot find the user of a QUIC connection.
+    #[error(
+        "cannot listen on {address}: over QUIC, this node cannot keep the other users of its host out. Listen with \
+         TCP, or name the nodes that may connect with --allow. See \"Access\" in the upgrade steps of CHANGELOG.md"
+    )]
+    QuicWithoutUsers {
         /// The address in the settings.
         address: String,
     },

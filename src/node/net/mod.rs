@@ -19,6 +19,7 @@
 //! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 //! [`nat`] and [`own_addresses`] serve hosts that cannot be dialled, or not at the address that they bind.
 //! [`protocol`] chooses the version of a link. [`faults`] cuts and delays links for tests.
+//! [`users`] keeps the other users of the host out of a cluster without a key.
 
 mod address;
 mod backoff;
@@ -50,6 +51,7 @@ mod statistics;
 mod supervisor;
 mod swarm;
 mod transport;
+mod users;
 mod window;
 
 #[cfg(test)]
@@ -76,3 +78,4 @@ pub(crate) use probe::is_listening;
 pub use protocol::{ProtocolMismatch, ProtocolRange};
 pub use statistics::Statistics;
 pub use supervisor::start;
+pub use users::LoopbackTrust;

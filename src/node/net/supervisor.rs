@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use libp2p::multiaddr::Protocol;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{mpsc, watch};
 
@@ -38,6 +39,11 @@ pub fn start(mut config: Config) -> Result<(TransportHandle, EventReceiver), Err
     let parse =
         |texts: &[String]| texts.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>();
     let listen = parse(&config.listen)?;
+    if config.own_user_only
+        && let Some(quic) = listen.iter().find(|address| address.iter().any(|part| part == Protocol::QuicV1))
+    {
+        return Err(Error::QuicWithoutUsers { address: quic.to_string() });
+    }
     let advertised = parse(&config.advertise)?;
     let seeds = config.seeds.iter().map(|text| address::parse(text)).collect::<Result<Vec<_>, Error>>()?;
     let keypair = key::keypair(&config.secret_key).ok_or(Error::SecretKey)?;

@@ -32,6 +32,7 @@ use super::pnet::HAS_RETIRED;
 use super::pnet::RETIRED;
 use super::shared::TransportState;
 use super::transport::{self, Behaviour, BehaviourEvent};
+use super::users::OTHER_USER;
 
 /// The interval of the upkeep while something is unfinished, such as a connection without a link.
 const TICK_MS: u64 = 500;
@@ -457,15 +458,16 @@ fn describe_dial_error(error: &DialError) -> String {
 fn describe_transport_error(error: &libp2p::TransportError<std::io::Error>) -> String {
     let libp2p::TransportError::Other(error) = error else { return error.to_string() };
     let text = format_error_chain(error);
-    if text.contains(RETIRED) {
-        return RETIRED.to_owned();
+    if let Some(refusal) = [RETIRED, OTHER_USER].into_iter().find(|refusal| text.contains(refusal)) {
+        return refusal.to_owned();
     }
     let reached = ["refused", "unreachable", "No route", "no answer", "no link", "the name "]
         .iter()
         .all(|word| !text.contains(word));
     match reached {
         true => {
-            let advice = "Is this its port for peers, and not the port of its API? Is the cluster key the same?";
+            let advice = "Is this its port for peers, and not the port of its API? Is the cluster key the same? \
+                          Without a key, do both nodes belong to one user?";
             format!("{text}. The host answered, but not as a node of this network. {advice}")
         }
         false => text,

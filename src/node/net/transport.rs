@@ -26,7 +26,8 @@ use super::nat::request::NatRequestBehaviour;
 use super::nat::{CIRCUITS_PER_MEMBER_MAX, dial_back};
 use super::pairing::Pairing;
 use super::shared::TransportState;
-use super::{claim, key, pnet};
+use super::users::KeylessStream;
+use super::{claim, key, pnet, users};
 
 /// The time limit for opening a TCP connection. The system resends a lost SYN after 1 s, and then at longer intervals.
 /// This limit ends the attempt before the intervals grow. So during a known partition, a SYN is sent about every
@@ -74,14 +75,23 @@ fn base_transport(
     shared: &TransportState,
     circuits: CircuitTransport,
 ) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
-    let keys = shared.keys.clone();
+    let own_user_only = shared.config.own_user_only;
+    let checks_users = own_user_only && folkmoot_system::users::can_be_found();
+    let keys = if own_user_only && !checks_users { Some(users::key_of_this_user()?) } else { shared.keys.clone() };
     let claimed = shared.latest_claim.clone();
     let token = shared.dial_back_token;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
         .map_err(|error| map_timeout_error(error, "no answer to the attempt to connect".to_owned()));
     let tcp = tcp.and_then(move |mut socket: tcp::tokio::TcpStream, endpoint: ConnectedPoint| async move {
+        if checks_users && endpoint.is_dialer() {
+            users::check_listener(&socket.0)?;
+        }
         if endpoint.is_listener() {
+            // This comes first, because a claim can stop a new node.
+            if checks_users {
+                users::check_dialler(&mut socket.0).await?;
+            }
             claim::intercept(&socket.0, &claimed).await?;
             dial_back::intercept(&mut socket.0, &token).await?;
             refuse_http(&socket.0).await?;
@@ -90,9 +100,9 @@ fn base_transport(
     });
     let plain = circuits.or_transport(tcp);
     #[cfg(feature = "quic")]
-    let is_private = keys.is_some();
+    let is_private = keys.is_some() || own_user_only;
     let secured = match keys {
-        None => secure(plain, keypair)?,
+        None => secure(plain.map(|socket, _| KeylessStream::new(socket)), keypair)?,
         Some(keys) => {
             let handshake = move |socket, endpoint: ConnectedPoint| match endpoint.is_dialer() {
                 true => pnet::dial(socket, keys).boxed(),
@@ -146,7 +156,7 @@ fn map_timeout_error<E: std::error::Error + Send + Sync + 'static>(
     }
 }
 
-/// The pre-shared key does not protect QUIC, so a private network uses only TCP.
+/// Neither the pre-shared key nor the check of users protects QUIC, so a private network uses only TCP.
 #[cfg(feature = "quic")]
 fn with_quic(
     tcp: Boxed<(PeerId, StreamMuxerBox)>,

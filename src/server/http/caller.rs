@@ -52,6 +52,9 @@ impl Caller {
             return Ok(Self::Anonymous(BROWSER_WITHOUT_SITE));
         }
         if let Some(secret) = secret(headers)? {
+            if api.loopback.accepts(via, secret) {
+                return Ok(Self::on_this_host(request));
+            }
             if ClientString::resembles(secret) {
                 let detail = "this is a client string, which belongs in FOLKMOOT_CONNECT. For the header, run `folkmoot \
                               token create` with --bearer";
@@ -70,17 +73,21 @@ impl Caller {
             }
             return Ok(Self::Token(Arc::new(token)));
         }
-        let is_direct = || !is_forwarded(headers);
-        let is_local = match via {
-            _ if api.options.insecure => return Ok(Self::Trusted),
-            Via::Socket => is_direct(),
-            Via::Loopback => !api.options.loopback_needs_token && is_direct(),
-            Via::Network => false,
-        };
-        if !is_local {
-            return Ok(Self::Anonymous(NEEDS_TOKEN));
+        if api.options.insecure {
+            return Ok(Self::Trusted);
         }
-        Ok(if has_local_host(request) { Self::Trusted } else { Self::Anonymous(OTHER_NAME) })
+        if !api.loopback.trusts(via) {
+            return Ok(Self::Anonymous(api.loopback.refusal(via).unwrap_or(NEEDS_TOKEN)));
+        }
+        Ok(Self::on_this_host(request))
+    }
+
+    /// A trusted user's proxy, browser or node may send a request in the name of somebody else.
+    fn on_this_host(request: &Request) -> Self {
+        if is_forwarded(request.headers()) {
+            return Self::Anonymous(NEEDS_TOKEN);
+        }
+        if has_local_host(request) { Self::Trusted } else { Self::Anonymous(OTHER_NAME) }
     }
 
     pub fn token(&self) -> Option<&AccessToken> {

@@ -32,6 +32,7 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 
 use super::connection::{self, Activity, Exchange};
 use super::gate::gate;
+use super::loopback::LoopbackAccess;
 use super::permits::{DOCUMENT_ROUTE, Share, is_small_write};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
@@ -106,7 +107,8 @@ async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()
                 accepted.map(|(socket, _)| Stream::unix(socket))
             }
         };
-        match accepted {
+        let needs_user = matches!(*dispatch.api.loopback, LoopbackAccess::OwnUser);
+        match if needs_user { accepted.and_then(Stream::with_user) } else { accepted } {
             Ok(stream) => connections.open(stream, &dispatch),
             // The client left before its connection was accepted.
             Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {

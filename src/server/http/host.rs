@@ -44,7 +44,7 @@ impl Hosts {
     pub fn check<B>(&self, Channel { via, is_tls, .. }: Channel, request: &Request<B>) -> Result<(), Problem> {
         let uri = request.uri();
         let headers = request.headers();
-        if !is_tls && !self.insecure && !matches!(via, Via::Socket | Via::Loopback) {
+        if !is_tls && !self.insecure && via == Via::Network {
             return Err(tls_required(headers));
         }
         let host = single(headers, header::HOST)?;

@@ -10,6 +10,7 @@ pub(crate) mod gate;
 pub(crate) mod gzip;
 pub(crate) mod host;
 pub(crate) mod idempotency;
+pub(crate) mod loopback;
 pub(crate) mod openapi;
 pub(crate) mod operation;
 pub(crate) mod permission;

@@ -15,6 +15,7 @@ use tokio::sync::{oneshot, watch};
 use super::caller::Rates;
 use super::front;
 use super::host::Hosts;
+use super::loopback::LoopbackAccess;
 use super::permits::RequestLimits;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
@@ -27,8 +28,11 @@ use crate::socket::Sockets;
 pub struct Options {
     /// Let other hosts use the API with plain HTTP and without a token.
     pub insecure: bool,
-    /// Require a token from programs that connect to a loopback address. The Unix socket never needs one.
+    /// Require a token from all programs that connect to a loopback address. Otherwise the user of this process and
+    /// root need none. The Unix socket never needs one.
     pub loopback_needs_token: bool,
+    /// Let every user of this host in as an admin over loopback, unless `loopback_needs_token` is set.
+    pub trusts_all_users: bool,
     /// More names under which clients reach the API.
     pub names: Vec<ApiName>,
     /// The certificate for TLS. With `None`, the node issues its own with the CA of its cluster.
@@ -66,6 +70,7 @@ pub(crate) struct Api {
     /// The address of the TCP listener.
     pub bound: SocketAddr,
     pub hosts: Hosts,
+    pub loopback: Arc<LoopbackAccess>,
     pub tls: Arc<Tls>,
     pub metrics: Metrics,
     pub pools: RequestLimits,
@@ -117,11 +122,13 @@ impl Api {
         });
         let withdrawals = tokio::sync::broadcast::Sender::new(WITHDRAWALS_MAX);
         let is_consul = false;
+        let loopback = Arc::new(LoopbackAccess::new(&options, bound));
         Self {
             node,
             options,
             bound,
             hosts,
+            loopback,
             tls,
             metrics,
             pools,
@@ -148,26 +155,38 @@ impl Api {
 /// watches and WebSockets. It waits up to five seconds for running requests to finish.
 ///
 /// The TCP listener accepts TLS. It accepts plain HTTP only on loopback addresses, unless [`Options::insecure`] is set.
-pub async fn serve(
+pub fn serve<L: Into<Listeners>, S: Future<Output = ()> + Send + 'static>(
     node: Node,
-    listeners: impl Into<Listeners>,
+    listeners: L,
     options: Options,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    serve_within(node, listeners.into(), options, RequestLimits::of_this_process(), shutdown).await
+    shutdown: S,
+) -> impl Future<Output = io::Result<()>> + Send + use<L, S> {
+    serve_within(node, listeners.into(), options, RequestLimits::of_this_process(), shutdown)
 }
 
-pub(crate) async fn serve_within(
+/// Prepares the API before the future runs, because a client may need the secret of the port for its first request.
+pub(crate) fn serve_within(
     node: Node,
     Listeners { tcp, unix, consul, dns }: Listeners,
     options: Options,
     mut pools: RequestLimits,
     shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    // If this future is dropped, `stop` is dropped with it, and the API stops, too.
+) -> impl Future<Output = io::Result<()>> + Send {
+    // If the future is dropped, `stop` is dropped with it, and the API stops, too.
     let (stop, stopping) = watch::channel(false);
     let consul = consul.map(|listener| (listener, pools.split_for_consul()));
-    let api = Api::new(node, tcp.local_addr()?, options, pools, stopping);
+    let api = tcp.local_addr().map(|bound| Api::new(node, bound, options, pools, stopping));
+    async move { run(api?, (tcp, unix), consul, dns, stop, shutdown).await }
+}
+
+async fn run(
+    api: Api,
+    (tcp, unix): (TcpListener, Option<UnixListener>),
+    consul: Option<(TcpListener, RequestLimits)>,
+    dns: Option<DnsListeners>,
+    stop: watch::Sender<bool>,
+    shutdown: impl Future<Output = ()>,
+) -> io::Result<()> {
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
     let supervisor = api.node.data().supervisor().clone();
     let mut threads = Vec::new();

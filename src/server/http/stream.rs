@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 use std::task::{Context, Poll, ready};
 
+use folkmoot_system::users;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use rustls::ServerConnection;
@@ -52,6 +53,16 @@ impl Stream {
         let via = socket.local_addr().map_or(Via::Network, |local| via(local.ip(), peer.ip()));
         let remote = (via == Via::Network).then(|| peer.ip().to_canonical());
         Self { transport: Transport::Tcp(socket), via, remote, session: OnceLock::new() }
+    }
+
+    /// Looks up the user of a connection over loopback. Fails if this process has no file descriptor left.
+    pub fn with_user(mut self) -> io::Result<Self> {
+        if let (Transport::Tcp(socket), Via::Loopback) = (&self.transport, self.via)
+            && users::of_peer(socket)?.is_some_and(users::is_own_or_root)
+        {
+            self.via = Via::OwnUser;
+        }
+        Ok(self)
     }
 
     pub fn unix(socket: UnixStream) -> Self {

@@ -5,7 +5,9 @@
 pub(crate) enum Via {
     /// The Unix socket. Its file permissions decide who can connect.
     Socket,
-    /// TCP, with a loopback address at both ends.
+    /// TCP over loopback, from a process that is known to belong to the node's user or to root.
+    OwnUser,
+    /// Any other TCP connection with a loopback address at both ends.
     Loopback,
     /// TCP from any other address.
     Network,

@@ -31,6 +31,8 @@ pub(crate) struct KeySettings {
     pub exposed: Option<String>,
     /// True if the node has addresses to join.
     pub joins: bool,
+    /// True if a new cluster gets a key even without an exposed address.
+    pub creates_key: bool,
 }
 
 /// The cluster keys of a node that is starting, while they are chosen from its settings and its stored keyring. Nothing
@@ -102,7 +104,9 @@ impl StartupKeys {
         if cluster.is_none() && !self.sources.joins {
             self.target = self.remembered_target();
         }
-        self.is_generated = self.ring.current.is_none() && self.sources.exposed.is_some();
+        let is_new = restores || cluster.is_none() && self.stored.is_none();
+        let wants_key = self.sources.exposed.is_some() || self.sources.creates_key && is_new;
+        self.is_generated = self.ring.current.is_none() && wants_key;
         if self.is_generated {
             self.ring.adopt(KeyGeneration::generate(self.ring.ca_seed()));
         }
