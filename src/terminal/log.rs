@@ -57,6 +57,58 @@ pub fn init(filter: &str) -> Result<LogFilter, LogError> {
     Ok(LogFilter(handle))
 }
 
+/// The crates that write to the log, and the targets that are not named after a module.
+const TARGETS: &str = "folkmoot::leases folkmoot::waits folkmoot_cli folkmoot_client folkmoot_core folkmoot_fleet \
+    folkmoot_handles folkmoot_mcp folkmoot_node folkmoot_server folkmoot_terminal automerge axum h2 hickory_proto \
+    hyper_util if_watch libp2p_core libp2p_dns libp2p_identify libp2p_kad libp2p_mdns libp2p_noise libp2p_pnet \
+    libp2p_quic libp2p_swarm libp2p_tcp libp2p_yamux mio multistream_select netlink_proto object_store quinn_proto \
+    quinn_udp redb reqwest rmcp rtnetlink rustls sled tokio_tungstenite tungstenite yamux";
+
+/// Reads a filter as the user has written it, and returns it in the form that [`init`] takes.
+///
+/// The parser of `tracing` takes any unknown word for the name of a module, and turns off all that a filter does not
+/// name. So `warning` or `verbose` would silence the node.
+pub fn parse_filter(text: &str) -> Result<String, String> {
+    let mut default = None;
+    let mut parts = Vec::new();
+    for part in text.to_ascii_lowercase().split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        if let Some((name, level)) = part.split_once('=') {
+            parts.push(format!("{}={}", parse_target(name.trim())?, parse_level(level.trim())?));
+        } else if let Ok(target) = parse_target(part) {
+            parts.push(format!("{target}=trace"));
+        } else if default.replace(parse_level(part)?).is_some() {
+            return Err(format!("`{text}` has two levels for all modules: give only the lowest that you want to see"));
+        }
+    }
+    if default.is_none() && parts.is_empty() {
+        return Err("the filter is empty: give a level, such as `info` or `off`".to_owned());
+    }
+    parts.insert(0, default.unwrap_or("info").to_owned());
+    Ok(parts.join(","))
+}
+
+fn parse_level(text: &str) -> Result<&'static str, String> {
+    let word = if text == "warning" { "warn" } else { text };
+    let level = ["off", "error", "warn", "info", "debug", "trace"].into_iter().find(|level| *level == word);
+    level.ok_or_else(|| {
+        format!("`{text}` is not a level: use off, error, warn, info, debug or trace, as in info,folkmoot=debug")
+    })
+}
+
+fn parse_target(text: &str) -> Result<String, String> {
+    let target = text.replace('-', "_");
+    let is_within = |inner: &str, outer: &str| {
+        inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with(['_', ':']))
+    };
+    let is_word = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let is_module = |known: &str| target.strip_prefix(known).is_some_and(|rest| rest.starts_with("::"));
+    let is_known = TARGETS.split(' ').any(|known| is_within(known, &target) || is_module(known));
+    if is_known && target.split("::").all(is_word) {
+        return Ok(target);
+    }
+    Err(format!("no module `{text}` writes to the log: name one as the log does, such as folkmoot_node::net"))
+}
+
 fn targets(filter: &str) -> Result<Targets, LogError> {
     let invalid = |error| LogError::Filter { filter: filter.to_owned(), reason: format!("{error}") };
     let targets: Targets = filter.parse().map_err(invalid)?;
@@ -145,6 +197,26 @@ mod tests {
         let said = r"a\n2026-01-01 ERROR forged\u001b[2J\u202e";
         let target = module_path!();
         assert!(text.contains(&format!(" WARN {target}: lost {said} peers=3 name={said} said=")), "{text}");
+    }
+
+    #[test]
+    fn a_filter_is_read_as_it_was_meant_or_refused() {
+        for (text, meant) in [
+            ("warning", "warn"),
+            ("WARN", "warn"),
+            ("debug,", "debug"),
+            ("Folkmoot-Node::net = Debug, warning", "warn,folkmoot_node::net=debug"),
+            ("libp2p=debug", "info,libp2p=debug"),
+            ("folkmoot", "info,folkmoot=trace"),
+            ("off,folkmoot::leases=debug", "off,folkmoot::leases=debug"),
+        ] {
+            assert_eq!(parse_filter(text).as_deref(), Ok(meant));
+        }
+        let levels = ["", ",", "verbose", "auto", "0", "/var/log/a", "info,error", "folkmoot=", "info folkmoot=debug"];
+        let targets = ["folkmot=debug", "net=debug", "folkmoot::net=debug", "folkmoot_node:net=debug", "level=info"];
+        for text in levels.iter().chain(&targets) {
+            assert!(parse_filter(text).is_err(), "{text}");
+        }
     }
 
     #[test]
