@@ -1,12 +1,11 @@
 //! Reads a file that contains a secret.
 
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_node::store::permissions::is_mounted_secret;
 use folkmoot_node::{RunError, secret};
-use folkmoot_system::files::{is_in_memory, path_of};
-use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use zeroize::Zeroizing;
 
 use super::local::variable;
@@ -33,29 +32,6 @@ pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Re
     let bytes = secret::read(file, bytes_max).map_err(unread)?;
     // Some editors on Windows begin a file with an invisible byte order mark.
     Ok(Zeroizing::new(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned()))
-}
-
-/// True if Kubernetes has mounted this file. Its mode is 0644 by default, but only the pod can reach it. Root owns it,
-/// so a stricter mode would lock out a container that runs as another user.
-///
-/// A read-only mount alone proves nothing: systemd shows all of `/etc` to the service in this way.
-fn is_mounted_secret(file: &File, metadata: &Metadata) -> bool {
-    // Ask for the path of the open file, because Kubernetes can change the links at any moment.
-    let Some(path) = path_of(file) else { return false };
-    // A volume keeps its files in `..<time>`, and the link `..data` names the newest of these directories.
-    let is_version = |dir: &Path| {
-        dir.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".."))
-            && dir.with_file_name("..data").is_symlink()
-    };
-    // With `subPath`, the container gets one file of the volume as a mount of its own.
-    let is_sub_path = || {
-        path.parent().and_then(|dir| dir.metadata().ok()).is_some_and(|dir| dir.dev() != metadata.dev())
-            && is_in_memory(file)
-            && fstatvfs(file).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY))
-    };
-    [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid())
-        && metadata.mode() & 0o022 == 0
-        && (path.ancestors().any(is_version) || is_sub_path())
 }
 
 /// The directory in which systemd puts the credentials of a service.

@@ -14,7 +14,9 @@
 //! history        the files of the archive
 //! open           the directory's layout and format
 //! datadir        the lock and the key
+//! location       reads a path as the user meant it, or refuses it
 //! ownership      refuses a directory that another user controls
+//! permissions    refuses a file of settings or a key that is open to other users
 //! encryption     encrypts all of these files, if the user gives a key
 //! tree_checksum  finds missing records
 //! watermark      detects that the last batches are missing
@@ -34,9 +36,11 @@ mod datadir;
 pub mod durable;
 mod encryption;
 mod history;
+pub mod location;
 mod log;
 mod open;
 pub mod ownership;
+pub mod permissions;
 mod quarantine;
 mod record;
 mod redb;

@@ -18,8 +18,8 @@ use super::{DataDirError, durable};
 
 /// The system refuses a path with more links.
 const LINKS_MAX: usize = 40;
-const GROUP_WRITES: u32 = 0o020;
-const ALL_WRITE: u32 = 0o002;
+pub(super) const GROUP_WRITES: u32 = 0o020;
+pub(super) const ALL_WRITE: u32 = 0o002;
 /// In such a directory, only the owner of a file can replace it.
 const STICKY: u32 = 0o1000;
 

@@ -16,6 +16,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
 
 use crate::harness::conflict::{ConflictCluster, EAST, WEST, id, put_text};
+use crate::harness::files::write_private;
 use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, stays, until};
 
 const SECRET: &str = "s3cr3t";
@@ -59,7 +60,7 @@ fn webhook(url: &str) -> String {
 /// The flags of the next node, and its file with these settings.
 pub fn with_file(cluster: &Cluster, settings: &str) -> (Launch, PathBuf) {
     let file = cluster.dir().join("alerts.toml");
-    fs::write(&file, settings).unwrap();
+    write_private(&file, settings);
     (cluster.next("sled").with(format!("--alerts-file={}", file.display())), file)
 }
 

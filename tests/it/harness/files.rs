@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// A log file of this size causes a flush.
@@ -55,4 +56,10 @@ pub fn newest_log(data_dir: &Path) -> Option<PathBuf> {
 pub fn set_aside(data_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(data_dir).unwrap().map(|entry| entry.unwrap().path());
     entries.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("store.damaged-")).collect()
+}
+
+/// Writes a file with a secret, which only its owner can read.
+pub fn write_private(file: &Path, text: impl AsRef<[u8]>) {
+    fs::write(file, text).unwrap();
+    fs::set_permissions(file, fs::Permissions::from_mode(0o600)).unwrap();
 }

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::harness::files::write_private;
 use crate::harness::{Cluster, Ended, LIMIT, Launch, Node, eventually, free_port, run_with_input};
 
 const DENIED: i32 = 6;
@@ -24,8 +25,7 @@ async fn filled() -> Cluster {
     let mut cluster = Cluster::empty().await;
     let alerts = cluster.dir().join("alerts.toml");
     let closed = format!("127.0.0.1:{}", free_port());
-    std::fs::write(&alerts, format!("webhook = 'http://{closed}/hook-secret'\nwebhook_authorization = 'hook-secret'"))
-        .unwrap();
+    write_private(&alerts, format!("webhook = 'http://{closed}/hook-secret'\nwebhook_authorization = 'hook-secret'"));
     let launch = Launch { listen: "/ip4/0.0.0.0/tcp/0".to_owned(), ..cluster.next("sled") };
     cluster.launch(launch.with(format!("--alerts-file={}", alerts.display()))).await;
     let http = &cluster[0].http;

@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::server::ParsedCertificate;
 use serde_json::json;
 
+use crate::harness::files::write_private;
 use crate::harness::{Cluster, Ended, Http, LIMIT, Launch, Node, eventually, run_with_input};
 
 const USAGE: i32 = 2;
@@ -243,7 +244,7 @@ pub fn write_certificate(chain: &Path, key: &Path, year: i32) -> f64 {
     let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);
     fs::write(chain, params.self_signed(&pair).unwrap().pem()).unwrap();
-    fs::write(key, pair.serialize_pem()).unwrap();
+    write_private(key, pair.serialize_pem());
     params.not_after.unix_timestamp() as f64
 }
 

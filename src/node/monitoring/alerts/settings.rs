@@ -11,6 +11,8 @@ use reqwest::Url;
 use reqwest::header::HeaderValue;
 use serde::Deserialize;
 
+use crate::store::permissions;
+
 /// The rules that raise alerts, and the webhook that is told about them. The default has the built-in alerts, and no
 /// webhook.
 #[derive(Debug, Clone, Default)]
@@ -31,6 +33,13 @@ pub struct Webhook {
     pub(super) severity: AlertSeverity,
 }
 
+impl Webhook {
+    /// The services that put a token into the path all use HTTPS.
+    fn has_secret(&self) -> bool {
+        self.authorization.is_some() || self.url.password().is_some() || self.url.scheme() == "https"
+    }
+}
+
 impl fmt::Debug for Webhook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Webhook").field("severity", &self.severity).finish_non_exhaustive()
@@ -42,8 +51,8 @@ impl fmt::Debug for Webhook {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AlertSettingsError {
-    /// The file cannot be read.
-    #[error("cannot read the alerts file {}: {error}", path.display())]
+    /// The file cannot be read, or is open to other users.
+    #[error("cannot use the alerts file {}: {error}", path.display())]
     Unreadable {
         /// The file or directory.
         path: PathBuf,
@@ -73,9 +82,15 @@ struct AlertsFile {
 impl AlertSettings {
     /// Reads a TOML file. `docs/cluster/alerts.md` describes it.
     pub fn read(path: &Path) -> Result<Self, AlertSettingsError> {
-        let text = std::fs::read_to_string(path);
-        let text = text.map_err(|error| AlertSettingsError::Unreadable { path: path.to_owned(), error })?;
-        text.parse().map_err(|cause| AlertSettingsError::Invalid { path: path.to_owned(), cause })
+        let unreadable = |error| AlertSettingsError::Unreadable { path: path.to_owned(), error };
+        let file = permissions::open(path).map_err(unreadable)?;
+        let text = std::io::read_to_string(&file).map_err(unreadable)?;
+        let settings: Self =
+            text.parse().map_err(|cause| AlertSettingsError::Invalid { path: path.to_owned(), cause })?;
+        if settings.webhook.as_ref().is_some_and(Webhook::has_secret) {
+            permissions::check_secret(&file, path).map_err(unreadable)?;
+        }
+        Ok(settings)
     }
 }
 

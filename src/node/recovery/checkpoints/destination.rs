@@ -20,6 +20,7 @@ use futures::stream::BoxStream;
 use super::error::{CheckpointsError, Result};
 use super::threads::{FileIoPool, LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::runtime::driver::FREE_BYTES_MIN;
+use crate::store::location::{self, Base};
 use crate::store::{CheckpointKeys, durable};
 
 /// A checkpoint leaves a quarter of its disk free, within these limits, because the store may be on the same disk.
@@ -60,11 +61,12 @@ impl Destination {
         Self { storage: Storage::Directory(path, FileIoPool::default()), keys: CheckpointKeys::default() }
     }
 
-    /// Takes a path or `s3://BUCKET/PREFIX`. Does no I/O.
-    pub fn parse(location: &str) -> Result<Self> {
+    /// Takes a path or `s3://BUCKET/PREFIX`, as the user has written it. Creates nothing.
+    pub fn parse(written: &str) -> Result<Self> {
+        let location = location::destination(written, &Base::WorkingDir).map_err(CheckpointsError::Location)?;
         let wrong = |cause: &str| CheckpointsError::Location(format!("{location}: {cause}"));
         let storage = match location.split_once("://") {
-            None => Ok(Storage::Directory(location.into(), FileIoPool::default())),
+            None => Ok(Storage::Directory(PathBuf::from(&location), FileIoPool::default())),
             #[cfg(feature = "s3")]
             Some(("s3", rest)) => super::s3::Bucket::new(rest).map(Storage::S3).map_err(|cause| wrong(&cause)),
             #[cfg(not(feature = "s3"))]

@@ -15,6 +15,7 @@ use super::error::{CheckpointsError, Result};
 use super::reader::{BlockingFileReader, ChainReader, Export};
 use crate::data::past::was_clock_behind;
 use crate::runtime::handle::wall_ms;
+use crate::store::location::{self, Base};
 use crate::store::{CheckpointKeys, Cipher};
 
 /// If a member wrote its last file within this time after another member lost contact with it, it has crashed. It did
@@ -39,6 +40,7 @@ type Work<T> = fn(CheckpointChain<BlockingFileReader>) -> std::result::Result<T,
 impl Source {
     /// Takes a path or an `s3://` URL. A URL names a file if it ends in `.checkpoint` or `.changes`.
     pub fn open(location: &str) -> Result<Self> {
+        let location = &*location::destination(location, &Base::WorkingDir).map_err(CheckpointsError::Location)?;
         let is_file = if location.contains("://") {
             location.ends_with(VERIFIED_SUFFIX) || location.ends_with(CHANGES_SUFFIX)
         } else {

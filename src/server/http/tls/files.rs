@@ -1,11 +1,11 @@
 //! A certificate that the operator provides as two PEM files. The node reads the files again while it runs.
 
-use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_node::store::permissions;
 use folkmoot_node::{Error, ErrorKind};
 use parking_lot::Mutex;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -92,7 +92,7 @@ fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, Certific
     let chain_file = chain_path.display();
     let key_file = key_path.display();
     let no_chain = || CertificateError(format!("{chain_file} (tls_cert) is not a complete certificate in PEM format"));
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(chain_path)?).collect();
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(chain_path, false)?).collect();
     let chain = chain.map_err(|_| no_chain())?;
     let first = chain.first().ok_or_else(no_chain)?;
     let expires_s = expiry_s(first).ok_or_else(|| {
@@ -101,7 +101,7 @@ fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, Certific
              again, with the extension subjectAltName"
         ))
     })?;
-    let key = PrivateKeyDer::from_pem_slice(&read(key_path)?).map_err(|_| {
+    let key = PrivateKeyDer::from_pem_slice(&read(key_path, true)?).map_err(|_| {
         CertificateError(format!("{key_file} (tls_key) is not a complete private key in PEM format without a password"))
     })?;
     match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
@@ -115,14 +115,18 @@ fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, Certific
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-    match read {
-        Ok(len) if len as u64 <= FILE_BYTES_MAX => Ok(bytes),
-        Ok(_) => Err(CertificateError(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display()))),
-        Err(error) => Err(CertificateError(format!("cannot read {}: {error}", path.display()))),
+fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, CertificateError> {
+    let unusable = |error: io::Error| CertificateError(format!("cannot use {}: {error}", path.display()));
+    let file = permissions::open(path).map_err(unusable)?;
+    if is_secret {
+        permissions::check_secret(&file, path).map_err(unusable)?;
     }
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unusable)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(CertificateError(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display())));
+    }
+    Ok(bytes)
 }
 
 fn expiry_s(certificate: &CertificateDer<'_>) -> Option<u64> {
@@ -152,6 +156,7 @@ fn error_at(certificate: &CertificateDer<'_>, time: Duration) -> Option<rustls::
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::PermissionsExt;
 
     use super::*;
 
@@ -179,6 +184,11 @@ mod tests {
         let expired = pair(2020);
         let early = pair(2070);
         write((&old.0, &old.1));
+        let set_mode = |mode| fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
+        set_mode(0o644);
+        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().contains("chmod o-r"));
+        // Debian gives keys to the group `ssl-cert`.
+        set_mode(0o640);
         let files = CertificateFiles::load(&chain, &key).unwrap();
         let mut now_s = NOW_S;
         for (pair, expected) in [
@@ -201,8 +211,9 @@ mod tests {
         assert_eq!(files.certificate(now_s + 1).expires_s, EXPIRIES_S[1]);
         fs::remove_file(&key).unwrap();
         assert_eq!(files.certificate(now_s + 2).expires_s, EXPIRIES_S[1]);
-        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot read"));
+        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot use"));
         write((&early.0, &early.1));
+        set_mode(0o600);
         assert!(files.certificate(EXPIRIES_S[1] + 1).expires_s > EXPIRIES_S[1], "an expired certificate is no better");
     }
 }
