@@ -1,7 +1,7 @@
 //! `ls`: lists, finds and counts documents.
 
 use clap::Args;
-use folkmoot_contract::{Explanation, Findings, LACKS_DATA, Search};
+use folkmoot_contract::{Explanation, Findings, Search};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, many, word};
@@ -128,8 +128,7 @@ fn label(value: &Value) -> String {
 
 /// Adds the warning and the explanation of a page to those of the earlier pages.
 fn add(all: &mut Findings, page: &Findings) {
-    // The client has already printed `LACKS_DATA`.
-    all.warning = all.warning.take().or_else(|| page.warning.clone().filter(|warning| warning != LACKS_DATA));
+    all.warning = all.warning.take().or_else(|| page.warning.clone());
     match (&mut all.explain, &page.explain) {
         (Some(all), Some(page)) => {
             all.examined += page.examined;

@@ -1,7 +1,7 @@
 //! `nearest`: finds documents by their embeddings.
 
 use clap::Args;
-use folkmoot_contract::{LACKS_DATA, NearestQuery};
+use folkmoot_contract::NearestQuery;
 use folkmoot_core::document::json;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -67,8 +67,9 @@ pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
             false => output.line(format!("{:.4}\t{}", item.score, line(&item.document.id, &item.document)))?,
         }
     }
-    // The client has already printed `LACKS_DATA`.
-    found.warning.into_iter().filter(|warning| warning != LACKS_DATA).for_each(|warning| output.say(warning));
+    if let Some(warning) = found.warning {
+        output.say(warning);
+    }
     input::refuse_star("--prefix", prefix.as_deref().filter(|_| found.items.is_empty()))
 }
 

@@ -100,6 +100,11 @@ pub async fn collections(client: &Client) -> Result<BTreeMap<String, u64>, Error
             problem.detail = "this token is limited to some collections: name a collection".to_owned();
             Err(folkmoot_client::Error::Refused(problem).into())
         }
+        // The status answers even without the data, and would list nothing. A read waits for the data, or fails.
+        Ok(view) if view.lacks_data => {
+            client.get("/v1/schemas").await?;
+            Ok(client.cluster_view().await?.collections)
+        }
         view => Ok(view?.collections),
     }
 }

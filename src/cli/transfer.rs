@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::{Body, Client, RequestOptions};
-use folkmoot_contract::{CATCHING_UP, Document, Exported, Imported, KeptFields, NO_CLUSTER, RefusedDocument};
+use folkmoot_contract::{Document, Exported, Imported, KeptFields, RefusedDocument};
 use folkmoot_core::document::json;
 use folkmoot_fleet::cache::is_copy;
 use folkmoot_node::data::export::{portable_collections, schemas_first};
@@ -76,7 +76,6 @@ pub struct ImportArgs {
 
 pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
-    let is_empty_node = lacks_data(&client).await;
     let mut printer = ExportPrinter::new(&args.documents, output);
     let collections = collections_of(&client, &args.documents).await?;
     match client.documents().export(&collections, |piece| printer.print_piece(piece)).await {
@@ -100,7 +99,8 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     output.say(many(printer.documents, "document"));
     let too_long = printer.too_long;
     match too_long {
-        _ if is_empty_node || client.warning().is_some() => Err(Error::Failed(
+        // A node of version 0.5 only warns.
+        _ if client.warning().is_some() => Err(Error::Failed(
             "the export is incomplete, because this node has not yet received the data of its cluster. Export from \
              another node, or wait until this node is ready"
                 .to_owned(),
@@ -212,12 +212,6 @@ impl ExportPrinter {
         self.documents += 1;
         self.output.line(line)
     }
-}
-
-/// Asks `/readyz`, because not every token may read `/v1/cluster`. The next request reports all other errors.
-async fn lacks_data(client: &Client) -> bool {
-    let Err(folkmoot_client::Error::Refused(problem)) = client.get("/readyz").await else { return false };
-    [NO_CLUSTER, CATCHING_UP].iter().any(|reason| problem.detail.contains(reason))
 }
 
 const SCHEMAS: &str = "schemas";

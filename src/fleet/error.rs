@@ -19,7 +19,7 @@ use crate::write::{Broken, WriteError};
 
 impl Classified for Broken {
     fn error_kind(&self) -> ErrorKind {
-        ErrorKind::Stopped
+        if self.lacks_data() { ErrorKind::Unavailable } else { ErrorKind::Stopped }
     }
 }
 
@@ -40,7 +40,8 @@ impl Classified for WriteError {
             Self::MemoryFull | Self::Storage(_) => ErrorKind::Storage,
             Self::NotDurable(_) | Self::NotReplicated { .. } => ErrorKind::NotDurable,
             Self::Busy { .. } | Self::Fenced(_) => ErrorKind::Unavailable,
-            Self::ShuttingDown | Self::Broken(_) => ErrorKind::Stopped,
+            Self::ShuttingDown => ErrorKind::Stopped,
+            Self::Broken(error) => error.error_kind(),
             Self::Decide(error) | Self::NotDeleted { error, .. } => error.error_kind(),
         }
     }

@@ -143,12 +143,13 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// True once the node has begun to shut down.
     fn is_stopping(&self) -> bool;
 
-    /// Fails if a bug has stopped the node. A simulated node never fails, because a panic ends the run.
+    /// Fails if the node's state must not be shown, because a bug has stopped the node, or because it does not have the
+    /// data of its cluster yet. A simulated node never fails.
     fn check_intact(&self) -> Result<(), Broken> {
         Ok(())
     }
 
-    /// Runs `read` for a caller outside the node. Fails if `read` may have seen the state that a panic left behind.
+    /// Runs `read` for a caller outside the node. Fails if `read` may have seen a state that must not be shown.
     fn if_intact<T>(&self, read: impl FnOnce() -> T) -> Result<T, Broken> {
         self.check_intact()?;
         let value = read();

@@ -19,6 +19,8 @@ pub struct StorageTrouble {
 
 /// The error of a node that has stopped because of a bug. Its state in memory may be wrong, so it answers nothing until
 /// it is started again. A handle gets this error too after `Node::shutdown`, or if it outlives the last `Node`.
+///
+/// A new node gives the same error until it has the data of its cluster. That one passes: see [`Broken::lacks_data`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.message())]
 pub struct Broken {
@@ -29,6 +31,18 @@ pub struct Broken {
 impl Broken {
     const DROPPED: &str = "its last `Node` was dropped";
     const SHUT_DOWN: &str = "it was shut down";
+    const NO_DATA: &str = "this node has not received the data of its cluster yet";
+
+    #[doc(hidden)]
+    pub fn no_data() -> Self {
+        Self { cause: Self::NO_DATA.to_owned() }
+    }
+
+    /// True if the node runs, but still waits for the data of its cluster. Nothing was changed, so repeat the call
+    /// after `Node::ready`.
+    pub fn lacks_data(&self) -> bool {
+        self.cause == Self::NO_DATA
+    }
 
     #[doc(hidden)]
     pub fn shut_down() -> Self {
@@ -42,7 +56,7 @@ impl Broken {
 
     /// True if a bug has stopped the node, and not the program that owns it.
     pub fn is_bug(&self) -> bool {
-        !self.is_shut_down() && !self.is_dropped()
+        !self.is_shut_down() && !self.is_dropped() && !self.lacks_data()
     }
 
     #[doc(hidden)]
@@ -59,6 +73,10 @@ impl Broken {
         let cause = &self.cause;
         let stopped = "this node has stopped because";
         match cause.as_str() {
+            Self::NO_DATA => format!(
+                "{cause}, so it refuses reads and writes; nothing was changed. Ask another node, or wait until this \
+                 one is ready (`/readyz`, or `Node::ready` in Rust). `folkmoot status` says what it waits for"
+            ),
             Self::DROPPED => format!("{stopped} {cause}. Keep a `Node` for as long as you use its handles"),
             Self::SHUT_DOWN => format!("{stopped} {cause}. Start a new node, and use its handles"),
             _ => format!("{stopped} of a bug: {cause}. Restart the node, and report the bug with its log"),
@@ -230,7 +248,7 @@ pub enum WriteError {
     /// The node is stopping, and takes no more requests.
     #[error("this node is shutting down; nothing was written")]
     ShuttingDown,
-    /// The node has stopped. A write that was under way may have been stored.
+    /// The node has stopped, and a write that was under way may have been stored. Or it has no data yet.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

@@ -124,7 +124,8 @@ impl Node {
         inner.replica.read().sessions().shorten_token(token, &inner.stable.read());
     }
 
-    /// Returns a warning to show to readers while a new or rebuilt node does not have the data of its cluster yet.
+    /// Returns an explanation while a new or rebuilt node does not have the data of its cluster yet. Until it has, reads,
+    /// writes and watches fail with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), and change nothing.
     pub fn lacks_data(&self) -> Option<&'static str> {
         self.data().lacks_data()
     }
@@ -539,6 +540,8 @@ fn with_request(node: &Node, request: IdempotentRequest) -> Node {
 mod collection_tests;
 #[cfg(test)]
 mod embedding_tests;
+#[cfg(test)]
+mod joining_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -20,9 +20,7 @@ use serde_json::json;
 
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
-use crate::http::operation::{
-    ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, STRICT, clock_of, with_clock,
-};
+use crate::http::operation::{ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, clock_of, with_clock};
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Parameter;
@@ -37,8 +35,9 @@ static MEMORY: Parameter =
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /mcp", "mcp", serve)
-        // A tool calls other operations, and they check their own permissions.
+        // A tool calls other operations, and they check their own permissions, and whether the node has data.
         .needs(Role::Read, Subject::Handler)
+        .without_data()
         .description(
             "Serves tools for AI agents with the Model Context Protocol. That protocol defines the headers, the bodies \
              and further errors. A tool can do only what the request's token allows.",
@@ -81,7 +80,7 @@ impl InProcess {
     async fn respond(&self, Request { method, path, body, mut clock }: Request) -> Result<Response, Problem> {
         clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
-        request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON)).header(STRICT, "1");
+        request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
         }

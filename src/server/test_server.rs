@@ -55,6 +55,12 @@ impl Server {
         Self::of(node(true).await, Options::default(), RequestLimits::of_this_process()).await
     }
 
+    /// A server whose node cannot reach its cluster, because nothing listens at the address.
+    pub async fn without_data() -> Self {
+        let builder = Node::builder().name("api").join("/ip4/127.0.0.1/tcp/1").join_wait(Duration::ZERO);
+        Self::of(builder.start().await.unwrap(), Options::default(), RequestLimits::of_this_process()).await
+    }
+
     async fn of(node: Node, options: Options, pools: RequestLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

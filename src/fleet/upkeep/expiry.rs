@@ -4,19 +4,24 @@
 //! restart or a catch-up can delay a deletion, but cannot cause one. A node that is cut off may mark a live
 //! document. Such a mark has no effect on any node that has the renewal: see
 //! [`document::expiry`](folkmoot_core::document::expiry).
+//!
+//! A sweep can take minutes to reach a document, so requests test the documents that they meet: see [`RequestExpiry`].
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::decided::decided_cells;
-use folkmoot_core::document::{Document, Schema, collections};
+use folkmoot_core::document::{Document, Schema, collections, exists};
 use folkmoot_core::engine::schemas::COLLECTION;
 use folkmoot_core::engine::{Now, Replica};
 
 use super::sweep::{STEP_EVERY, SweepStep, stagger_rank, sweep_step};
 use super::waiting::{has_documents, until_changed_in};
 use super::{UpkeepHost, WriteAges};
+use crate::host::locked;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -27,8 +32,8 @@ const IDLE: Duration = Duration::from_secs(1);
 const MARGIN_MS: u64 = 100;
 /// Each member waits longer than the previous member: by this time, plus two pauses.
 const STAGGER_MS: u64 = 5_000;
-/// If the process was suspended for this long, the renewals of its own clients may wait in its sockets. The sweep then
-/// waits, so that the node reads them first.
+/// If the process was suspended for this long, the renewals of its own clients may wait in its sockets. Nothing then
+/// expires for the same time again, so that the node reads them first.
 const STALL: Duration = Duration::from_secs(2);
 
 /// The progress of the search for expired documents in one collection: where it continues, when its next step is due,
@@ -43,12 +48,16 @@ pub(super) async fn mark_expired<H: UpkeepHost>(host: H) {
     let mut sweeps = BTreeMap::<String, ExpirySweep<H::Time>>::new();
     let mut rule_changes = None;
     let mut wake = host.monotonic_now();
+    let mut open_from_ms = 0;
     loop {
+        let window = open_from_ms..mono_ms_at(&host, wake + STALL);
+        *locked(&host.upkeep_state().expiry_window) = window;
         host.sleep_until(wake).await;
         let now = host.monotonic_now();
         let changes = host.change_count();
         if now > wake + STALL {
             wake = now + STALL;
+            open_from_ms = mono_ms_at(&host, wake);
             continue;
         }
         host.read_replica(|replica| follow_schemas(replica, &mut rule_changes, &mut sweeps, now));
@@ -68,6 +77,12 @@ pub(super) async fn mark_expired<H: UpkeepHost>(host: H) {
             wake = wake.max(host.monotonic_now());
         }
     }
+}
+
+/// Converts a future time of the host to that of [`Now::mono_ms`]. A past time becomes the present.
+fn mono_ms_at<H: UpkeepHost>(host: &H, at: H::Time) -> u64 {
+    let now = host.monotonic_now();
+    host.now().mono_ms() + (at.max(now) - now).as_millis() as u64
 }
 
 /// Keeps one sweep for each collection with `ttl_delete`.
@@ -136,15 +151,55 @@ pub fn next_expired(replica: &Replica, ages: &WriteAges, collection: &str, after
         return SweepStep::default();
     };
     let delay_ms = delay_ms(replica, pause(schema));
-    let names = schema.fields.keys().flat_map(|field| schema.names(field));
-    let limits: Vec<_> = names.filter_map(|name| Some((name, schema.field(name)?.ttl_ms?))).collect();
     SweepStep::in_collection(replica, collection, after, |name, document| {
-        let is_over = |(field, ttl_ms): &(&str, u64)| {
-            Some(ages.field_age_ms(replica, document, field, now)?.saturating_sub(delay_ms) > *ttl_ms)
-        };
-        let all_are_over = || limits.iter().filter_map(is_over).reduce(|a, b| a && b) == Some(true);
-        all_are_over() && !is_protected(replica, name, document)
+        is_over(replica, ages, schema, document, delay_ms, now) && !is_protected(replica, name, document)
     })
+}
+
+/// The test of the sweep, for one request. It leaves out the stagger, which only keeps the sweeps of all members from
+/// marking the same document, and it does not wait for the answers of quiet peers.
+#[derive(Debug)]
+pub struct RequestExpiry {
+    ages: Arc<WriteAges>,
+    /// The time up to which this node has the writes of its peers, and so their renewals.
+    synced_until: Now,
+}
+
+impl RequestExpiry {
+    /// The test at this moment. `None` if the node may lack renewals or a new schema, so that nothing may expire.
+    pub fn now<H: UpkeepHost>(host: &H, replica: &Replica) -> Option<Self> {
+        let now = host.now();
+        if !locked(&host.upkeep_state().expiry_window).contains(&now.mono_ms()) {
+            return None;
+        }
+        if !replica.membership().has_caught_up() {
+            return None;
+        }
+        Some(Self { ages: host.upkeep_state().ages(), synced_until: replica.membership().synced_until(now)? })
+    }
+
+    /// True if the time to live of the document has ended, and no mark hides it yet.
+    pub fn is_due(&self, replica: &Replica, name: &str, document: &Document) -> bool {
+        let Some(schema) = expiring_schema(replica, collection_of(name)) else { return false };
+        is_over(replica, &self.ages, schema, document, MARGIN_MS, self.synced_until)
+            && exists(document)
+            && !is_protected(replica, name, document)
+    }
+}
+
+/// True if the document has fields with a time to live, and all of them expired more than `delay_ms` ago.
+fn is_over(replica: &Replica, ages: &WriteAges, schema: &Schema, document: &Document, delay_ms: u64, now: Now) -> bool {
+    let mut has_timed_field = false;
+    for (field, declared) in &schema.fields {
+        let Some(ttl_ms) = declared.ttl_ms else { continue };
+        for age_ms in schema.names(field).filter_map(|name| ages.field_age_ms(replica, document, name, now)) {
+            if age_ms.saturating_sub(delay_ms) <= ttl_ms {
+                return false;
+            }
+            has_timed_field = true;
+        }
+    }
+    has_timed_field
 }
 
 /// A timer must not overrule a quorum, or a person who has to resolve a frozen conflict.

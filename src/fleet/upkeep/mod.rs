@@ -36,6 +36,7 @@ pub mod waiting;
 pub mod workers;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -133,6 +134,9 @@ pub struct UpkeepState {
     /// The last heartbeats of workers and agents.
     pub heartbeats: HeartbeatTable,
     ages: Mutex<Arc<WriteAges>>,
+    /// The monotonic times at which requests may expire documents, in ms. The sweep keeps extending them, so they run
+    /// out while the process is suspended.
+    expiry_window: Mutex<Range<u64>>,
 }
 
 impl UpkeepState {

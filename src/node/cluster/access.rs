@@ -160,6 +160,7 @@ impl<'a> AccessTokens<'a> {
 
     /// Revokes the token with this id, or all tokens with this name. This needs no quorum. The audit names `by`.
     pub async fn revoke(self, name_or_id: &str, by: &str) -> Result<RevokedTokens, Error> {
+        self.0.check_has_data()?;
         let named: Vec<_> = self.all(None).filter(|token| token.id == name_or_id || token.name == name_or_id).collect();
         if named.is_empty() {
             return Err(TokensError::NotFound.into());

@@ -34,7 +34,7 @@ impl MembershipHandle {
         }
         if self.node.lacks_data().is_some() {
             tracing::warn!(
-                "after {limit:?}, this node still lacks the data of its cluster, so documents may seem to be missing. \
+                "after {limit:?}, this node still lacks the data of its cluster, so it refuses reads and writes. \
                  It keeps trying to join: wait for that with `Node::ready`"
             );
         }

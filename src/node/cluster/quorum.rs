@@ -31,12 +31,14 @@ impl Quorum {
     /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
     /// this returns, reads at this node show the decision. Other nodes receive it like any write.
     pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, Error> {
+        self.node.check_has_data()?;
         Ok(self.node.decide(address, decision).await?)
     }
 
     /// Asks a quorum for the decided fields of a document. Later reads at this node show the returned state or a newer
     /// one, unless the document was deleted. If it has not arrived here within 2 s, the error is `NotArrived`.
     pub async fn read(&self, address: &Address) -> Result<Decided, Error> {
+        self.node.check_has_data()?;
         Ok(read_with_document(&self.node, address).await?)
     }
 

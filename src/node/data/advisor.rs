@@ -92,6 +92,7 @@ pub(crate) struct TrainingLock(tokio::sync::Mutex<()>);
 impl Advisor {
     /// The active model, and how well it predicts the decisions of people.
     pub async fn status(&self) -> Result<folkmoot_contract::Advisor, AdvisorError> {
+        self.node.check_has_data().map_err(WriteError::from)?;
         let node = self.node.clone();
         tokio::task::spawn_blocking(move || node.advisor().read_status()).await.map_err(|_| AdvisorError::Lost)
     }
@@ -142,7 +143,7 @@ impl Advisor {
 
     /// Asks the advisor about a current conflict. The advisor does not have to be the resolver of that conflict.
     pub fn explain(&self, id: &str) -> Result<AdvisorExplanation, AdvisorError> {
-        let replica = self.node.inner.replica.read();
+        let replica = self.node.read_data().map_err(WriteError::from)?;
         let trained_model = replica.schemas().advisor().ok_or(AdvisorError::Off)?;
         let conflict = replica.conflicts().get(id).ok_or_else(|| AdvisorError::NoConflict(id.to_owned()))?;
         let register = contested_register(&conflict, replica.conflicts().contested_registers(&conflict.document));

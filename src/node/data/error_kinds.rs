@@ -33,7 +33,7 @@ impl Classified for WatchError {
             Self::Expired { .. } | Self::Forgotten => ErrorKind::PositionExpired,
             Self::TooMany | Self::TooLarge => ErrorKind::Unavailable,
             Self::NoCollection => ErrorKind::Invalid,
-            _ => ErrorKind::Stopped,
+            Self::Broken(error) => error.error_kind(),
         }
     }
 }
@@ -43,7 +43,8 @@ impl Classified for FindError {
         match self {
             Self::CursorExpired => ErrorKind::PositionExpired,
             Self::Embed(EmbedError::Failed(_)) => ErrorKind::Unavailable,
-            Self::Stopped | Self::Broken(_) => ErrorKind::Stopped,
+            Self::Stopped => ErrorKind::Stopped,
+            Self::Broken(error) => error.error_kind(),
             Self::Past(error) => error.error_kind(),
             _ => ErrorKind::Invalid,
         }

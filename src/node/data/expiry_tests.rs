@@ -1,18 +1,21 @@
 //! The time to live is an hour, so the timers of the nodes delete nothing. The tests pass later times instead.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
 use folkmoot_core::document::expiry::marks;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_core::query::Filter;
 use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use folkmoot_fleet::upkeep::expiry::next_expired;
 use folkmoot_fleet::upkeep::{Cleanup, WriteAges, records};
 
-use crate::{Builder, DocumentWrite, Moment, Node, WriteBody};
+use crate::data::export::DocumentExport;
+use crate::{Builder, DocumentWrite, FilterEvent, Missing, Moment, Node, Paging, Query, WriteBody, WriteError};
 
 const HOUR_MS: u64 = 3_600_000;
 const LIMIT: Duration = Duration::from_secs(20);
@@ -179,6 +182,106 @@ async fn a_document_expires_although_the_node_restarts_again_and_again() {
         node = start().await;
     }
     node.shutdown().await.unwrap();
+}
+
+/// Starts a node whose documents in `c` expire at once, apart from `c/kept`.
+async fn node_with_short_ttl() -> Node {
+    let node = builder().start().await.unwrap();
+    let beat = json!({ "type": "lww", "ttl_ms": 1 });
+    let schema = json!({ "ttl_delete": true, "index": ["owner"], "fields": { "beat": beat } });
+    put(&node, "schemas/c", json!({ "definition": schema })).await;
+    put(&node, "c/kept", json!({ "owner": "ada" })).await;
+    node
+}
+
+/// Writes `c/old`, and lets it expire. This blocks the only thread of the test, so no sweep can find the document.
+async fn let_expire(node: &Node) {
+    loop {
+        // A node expires nothing if its tasks have not run for long, because it may have been suspended.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        let fields = json!({ "beat": 1, "owner": "ada" }).as_object().unwrap().clone();
+        node.write(vec![DocumentWrite::new(address("c/old"), WriteBody::Put(fields))], Durability::Memory)
+            .await
+            .unwrap();
+        std::thread::sleep(Duration::from_millis(250));
+        if super::expiry::is_due(node.data(), &node.data().inner.replica.read(), "c/old") {
+            return;
+        }
+    }
+}
+
+fn is_marked(node: &Node) -> bool {
+    !node.data().inner.replica.read().state().is_visible("c/old")
+}
+
+#[tokio::test]
+async fn a_read_finds_no_expired_document_and_marks_it() {
+    let node = node_with_short_ttl().await;
+    let_expire(&node).await;
+    assert_eq!((fields(&node, "c/old"), is_marked(&node)), (None, true));
+
+    let_expire(&node).await;
+    let (listed, next) = node.list("c", "", None, 1).unwrap();
+    assert_eq!((listed[0].0.as_str(), next, is_marked(&node)), ("kept", None, true));
+
+    let_expire(&node).await;
+    let mut exported = Vec::new();
+    let export = DocumentExport::begin(node.data(), Some(vec!["c".to_owned()])).unwrap();
+    let visited = export.for_each(|name, _| {
+        exported.push(name.to_owned());
+        ControlFlow::Continue(())
+    });
+    assert_eq!((visited, exported, is_marked(&node)), (Ok(()), vec!["c/kept".to_owned()], true));
+}
+
+#[tokio::test]
+async fn searches_counts_and_watches_find_no_expired_document() {
+    let node = node_with_short_ttl().await;
+    let_expire(&node).await;
+    let found = node.find("c", &Query::filter("owner == 'ada'"), Paging::default()).await.unwrap();
+    assert_eq!(Vec::from_iter(found.items.iter().map(|(id, _)| id.as_str())), ["kept"]);
+
+    let_expire(&node).await;
+    let count = Query { count_by: Some("owner".to_owned()), ..Query::default() };
+    assert_eq!(node.find("c", &count, Paging::default()).await.unwrap().groups.unwrap()[0].count, 1);
+
+    let_expire(&node).await;
+    let events = node.watch_where("c", Filter::parse("owner == 'ada'").unwrap(), None).unwrap();
+    let events: Vec<_> = events.map(|event| event.unwrap().1.map(|_, _| ())).take(2).collect().await;
+    assert_eq!(events, [FilterEvent::Enter { id: "kept".into(), document: () }, FilterEvent::Synced { documents: 1 }]);
+}
+
+#[tokio::test]
+async fn a_write_finds_no_expired_document() {
+    let node = node_with_short_ttl().await;
+    let send = async |write| node.data().write(vec![write], Durability::Memory).await;
+    let on_old = |body| DocumentWrite::new(address("c/old"), body);
+    // The larger write is planned on copies.
+    for owner in ["bob".to_owned(), "b".repeat(100_000)] {
+        let only_owner = json!({ "owner": owner });
+        let_expire(&node).await;
+        let patched = send(on_old(WriteBody::MergePatch(only_owner.clone()))).await;
+        assert!(matches!(patched, Err(WriteError::NotFound { .. })), "{patched:?}");
+
+        let_expire(&node).await;
+        let new = on_old(WriteBody::Put(only_owner.as_object().unwrap().clone()));
+        send(DocumentWrite { create_only: true, ..new }).await.unwrap();
+
+        let_expire(&node).await;
+        let upsert = on_old(WriteBody::MergePatch(only_owner.clone()));
+        send(DocumentWrite { missing: Missing::Create, ..upsert }).await.unwrap();
+        assert_eq!(fields(&node, "c/old"), Some(only_owner));
+    }
+}
+
+#[tokio::test]
+async fn a_renewal_that_has_waited_for_a_suspended_node_still_counts() {
+    let node = node_with_short_ttl().await;
+    put(&node, "c/old", json!({ "owner": "ada" })).await;
+    let renewal = || DocumentWrite::new(address("c/old"), WriteBody::MergePatch(json!({ "beat": 1 })));
+    node.write(vec![renewal()], Durability::Memory).await.unwrap();
+    std::thread::sleep(Duration::from_secs(4));
+    node.write(vec![renewal()], Durability::Memory).await.unwrap();
 }
 
 #[tokio::test]

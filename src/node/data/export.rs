@@ -25,7 +25,7 @@ pub struct DocumentExport {
 impl DocumentExport {
     /// Begins an export of the `named` collections. Without names, it has those of [`portable_collections`].
     pub fn begin(node: &DataNode, named: Option<Vec<String>>) -> Result<Self, Broken> {
-        let replica = node.inner.replica.read_intact()?;
+        let replica = node.read_data()?;
         let snapshot = Snapshot::of(node, &replica, "");
         let all = || portable_collections(replica.state().collections().map(|(name, _)| name.to_owned()));
         let collections = named.unwrap_or_else(all);

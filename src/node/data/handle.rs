@@ -31,10 +31,12 @@ use super::requester::Requester;
 use super::schemas::Schemas;
 use super::snapshot::SharedRules;
 use super::write::{DocumentWrite, OpenCommitGroup, UpdateLocks};
+use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
 use crate::runtime::driver::ConflictListener;
 use crate::runtime::handle::Runtime;
+use crate::runtime::replica_lock::ReplicaReadGuard;
 use crate::runtime::supervisor::Supervisor;
 use crate::store::DataDir;
 
@@ -193,6 +195,20 @@ impl DataNode {
 
     pub(crate) fn lacks_data(&self) -> Option<&'static str> {
         (!self.inner.has_data.load(Ordering::Relaxed)).then_some(LACKS_DATA)
+    }
+
+    /// Fails until this node has the data of its cluster. Its empty state would pass for the cluster's, and a program
+    /// that creates a missing document would then overrule the real one.
+    pub fn check_has_data(&self) -> Result<(), Broken> {
+        if self.lacks_data().is_some() { Err(Broken::no_data()) } else { Ok(()) }
+    }
+
+    /// Locks the replica to read data for a caller. Fails if the node is broken, or has no data yet.
+    #[track_caller]
+    pub(crate) fn read_data(&self) -> Result<ReplicaReadGuard<'_>, Broken> {
+        let replica = self.inner.replica.read_intact()?;
+        self.check_has_data()?;
+        Ok(replica)
     }
 
     pub(crate) async fn stopping(&self) {

@@ -125,7 +125,8 @@ impl Host for DataNode {
     }
 
     fn check_intact(&self) -> Result<(), Broken> {
-        self.inner.supervisor.check_intact()
+        self.inner.supervisor.check_intact()?;
+        self.check_has_data()
     }
 
     fn planted(&self, _: Mutant) -> bool {
@@ -169,7 +170,7 @@ impl UpkeepHost for DataNode {
     }
 
     fn can_write(&self) -> bool {
-        self.check_accepts_writes().is_ok()
+        self.check_can_write().is_ok()
     }
 
     #[track_caller]

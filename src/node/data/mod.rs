@@ -7,6 +7,7 @@ pub(crate) mod advisor;
 pub mod conflicts;
 pub(crate) mod decided;
 mod error_kinds;
+mod expiry;
 #[cfg(test)]
 mod expiry_tests;
 pub mod export;

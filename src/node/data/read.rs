@@ -21,8 +21,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 #[cfg(doc)]
 use crate::Node;
-use crate::data::DataNode;
 use crate::data::snapshot::{DocumentCopy, PAGES_AT_ONCE, Snapshot, walk};
+use crate::data::{DataNode, expiry};
 use crate::runtime::replica_lock::block_in_place;
 use crate::{Broken, SessionToken};
 
@@ -303,7 +303,18 @@ impl DataNode {
 pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
     let name = address.as_str();
     let now = node.now();
-    let replica = node.inner.replica.read_intact()?;
+    let mut replica = node.read_data()?;
+    if expiry::is_due(node, &replica, name) {
+        drop(replica);
+        expiry::mark(node, vec![address.clone()]);
+        replica = node.read_data()?;
+        // The document is hidden or renewed by now, unless this node cannot write.
+        if expiry::is_due(node, &replica, name) {
+            let token = replica.sessions().token_of(replica.state().document(name), &node.inner.stable.read());
+            drop(replica);
+            return Ok(then(Read { document: None, token }));
+        }
+    }
     let stored = replica.state().document(name);
     if let Some(document) = stored.filter(|document| is_slow_to_read(&replica, document)) {
         let copied = DetachedDocument::new(&replica, name, document);

@@ -19,9 +19,6 @@ use crate::ResolvedDocument;
 pub struct Requester {
     /// The scopes of its access token, if they do not cover all tasks.
     pub task_scopes: Option<Arc<[Scope]>>,
-    /// True for an HTTP request that comes from none of our commands and libraries. It may create any document in a
-    /// reserved collection, because `/v1` has always allowed that.
-    pub is_raw: bool,
 }
 
 impl Requester {

@@ -4,6 +4,8 @@
 //! and then *rewinds* it: it puts back the earlier version of each document that has changed since the snapshot began.
 //! It finds these by comparing [versions of the state](StateVersion), which it does without the lock. So a reader never
 //! has to start again, however much is written meanwhile.
+//!
+//! A snapshot leaves out the documents whose time to live had ended when it began: see [`expiry`].
 
 use std::borrow::BorrowMut;
 use std::collections::BTreeMap;
@@ -14,9 +16,10 @@ use folkmoot_core::document::{Document, exists};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::schemas::Schemas;
 use folkmoot_core::engine::state::StateVersion;
+use folkmoot_fleet::upkeep::expiry::RequestExpiry;
 use parking_lot::Mutex;
 
-use crate::data::DataNode;
+use crate::data::{DataNode, expiry};
 use crate::runtime::replica_lock::{ReplicaReadGuard, block_in_place};
 
 /// A reader releases the lock once it has copied this many pages. Most documents have one.
@@ -37,6 +40,8 @@ pub(crate) struct Snapshot {
     compared: StateVersion,
     /// The documents that differ in `compared`, as they were at the beginning. `None` for one that is new.
     earlier: BTreeMap<Arc<str>, Option<Document>>,
+    /// `None` if no document in the scope can expire.
+    expiry: Option<RequestExpiry>,
 }
 
 /// The newest copy of the schemas and policies, which all snapshots share until one of these changes.
@@ -64,6 +69,7 @@ impl Snapshot {
             rules: node.state.rules.current(replica.schemas()),
             compared: StateVersion::of(replica.state()),
             earlier: BTreeMap::new(),
+            expiry: expiry::of_scope(node, replica, scope),
         }
     }
 
@@ -77,6 +83,7 @@ impl Snapshot {
     /// changed document of that range, so the caller must test again which ones it wants.
     pub fn rewind(
         &mut self,
+        node: &DataNode,
         replica: ReplicaReadGuard<'_>,
         mut copies: Vec<DocumentCopy>,
         prefix: &str,
@@ -90,7 +97,7 @@ impl Snapshot {
         let is_in_range = |name: &str| name.starts_with(prefix) && last.is_none_or(|last| name <= last);
         copies.extend(changed.take_while(|(name, _)| is_in_range(name)).filter_map(visible_copy));
         copies.sort_unstable_by(|a, b| a.0.cmp(&b.0));
-        copies
+        self.without_expired(node, copies)
     }
 
     /// Copies the documents with these names, in the same order. Leaves out those that did not exist.
@@ -114,13 +121,20 @@ impl Snapshot {
                 copies.extend(document.filter(exists).map(|document| (name.clone(), document)));
             }
         }
-        copies
+        self.without_expired(node, copies)
     }
 
     /// Copies the documents that have changed or were deleted since, sorted by name.
     pub fn copy_changed(&mut self, node: &DataNode) -> Vec<DocumentCopy> {
         self.compare(node.inner.replica.read());
-        self.earlier.iter().filter_map(visible_copy).collect()
+        self.without_expired(node, self.earlier.iter().filter_map(visible_copy).collect())
+    }
+
+    fn without_expired(&self, node: &DataNode, mut copies: Vec<DocumentCopy>) -> Vec<DocumentCopy> {
+        if let Some(expiry) = &self.expiry {
+            expiry::remove_due(node, expiry, &mut copies);
+        }
+        copies
     }
 
     /// Releases the lock, and notes the documents that have changed since the last call.
@@ -171,7 +185,7 @@ pub(crate) fn walk<'n, S: BorrowMut<Snapshot>>(
             }
         }
         let snapshot: &mut Snapshot = snapshot.borrow_mut();
-        let copies = snapshot.rewind(replica, copies, &prefix, after.as_deref(), last.as_deref());
+        let copies = snapshot.rewind(node, replica, copies, &prefix, after.as_deref(), last.as_deref());
         is_over = last.is_none();
         after = last;
         Some(copies)

@@ -14,6 +14,7 @@ use folkmoot_contract::ParseError;
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
+use folkmoot_fleet::Host;
 use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -102,7 +103,7 @@ pub enum WatchError {
         "the filtered watches of this node are at or near their limit of {WATCHED_MAX} documents: use a narrower filter"
     )]
     TooLarge,
-    /// The node has stopped.
+    /// The node has stopped, or has no data yet.
     #[error(transparent)]
     Broken(#[from] Broken),
 }
@@ -160,7 +161,7 @@ pub(crate) struct WatchRegistration(DataNode, Arc<Watcher>);
 impl WatchRegistration {
     /// A star in `prefix` is an ordinary character.
     pub fn new(node: &DataNode, prefix: &str, wants: WatchInterest) -> Result<Self, WatchError> {
-        node.supervisor().check_intact()?;
+        node.check_intact()?;
         let watcher = Arc::new(Watcher::new(prefix, wants));
         if !node.inner.ring.add_watcher(&watcher) {
             return Err(WatchError::TooMany);

@@ -88,7 +88,7 @@ impl Agents {
     /// The agents that this node knows, sorted by name. The list includes agents that have left.
     pub fn list(&self) -> Result<Vec<Agent>, Error> {
         let now = self.node.now();
-        let replica = self.node.inner.replica.read_intact()?;
+        let replica = self.node.read_data()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
             resolve_document(&replica, name, document, now).map(|resolved| self.read(agent, &resolved))
         };

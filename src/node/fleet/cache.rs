@@ -130,6 +130,7 @@ impl Cache {
     /// Stores a value without a lease. The cache cannot know when the value was computed, so only later invalidations
     /// remove it. A value that is not replicated deletes the copy of its key.
     pub fn put(&self, key: &Key, value: &impl Serialize, options: &EntryOptions) -> Result<Stored, Error> {
+        self.0.host.check_has_data()?;
         Ok(self.0.put(key, value, options)?)
     }
 

@@ -173,10 +173,14 @@ impl Backend for Embedded {
             let mut has_warned = false;
             loop {
                 let withdrawn = caller.clone().left();
-                let asked = acquire_for_client(&lock, None, holder, *lease, left(), || ready(false), withdrawn);
+                let asked = async {
+                    self.0.check_has_data()?;
+                    let grant = acquire_for_client(&lock, None, holder, *lease, left(), || ready(false), withdrawn);
+                    Ok::<_, Error>(grant.await?)
+                };
                 let error = match asked.await {
                     Ok(grant) => return Ok(granted(&self.0, grant, None)),
-                    Err(error) => Error::from(error),
+                    Err(error) => error,
                 };
                 self.0.supervisor().check_intact()?;
                 if caller.has_left() || left().is_zero() || !(is_temporary(&error) || error.kind() == ErrorKind::Held) {
@@ -217,7 +221,7 @@ impl Backend for Embedded {
     ) -> Reply<'a, NextTask> {
         Box::pin(async move {
             let WorkOptions { worker, host, lease } = options;
-            self.0.supervisor().check_intact()?;
+            self.0.check_intact()?;
             host.iter().chain([worker]).try_for_each(|name| check_worker(name))?;
             note_contact(&self.0, worker, host.as_deref());
             let claim = RawQueue::of(&self.0, queue).claim_unless(worker, *lease, wait, caller.left()).await?;

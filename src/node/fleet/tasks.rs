@@ -210,6 +210,7 @@ impl Tasks {
     ///
     /// It is safe to cancel: a task that was already on its way is given back, and that attempt does not count.
     pub async fn claim(&self, id: &str, options: &WorkOptions) -> Result<Claim, Error> {
+        self.0.host.check_has_data()?;
         let tasks = self.0.clone();
         let id = id.to_owned();
         let WorkOptions { worker, lease, .. } = options.clone();

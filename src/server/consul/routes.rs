@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -24,6 +24,7 @@ use crate::http::caller::Caller;
 use crate::http::connection::Activity;
 use crate::http::gate::{admit, identify, method_of};
 use crate::http::openapi::OBJECT;
+use crate::http::operation::{DATA_WAIT_MS, wait_for_data};
 use crate::http::permission::{Permission, Subject};
 use crate::http::permits::RequestPermit;
 use crate::http::problem::{Kind, Problem};
@@ -106,6 +107,7 @@ async fn serve(
     let path = decoded(parts.uri.path(), false).ok_or_else(|| Refusal::bad("the path is not UTF-8"))?;
     let route = ConsulRoute::of(&parts.method, &path)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default())?;
+    wait_for_data(&api.node, Duration::from_millis(DATA_WAIT_MS)).await?;
     let call = Call { api, turn: RequestPermit::new(activity, &caller), caller, query };
     if let ConsulRoute::Read(read) = route {
         return call.read(read).await;

@@ -37,6 +37,7 @@ static PREVIOUS: Parameter = Parameter::text("previous", 67, "The client's last 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ticket", "issueTicket", ticket)
         .needs(Role::Read, Subject::Nothing)
+        .without_data()
         .description("Returns a ticket, with which a client numbers its writes to this node. The node stores nothing.")
         .takes(&[&PREVIOUS])
         .problems(&[Kind::BadTicket]);

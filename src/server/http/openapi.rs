@@ -36,6 +36,7 @@ fn named(schema: &str) -> Schema {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /openapi.json", "describe", describe)
         .needs(Role::Read, Subject::Nothing)
+        .without_data()
         .description("This description.");
 }
 

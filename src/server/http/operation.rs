@@ -1,5 +1,5 @@
 //! Describes each operation of the API as data. Before a handler runs, this module checks the permission and the
-//! parameters, waits for the session's clock, receives the body and takes a permit.
+//! parameters, waits for the data of the cluster and the session's clock, receives the body and takes a permit.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,7 +15,6 @@ use axum::response::Response;
 use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
-use folkmoot_node::data::requester::Requester;
 use folkmoot_node::handle::{with_requester, with_session};
 use folkmoot_node::runtime::deadline::lazy_timeout;
 use folkmoot_node::{Node, Receipt, SessionToken};
@@ -40,14 +39,15 @@ use crate::resources::health;
 
 /// The header with the clock of a session, in requests and answers.
 pub(crate) const CLOCK: HeaderName = HeaderName::from_static("folkmoot-clock");
-/// Our commands and libraries send this header, and so opt into the checks that `/v1` cannot add for everybody.
-pub(crate) const STRICT: HeaderName = HeaderName::from_static("folkmoot-strict");
 /// Says what the clock of an answer no longer covers.
 const CLOCK_DROPPED: HeaderName = HeaderName::from_static("folkmoot-clock-dropped");
 const CLOCK_BYTES_MAX: usize = 8 << 10;
 /// The receipt of a write and a small document fit into this size.
 const USUAL_ANSWER_BYTES: usize = 512;
 const WAIT_MS_DEFAULT: u64 = 2_000;
+/// A request waits this long at a node that has no data yet. That is enough for an ordinary join, and the refusal still
+/// comes before a client gives up on the answer and must doubt whether its write was applied.
+pub(crate) const DATA_WAIT_MS: u64 = 5_000;
 /// The maximum time between the request head and the start of the answer. It covers the waits for the session's clock
 /// (30 s), for the body (20 s), and for a lock, a task or the disk (30 s). The remaining time is for the voters.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(100);
@@ -62,7 +62,8 @@ pub(crate) static WAIT_MS: Parameter = Parameter {
     name: "wait_ms",
     takes: Takes::Integer { min: 0, max: WAIT_MS_MAX },
     description: "The maximum time to wait for this node to catch up with the session's clock, in milliseconds (default \
-           2000). After this time, the answer is 503.",
+           2000). It also limits the wait of a new node for the data of its cluster (default 5000). After this time, \
+           the answer is 503.",
 };
 
 /// The result of a handler.
@@ -84,6 +85,8 @@ pub(crate) struct Operation {
     pub gives: Accepted,
     /// True if a request waits until this node has caught up with the client's clock.
     pub session: bool,
+    /// True if a node refuses the request until it has the data of its cluster.
+    pub needs_data: bool,
     /// True if the request passes the writes of its session to the next holder of a lock or task.
     hands_over: bool,
     /// True if the request keeps or ends a lease, which a wait for the clock could cost.
@@ -136,6 +139,7 @@ impl Operations {
             accepts: body.map(|shape| (JSON, shape)).into_iter().collect(),
             gives: (JSON, answer),
             session: self.session,
+            needs_data: true,
             hands_over: false,
             is_urgent: false,
             time_max: REQUEST_TIME_MAX,
@@ -232,6 +236,12 @@ impl Operation {
     /// Like [`Operation::hands_over`], and never waits for the session's clock.
     pub fn hands_over_at_once(&mut self) -> &mut Self {
         self.urgent().hands_over()
+    }
+
+    /// A node serves the operation even before it has the data of its cluster. Its answer must not depend on documents.
+    pub fn without_data(&mut self) -> &mut Self {
+        self.needs_data = false;
+        self
     }
 
     pub fn without_session(&mut self) -> &mut Self {
@@ -536,6 +546,13 @@ impl Operation {
             None => Params::parse(None, &[])?,
             query => Params::parse(query, &self.all_parameters())?,
         };
+        if self.needs_data && api.node.lacks_data().is_some() {
+            // The holder of a lease has no time to lose, and must ask another node.
+            let wait_ms = if self.is_urgent { 0 } else { params.integer(&WAIT_MS).unwrap_or(DATA_WAIT_MS) };
+            turn.enter(&api.pools.long_polls).await?;
+            wait_for_data(&api.node, Duration::from_millis(wait_ms)).await?;
+            turn.leave();
+        }
         let has_clock = parts.headers.contains_key(CLOCK);
         if self.session && has_clock && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
@@ -566,8 +583,7 @@ impl Operation {
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
-        let requester = Requester { is_raw: !parts.headers.contains_key(STRICT), ..caller.requester() };
-        let node = with_requester(&api.node, requester);
+        let node = with_requester(&api.node, caller.requester());
         let node = if self.hands_over && has_clock { with_session(&node, clock.clone()) } else { node };
         let headers = parts.headers;
         let upgrade = parts.extensions.get().cloned();
@@ -623,6 +639,15 @@ impl Operation {
         }
         Ok(response)
     }
+}
+
+/// Waits up to `wait` until the node has the data of its cluster, and refuses the request otherwise.
+pub(crate) async fn wait_for_data(node: &Node, wait: Duration) -> Result<(), Problem> {
+    if node.lacks_data().is_some() {
+        // Without the box, the future of every request would be as large as this one.
+        let _ = Box::pin(tokio::time::timeout(wait, node.ready())).await;
+    }
+    Ok(node.data().check_has_data()?)
 }
 
 fn check_replicas(node: &Node, durability: Option<Durability>) -> Result<(), Problem> {
@@ -706,7 +731,45 @@ fn captured(template: &str, path: &str) -> Result<Vec<String>, Problem> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
+    use super::super::routes::operations;
     use super::*;
+    use crate::test_server::Server;
+
+    /// The operations that a node serves before it has any data: probes, the status, keys, members and recovery. MCP
+    /// and the WebSocket refuse each tool and each subscription by itself.
+    const WITHOUT_DATA: &str = "health readiness metrics describe readCa logIn logOut issueTicket withdrawWait \
+        readCluster readLag readTrends listPeers listReplicas listAlerts listAlertRules openGate leave \
+        block unblock shiftClock invite readClusterKey rotateClusterKey readVoters recoverVoters \
+        listCheckpoints readCheckpoint verifyCheckpoint exportCheckpoint \
+        mcp openSocket summarizeSockets";
+
+    #[tokio::test]
+    async fn a_node_without_data_refuses_all_operations_but_those_of_its_operator() {
+        let server = Server::without_data().await;
+        let check = async |operation: &Operation| {
+            let fill = |segment| if str::starts_with(segment, '{') { "a" } else { segment };
+            let path = operation.path.split('/').map(fill).collect::<Vec<_>>().join("/");
+            let answer = server.json(operation.method.as_str(), &path, json!({})).await;
+            let is_refused = String::from_utf8_lossy(&answer.body).contains("refuses reads and writes");
+            assert_eq!(is_refused, !WITHOUT_DATA.split(' ').any(|id| id == operation.id), "{operation:?}");
+            if is_refused {
+                answer.problem("not-ready");
+                assert_eq!(answer.value()["applied"], false, "{operation:?}");
+            }
+        };
+        futures::future::join_all(operations().map(check)).await;
+    }
+
+    #[tokio::test]
+    async fn a_plain_request_creates_no_unrelated_document_in_a_reserved_collection() {
+        let server = Server::start().await;
+        let item = json!({ "title": "milk" });
+        let detail = server.json("PUT", "/v1/docs/tasks/buy-milk", item).await.problem("does-not-fit");
+        assert!(detail.contains("`my-tasks`"), "{detail}");
+        server.get("/v1/docs/tasks/buy-milk").await.problem("not-found");
+    }
 
     #[test]
     fn paths_are_taken_apart_before_they_are_decoded() {

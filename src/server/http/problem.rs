@@ -358,6 +358,9 @@ fn of_definition(collection: &str, error: &DefinitionError, said: String) -> Pro
 
 impl From<Broken> for Problem {
     fn from(broken: Broken) -> Self {
+        if broken.lacks_data() {
+            return Self::new(Kind::NotReady, broken.to_string()).with(APPLIED, false);
+        }
         Self::new(if broken.is_bug() { Kind::Internal } else { Kind::ShuttingDown }, broken.to_string())
     }
 }

@@ -9,9 +9,11 @@ use crate::http::permission::Subject;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/alerts", "listAlerts", list)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Lists the firing, pending and resolved alerts of this node, and shows its health score.");
     api.on("GET /v1/alerts/rules", "listAlertRules", rules)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Lists the built-in alerts and your own rules, each with its settings and its status.");
 }
 

@@ -13,6 +13,7 @@ const PEM: &str = "application/x-pem-file";
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ca", "readCa", ca)
         .public()
+        .without_data()
         .description(
             "Returns the certificate of the cluster's certificate authority (CA), in PEM format. It is not secret.",
         )

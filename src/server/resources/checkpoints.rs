@@ -24,6 +24,7 @@ static DOWNLOADS: Semaphore = Semaphore::const_new(2);
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/checkpoints", "listCheckpoints", list)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Lists the checkpoints in this node's destination, the newest first.")
         .takes(&[&AFTER, &LIMIT])
         .problems(OF_DESTINATIONS);
@@ -43,15 +44,18 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NotReady]]);
     api.on("GET /v1/checkpoints/{id}", "readCheckpoint", read)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Describes a checkpoint.")
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound]]);
     api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)
         .for_admins()
+        .without_data()
         .needs_no_key()
         .description("Reads a checkpoint again, and makes all checks of a restore.")
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
     api.on("GET /v1/checkpoints/{id}/export", "exportCheckpoint", export)
         .for_admins()
+        .without_data()
         .description("Returns a checkpoint as one file that needs no other files.")
         .gives_as(BINARY, TEXT)
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);

@@ -29,11 +29,12 @@ static WRITERS: Parameter = Parameter::number(
 );
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /v1/cluster", "readCluster", cluster).needs(Role::Read, Subject::Cluster).description(
+    api.on("GET /v1/cluster", "readCluster", cluster).needs(Role::Read, Subject::Cluster).without_data().description(
         "Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.",
     );
     api.on("POST /v1/cluster/open-gate", "openGate", open_gate)
         .for_admins()
+        .without_data()
         .description(
             "Lets the cluster use the features of this version, although some members run an older one. These members \
              are then refused until they are upgraded. This cannot be undone.",
@@ -41,13 +42,16 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::WrongState, Kind::Storage, Kind::Fenced, Kind::ShuttingDown]);
     api.on("GET /v1/lag", "readLag", lag)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Shows how many writes of each member every other member lacks.")
         .takes(&[&WRITERS]);
     api.on("GET /v1/trends", "readTrends", trends)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Shows the rate of writes, the lag and the number of tasks over the last 30 minutes.");
     api.on("GET /v1/peers", "listPeers", peers)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .for_admins()
@@ -61,6 +65,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::WrongState]);
     api.on("POST /v1/leave", "leave", leave)
         .for_admins()
+        .without_data()
         .description(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
              disk. A voter first hands its vote over. The node stops only after another member has saved all \
@@ -69,6 +74,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
         .for_admins()
+        .without_data()
         .description(
             "Blocks, mutes and delays exactly these peers, and ends the faults of all others. Needs `--chaos`.",
         )
@@ -76,10 +82,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::ChaosDisabled]);
     api.on("DELETE /v1/chaos/block", "unblock", unblock)
         .for_admins()
+        .without_data()
         .description("Ends all faults of the links. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
     api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
         .for_admins()
+        .without_data()
         .description(
             "Makes the wall clock of this node wrong, until the next call or restart. This clock also decides when \
              access tokens expire. Needs `--chaos`.",

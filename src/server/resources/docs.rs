@@ -155,21 +155,14 @@ async fn read(req: ApiRequest) -> HandlerResult {
         req.wait_for_others().await?;
         Box::pin(req.node.quorum().read(&address)).await?;
     }
-    let lacks_data = req.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    read_with(req.node.data(), &address, |read| answer_read(&req, &address, read, conditions, lacks_data))?
+    read_with(req.node.data(), &address, |read| answer_read(&req, &address, read, conditions))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
 type Conditions = (Option<IfMatch>, Option<IfMatch>);
 
-fn answer_read(
-    req: &ApiRequest,
-    address: &Address,
-    read: Read,
-    conditions: Conditions,
-    lacks_data: bool,
-) -> HandlerResult {
+fn answer_read(req: &ApiRequest, address: &Address, read: Read, conditions: Conditions) -> HandlerResult {
     let (if_match, if_none_match) = conditions;
     let clock = req.clock_with(&read.token);
     let Some(resolved) = read.document else {
@@ -177,10 +170,7 @@ fn answer_read(
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
             return Err(Problem::new(Kind::PreconditionFailed, detail).with("etag", Value::Null).seen(clock));
         }
-        let advice = match lacks_data {
-            true => "another node may have it",
-            false => "create it with `folkmoot put`, or find a deleted version with `folkmoot history`",
-        };
+        let advice = "create it with `folkmoot put`, or find a deleted version with `folkmoot history`";
         let detail = format!("{address} does not exist on this node: {advice}");
         return Err(Problem::new(Kind::NotFound, detail).seen(clock));
     };
@@ -291,10 +281,8 @@ async fn list(req: ApiRequest) -> HandlerResult {
     let prefix = req.params.text(&PREFIX).unwrap_or("");
     let after = req.params.after();
     req.caller.check_all(&format!("{}/{prefix}", req.name()))?;
-    let warning = req.node.lacks_data().map(str::to_owned);
     if find::is_search(&req) {
-        let mut found = Box::pin(find::search(&req, PAGE_BYTES_MAX)).await?;
-        found.findings.warning = warning.or(found.findings.warning);
+        let found = Box::pin(find::search(&req, PAGE_BYTES_MAX)).await?;
         return Ok(Raw(page(found, &req.clock_now(), req.api.pools.answers.take_page(PAGE_BYTES_MAX))));
     }
     if let Some(at) = history::moment(&req, &AT)? {
@@ -304,7 +292,7 @@ async fn list(req: ApiRequest) -> HandlerResult {
     let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
     let (items, next) = list_with_byte_limit(req.node.data(), req.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
-    let findings = Findings { warning, ..Findings::default() };
+    let findings = Findings::default();
     Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &req.clock_now(), share)))
 }
 

@@ -24,9 +24,11 @@ pub(crate) fn is_check(path: &str) -> bool {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /healthz", "health", healthy)
         .public()
+        .without_data()
         .description("Checks that the process is alive. Restart it if this fails.");
     api.on("GET /readyz", "readiness", ready)
         .public()
+        .without_data()
         .description(
             "Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`. \
              `serves_reads` is then true if only its disk is the cause. Both answers say in `lag` how far the node is \
@@ -35,6 +37,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
         .needs(Role::Read, Subject::Nothing)
+        .without_data()
         .description("Returns metrics in the text format of Prometheus.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
 }

@@ -102,7 +102,7 @@ pub(crate) fn check_registration(node: &Node, caller: &Caller, service: &str, id
 /// Waits a moment if the node has just started.
 pub(crate) async fn started(node: &Node) {
     for _ in 0..START_POLLS.0 {
-        if node.instances().check_ready() != Err(ServiceError::Starting) || node.lacks_data().is_some() {
+        if node.instances().check_ready() != Err(ServiceError::Starting) {
             return;
         }
         tokio::time::sleep(START_POLLS.1).await;

@@ -13,14 +13,17 @@ static CA: Parameter =
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/invite", "invite", invite)
         .for_admins()
+        .without_data()
         .description("Returns the join string for a new host. The string contains the cluster key.")
         .problems(&[Kind::WrongState, Kind::NotReady]);
     api.on("GET /v1/keys", "readClusterKey", show)
         .for_admins()
+        .without_data()
         .description("Shows the number and the fingerprint of the cluster key, and which key each member has.")
         .problems(&[Kind::WrongState]);
     api.on("POST /v1/keys/rotate", "rotateClusterKey", rotate)
         .for_admins()
+        .without_data()
         .description(
             "Replaces the cluster key on all reachable members. Needs a quorum. Earlier join strings stop working. The \
              answer names the members that missed the rotation.",

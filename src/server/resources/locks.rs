@@ -66,9 +66,11 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&SEARCH, &PLAIN, &AFTER, &LIMIT]);
     api.on("GET /v1/voters", "readVoters", voters)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description("Lists the voters, and shows whether this node reaches a majority of them.");
     api.on("POST /v1/voters/recover", "recoverVoters", recover)
         .for_admins()
+        .without_data()
         .description(
             "Declares that a majority of the voters is lost. From then on this node decides alone, until other nodes \
              become voters. If the lost voters are still running, both sides decide independently.",

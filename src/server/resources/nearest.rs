@@ -38,12 +38,11 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
     let query: NearestQuery = serde_json::from_value(Value::Object(body))
         .map_err(|error| Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}")))?;
 
-    let lacks_data = req.node.lacks_data().map(str::to_owned);
     let _permit = find::enter(&req).await?;
     let Nearest { items, warning, .. } = knowledge_of(&req).nearest(req.name(), query).await?;
     req.caller.check_current(&req.node)?;
     let items = items.into_iter().map(|(score, id, resolved)| Neighbour { score, document: listed(&id, resolved) });
-    let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });
+    let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning });
 
     // Other answers to a POST are sent even if no memory is left, because they report a write.
     let share = req.api.pools.answers.take(answer.0.body().size_hint().lower() as usize).ok_or_else(|| {

@@ -18,6 +18,7 @@ const REASON_BYTES_MAX: usize = 1_024;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/replicas", "listReplicas", list)
         .needs(Role::Read, Subject::Cluster)
+        .without_data()
         .description(
             "Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.",
         )

@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, header};
 use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens, Role};
-use folkmoot_node::cluster::access::{Issued, TokenRefusal, TokensError};
+use folkmoot_node::cluster::access::{Issued, TokensError};
 
 use super::conflicts::{BY, by};
 use crate::http::caller::{COOKIE, no_token, secret};
@@ -31,10 +31,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_WRITES, &[Kind::NotFound]]);
     api.on("POST /v1/login", "logIn", log_in)
         .needs(Role::Read, Subject::Nothing)
+        .without_data()
         .description("Stores the request's token in a cookie. A browser then sends the token with each request.")
         .gives::<Login>();
     api.on("DELETE /v1/login", "logOut", log_out)
         .public()
+        .without_data()
         .description("Deletes the cookie. The token stays valid.")
         .gives::<Login>();
 }
@@ -47,20 +49,13 @@ async fn create(req: ApiRequest, request: NewToken) -> HandlerResult<CreatedToke
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Page<AccessToken>> {
-    check_has_data(&req)?;
     Ok(req.node.access_tokens().list(req.params.after(), req.params.limit())?.into())
 }
 
 async fn revoke(req: ApiRequest) -> HandlerResult<RevokedTokens> {
-    check_has_data(&req)?;
     let actor = req.caller.actor(by(req.params.text(&BY))?);
     req.wait_for_others().await?;
     Ok(req.node.access_tokens().revoke(req.name(), &actor).await?)
-}
-
-/// An empty list or "no such token" would make an admin believe that a token no longer works.
-fn check_has_data(req: &ApiRequest) -> Result<(), Problem> {
-    req.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NoData.into()))
 }
 
 async fn log_in(req: ApiRequest) -> HandlerResult {

@@ -26,6 +26,7 @@ struct WaitWithdrawn {}
 pub(crate) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/waits/{id}", "withdrawWait", withdraw)
         .needs(Role::Read, Subject::Nothing)
+        .without_data()
         .needs_no_key()
         .without_session()
         .description(

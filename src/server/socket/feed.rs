@@ -73,7 +73,6 @@ impl Feed {
                 };
                 let inbox = Inbox { name, groups: request.groups.clone(), task: request.task.clone() };
                 check_receiver(caller, &inbox)?;
-                check_has_data(&api.node)?;
                 Ok(Self::Messages(inbox))
             }
             ("messages", _) => refuse("`messages` takes `name`, `groups` and `task`: leave out `prefix` and `where`"),
@@ -85,7 +84,6 @@ impl Feed {
             ("changes", None) => check_prefix().map(|()| Self::Changes { prefix: prefix.to_owned() }),
             ("conflicts", None) => {
                 check_prefix()?;
-                check_has_data(&api.node)?;
                 Ok(Self::Conflicts { prefix: prefix.to_owned() })
             }
             ("alerts", None) if prefix.is_empty() => {
@@ -102,7 +100,6 @@ impl Feed {
         let Subscribe { prefix, filter, since, .. } = request;
         let interest = interest_of(caller, prefix.as_deref().unwrap_or(""), filter.as_deref().unwrap_or(EVERYTHING))?;
         caller.check_any(&interest.prefix)?;
-        check_has_data(&api.node)?;
         if filter.is_some() && since.is_none() {
             let _permit = api.sockets.filter_checks.enter_as(caller.token().map(|token| token.id.as_str())).await?;
             check_typos(&api.node, caller, &interest).await?;
@@ -123,6 +120,10 @@ impl Feed {
 
     /// Returns the position before the first event, and the events. Without `since`, they begin with the state.
     pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
+        // An empty state would make the client believe that everything was deleted.
+        if !matches!(self, Self::Alerts) {
+            api.node.data().check_has_data()?;
+        }
         match self {
             Self::Docs(interest) => docs(&caller.reader(&api.node), interest, since),
             Self::Watch(watch) => watch.follow(api, caller, since),
@@ -132,11 +133,6 @@ impl Feed {
             Self::Alerts => Ok(alerts(api.clone(), since)),
         }
     }
-}
-
-/// An empty state would make the client believe that everything was deleted.
-fn check_has_data(node: &Node) -> Result<(), Problem> {
-    node.lacks_data().map_or(Ok(()), |reason| Err(Problem::new(Kind::NotReady, reason)))
 }
 
 fn parse(position: &str) -> Result<Position, WatchError> {

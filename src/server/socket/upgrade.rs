@@ -29,11 +29,12 @@ static TIMEOUT_MS: Parameter = Parameter {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ws", OPEN, open)
         .needs(Role::Read, Subject::Handler)
+        .without_data()
         .description(
             "Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/data/websocket.md.",
         )
         .takes(&[&TIMEOUT_MS]);
-    api.on("GET /v1/ws/connections", "summarizeSockets", summary).for_admins().description(
+    api.on("GET /v1/ws/connections", "summarizeSockets", summary).for_admins().without_data().description(
         "Lists the WebSocket connections of this node with their backlogs, and counts them for each token.",
     );
 }

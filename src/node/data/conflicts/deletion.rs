@@ -58,7 +58,7 @@ impl Conflicts {
         let name = address.as_str();
         let collection = address.collection();
         let lacks = |what: &str| refusal(conflict, &format!("{what}. Ask another node, or use `folkmoot put`"));
-        let deleted = self.node.inner.replica.read_intact()?.state().document(name).cloned().unwrap_or_default();
+        let deleted = self.node.read_data()?.state().document(name).cloned().unwrap_or_default();
         if !leftovers::is_deleted(&deleted) {
             let cause =
                 "another document has its name now. If the edit suits that one, repeat it with `folkmoot patch`";

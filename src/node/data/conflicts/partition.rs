@@ -118,6 +118,7 @@ impl Partitions {
     /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
     pub async fn resolve(&self, id: &str, request: &PartitionResolution) -> Result<Page<ResolvedClash>, Error> {
+        self.node.check_has_data()?;
         let partition = self.get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()))?;
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };

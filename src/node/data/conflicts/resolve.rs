@@ -83,7 +83,7 @@ impl Conflicts {
     ) -> Result<Resolved, Error> {
         // Read everything under one lock. The etag and the siblings must come from the same version of the document.
         let found = {
-            let replica = self.node.inner.replica.read_intact()?;
+            let replica = self.node.read_data()?;
             replica.conflicts().get(id).map(|conflict| {
                 let document = &conflict.document;
                 let value = chosen_value(&replica, &conflict, resolution)?;

@@ -125,7 +125,7 @@ pub enum FindError {
     /// The past state cannot be read.
     #[error(transparent)]
     Past(#[from] PastError),
-    /// A bug has stopped the node.
+    /// The node has stopped, or has no data yet.
     #[error(transparent)]
     Broken(#[from] Broken),
 }

@@ -195,7 +195,8 @@ impl<'a> SearchScan<'a> {
             }
             drop(sieve);
             let mut snapshot = self.snapshot.borrow_mut();
-            let copies = snapshot.rewind(replica, copies, &selection.prefix, after.as_deref(), last.as_deref());
+            let copies =
+                snapshot.rewind(self.node, replica, copies, &selection.prefix, after.as_deref(), last.as_deref());
             is_over = last.is_none();
             after = last;
             Some(self.permit.yield_point().map(|()| copies))
@@ -285,7 +286,7 @@ impl<'a> SearchScan<'a> {
             }
         }
         drop(sieve);
-        Some(self.snapshot.borrow_mut().rewind(replica, copies, &self.scope, after, None))
+        Some(self.snapshot.borrow_mut().rewind(self.node, replica, copies, &self.scope, after, None))
     }
 
     fn lock_for(&self, restrictions: &[IndexRestriction]) -> ReplicaReadGuard<'_> {

@@ -97,7 +97,9 @@ impl SearchScan<'_> {
     }
 
     fn count(&self, path: &FieldPath, limit: Option<usize>) -> Result<Vec<Group>, FindError> {
-        let counted = self.filter.is_none().then(|| self.with_index(path, counts_of)).flatten();
+        // An index also counts the expired documents that have no mark yet.
+        let may_use_index = self.filter.is_none() && !self.rules().of(self.collection).0.ttl_delete;
+        let counted = may_use_index.then(|| self.with_index(path, counts_of)).flatten();
         let counts = match counted {
             Some(counts) => {
                 self.record_index_use(path);

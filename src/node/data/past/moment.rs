@@ -88,6 +88,7 @@ impl History {
     #[doc(hidden)]
     pub async fn time_of(&self, moment: &Moment) -> Result<HybridTime, PastError> {
         self.node.inner.supervisor.check_intact()?;
+        self.node.check_has_data()?;
         match moment {
             Moment::Now => Ok(self.next_stamp()?),
             Moment::At(at) => Ok(*at),

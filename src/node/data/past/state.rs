@@ -234,15 +234,14 @@ impl History {
         from: HybridTime,
         at: HybridTime,
     ) -> Result<(ArchiveView, Coverage), PastError> {
+        self.node.check_has_data()?;
         let future = self.is_future(at)?;
         // Wait for the members first, so that the view has all writes that they confirmed.
         let missing_members = self.catch_up_with_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
-        // Before its first catch-up, a node knows neither the missing writes nor the missing members.
-        let has_data = self.node.lacks_data().is_none();
         let mut view = self.view(selection, from).await?;
         view.trust_until(self.last_trusted_stamp(at)?);
-        let complete = has_data && view.at(at).is_complete();
-        let complete_from = view.complete_from().filter(|_| has_data).map(Time);
+        let complete = view.at(at).is_complete();
+        let complete_from = view.complete_from().map(Time);
         Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, ..Coverage::default() }))
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use folkmoot_contract::{Coverage, Durability, RestoreReport, RestoreRequest, Time};
 use folkmoot_core::clock::HybridTime;
-use folkmoot_core::document::{Address, Edit};
+use folkmoot_core::document::Edit;
 use folkmoot_core::engine::Now;
 use folkmoot_core::history::archive::Selection;
 use futures::{FutureExt, StreamExt};
@@ -149,19 +149,6 @@ async fn after_a_jump_of_the_clock_a_restore_deletes_no_older_document() {
     // A time that `history` printed is still exact.
     restore(&node, "c/", &by_stamp, false).await.unwrap();
     assert_eq!([fields(&node, "c/older"), fields(&node, "c/newer")], [json!({ "v": 1 }), Value::Null]);
-}
-
-#[tokio::test]
-async fn a_node_that_has_not_met_its_cluster_gives_no_complete_answer() {
-    let builder = Node::builder().ephemeral(false).join("/ip4/127.0.0.1/tcp/1").join_wait(std::time::Duration::ZERO);
-    let node = builder.start().await.unwrap();
-    let (_, read) = read_at(&node, "c/x", "-1s").await;
-    let (_, replayed) = node.history().replay("c/", &Moment::Ago(1_000)).await.unwrap();
-    let listed = node.history().versions(&Address::parse("c/x").unwrap(), None, 1).await.unwrap().coverage;
-    for coverage in [read, replayed, listed] {
-        assert_eq!((coverage.complete, coverage.complete_from), (false, None));
-    }
-    assert!(matches!(restore(&node, "c/", "-1s", false).await, Err(PastError::Unreliable(_))));
 }
 
 #[tokio::test]

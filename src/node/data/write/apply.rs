@@ -17,9 +17,9 @@ use super::group::{self, GroupCommitOutcome};
 use super::protection::check_ops;
 use super::{DocumentWrite, Durability, Missing, WriteBody, WriteError, WriteOrigin};
 use crate::SessionToken;
-use crate::data::DataNode;
 use crate::data::plan::{DocumentBeforeWrite, EarlierInTransaction, to_engine_write};
 use crate::data::read::DetachedDocument;
+use crate::data::{DataNode, expiry};
 use crate::runtime::replica_lock::block_in_place;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
@@ -240,6 +240,8 @@ impl DataNode {
         &self,
         Transaction { writes, .. }: &Transaction,
     ) -> Result<(EngineWrites, Box<PlannedWrite>), WriteError> {
+        let due = expiry::due_for(self, &self.inner.replica.read(), writes);
+        expiry::mark(self, due);
         let (copies, snapshot) = {
             let replica = self.inner.replica.read();
             let copy = |write: &DocumentWrite| {
@@ -274,6 +276,7 @@ impl DataNode {
         let resolved_here;
         let (resolved, planned) = match plan {
             PlanSource::UnderLock(drafts) => {
+                expiry::mark_before(self, replica, writes, now)?;
                 let before = |n: usize| DocumentBeforeWrite::from_replica(self, replica, &writes[n].address, now);
                 resolved_here = to_engine_writes(writes, before)?;
                 (&resolved_here, replica.plan_ops(&resolved_here, drafts, now))

@@ -3,11 +3,12 @@
 //!
 //! | check | refuses a write if | exempt |
 //! |---|---|---|
+//! | `check_has_data` | the node has no data yet, so that the next checks would judge by an empty state | |
 //! | `check_values` | JSON cannot hold the value of an edit | |
 //! | `check_request` | its document is reserved, or it is an unusable definition | all but `Client` and `Forced` |
 //! | `check_effects` | it is a schema or policy that would delete documents, or affect many | all but `Client` |
 //! | `ask_voters` | it deletes a document with decisions, and the voters have not ended them | `Upkeep` |
-//! | `check_accepts_writes` | the node is stopping or locked out, or its disk has failed | |
+//! | `check_accepts_writes` | the node has no data yet, is stopping or locked out, or its disk has failed | |
 //! | `check_disk_space` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
 //! | `check_vm_deletions` | it deletes a VM that runs | |
@@ -17,7 +18,7 @@
 //! | `check_ops` | it lists a VM as stopped that a worker holds | all but `Client` |
 //! | | it changes what a task waits for, or invents its clock | all but `Client` and `Forced` |
 //! | | it lets a task wait for one that the requester may not read | `Upkeep` |
-//! | | it creates a built-in document without a built-in field | raw HTTP, and all but `Client` and `Forced` |
+//! | | it creates a built-in document without a built-in field | all but `Client` and `Forced` |
 //!
 //! Then the engine checks its fences, the size and the memory budget. A [sweep](folkmoot_fleet::upkeep::sweep) only
 //! removes, so it needs only the checks of the node itself.
@@ -75,6 +76,13 @@ impl Transaction {
 impl DataNode {
     /// Fails if this node takes no writes at all: not even deletions and essential ones.
     pub(crate) fn check_accepts_writes(&self) -> Result<(), WriteError> {
+        self.check_can_write()?;
+        Ok(self.check_has_data()?)
+    }
+
+    /// Fails if a fault or a stop keeps this node from writing. Its peers are told of these, whereas a wait for the
+    /// first data is no fault.
+    pub(in crate::data) fn check_can_write(&self) -> Result<(), WriteError> {
         self.check_not_stopping()?;
         if self.inner.is_locked_out() {
             return Err(WriteError::Fenced(LOCKED_OUT.to_owned()));

@@ -45,7 +45,7 @@ pub(super) fn check_ops(
             vms::COLLECTION if *origin == WriteOrigin::Client => change.refuse_stop_of_held_vm()?,
             _ => {}
         }
-        if is_plain && !requester.is_raw {
+        if is_plain {
             change.refuse_unrelated_document()?;
         }
     }

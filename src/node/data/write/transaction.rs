@@ -80,6 +80,7 @@ impl DataNode {
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
+        self.check_has_data()?;
         check_values(&writes)?;
         check_request(self, origin, &writes)?;
         if origin == WriteOrigin::Client

@@ -132,6 +132,7 @@ impl Instances {
     /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
     /// have a TTL. Writes only if the health changes. If that write fails, the heartbeat still counts at this node.
     pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, Error> {
+        self.node.check_has_data()?;
         let own = self.catalog().own.get(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
         let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
         let meant = checks.filter(|(_, (check, id))| check.ttl_ms.is_some() && check_id.is_none_or(|it| it == id));
@@ -219,7 +220,7 @@ impl Instances {
         let is_overdue = state.started.elapsed() >= START_WAIT_MAX;
         let is_ready = self.node.read_replica(|replica| {
             let knows_members = replica.membership().synced_until(now).is_some() && catalog.hosts.is_settled(replica);
-            replica.membership().has_data() && (knows_members && knows_results || is_overdue)
+            knows_members && knows_results || is_overdue
         });
         state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
         if is_ready { Ok(()) } else { Err(ServiceError::Starting) }
@@ -265,7 +266,7 @@ impl Instances {
 
     fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServiceError> {
         let address = Address::new(INSTANCES, &format!("{service}/{node}/{id}")).map_err(ServiceError::from)?;
-        let instance = instance::read(&*self.node.inner.replica.read_intact()?, address.as_str());
+        let instance = instance::read(&*self.node.read_data()?, address.as_str());
         let instance = instance.ok_or_else(|| ServiceError::NoInstance(address.id().to_owned()))?;
         Ok((address, instance))
     }

@@ -110,7 +110,7 @@ impl Messages {
     pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, Error> {
         check_names(inbox)?;
         let now = self.node.now();
-        let page = inbox.read(&*self.node.inner.replica.read_intact()?, since, limit, &*self.may_read, now)?;
+        let page = inbox.read(&*self.node.read_data()?, since, limit, &*self.may_read, now)?;
         // If a crash lost a message after the receiver got it, the sender's repeat would be a second message. A node
         // with a failed disk still delivers.
         if page.messages().next().is_some() {
@@ -122,7 +122,7 @@ impl Messages {
     /// Reads the messages of all agents of a task.
     pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, Error> {
         let now = self.node.now();
-        Ok(read_task(&*self.node.inner.replica.read_intact()?, task, since, limit, &*self.may_read, now))
+        Ok(read_task(&*self.node.read_data()?, task, since, limit, &*self.may_read, now))
     }
 
     /// Stores in the cluster that the receiver has handled all messages up to `position`.

@@ -69,7 +69,7 @@ impl Services {
     /// Deletes the document of a service. This ends its checks.
     pub async fn remove(&self, name: &str) -> Result<Receipt, Error> {
         let address = address(name)?;
-        if !self.node.read_replica(|replica| is_service(replica, address.as_str())) {
+        if !is_service(&*self.node.read_data()?, address.as_str()) {
             return Err(ServiceError::NotFound(name.to_owned()).into());
         }
         Ok(self.node.write(vec![DocumentWrite::new(address, WriteBody::Delete)], Durability::Local).await?)
@@ -79,7 +79,7 @@ impl Services {
     pub fn get(&self, name: &str) -> Result<Service, Error> {
         let address = address(name)?;
         let now = self.node.now();
-        Ok(read_service(&*self.node.inner.replica.read_intact()?, &address, now)?)
+        Ok(read_service(&*self.node.read_data()?, &address, now)?)
     }
 
     /// The latest changes of a service, oldest first.
