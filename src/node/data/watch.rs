@@ -14,7 +14,6 @@ use folkmoot_contract::ParseError;
 use folkmoot_contract::base::pattern::NamePattern;
 use folkmoot_core::document::Address;
 use folkmoot_core::query::Filter;
-use folkmoot_fleet::Host;
 use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -161,7 +160,7 @@ pub(crate) struct WatchRegistration(DataNode, Arc<Watcher>);
 impl WatchRegistration {
     /// A star in `prefix` is an ordinary character.
     pub fn new(node: &DataNode, prefix: &str, wants: WatchInterest) -> Result<Self, WatchError> {
-        node.check_intact()?;
+        node.supervisor().check_intact()?;
         let watcher = Arc::new(Watcher::new(prefix, wants));
         if !node.inner.ring.add_watcher(&watcher) {
             return Err(WatchError::TooMany);
@@ -320,6 +319,7 @@ fn watch_ring(
     wants: WatchInterest,
     marks: bool,
 ) -> Result<BoxStream<'static, WatchItem>, WatchError> {
+    node.check_has_data()?;
     let ring = &node.inner.ring;
     let (oldest, newest) = ring.bounds();
     let mut count = match since {

@@ -94,6 +94,7 @@ pub fn watch_filtered(
     interest: &FilteredWatchSpec,
     since: Option<Position>,
 ) -> Result<(Position, FilterEvents), WatchError> {
+    node.check_has_data()?;
     let open = Arc::new(WatchRegistration::new(node, &interest.prefix, WatchInterest::DocumentsAndRules)?);
     let weight = node.state.filtered.charge_filter(&interest.filter)?;
     let (reader, resumes) = match since {

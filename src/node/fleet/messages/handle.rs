@@ -146,6 +146,7 @@ impl Messages {
     /// all waiting ones.
     pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, Error> {
         check_names(&inbox)?;
+        self.node.check_has_data()?;
         let mut watches = Vec::new();
         for prefix in inbox.prefixes()? {
             watches.push((
