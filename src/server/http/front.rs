@@ -325,7 +325,7 @@ mod tests {
     #[tokio::test]
     async fn slow_senders_do_not_block_other_clients() {
         let server = Server::within(RequestLimits::of(CONNECTIONS)).await;
-        let body = "PUT /v1/docs/vms/a HTTP/1.1\r\nhost: HOST\r\ncontent-length: 9\r\n\r\n{";
+        let body = "PUT /v1/docs/jobs/a HTTP/1.1\r\nhost: HOST\r\ncontent-length: 9\r\n\r\n{";
         let mut slow = Vec::new();
         for _ in 0..CONNECTIONS {
             for head in ["", "GET /healthz HTTP/1.1\r\nhost: HOST\r\nx: ", body] {
@@ -335,7 +335,7 @@ mod tests {
                 assert_eq!(server.get(path).await.status, 200);
             }
         }
-        assert_eq!(server.json("PUT", "/v1/docs/vms/b", json!({})).await.status, 200);
+        assert_eq!(server.json("PUT", "/v1/docs/jobs/b", json!({})).await.status, 200);
     }
 
     #[tokio::test]
@@ -345,7 +345,7 @@ mod tests {
         let server = Server::within(pools).await;
         // The answer to the health check shows that the server has read the connection.
         let requests = "GET /healthz HTTP/1.1\r\nhost: HOST\r\n\r\n\
-                        PUT /v1/docs/vms/a HTTP/1.1\r\nhost: HOST\r\ncontent-type: application/json\r\n\
+                        PUT /v1/docs/jobs/a HTTP/1.1\r\nhost: HOST\r\ncontent-type: application/json\r\n\
                         connection: close\r\ncontent-length: 2\r\n\r\n{}";
         let mut writers = Vec::new();
         for _ in 0..2 * CONNECTIONS {
@@ -353,14 +353,14 @@ mod tests {
             writer.read_exact(&mut [0; 12]).await.unwrap();
             writers.push(writer);
         }
-        assert_eq!(server.get("/v1/docs/vms").await.status, 200);
+        assert_eq!(server.get("/v1/docs/jobs").await.status, 200);
         for mut writer in writers {
             let mut answers = String::new();
             writer.read_to_string(&mut answers).await.unwrap();
             assert!(answers.contains("retry-after: 1") && answers.contains("problem:busy"), "{answers}");
         }
         drop(running);
-        server.get("/v1/docs/vms/a").await.problem("not-found");
+        server.get("/v1/docs/jobs/a").await.problem("not-found");
     }
 
     #[tokio::test]
@@ -368,9 +368,9 @@ mod tests {
         let pools = RequestLimits::of(CONNECTIONS);
         let _waiting = futures::future::join_all((0..pools.others.max).map(|_| pools.others.enter())).await;
         let server = Server::within(pools).await;
-        let refused = server.get("/v1/docs/vms/a?consistency=quorum").await.problem("busy");
+        let refused = server.get("/v1/docs/jobs/a?consistency=quorum").await.problem("busy");
         assert!(refused.contains("wait for other nodes"), "{refused}");
-        server.get("/v1/docs/vms/a").await.problem("not-found");
+        server.get("/v1/docs/jobs/a").await.problem("not-found");
     }
 
     #[tokio::test]
@@ -405,7 +405,7 @@ mod tests {
         let refused = server.ask("POST", "/v1/locks/l", &[], wait.as_bytes()).await;
         assert!(refused.problem("busy").contains("wait for a lock"));
         assert_eq!(server.get("/healthz").await.status, 200);
-        assert_eq!(server.json("PUT", "/v1/docs/vms/b", json!({})).await.status, 200);
+        assert_eq!(server.json("PUT", "/v1/docs/jobs/b", json!({})).await.status, 200);
 
         // The clients disconnect, and their permits become free.
         drop(clients);
@@ -515,23 +515,23 @@ mod tests {
         // The page must be too large to fit into the kernel's socket buffers.
         let text = "x".repeat(900_000);
         for n in 10..30 {
-            let path = format!("/v1/docs/vms/{n}?durability=memory");
+            let path = format!("/v1/docs/jobs/{n}?durability=memory");
             assert_eq!(server.json("PUT", &path, json!({ "text": text })).await.status, 200);
         }
         server.json("PUT", "/v1/docs/small/a", json!({ "n": 1 })).await;
-        let slow = server.begin("GET /v1/docs/vms HTTP/1.1\r\nhost: HOST\r\n\r\n").await;
+        let slow = server.begin("GET /v1/docs/jobs HTTP/1.1\r\nhost: HOST\r\n\r\n").await;
         until("reservation for the unread page", async || budget.take(BUDGET).is_none()).await;
         drop(slow);
         until("release of the page's memory", async || budget.take(BUDGET).is_some()).await;
 
         let others = budget.take(BUDGET);
-        server.get("/v1/docs/vms/10").await.problem("busy");
+        server.get("/v1/docs/jobs/10").await.problem("busy");
         let small = server.get("/v1/docs/small").await.value();
         assert_eq!(small["items"][0]["id"], "a");
         assert_eq!(server.get("/healthz").await.status, 200);
         drop(others);
-        assert_eq!(server.get("/v1/docs/vms/10").await.status, 200);
-        let page = server.get("/v1/docs/vms").await.value();
+        assert_eq!(server.get("/v1/docs/jobs/10").await.status, 200);
+        let page = server.get("/v1/docs/jobs").await.value();
         let last = page["items"].as_array().unwrap().last().unwrap()["id"].clone();
         assert_eq!(page["next"], last, "a page uses at most a quarter of the free memory");
     }

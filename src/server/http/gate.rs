@@ -229,7 +229,7 @@ mod tests {
     #[tokio::test]
     async fn every_answer_carries_the_session_clock() {
         let server = Server::start().await;
-        let clock = server.json("PUT", "/v1/docs/vms/a", json!({})).await.header("folkmoot-clock").to_owned();
+        let clock = server.json("PUT", "/v1/docs/jobs/a", json!({})).await.header("folkmoot-clock").to_owned();
         for (path, status) in [("/nothing", 404), ("/healthz", 200), ("/v1/batch", 405)] {
             let answer = server.ask("GET", path, &[("folkmoot-clock", &clock)], b"").await;
             assert_eq!((answer.status, answer.header("folkmoot-clock")), (status, &*clock), "{path}");
@@ -238,10 +238,10 @@ mod tests {
         while server.node.token().writes().next().is_some() {
             tokio::task::yield_now().await;
         }
-        let read = server.ask("GET", "/v1/docs/vms/a", &[("folkmoot-clock", &clock)], b"").await;
+        let read = server.ask("GET", "/v1/docs/jobs/a", &[("folkmoot-clock", &clock)], b"").await;
         let shortened: SessionToken = read.header("folkmoot-clock").parse().unwrap();
         assert_eq!((read.status, shortened.writes().count()), (200, 0));
-        for path in ["/", "/healthz", "/metrics", "/openapi.json", "/v1/peers", "/v1/docs/vms?limit=x"] {
+        for path in ["/", "/healthz", "/metrics", "/openapi.json", "/v1/peers", "/v1/docs/jobs?limit=x"] {
             let answer = server.get(path).await;
             assert!(answer.headers.iter().any(|(name, _)| name == "folkmoot-clock"), "{path}");
         }

@@ -91,28 +91,29 @@ mod tests {
     #[tokio::test]
     async fn a_batch_with_one_bad_write_writes_nothing_and_names_it() {
         let server = Server::start().await;
-        let good = json!({"op": "put", "collection": "vms", "id": "a", "fields": {"n": 1}});
+        let good = json!({"op": "put", "collection": "jobs", "id": "a", "fields": {"n": 1}});
         let post = async |bad: Value| server.json("POST", "/v1/batch", json!({"writes": [good, bad]})).await;
-        let missing = post(json!({"op": "delete", "collection": "vms", "id": "gone"})).await;
+        let missing = post(json!({"op": "delete", "collection": "jobs", "id": "gone"})).await;
         assert!(missing.problem("not-found").starts_with("write 1: "));
         assert_eq!(missing.value()["index"], 1);
         let refused =
-            post(json!({"op": "patch", "collection": "vms", "id": "a", "ops": [{"field": "n", "add": 1}]})).await;
+            post(json!({"op": "patch", "collection": "jobs", "id": "a", "ops": [{"field": "n", "add": 1}]})).await;
         assert!(refused.problem("does-not-fit").contains("`n`"));
-        let stale = post(json!({"op": "put", "collection": "vms", "id": "a", "fields": {}, "if_match": "\"x\""})).await;
+        let stale =
+            post(json!({"op": "put", "collection": "jobs", "id": "a", "fields": {}, "if_match": "\"x\""})).await;
         assert_eq!((stale.problem("precondition-failed").is_empty(), &stale.value()["index"]), (false, &json!(1)));
         for bad in [
-            json!({"op": "put", "collection": "vms", "id": "b"}),
-            json!({"op": "put", "collection": "vms", "id": "b", "fields": {}, "ops": []}),
-            json!({"op": "delete", "collection": "vms", "id": "b", "fields": {}}),
-            json!({"op": "move", "collection": "vms", "id": "b"}),
-            json!({"op": "put", "collection": "vms", "id": "", "fields": {}}),
-            json!({"op": "put", "collection": "vms", "id": "b", "fields": {}, "extra": 1}),
+            json!({"op": "put", "collection": "jobs", "id": "b"}),
+            json!({"op": "put", "collection": "jobs", "id": "b", "fields": {}, "ops": []}),
+            json!({"op": "delete", "collection": "jobs", "id": "b", "fields": {}}),
+            json!({"op": "move", "collection": "jobs", "id": "b"}),
+            json!({"op": "put", "collection": "jobs", "id": "", "fields": {}}),
+            json!({"op": "put", "collection": "jobs", "id": "b", "fields": {}, "extra": 1}),
             json!(7),
         ] {
             assert!(post(bad.clone()).await.problem("bad-json").contains("item 1: "), "{bad}");
         }
-        server.get("/v1/docs/vms/a").await.problem("not-found");
+        server.get("/v1/docs/jobs/a").await.problem("not-found");
     }
 
     #[tokio::test]
@@ -120,12 +121,12 @@ mod tests {
         let server = Server::start().await;
         let batch = |len: usize| {
             let writes: Vec<_> = (0..len)
-                .map(|i| json!({"op": "put", "collection": "vms", "id": format!("{i}"), "fields": {"i": i}}))
+                .map(|i| json!({"op": "put", "collection": "jobs", "id": format!("{i}"), "fields": {"i": i}}))
                 .collect();
             json!({ "writes": writes })
         };
         assert!(server.json("POST", "/v1/batch", batch(1_001)).await.problem("bad-json").contains("more than 1000"));
-        server.get("/v1/docs/vms/0").await.problem("not-found");
+        server.get("/v1/docs/jobs/0").await.problem("not-found");
         assert_eq!(server.json("POST", "/v1/batch", batch(1_000)).await.status, 200);
         assert!(server.json("POST", "/v1/batch", batch(0)).await.problem("bad-json").contains("at least one"));
     }

@@ -401,7 +401,7 @@ mod tests {
         Subject {
             node,
             caller: Caller::Trusted,
-            prefix: "vms/".to_owned(),
+            prefix: "jobs/".to_owned(),
             extras: WatchExtras::default(),
             interest: None,
         }
@@ -410,19 +410,22 @@ mod tests {
     #[tokio::test]
     async fn a_watch_reports_changes_and_resumes_after_the_last_event() {
         let server = Server::start().await;
-        let mut events = server.events("/v1/watch?prefix=vms/", "").await;
+        let mut events = server.events("/v1/watch?prefix=jobs/", "").await;
         let (name, start, _) = events.next().await.unwrap();
         assert_eq!(name, "ready");
         server.json("PUT", "/v1/docs/tasks/t", json!({})).await;
-        server.json("PUT", "/v1/docs/vms/a", json!({"n": 1})).await;
+        server.json("PUT", "/v1/docs/jobs/a", json!({"n": 1})).await;
         let (name, id, data) = events.next().await.unwrap();
         assert_eq!((&*name, &data["position"]), ("put", &json!(id)));
-        assert_eq!((&data["collection"], &data["id"], &data["fields"]), (&json!("vms"), &json!("a"), &json!({"n": 1})));
+        assert_eq!(
+            (&data["collection"], &data["id"], &data["fields"]),
+            (&json!("jobs"), &json!("a"), &json!({"n": 1}))
+        );
         drop(events);
 
-        server.ask("DELETE", "/v1/docs/vms/a", &[], b"").await;
+        server.ask("DELETE", "/v1/docs/jobs/a", &[], b"").await;
         let mut resumed =
-            server.events(&format!("/v1/watch?prefix=vms/&since={start}"), &format!("last-event-id: {id}\r\n")).await;
+            server.events(&format!("/v1/watch?prefix=jobs/&since={start}"), &format!("last-event-id: {id}\r\n")).await;
         assert_eq!(
             resumed.next().await.unwrap(),
             ("ready".into(), id.clone(), json!({ "position": id })),
@@ -430,7 +433,7 @@ mod tests {
         );
         let (name, _, data) = resumed.next().await.unwrap();
         assert_eq!((&*name, &data["id"], data.get("fields")), ("delete", &json!("a"), None));
-        let mut from_start = server.events(&format!("/v1/watch?prefix=vms/&since={start}"), "").await;
+        let mut from_start = server.events(&format!("/v1/watch?prefix=jobs/&since={start}"), "").await;
         assert_eq!(from_start.next().await.unwrap().0, "ready");
         let (name, _, data) = from_start.next().await.unwrap();
         assert_eq!((&*name, &data["id"]), ("delete", &json!("a")), "a change shows the document as it is now");
@@ -453,11 +456,11 @@ mod tests {
     #[tokio::test]
     async fn a_resumed_replay_has_the_changes_that_arrived_meanwhile() {
         let server = Server::start().await;
-        let (name, _, first) = server.events("/v1/watch?prefix=vms/&from=-1h", "").await.next().await.unwrap();
+        let (name, _, first) = server.events("/v1/watch?prefix=jobs/&from=-1h", "").await.next().await.unwrap();
         assert_eq!(name, "replay");
-        server.json("PUT", "/v1/docs/vms/a", json!({})).await;
+        server.json("PUT", "/v1/docs/jobs/a", json!({})).await;
         let position = first["position"].as_str().unwrap();
-        let path = format!("/v1/watch?prefix=vms/&from=2999-01-01T00:00:00Z&live_since={position}");
+        let path = format!("/v1/watch?prefix=jobs/&from=2999-01-01T00:00:00Z&live_since={position}");
         let mut resumed = server.events(&path, "").await;
         for name in ["replay", "ready"] {
             let event = resumed.next().await.unwrap();
@@ -510,8 +513,8 @@ mod tests {
         let mut events = server.events("/v1/watch", "").await;
         assert_eq!(events.next().await.unwrap().0, "ready");
         let others = budget.take(1 << 20);
-        server.json("PUT", "/v1/docs/vms/a", json!({ "text": "x".repeat(100_000) })).await;
-        server.json("PUT", "/v1/docs/vms/b", json!({ "n": 1 })).await;
+        server.json("PUT", "/v1/docs/jobs/a", json!({ "text": "x".repeat(100_000) })).await;
+        server.json("PUT", "/v1/docs/jobs/b", json!({ "n": 1 })).await;
         let mut small = server.events("/v1/watch", "").await;
         assert_eq!(small.next().await.unwrap().0, "ready", "other watches are not blocked");
         drop(others);

@@ -76,12 +76,12 @@ async fn ids_may_hold_slashes_and_any_utf8_but_no_control_characters() {
     for (path, id) in
         [("a/b//c", "a/b//c"), ("a%2Fb", "a/b"), ("caf%C3%A9", "café"), ("x+y", "x+y"), ("...", "..."), ("%25", "%")]
     {
-        let path = format!("/v1/docs/vms/{path}");
+        let path = format!("/v1/docs/jobs/{path}");
         assert_eq!(server.json("PUT", &path, json!({})).await.status, 200, "{path}");
         assert_eq!(server.get(&path).await.value()["id"], id);
     }
     for path in ["a%0a", "%ff", "%", "..", "a/%2e/b", &"x".repeat(513)] {
-        server.get(&format!("/v1/docs/vms/{path}")).await.problem("bad-name");
+        server.get(&format!("/v1/docs/jobs/{path}")).await.problem("bad-name");
     }
     for collection in ["Vms", "9", "v%20", &"x".repeat(65)] {
         server.get(&format!("/v1/docs/{collection}/a")).await.problem("bad-name");
@@ -93,14 +93,14 @@ async fn ids_may_hold_slashes_and_any_utf8_but_no_control_characters() {
 async fn an_oversized_body_is_refused_with_or_without_a_content_length() {
     let server = Server::start().await;
     let announced = format!(
-        "PUT /v1/docs/vms/a HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ncontent-length: 8388609\r\n\r\n",
+        "PUT /v1/docs/jobs/a HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ncontent-length: 8388609\r\n\r\n",
         server.address
     );
     let mut bytes = announced.into_bytes();
     bytes.resize(bytes.len() + 8_388_609, b' ');
     server.send(&bytes).await.unwrap().problem("body-too-large");
     let mut bytes = format!(
-        "PUT /v1/docs/vms/a HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n",
+        "PUT /v1/docs/jobs/a HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n",
         server.address
     )
     .into_bytes();
@@ -113,5 +113,5 @@ async fn an_oversized_body_is_refused_with_or_without_a_content_length() {
     server.send(&bytes).await.unwrap().problem("body-too-large");
     let mut largest = "{\"a\":1}".to_owned();
     largest.push_str(&" ".repeat((8 << 20) - largest.len()));
-    assert_eq!(server.ask("PUT", "/v1/docs/vms/a", &[], largest.as_bytes()).await.status, 200);
+    assert_eq!(server.ask("PUT", "/v1/docs/jobs/a", &[], largest.as_bytes()).await.status, 200);
 }
