@@ -29,7 +29,7 @@ async fn only_nodes_with_the_right_pre_shared_key_join() {
     let right = psk(swarm_key(&cluster, "right.key", 'a'));
     let wrong = psk(swarm_key(&cluster, "wrong.key", 'b'));
     cluster.launch(cluster.next("sled").with(&right)).await;
-    cluster[0].http.put("vms/secret", json!({ "n": 1 })).await.ok();
+    cluster[0].http.put("machines/secret", json!({ "n": 1 })).await.ok();
     let wrong = cluster.launch(cluster.next("sled").with(wrong)).await;
     let none = cluster.launch(cluster.next("sled")).await;
     for stranger in [wrong, none] {
@@ -39,13 +39,13 @@ async fn only_nodes_with_the_right_pre_shared_key_join() {
 
     let joined = cluster.launch(cluster.next("sled").with(&right)).await;
     until("the node with the right key holds the document", JOIN_TIMEOUT, async || {
-        let reply = cluster[joined].http.get("/v1/docs/vms/secret").await;
+        let reply = cluster[joined].http.get("/v1/docs/machines/secret").await;
         if reply.status == 200 { Ok(()) } else { Err(reply.status.to_string()) }
     })
     .await;
     for stranger in [wrong, none] {
         is_outside(&cluster[stranger]).await;
-        cluster[stranger].http.get("/v1/docs/vms/secret").await.refused(404, "not-found");
+        cluster[stranger].http.get("/v1/docs/machines/secret?wait_ms=0").await.refused(503, "not-ready");
     }
     let members = cluster[0].http.cluster().await["members"].as_array().unwrap().len();
     assert_eq!(members, 2, "only the two nodes with the key are members");
@@ -58,7 +58,7 @@ async fn only_nodes_with_the_right_pre_shared_key_join() {
     cluster[none].stop().await;
     cluster.all_joined().await;
     cluster.agree().await;
-    assert_eq!(cluster[wrong].http.fields("vms/secret").await, json!({ "n": 1 }));
+    assert_eq!(cluster[wrong].http.fields("machines/secret").await, json!({ "n": 1 }));
 }
 
 /// Waits until the stranger has dialled and failed. Otherwise the test could pass before the first attempt.
@@ -88,9 +88,9 @@ async fn an_allow_list_admits_only_the_listed_nodes() {
     launch.join.clear();
     launch.listen = host;
     let host = cluster.launch(launch).await;
-    cluster[host].http.put("vms/secret", json!({ "n": 1 })).await.ok();
+    cluster[host].http.put("machines/secret", json!({ "n": 1 })).await.ok();
     until("the named node holds the document", JOIN_TIMEOUT, async || {
-        let reply = cluster[named].http.get("/v1/docs/vms/secret").await;
+        let reply = cluster[named].http.get("/v1/docs/machines/secret").await;
         if reply.status == 200 { Ok(()) } else { Err(reply.status.to_string()) }
     })
     .await;

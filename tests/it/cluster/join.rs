@@ -29,14 +29,17 @@ async fn the_ready_line_is_exactly_the_documented_one() {
 async fn every_node_reads_the_writes_of_all_nodes() {
     let cluster = Cluster::start(3).await;
     for (index, node) in cluster.nodes.iter().enumerate() {
-        node.http.put(&format!("vms/vm-{index}"), json!({ "power_state": "running", "memory_mib": index })).await.ok();
+        node.http
+            .put(&format!("machines/vm-{index}"), json!({ "power_state": "running", "memory_mib": index }))
+            .await
+            .ok();
         node.http.incr("fleet/totals", "requests", 10 + index as i64).await.ok();
         node.http.ops("fleet/totals", json!([{ "field": "labels", "add": format!("l{index}") }])).await.ok();
     }
     cluster.agree().await;
     for node in &cluster.nodes {
         for index in 0..3 {
-            let fields = node.http.fields(&format!("vms/vm-{index}")).await;
+            let fields = node.http.fields(&format!("machines/vm-{index}")).await;
             assert_eq!(fields, json!({ "power_state": "running", "memory_mib": index }));
         }
         let totals = node.http.fields("fleet/totals").await;
@@ -59,21 +62,22 @@ async fn every_node_reads_the_writes_of_all_nodes() {
 async fn a_late_joiner_gets_all_documents_except_deleted_ones() {
     let mut cluster = Cluster::start_on(&["sled", "redb"]).await;
     for chunk in 0..5 {
-        let put = |n| json!({ "op": "put", "collection": "vms", "id": format!("vm-{n:04}"), "fields": { "n": n } });
+        let put =
+            |n| json!({ "op": "put", "collection": "machines", "id": format!("vm-{n:04}"), "fields": { "n": n } });
         let writes: Vec<Value> = (chunk * 200..chunk * 200 + 200).map(put).collect();
         cluster[chunk % 2].http.ask("POST", "/v1/batch", &[], json!({ "writes": writes })).await.ok();
     }
     cluster.agree().await;
     for n in (0..1_000).step_by(50) {
-        cluster[0].http.delete(&format!("vms/vm-{n:04}")).await.ok();
+        cluster[0].http.delete(&format!("machines/vm-{n:04}")).await.ok();
     }
     let late = cluster.add("sled").await;
     cluster.all_joined().await;
     cluster.agree().await;
-    let there = cluster[late].http.list("vms").await;
+    let there = cluster[late].http.list("machines").await;
     let expected: Vec<(String, Value)> = (0..1_000).filter(|n| n % 50 != 0).map(document).collect();
     assert_eq!(there, expected);
-    cluster[late].http.get("/v1/docs/vms/vm-0050").await.refused(404, "not-found");
+    cluster[late].http.get("/v1/docs/machines/vm-0050").await.refused(404, "not-found");
     assert_eq!(cluster[late].http.get("/readyz").await.status, 200);
 }
 
@@ -85,7 +89,7 @@ fn document(n: usize) -> (String, Value) {
 async fn the_cluster_keeps_its_data_when_all_nodes_restart() {
     let mut cluster = Cluster::start_on(&["sled", "redb", "sled"]).await;
     for n in 0..30 {
-        cluster[n % 3].http.put(&format!("vms/vm-{n:04}"), json!({ "n": n })).await.ok();
+        cluster[n % 3].http.put(&format!("machines/vm-{n:04}"), json!({ "n": n })).await.ok();
         cluster[n % 3].http.incr("fleet/totals", "requests", 1).await.ok();
     }
     cluster.agree().await;
@@ -99,7 +103,7 @@ async fn the_cluster_keeps_its_data_when_all_nodes_restart() {
     cluster[1].http.incr("fleet/totals", "requests", 1).await.ok();
     cluster.agree().await;
     for node in &cluster.nodes {
-        assert_eq!(node.http.list("vms").await, (0..30).map(document).collect::<Vec<_>>());
+        assert_eq!(node.http.list("machines").await, (0..30).map(document).collect::<Vec<_>>());
         assert_eq!(node.http.fields("fleet/totals").await, json!({ "requests": 31 }));
         assert_eq!(node.http.cluster().await["members"].as_array().unwrap().len(), 3);
     }
@@ -109,19 +113,19 @@ async fn the_cluster_keeps_its_data_when_all_nodes_restart() {
 async fn different_stores_form_one_cluster_and_a_restarted_memory_node_catches_up() {
     let mut cluster = Cluster::start_on(&["redb", "sled", "memory"]).await;
     for n in 0..30 {
-        cluster[n % 3].http.put(&format!("vms/vm-{n:04}"), json!({ "n": n })).await.ok();
+        cluster[n % 3].http.put(&format!("machines/vm-{n:04}"), json!({ "n": n })).await.ok();
     }
     cluster.agree().await;
     cluster[2].stop().await;
-    cluster[0].http.delete("vms/vm-0007").await.ok();
+    cluster[0].http.delete("machines/vm-0007").await.ok();
     cluster.restart(2).await;
     cluster.all_joined().await;
     cluster.agree().await;
-    cluster[2].http.put("vms/vm-0100", json!({ "n": 100 })).await.ok();
+    cluster[2].http.put("machines/vm-0100", json!({ "n": 100 })).await.ok();
     cluster.agree().await;
     let expected: Vec<(String, Value)> = (0..30).filter(|n| *n != 7).chain([100]).map(document).collect();
     for node in &cluster.nodes {
-        assert_eq!(node.http.list("vms").await, expected);
+        assert_eq!(node.http.list("machines").await, expected);
     }
 }
 
@@ -143,16 +147,44 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("could not connect")), "{log}");
 
     let node = &cluster[alone];
-    let warning = "has not received the data of its cluster";
-    for line in [&["get", "vms/a"][..], &["schema", "rm", "jobs"]] {
-        assert!(node.cli(line).await.failed(4).contains(warning), "{line:?}");
-    }
-    for line in [&["ls", "vms"][..], &["ls", "jobs", "--count-by", "owner"], &["vm", "ls"], &["task", "ls"]] {
-        let listed = node.cli(line).await;
-        assert!(listed.ok().is_empty() && listed.stderr.matches(warning).count() == 1, "{listed:?}");
-    }
-    assert!(node.cli(&["worker", "ls"]).await.stderr.contains(warning));
-    for line in [&["token", "ls"][..], &["token", "rm", "ci"]] {
-        assert!(node.cli(line).await.failed(1).contains("has not met its cluster"), "{line:?}");
-    }
+    let refuses = async |line: &[&str]| {
+        let refused = node.cli(line).await;
+        assert!(refused.failed(1).contains("has not received the data of its cluster"), "{line:?}");
+    };
+    let lines: [&[&str]; 12] = [
+        &["get", "jobs/a"],
+        &["put", "jobs/a", "{}"],
+        &["ls"],
+        &["ls", "jobs"],
+        &["ls", "jobs", "--count-by", "owner"],
+        &["export"],
+        &["schema", "rm", "jobs"],
+        &["vm", "ls"],
+        &["task", "ls"],
+        &["worker", "ls"],
+        &["token", "ls"],
+        &["token", "rm", "ci"],
+    ];
+    futures::future::join_all(lines.map(refuses)).await;
+}
+
+#[tokio::test]
+async fn a_new_node_cannot_overrule_a_document_that_it_has_not_received() {
+    let mut cluster = Cluster::start(1).await;
+    cluster[0].http.put("config/main", json!({ "db": "production" })).await.ok();
+    let address = cluster[0].ready.listen[0].clone();
+    cluster[0].kill();
+    let new = cluster.launch(cluster.next("sled").joining(&address)).await;
+    let http = cluster[new].http.clone();
+    let create = async |query: &str| {
+        http.ask("PUT", &format!("/v1/docs/config/main{query}"), &[("if-none-match", "*")], json!({ "db": "default" }))
+            .await
+    };
+    http.get("/v1/docs/config/main?wait_ms=0").await.refused(503, "not-ready");
+    create("?wait_ms=0").await.refused(503, "not-ready");
+
+    // A request that waits is judged by the data that arrives meanwhile.
+    let (created, ()) = tokio::join!(create("?wait_ms=30000"), cluster.restart(0));
+    created.refused(412, "precondition-failed");
+    assert_eq!(http.fields("config/main").await, json!({ "db": "production" }));
 }

@@ -19,11 +19,11 @@ async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
     let cluster = Cluster::start_alone(3).await;
     // An undeclared array is one value, and would not merge.
     let schema = json!({ "fields": { "labels": { "type": "orset" } } });
-    cluster[0].http.ask("PUT", "/v1/schemas/vms", &[], schema).await.ok();
+    cluster[0].http.ask("PUT", "/v1/schemas/machines", &[], schema).await.ok();
     let before = json!({ "power_state": "running", "note": "new", "restarts": 1, "labels": ["eu", "old"] });
-    cluster[0].http.put("vms/vm-1", before.clone()).await.ok();
-    cluster[0].http.put("vms/vm-2", before.clone()).await.ok();
-    cluster[0].http.put("vms/vm-3", before).await.ok();
+    cluster[0].http.put("machines/vm-1", before.clone()).await.ok();
+    cluster[0].http.put("machines/vm-2", before.clone()).await.ok();
+    cluster[0].http.put("machines/vm-3", before).await.ok();
     cluster.agree().await;
 
     cluster.partition(&[&[0], &[1, 2]]).await;
@@ -32,16 +32,16 @@ async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
     let written = write_for(&cluster, span).await;
     let views = cluster.views().await;
     assert_ne!(views[0]["state_digest"], views[1]["state_digest"], "the partition has no effect");
-    cluster[0].http.get("/v1/docs/tasks/c1-0").await.refused(404, "not-found");
+    cluster[0].http.get("/v1/docs/chores/c1-0").await.refused(404, "not-found");
 
     cluster.heal().await;
     let took = cluster.agree_within(HEAL_MAX).await;
     eprintln!("cut for {span:?}, {written} writes meanwhile: equal {took:?} after the network was back");
     all_say_partitioned(&cluster, false, NOTICE_MAX).await;
-    let first = cluster[0].http.document("vms/vm-1").await;
+    let first = cluster[0].http.document("machines/vm-1").await;
     for node in &cluster.nodes {
-        let vm_1 = node.http.document("vms/vm-1").await;
-        let vm_2 = node.http.document("vms/vm-2").await;
+        let vm_1 = node.http.document("machines/vm-1").await;
+        let vm_2 = node.http.document("machines/vm-2").await;
         assert_eq!((&vm_1["fields"], &vm_1["siblings"]), (&first["fields"], &first["siblings"]), "another winner");
         assert_conflict(&vm_1, "power_state", &["paused", "stopped"]);
         assert_conflict(&vm_1, "note", &["east", "west"]);
@@ -49,16 +49,16 @@ async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
         assert_eq!(sorted(&vm_1["fields"]["labels"]), ["east", "eu", "west"], "`old` was removed on one side");
         assert_eq!(sorted(&vm_2["fields"]["labels"]), ["eu", "old"], "an add wins over a concurrent remove");
         assert_eq!(vm_2["siblings"], json!({}));
-        node.http.get("/v1/docs/vms/vm-3").await.refused(404, "not-found");
-        assert_eq!(node.http.list("tasks").await.len(), written);
+        node.http.get("/v1/docs/machines/vm-3").await.refused(404, "not-found");
+        assert_eq!(node.http.list("chores").await.len(), written);
         assert_eq!(node.http.fields("fleet/totals").await["requests"], written);
         assert_eq!(node.http.cluster().await["alerts"], json!([]), "a partition leaves no alert");
     }
     // The next write resolves the conflict.
-    cluster[2].http.ops("vms/vm-1", json!([{ "field": "power_state", "set": "running" }])).await.ok();
+    cluster[2].http.ops("machines/vm-1", json!([{ "field": "power_state", "set": "running" }])).await.ok();
     cluster.agree().await;
     for node in &cluster.nodes {
-        let settled = node.http.document("vms/vm-1").await;
+        let settled = node.http.document("machines/vm-1").await;
         assert_eq!(settled["fields"]["power_state"], "running");
         assert_eq!(settled["siblings"].get("power_state"), None, "{settled}");
     }
@@ -71,19 +71,19 @@ async fn write_on_both_sides(cluster: &Cluster) {
         let set = |field: &str, value: &str| json!({ "field": field, "set": value });
         json!([set("power_state", power), set("note", note), { "field": "labels", "add": note }])
     };
-    west.ops("vms/vm-1", set("stopped", "west")).await.ok();
-    east.ops("vms/vm-1", set("paused", "east")).await.ok();
-    west.incr("vms/vm-1", "restarts", 3).await.ok();
-    east.incr("vms/vm-1", "restarts", 4).await.ok();
-    west.ops("vms/vm-1", json!([{ "field": "labels", "remove": "old" }])).await.ok();
-    west.ops("vms/vm-2", json!([{ "field": "labels", "remove": "old" }])).await.ok();
+    west.ops("machines/vm-1", set("stopped", "west")).await.ok();
+    east.ops("machines/vm-1", set("paused", "east")).await.ok();
+    west.incr("machines/vm-1", "restarts", 3).await.ok();
+    east.incr("machines/vm-1", "restarts", 4).await.ok();
+    west.ops("machines/vm-1", json!([{ "field": "labels", "remove": "old" }])).await.ok();
+    west.ops("machines/vm-2", json!([{ "field": "labels", "remove": "old" }])).await.ok();
     let again = json!([{ "field": "labels", "remove": "old" }]);
-    east.ops("vms/vm-2", again).await.ok();
-    east.ops("vms/vm-2", json!([{ "field": "labels", "add": "old" }])).await.ok();
+    east.ops("machines/vm-2", again).await.ok();
+    east.ops("machines/vm-2", json!([{ "field": "labels", "add": "old" }])).await.ok();
     // The west deletes the document, and the east only increments a counter in it. The document must not come back with
     // the counter alone.
-    west.delete("vms/vm-3").await.ok();
-    east.incr("vms/vm-3", "restarts", 1).await.ok();
+    west.delete("machines/vm-3").await.ok();
+    east.incr("machines/vm-3", "restarts", 1).await.ok();
 }
 
 /// Creates documents and increments a counter on both sides, until `span` is over. Returns the number of each.
@@ -92,7 +92,7 @@ async fn write_for(cluster: &Cluster, span: Duration) -> usize {
     let mut written = 0;
     while start.elapsed() < span || written < 30 {
         for (side, node) in [(0, 0), (1, 1), (1, 2)] {
-            let id = format!("tasks/c{side}-{written}");
+            let id = format!("chores/c{side}-{written}");
             cluster[node].http.put(&id, json!({ "payload": "mail" })).await.ok();
             cluster[node].http.incr("fleet/totals", "requests", 1).await.ok();
             written += 1;
@@ -156,12 +156,12 @@ async fn freeze_and_thaw(cluster: Cluster, notice_max: Duration) {
     }
     eprintln!("a frozen node was noticed after {:?}", start.elapsed());
     for n in 0..100 {
-        cluster[n % 2].http.put(&format!("vms/vm-{n}"), json!({ "n": n })).await.ok();
+        cluster[n % 2].http.put(&format!("machines/vm-{n}"), json!({ "n": n })).await.ok();
     }
     cluster[2].thaw();
     cluster.all_joined().await;
     cluster.agree().await;
-    assert_eq!(cluster[2].http.list("vms").await.len(), 100);
+    assert_eq!(cluster[2].http.list("machines").await.len(), 100);
 }
 
 #[tokio::test]
@@ -180,13 +180,13 @@ async fn block_and_heal(cluster: Cluster, notice_max: Duration, heal_max: Durati
     let block = json!({ "peers": [cluster[1].id()] });
     cluster[0].http.ask("POST", "/v1/chaos/block", &[], block).await.ok();
     all_say_partitioned(&cluster, true, notice_max).await;
-    cluster[0].http.put("vms/vm-1", json!({})).await.ok();
+    cluster[0].http.put("machines/vm-1", json!({})).await.ok();
     stays(Duration::from_secs(2), async || {
-        cluster[1].http.get("/v1/docs/vms/vm-1").await.refused(404, "not-found");
+        cluster[1].http.get("/v1/docs/machines/vm-1").await.refused(404, "not-found");
         assert_eq!(cluster[1].http.cluster().await["partitioned"], true);
     })
     .await;
     cluster.heal().await;
     cluster.agree_within(heal_max).await;
-    assert_eq!(cluster[1].http.fields("vms/vm-1").await, json!({}));
+    assert_eq!(cluster[1].http.fields("machines/vm-1").await, json!({}));
 }

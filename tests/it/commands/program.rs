@@ -49,7 +49,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
     let cluster = Cluster::start(1).await;
     let forged = "x\nvms/9\tdeleted\u{1b}[2J\r\u{7f}\u{9b}1A\u{202e}\u{200b}";
     let http = &cluster[0].http;
-    http.put("vms/1", json!({ "note": forged, forged.replace(char::is_control, ""): forged })).await.ok();
+    http.put("machines/1", json!({ "note": forged, forged.replace(char::is_control, ""): forged })).await.ok();
     http.put("notes/1", json!({ "content": forged })).await.ok();
     let body = json!({ "task": "build", "from": "ada", "to": "bob", "body": forged }).to_string();
     at(&cluster, &["agent", "join", "build", "ada", "--role", "lead"]).await.ok();
@@ -58,11 +58,11 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
     at(&cluster, &["lock", "acquire", "backup", "--holder", forged]).await;
     at(&cluster, &["agent", "knowledge", "add", forged, "--type", "fact", "--source", "ada"]).await;
     let commands: [&[&str]; 12] = [
-        &["get", "vms/1"],
-        &["get", "vms/1", "--json"],
-        &["ls", "vms"],
+        &["get", "machines/1"],
+        &["get", "machines/1", "--json"],
+        &["ls", "machines"],
         &["ls", "notes", "--json"],
-        &["export", "vms"],
+        &["export", "machines"],
         &["message", "ls", "bob", "--task", "build"],
         &["message", "ls", "--task", "build"],
         &["lock", "show", "backup"],
@@ -76,12 +76,12 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         let said = format!("{}{}", ended.stdout, ended.stderr);
         let raw = |c: char| c != '\n' && c != '\t' && c.is_control() || "\u{202e}\u{200b}".contains(c);
         assert!(!said.contains(raw), "{command:?}: {said:?}");
-        assert!(!said.lines().any(|line| line.starts_with("vms/9")), "{command:?}: {said}");
+        assert!(!said.lines().any(|line| line.starts_with("machines/9")), "{command:?}: {said}");
         if ended.stdout.starts_with('{') {
             ended.json();
         }
     }
-    assert_eq!(at(&cluster, &["get", "vms/1"]).await.json()["note"], forged, "escaped JSON is the same JSON");
+    assert_eq!(at(&cluster, &["get", "machines/1"]).await.json()["note"], forged, "escaped JSON is the same JSON");
     assert_eq!(at(&cluster, &["message", "ls", "bob", "--task", "build"]).await.rows().lines().count(), 1);
 }
 
@@ -150,10 +150,10 @@ async fn an_export_imported_elsewhere_gives_the_same_documents() {
     let mut cluster = Cluster::start(1).await;
     for n in 0..30 {
         let fields = json!({ "n": n, "labels": ["ü", "b"], "deep": { "a": [1, 2.5, null] }, "text": "line\nbreak" });
-        cluster[0].http.put(&format!("vms/dir/vm-{n:02}"), fields).await.ok();
+        cluster[0].http.put(&format!("machines/dir/vm-{n:02}"), fields).await.ok();
         cluster[0].http.incr(&format!("workers/w-{n}"), "tasks_started", n).await.ok();
     }
-    let exported = at(&cluster, &["export", "vms", "workers", "wrkers"]).await;
+    let exported = at(&cluster, &["export", "machines", "workers", "wrkers"]).await;
     assert!(exported.stderr.starts_with("warning: wrkers has no documents"), "{exported:?}");
     let lines = exported.ok().to_owned();
     assert_eq!(lines.lines().count(), 60);
@@ -163,10 +163,10 @@ async fn an_export_imported_elsewhere_gives_the_same_documents() {
     let api = [("FOLKMOOT_API", cluster[other].ready.api.as_str())];
     let imported = run_with_input(&["import", "-", "--json"], &api, &lines, LIMIT).await;
     assert_eq!(imported.json()["documents"], 60);
-    for collection in ["vms", "workers"] {
+    for collection in ["machines", "workers"] {
         assert_eq!(cluster[other].http.list(collection).await, cluster[0].http.list(collection).await);
     }
-    let again = run_with_input(&["export", "vms", "workers"], &api, "", LIMIT).await;
+    let again = run_with_input(&["export", "machines", "workers"], &api, "", LIMIT).await;
     assert_eq!(again.ok(), lines);
     let bad = run_with_input(&["import", "-"], &api, "{\"collection\":\"vms\"}\n", LIMIT).await;
     assert!(bad.failed(2).contains("line 1"), "{bad:?}");

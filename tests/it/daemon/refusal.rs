@@ -25,7 +25,7 @@ async fn a_second_process_on_one_data_dir_is_refused_and_the_first_goes_on() {
     second.listen = "/ip4/127.0.0.1/tcp/0".to_owned();
     let words = second.refused().await.failed(DENIED).to_owned();
     assert_mentions(&words, &["is in use by process", "node-0", "choose another data directory"]);
-    cluster[0].http.put("vms/vm-1", json!({})).await.ok();
+    cluster[0].http.put("machines/vm-1", json!({})).await.ok();
 }
 
 #[tokio::test]
@@ -46,7 +46,7 @@ async fn a_key_that_others_can_read_is_refused() {
 #[tokio::test]
 async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     let mut cluster = Cluster::start(1).await;
-    cluster[0].http.put("vms/vm-1", json!({ "n": 1 })).await.ok();
+    cluster[0].http.put("machines/vm-1", json!({ "n": 1 })).await.ok();
     cluster[0].stop().await;
     let format = cluster[0].launch.data_dir.join("store").join("FORMAT");
     let written = std::fs::read_to_string(&format).unwrap();
@@ -74,7 +74,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     let expected = ["cluster.id", "cluster.keys", "history", "lock", "node.key", "store"];
     assert_eq!(entries(&cluster[0].launch.data_dir), expected);
     cluster.restart(0).await;
-    assert_eq!(cluster[0].http.fields("vms/vm-1").await, json!({ "n": 1 }));
+    assert_eq!(cluster[0].http.fields("machines/vm-1").await, json!({ "n": 1 }));
 }
 
 fn entries(dir: &Path) -> Vec<String> {
@@ -90,7 +90,7 @@ async fn a_node_with_the_data_of_another_cluster_is_refused() {
     let mut founder = cluster.next("sled");
     founder.join.clear();
     let other = cluster.launch(founder).await;
-    cluster[other].http.put("vms/theirs", json!({})).await.ok();
+    cluster[other].http.put("machines/theirs", json!({})).await.ok();
     let foreign = cluster[other].http.cluster().await["cluster_id"].clone();
     assert_ne!(foreign, cluster[0].http.cluster().await["cluster_id"]);
     cluster[other].stop().await;
@@ -98,7 +98,7 @@ async fn a_node_with_the_data_of_another_cluster_is_refused() {
     // The node serves its own data until it meets the wrong cluster. This may happen before or after its ready line.
     let ended = joining.refused().await;
     assert_mentions(ended.failed(DENIED), &["belongs to cluster", "another --data-dir"]);
-    cluster[0].http.get("/v1/docs/vms/theirs").await.refused(404, "not-found");
+    cluster[0].http.get("/v1/docs/machines/theirs").await.refused(404, "not-found");
     assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 1);
     cluster.restart(other).await;
     let view = cluster[other].http.cluster().await;

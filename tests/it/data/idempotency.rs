@@ -73,13 +73,13 @@ async fn neither_a_write_nor_its_repeat_claims_more_durability_than_it_has() {
     cluster.partition(&[&[0], &[1]]).await;
     incr(&cluster[0], "k").await.ok();
     // Each of them waits 10 s for the other node.
-    let write = cluster[0].http.put("vms/alone?durability=replicas:2", json!({ "n": 1 }));
+    let write = cluster[0].http.put("machines/alone?durability=replicas:2", json!({ "n": 1 }));
     let (write, repeat) = tokio::join!(write, incr_with(&cluster[0], "k", "&durability=replicas:2"));
     for reply in [write, repeat] {
         let detail = reply.refused(504, "not-replicated");
         assert!(detail.contains("only 1 of 2 replicas"), "{detail}");
     }
-    assert_eq!(cluster[0].http.fields("vms/alone").await, json!({ "n": 1 }), "this node keeps the write anyway");
+    assert_eq!(cluster[0].http.fields("machines/alone").await, json!({ "n": 1 }), "this node keeps the write anyway");
     cluster.heal().await;
     let repeat = incr_with(&cluster[0], "k", "&durability=replicas:2").await;
     assert_eq!((is_replay(&repeat), &repeat.ok()["durability"]), (true, &json!("replicas:2")));

@@ -18,7 +18,7 @@ async fn a_session_reads_its_own_writes_at_another_node() {
     for n in 0..200 {
         let here = &cluster[n % 3].http;
         let there = &cluster[(n + 1) % 3].http;
-        let path = format!("/v1/docs/vms/vm-{}", n % 20);
+        let path = format!("/v1/docs/machines/vm-{}", n % 20);
         // This write does not wait for the disk. So the answer arrives before the other nodes can have the write.
         let put = format!("{path}?durability=memory");
         let wrote = here.ask("PUT", &put, &[("folkmoot-clock", &clock)], json!({ "n": n })).await;
@@ -35,11 +35,11 @@ async fn a_session_reads_its_own_writes_at_another_node() {
 async fn a_node_that_is_behind_a_session_refuses_its_requests() {
     let cluster = Cluster::start(2).await;
     cluster.partition(&[&[0], &[1]]).await;
-    let wrote = cluster[0].http.put("vms/vm-1", json!({ "n": 1 })).await;
+    let wrote = cluster[0].http.put("machines/vm-1", json!({ "n": 1 })).await;
     let clock = wrote.header("folkmoot-clock").to_owned();
     let start = Instant::now();
     let read = async |more: &str| {
-        let path = format!("/v1/docs/vms/vm-1{more}");
+        let path = format!("/v1/docs/machines/vm-1{more}");
         cluster[1].http.ask("GET", &path, &[("folkmoot-clock", &clock)], Value::Null).await
     };
     let behind = read("").await;
@@ -49,10 +49,10 @@ async fn a_node_that_is_behind_a_session_refuses_its_requests() {
     assert!(behind.refused(503, "behind").contains("after 2000 ms"), "{behind:?}");
     assert!(waited >= Duration::from_millis(1_900), "{waited:?}");
     read("?consistency=local").await.refused(404, "not-found");
-    let path = "/v1/docs/vms/vm-2?wait_ms=0";
+    let path = "/v1/docs/machines/vm-2?wait_ms=0";
     let put = cluster[1].http.ask("PUT", path, &[("folkmoot-clock", &clock)], json!({})).await;
     put.refused(503, "behind");
-    cluster[1].http.get("/v1/docs/vms/vm-2").await.refused(404, "not-found");
+    cluster[1].http.get("/v1/docs/machines/vm-2").await.refused(404, "not-found");
     cluster.heal().await;
     cluster.agree().await;
     read("").await.ok();
@@ -93,7 +93,7 @@ async fn a_command_can_follow_the_advice_of_a_node_that_is_behind() {
 async fn a_receipt_for_two_replicas_means_two_disks() {
     let mut cluster = Cluster::start(2).await;
     let replicated = async |http: &Http, id: &str| {
-        http.ask("PUT", &format!("/v1/docs/vms/{id}?durability=replicas:2"), &[], json!({ "n": 1 })).await
+        http.ask("PUT", &format!("/v1/docs/machines/{id}?durability=replicas:2"), &[], json!({ "n": 1 })).await
     };
     for n in 0..20 {
         assert_eq!(replicated(&cluster[0].http, &format!("vm-{n}")).await.ok()["durability"], "replicas:2");
@@ -103,14 +103,14 @@ async fn a_receipt_for_two_replicas_means_two_disks() {
     cluster[1].kill();
     cluster[1].launch.join.clear();
     cluster.restart(1).await;
-    assert_eq!(cluster[1].http.list("vms").await.len(), 20);
+    assert_eq!(cluster[1].http.list("machines").await.len(), 20);
 }
 
 #[tokio::test]
 async fn a_watch_resumes_without_loss_across_disconnects_and_shows_what_other_nodes_write() {
     let cluster = Cluster::start(2).await;
     let watched = &cluster[0].http;
-    let mut events = Events::open(watched, "/v1/watch?prefix=vms/", None).await;
+    let mut events = Events::open(watched, "/v1/watch?prefix=machines/", None).await;
     let ready = events.next().await;
     assert_eq!(ready.name, "ready");
     let mut last = ready.id;
@@ -119,16 +119,16 @@ async fn a_watch_resumes_without_loss_across_disconnects_and_shows_what_other_no
         // Write at both nodes while nobody listens. Some of the documents are not watched.
         drop(events);
         for n in 0..20 {
-            let id = format!("vms/r{round}-{n}");
+            let id = format!("machines/r{round}-{n}");
             cluster[n % 2].http.put(&id, json!({ "n": n })).await.ok();
-            cluster[n % 2].http.put(&format!("tasks/r{round}-{n}"), json!({})).await.ok();
+            cluster[n % 2].http.put(&format!("chores/r{round}-{n}"), json!({})).await.ok();
         }
-        cluster[1].http.delete(&format!("vms/r{round}-1")).await.ok();
-        events = Events::open(watched, "/v1/watch?prefix=vms/", Some(&last)).await;
+        cluster[1].http.delete(&format!("machines/r{round}-1")).await.ok();
+        events = Events::open(watched, "/v1/watch?prefix=machines/", Some(&last)).await;
         assert_eq!(events.next().await.name, "ready");
         while seen.len() < (round + 1) * 20 || seen[&format!("r{round}-1")] != Value::Null {
             let event = events.next().await;
-            assert_eq!(event.data["collection"], "vms");
+            assert_eq!(event.data["collection"], "machines");
             assert_eq!(event.name == "delete", event.data["fields"].is_null(), "{event:?}");
             seen.insert(event.data["id"].as_str().unwrap().to_owned(), event.data["fields"].clone());
             last = event.id;

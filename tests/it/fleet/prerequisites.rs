@@ -147,13 +147,16 @@ async fn a_limited_token_sees_neither_the_state_nor_the_result_of_a_foreign_prer
 }
 
 #[tokio::test]
-async fn a_command_refuses_a_task_without_the_fields_of_a_task_but_plain_http_does_not() {
+async fn neither_a_command_nor_plain_http_creates_a_task_without_the_fields_of_a_task() {
     let cluster = Cluster::voting(1).await;
     let node = &cluster[0];
     let refused = node.cli(&["put", "tasks/buy-milk", r#"{"title":"x"}"#]).await;
     assert!(refused.stderr.contains("another collection"), "{refused:?}");
+    node.http.put("tasks/buy-milk", json!({ "title": "x" })).await.refused(422, "does-not-fit");
+    let put = json!({ "op": "put", "collection": "tasks", "id": "buy-milk", "fields": { "title": "x" } });
+    node.http.post("/v1/batch", json!({ "writes": [put] })).await.refused(422, "does-not-fit");
     node.http.get("/v1/docs/tasks/buy-milk").await.refused(404, "not-found");
-    node.http.put("tasks/buy-milk", json!({ "title": "x" })).await.ok();
+    node.http.put("tasks/buy-milk", json!({ "payload": 1, "title": "x" })).await.ok();
     node.cli(&["put", "tasks/buy-milk", r#"{"title":"y"}"#]).await.ok();
 }
 

@@ -18,12 +18,12 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
     let cluster = Cluster::start(2).await;
     let early = run(&["timeline", "export", "--api", &cluster[0].http.base], COMMAND).await.ok().to_owned();
     let schema = json!({ "fields": { "place": { "type": "contested", "resolver": "manual" } } });
-    cluster[0].http.ask("PUT", "/v1/schemas/vms", &[], schema).await.ok();
-    cluster[0].http.put("vms/vm-1", json!({ "place": "h0" })).await.ok();
+    cluster[0].http.ask("PUT", "/v1/schemas/machines", &[], schema).await.ok();
+    cluster[0].http.put("machines/vm-1", json!({ "place": "h0" })).await.ok();
     cluster.agree().await;
     cluster.partition(&[&[0], &[1]]).await;
-    cluster[0].http.put("vms/vm-1", json!({ "place": "h1" })).await.ok();
-    cluster[1].http.put("vms/vm-1", json!({ "place": "h2" })).await.ok();
+    cluster[0].http.put("machines/vm-1", json!({ "place": "h1" })).await.ok();
+    cluster[1].http.put("machines/vm-1", json!({ "place": "h2" })).await.ok();
     cluster.heal().await;
     cluster.agree().await;
 
@@ -31,7 +31,7 @@ async fn every_node_records_a_conflict_and_a_changed_record_is_detected() {
     let id = open["items"][0]["id"].as_str().unwrap().to_owned();
     for node in 0..2 {
         let found = records(&cluster, node, &format!("conflict={id}&kind=detected")).await;
-        assert_eq!((found.len(), &found[0]["document"]), (1, &json!("vms/vm-1")), "{found:?}");
+        assert_eq!((found.len(), &found[0]["document"]), (1, &json!("machines/vm-1")), "{found:?}");
         assert!(cluster[node].http.metric("folkmoot_conflicts_open").await >= 1.0);
         // A series exists before its first event.
         assert_eq!(cluster[node].http.metric(r#"folkmoot_audit_events_total{kind="undone"}"#).await, 0.0);
@@ -98,7 +98,7 @@ async fn verifies(cluster: &Cluster) {
     let imported = run(&["timeline", "--node", cluster[0].id(), "--actor", "alice", "--api", second], COMMAND).await;
     assert!(imported.ok().contains("resolved"), "{imported:?}");
     assert!(run(&["timeline", "tail", "--once", "--api", first], COMMAND).await.ok().contains("alice"));
-    assert!(run(&["timeline", "patterns", "--api", first], COMMAND).await.ok().contains("vms/vm-1"));
+    assert!(run(&["timeline", "patterns", "--api", first], COMMAND).await.ok().contains("machines/vm-1"));
 }
 
 /// Checks an export that is older than the last records. It is valid up to its end, and the command says that later

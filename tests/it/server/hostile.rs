@@ -34,9 +34,9 @@ async fn unharmed(cluster: &Cluster, memory_before: u64) {
     assert!(!words.contains("panicked"), "{words}");
     assert_eq!(node.http.metric("folkmoot_net_restarts_total").await, 0.0, "the transport failed");
     cluster.all_joined().await;
-    node.http.put("vms/after", json!({ "n": 1 })).await.ok();
+    node.http.put("machines/after", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
-    assert_eq!(cluster[1].http.fields("vms/after").await, json!({ "n": 1 }));
+    assert_eq!(cluster[1].http.fields("machines/after").await, json!({ "n": 1 }));
     assert_eq!(node.http.cluster().await["alerts"], json!([]));
 }
 

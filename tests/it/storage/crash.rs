@@ -133,18 +133,18 @@ async fn disk_is_full(store: &str) {
     cluster.launch(launch).await;
     let ballast = mounted.0.join("ballast");
     let http = cluster[1].http.clone();
-    http.ask("PUT", "/v1/docs/tasks/before", &[], json!({ "n": 1 })).await.ok();
+    http.ask("PUT", "/v1/docs/chores/before", &[], json!({ "n": 1 })).await.ok();
     let mut held = Vec::new();
     write_until_full(&http, &ballast, &mut held).await;
     // The node recovers without a restart.
     std::fs::remove_file(&ballast).unwrap();
     write_when_possible(&http, "between", &mut held).await;
     write_until_full(&http, &ballast, &mut held).await;
-    assert_eq!(http.ask("GET", "/v1/docs/tasks/before", &[], json!(null)).await.ok()["fields"], json!({ "n": 1 }));
+    assert_eq!(http.ask("GET", "/v1/docs/chores/before", &[], json!(null)).await.ok()["fields"], json!({ "n": 1 }));
     // Writes of other nodes still arrive, and can be read.
-    cluster[0].http.ask("PUT", "/v1/docs/tasks/elsewhere", &[], json!({ "n": 2 })).await.ok();
+    cluster[0].http.ask("PUT", "/v1/docs/chores/elsewhere", &[], json!({ "n": 2 })).await.ok();
     until("what another node wrote", Duration::from_secs(10), async || {
-        let reply = http.ask("GET", "/v1/docs/tasks/elsewhere", &[], json!(null)).await;
+        let reply = http.ask("GET", "/v1/docs/chores/elsewhere", &[], json!(null)).await;
         if reply.status == 200 { Ok(()) } else { Err(format!("{}", reply.status)) }
     })
     .await;
@@ -158,7 +158,7 @@ async fn disk_is_full(store: &str) {
     write_when_possible(&cluster[1].http, "after", &mut held).await;
     cluster[1].kill();
     cluster.restart(1).await;
-    let held_now: BTreeSet<String> = cluster[1].http.list("tasks").await.into_iter().map(|(id, _)| id).collect();
+    let held_now: BTreeSet<String> = cluster[1].http.list("chores").await.into_iter().map(|(id, _)| id).collect();
     let lost: Vec<&String> = held.iter().filter(|id| !held_now.contains(*id)).collect();
     assert!(lost.is_empty(), "{lost:?} were acknowledged");
     assert!(!cluster[1].stderr().contains("panicked"), "{}", cluster[1].stderr());
@@ -172,7 +172,7 @@ async fn write_until_full(http: &Http, ballast: &Path, held: &mut Vec<String>) {
         fill(ballast);
         let id = format!("t-{}", held.len());
         let body = json!({ "text": "x".repeat(60_000) });
-        let reply = http.ask("PUT", &format!("/v1/docs/tasks/{id}"), &[], body).await;
+        let reply = http.ask("PUT", &format!("/v1/docs/chores/{id}"), &[], body).await;
         if reply.status == 200 || reply.status == 201 {
             held.push(id);
         }
@@ -185,7 +185,7 @@ async fn write_until_full(http: &Http, ballast: &Path, held: &mut Vec<String>) {
 
 async fn write_when_possible(http: &Http, id: &str, held: &mut Vec<String>) {
     until("the node accepts writes again", Duration::from_secs(20), async || {
-        let reply = http.put(&format!("tasks/{id}"), json!({ "n": 3 })).await;
+        let reply = http.put(&format!("chores/{id}"), json!({ "n": 3 })).await;
         if reply.status < 300 { Ok(()) } else { Err(String::from_utf8_lossy(&reply.body).into_owned()) }
     })
     .await;

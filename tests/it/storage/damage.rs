@@ -43,7 +43,7 @@ fn flip_a_bit_of(value: &str, store: &Path) {
 }
 
 async fn fill(cluster: &Cluster, node: usize) {
-    let put = |n| json!({ "op": "put", "collection": "vms", "id": format!("vm-{n:04}"), "fields": { "n": n } });
+    let put = |n| json!({ "op": "put", "collection": "machines", "id": format!("vm-{n:04}"), "fields": { "n": n } });
     let writes: Vec<Value> = (0..DOCUMENTS).map(put).collect();
     cluster[node].http.ask("POST", "/v1/batch", &[], json!({ "writes": writes })).await.ok();
     cluster[node].http.incr("fleet/totals", "requests", 7).await.ok();
@@ -84,7 +84,7 @@ async fn rebuilt(store: &str) {
     .await;
     cluster.all_joined().await;
     cluster.agree().await;
-    assert_eq!(cluster[1].http.list("vms").await.len(), DOCUMENTS);
+    assert_eq!(cluster[1].http.list("machines").await.len(), DOCUMENTS);
     // The node is still the same member. It can write, and its own shares of counters are not counted twice.
     cluster[1].http.incr("fleet/totals", "requests", 1).await.ok();
     cluster.agree().await;
@@ -96,7 +96,7 @@ async fn rebuilt(store: &str) {
     cluster[1].stop().await;
     cluster.restart(1).await;
     assert_eq!(set_aside(&data_dir).len(), 1, "the new store is not damaged");
-    assert_eq!(cluster[1].http.list("vms").await.len(), DOCUMENTS);
+    assert_eq!(cluster[1].http.list("machines").await.len(), DOCUMENTS);
 }
 
 /// The audit records the rebuilt store once, with the reason and the data that was read back.
@@ -138,14 +138,14 @@ async fn one_flipped_bit_in_a_value_is_found_before_it_is_served() {
     const VALUE: &str = "the quick brown fox jumps over the lazy dog";
     for store in ["sled", "redb"] {
         let mut cluster = Cluster::start_on(&[store]).await;
-        cluster[0].http.put("vms/fox", json!({ "text": VALUE })).await.ok();
+        cluster[0].http.put("machines/fox", json!({ "text": VALUE })).await.ok();
         cluster[0].stop().await;
         let data_dir = cluster[0].launch.data_dir.clone();
         flip_a_bit_of(VALUE, &data_dir.join("store"));
         if store == "sled" {
             cluster.restart(0).await;
             cluster[0].logs("corrected a flipped bit").await;
-            assert_eq!(cluster[0].http.fields("vms/fox").await, json!({ "text": VALUE }));
+            assert_eq!(cluster[0].http.fields("machines/fox").await, json!({ "text": VALUE }));
         } else {
             let ended = cluster[0].launch.refused().await;
             assert!(ended.failed(INTEGRITY).contains("is damaged"), "{ended:?}");

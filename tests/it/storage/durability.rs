@@ -143,7 +143,7 @@ impl Workload {
         let client = async |client: usize| {
             for n in 0..20 {
                 let id = format!("received-c{client}-{n}");
-                http.put(&format!("tasks/{id}?durability=replicas:2"), json!({ "value": n })).await.ok();
+                http.put(&format!("chores/{id}?durability=replicas:2"), json!({ "value": n })).await.ok();
                 written.borrow_mut().insert(id, n);
             }
         };
@@ -292,7 +292,7 @@ async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut 
     match n % 4 {
         0 => {
             let id = format!("r{round}-c{client}-{n}");
-            let path = format!("/v1/docs/tasks/{id}");
+            let path = format!("/v1/docs/chores/{id}");
             let sent = http.send("PUT", &path, &json, json!({ "value": value }).to_string());
             reported.acknowledged(sent.await.ok()?.ok());
             reported.written.push((id, value));
@@ -307,7 +307,7 @@ async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut 
         }
         2 => {
             let ids = ["a", "b"].map(|part| format!("r{round}-c{client}-{n}{part}"));
-            let put = |id| json!({ "op": "put", "collection": "tasks", "id": id, "fields": { "value": value } });
+            let put = |id| json!({ "op": "put", "collection": "chores", "id": id, "fields": { "value": value } });
             let sent = http.send("POST", "/v1/batch", &json, json!({ "writes": ids.each_ref().map(put) }).to_string());
             reported.acknowledged(sent.await.ok()?.ok());
             reported.written.extend(ids.map(|id| (id, value)));
@@ -345,7 +345,7 @@ impl Ledger {
 }
 
 async fn verify(http: &Http, round: usize, ledger: &Ledger) {
-    let there: BTreeMap<String, Value> = http.list("tasks").await.into_iter().collect();
+    let there: BTreeMap<String, Value> = http.list("chores").await.into_iter().collect();
     let lost: Vec<_> = ledger.written.iter().filter(|(id, n)| there.get(*id) != Some(&json!({ "value": n }))).collect();
     assert!(lost.is_empty(), "round {round}: {} of {} lost: {lost:?}", lost.len(), ledger.written.len());
     let own: BTreeMap<String, Value> = http.list("agents").await.into_iter().collect();
@@ -382,7 +382,7 @@ async fn sigterm_ends_within_ten_seconds_with_every_acknowledged_write_on_disk()
         let (acknowledged, took) = tokio::join!(clients, stopped);
         assert!(took < Duration::from_secs(10), "{took:?}");
         cluster.restart(0).await;
-        let there: BTreeSet<String> = cluster[0].http.list("tasks").await.into_iter().map(|(id, _)| id).collect();
+        let there: BTreeSet<String> = cluster[0].http.list("chores").await.into_iter().map(|(id, _)| id).collect();
         let lost: Vec<_> = acknowledged.iter().flatten().filter(|id| !there.contains(*id)).collect();
         assert!(lost.is_empty(), "{store}: {} of {} lost", lost.len(), there.len());
     }
@@ -393,7 +393,7 @@ async fn write_in_memory(http: &Http, client: usize) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
         let id = format!("c{client}-{n}");
-        let path = format!("/v1/docs/tasks/{id}?durability=memory");
+        let path = format!("/v1/docs/chores/{id}?durability=memory");
         let sent = http.send("PUT", &path, &[("content-type", "application/json")], r#"{"payload":"mail"}"#);
         match sent.await {
             Ok(reply) if reply.status == 200 => {

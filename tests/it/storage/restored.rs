@@ -28,7 +28,7 @@ pub fn copy(from: &Path, to: &Path) {
 async fn write(node: &Node, part: &str) -> Vec<String> {
     let mut dots = Vec::new();
     for n in 0..10 {
-        let put = node.http.put(&format!("tasks/{part}-{n}"), json!({ "part": part })).await.ok();
+        let put = node.http.put(&format!("chores/{part}-{n}"), json!({ "part": part })).await.ok();
         let count = node.http.incr("fleet/totals", "requests", 1).await.ok();
         dots.extend([put, count].map(|receipt| receipt["dot"].as_str().unwrap().to_owned()));
     }
@@ -74,7 +74,7 @@ async fn a_rolled_back_node_raises_an_alert_reuses_no_dot_and_loses_nothing() {
         assert_eq!(distinct.len(), 60, "{store}: a dot was reused");
         for node in &cluster.nodes {
             assert_eq!(node.http.fields("fleet/totals").await, json!({ "requests": 30 }), "{store}");
-            assert_eq!(node.http.list("tasks").await.len(), 30, "{store}");
+            assert_eq!(node.http.list("chores").await.len(), 30, "{store}");
         }
     }
 }
@@ -136,7 +136,7 @@ async fn a_node_and_its_copy_run_in_turn_and_lose_no_writes() {
     cluster.agree().await;
     for index in [0, 1] {
         assert_eq!(cluster[index].http.fields("fleet/totals").await, json!({ "requests": 30 }));
-        assert_eq!(cluster[index].http.list("tasks").await.len(), 30);
+        assert_eq!(cluster[index].http.list("chores").await.len(), 30);
     }
 }
 
