@@ -99,7 +99,7 @@ async fn run_once(
     let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
     let builder = setup.into_builder()?.faults_file(faults_file);
     let builder = builder.short_retentions(hidden.short_retentions).create_key(hidden.create_key);
-    // The API must serve while the node joins: `status` shows the progress, and each read warns of the missing data.
+    // The API must serve while the node joins: `status` shows the progress, and each read waits for the data.
     let builder = builder.join_wait(Duration::ZERO);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;

@@ -150,7 +150,7 @@ export class Nodes {
       throw new TypeError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer");
     }
     this.urls = urls.map((url) => (platform.hasUnixSockets && /^unix:./.test(url) ? url : checked(url, !!token)));
-    // With "folkmoot-strict", the node refuses to create a document that does not belong in its reserved collection.
+    // Without "folkmoot-strict", a node of version 0.5 creates documents that do not fit their reserved collection.
     this.headers = { "folkmoot-strict": "1", ...(token ? { authorization: `Bearer ${token}` } : {}) };
   }
 

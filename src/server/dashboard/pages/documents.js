@@ -10,7 +10,8 @@ const COLLECTIONS_MAX = 100;
 
 export function Documents({ collection = '', prefix = '', where = '' }) {
   // This request visits every document, so the page sends it rarely. A limited token gets no answer.
-  const counts = Object.entries(useAnswer('v1/cluster', { everyMs: 30_000 }).data?.collections ?? {});
+  const cluster = useAnswer('v1/cluster', { everyMs: 30_000 }).data;
+  const counts = Object.entries(cluster?.collections ?? {});
   const columns = {
     Id: ({ id, siblings }) => html`${documentLink(`${collection}/${id}`, id)}${' '}
       ${Object.keys(siblings).length > 0 && badge('conflict', 'warn')}`,
@@ -18,7 +19,8 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
   };
   // Do not run the filter of a link. A foreign page could time the filter, and so guess the values of fields.
   const isFromLink = where && !submitted.value.has(link('documents', { collection, prefix, where }));
-  const hint = !collection ? 'Choose a collection.' : isFromLink && 'Press Find to run this filter.';
+  const start = cluster?.lacks_data ? 'This node has not received the data of its cluster yet.' : 'Choose a collection.';
+  const hint = !collection ? start : isFromLink && 'Press Find to run this filter.';
   return html`<div class="tabs">
       ${counts.slice(0, COLLECTIONS_MAX).map(([name, count]) => html`
         <a href=${link('documents', { collection: name })} aria-current=${name === collection}>
