@@ -11,6 +11,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::address::{Address, path};
+use super::closing::Losses;
 use super::nodes::Request;
 use super::shared::{self, SharedRequest};
 use super::{Answer, Body, Priority, SessionError};
@@ -30,7 +31,9 @@ pub(super) struct Backlog {
     sent: Vec<Position>,
     added: u64,
     bytes: usize,
-    is_closed: bool,
+    /// True once the session has begun to close. Only the updates that have their place can still write.
+    is_sealed: bool,
+    losses: Losses,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,6 +90,10 @@ impl Backlog {
         update: Option<UpdateId>,
         writes_max: usize,
     ) -> Result<oneshot::Receiver<WriteResult>, SessionError> {
+        let has_place = update.is_some_and(|id| self.updates.contains_key(&id));
+        if self.is_sealed && !has_place {
+            return Err(closed());
+        }
         if size(&request) > BYTES_MAX {
             let size = size(&request);
             let max = BYTES_MAX / 2;
@@ -97,7 +104,6 @@ impl Backlog {
         let documents = if may_wait { documents_of(&request) } else { BTreeSet::new() };
         let earlier = self.updates.iter().filter(|(_, earlier)| !earlier.documents.is_disjoint(&documents));
         let after: Vec<UpdateId> = earlier.map(|(id, _)| *id).collect();
-        let has_place = update.is_some_and(|id| self.updates.contains_key(&id));
         self.make_room(&request, priority, usize::from(!has_place), after.is_empty(), writes_max)?;
         // Earlier writes of the same document go first. Otherwise the older value would win.
         let lower = self.writes.range((Reverse(priority), u64::MAX)..);
@@ -125,8 +131,8 @@ impl Backlog {
         priority: Priority,
         writes_max: usize,
     ) -> Result<(UpdateId, Vec<Weak<Request>>), SessionError> {
-        if self.is_closed {
-            return Err(SessionError::Unavailable("the session is closed".to_owned()));
+        if self.is_sealed {
+            return Err(closed());
         }
         self.make_room(&read, priority, 1, false, writes_max)?;
         let documents = documents_of(&read);
@@ -150,10 +156,19 @@ impl Backlog {
         }
     }
 
-    /// Ends all updates, because nobody may be polling them, and refuses new ones.
-    pub(super) fn close(&mut self) {
-        self.is_closed = true;
+    /// Refuses new writes and updates, and begins to count the losses.
+    pub(super) fn seal(&mut self) {
+        self.is_sealed = true;
+    }
+
+    /// Ends all updates, because nobody may be polling them.
+    pub(super) fn end_updates(&mut self) {
+        self.losses.unsent += self.len() - self.writes.len();
         self.updates.clear();
+    }
+
+    pub(super) fn take_losses(&mut self) -> Losses {
+        std::mem::take(&mut self.losses)
     }
 
     /// Returns the request for the first write that is ready. With `may_share`, it also has the next ones of the same
@@ -261,8 +276,23 @@ impl Backlog {
                 self.updates.remove(&id);
             }
         }
-        let _ = write.result.send(outcome);
+        if self.is_sealed
+            && let Err(error) = &outcome
+        {
+            self.losses.note(error);
+            // The error of `close` counts these. A warning for each could flood the log.
+            if !matches!(error, SessionError::Refused(_)) {
+                return drop(write.result.send(outcome));
+            }
+        }
+        if let Err(Err(error)) = write.result.send(outcome) {
+            tracing::warn!(path = write.request.path, %error, "a queued write has failed, and nobody awaits it");
+        }
     }
+}
+
+fn closed() -> SessionError {
+    SessionError::Unavailable("the session is closed".to_owned())
 }
 
 fn size(request: &Request) -> usize {

@@ -12,6 +12,7 @@ use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
 use super::error::{Error, Problem};
 use super::http::STREAM_SILENCE_MAX;
+use super::owners::Foreign;
 use super::pools::{PoolSettings, Pools};
 use super::target::{Endpoint, Target};
 use super::trust::{self, Trust};
@@ -33,7 +34,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(target: &Target) -> Result<Self, Error> {
+    pub(super) fn new(target: &Target, owners: Option<Vec<u32>>) -> Result<Self, Error> {
         let endpoints = target.addresses.iter().map(|api| Endpoint::parse(api)).collect::<Result<Arc<[_]>, _>>()?;
         let socket = match &*endpoints {
             [Endpoint { socket: Some(path), .. }] => Some(path.clone()),
@@ -41,7 +42,7 @@ impl Connection {
             _ => return Err(Error::Address("a client needs one Unix socket, or at least one URL".to_owned())),
         };
         let trust = endpoints.iter().any(Endpoint::uses_tls).then_some(&target.trust);
-        let built = Pools::new(PoolSettings { socket, tls: trust::tls_config(trust)? });
+        let built = Pools::new(PoolSettings { socket, tls: trust::tls_config(trust)?, owners });
         let advice = if matches!(trust, Some(Trust::System)) { ". Use a client string, or --ca-file" } else { "" };
         let pools = Arc::new(built.map_err(|error| Error::Setup(chain(&error) + advice))?);
         let connection = Self { pools, endpoints, current: Arc::default(), authorization: None };
@@ -205,6 +206,9 @@ pub(super) fn failure(api: &str, error: &reqwest::Error) -> Error {
     if !error.is_connect() && !error.is_builder() {
         return Error::NoAnswer { api, cause: chain(error), is_write: false };
     }
+    if let Some(foreign) = causes(error).find_map(|cause| cause.downcast_ref::<Foreign>()) {
+        return Error::Untrusted { api, cause: foreign.to_string() };
+    }
     match trust::tls_error(error) {
         Some(rustls::Error::InvalidCertificate(error)) => Error::Untrusted { api, cause: trust::explain(error) },
         Some(rustls::Error::InvalidMessage(_)) => {
@@ -212,19 +216,21 @@ pub(super) fn failure(api: &str, error: &reqwest::Error) -> Error {
         }
         // Show only the innermost cause, from the operating system. The message already says that the connection
         // failed.
-        _ => Error::Unreachable { api, cause: causes(error).last().unwrap_or_default() },
+        _ => Error::Unreachable { api, cause: causes(error).last().map(ToString::to_string).unwrap_or_default() },
     }
 }
 
 /// An error and its causes, the outermost first.
-fn causes(error: &(dyn std::error::Error + 'static)) -> impl Iterator<Item = String> {
-    std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string)
+fn causes<'e>(
+    error: &'e (dyn std::error::Error + 'static),
+) -> impl Iterator<Item = &'e (dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(error), |error| error.source())
 }
 
 /// Formats an error with all its causes, because the outermost error rarely explains the problem.
 fn chain(error: &(dyn std::error::Error + 'static)) -> String {
     let add = |text: String, cause: String| if text.contains(&cause) { text } else { format!("{text}: {cause}") };
-    causes(error).reduce(add).unwrap_or_default()
+    causes(error).map(ToString::to_string).reduce(add).unwrap_or_default()
 }
 
 #[cfg(test)]

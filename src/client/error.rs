@@ -36,7 +36,7 @@ pub enum Error {
         /// What went wrong.
         cause: String,
     },
-    /// The certificate of the node was refused. Nothing was sent.
+    /// The certificate of the node was refused, or the user who runs it. Nothing was sent.
     #[error("cannot trust the node at {api}: {cause}")]
     Untrusted {
         /// The address of the node.

@@ -26,7 +26,7 @@ use serde_json::json;
 use super::address::{Address, encode, path, query, segment};
 use super::leases::Leases;
 use super::retry::locked;
-use super::session::parse;
+use super::session::{parse, parse_page};
 use super::{Body, Change, Client, RequestOptions, Session, SessionError, SessionOptions, WriteOptions, updates};
 
 /// The maximum number of documents in one page.
@@ -194,7 +194,8 @@ impl Remote {
         parameters["at"] = json!(at);
         parameters["after"] = json!(after);
         parameters["limit"] = json!(limit.map(|limit| limit.min(PAGE_LEN_MAX)));
-        self.get(&format!("/v1/docs/{}{}", encode(collection, false), query(&parameters))).await
+        let path = format!("/v1/docs/{}{}", encode(collection, false), query(&parameters));
+        parse_page(&self.session().request(Method::GET, &path, None).await?)
     }
 
     /// `receipt` is `None` if nothing had to be sent.

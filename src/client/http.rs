@@ -200,7 +200,13 @@ impl Client {
 
     /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
-        let connection = Connection::new(target)?;
+        Self::of_owners(target, None)
+    }
+
+    /// Like [`Client::of`]. With `owners`, each connection must lead to one of these users of this host.
+    #[doc(hidden)]
+    pub fn of_owners(target: &Target, owners: Option<Vec<u32>>) -> Result<Self, Error> {
+        let connection = Connection::new(target, owners)?;
         let warning = Arc::default();
         let rate_wait = Duration::ZERO;
         Ok(Self {

@@ -13,6 +13,7 @@
 #[doc(hidden)]
 pub mod address;
 mod backlog;
+mod closing;
 mod connection;
 mod documents;
 mod error;
@@ -26,6 +27,7 @@ mod inbox;
 mod lanes;
 mod leases;
 mod nodes;
+mod owners;
 mod pools;
 mod resources;
 mod results;

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use reqwest::{Method, RequestBuilder};
 use rustls::ClientConfig;
+use tower::BoxError;
+use tower::util::MapResultLayer;
 
 use super::connection::CONNECT_TIMEOUT;
+use super::owners;
 use super::retry::locked;
 use super::runtimes::PerRuntime;
 
@@ -29,6 +32,8 @@ pub(super) struct PoolSettings {
     pub socket: Option<PathBuf>,
     /// `None` for the CAs of the system.
     pub tls: Option<ClientConfig>,
+    /// If set, each connection must lead to one of these users of this host.
+    pub owners: Option<Vec<u32>>,
 }
 
 impl Pools {
@@ -62,6 +67,11 @@ impl PoolSettings {
         }
         if let Some(tls) = &self.tls {
             builder = builder.tls_backend_preconfigured(tls.clone());
+        }
+        if let Some(owners) = self.owners.clone() {
+            let socket = self.socket.clone();
+            let check = move |opened: Result<_, BoxError>| owners::check(opened?, socket.as_deref(), &owners);
+            builder = builder.connector_layer(MapResultLayer::new(check));
         }
         builder.build()
     }

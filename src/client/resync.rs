@@ -57,6 +57,7 @@ impl Held {
         let id = &put.document.id;
         let mut hasher = DefaultHasher::new();
         put.document.fields.hash(&mut hasher);
+        put.document.expired_fields.hash(&mut hasher);
         put.document.siblings.values().flatten().for_each(|sibling| sibling.dot.hash(&mut hasher));
         let before = self.current.insert(id.clone(), hasher.finish()).or_else(|| self.earlier.remove(id));
         self.collection.clone_from(&put.collection);

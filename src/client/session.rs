@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, encode, path, query, segment};
+use super::closing::FlushOnDrop;
 use super::nodes::{Nodes, Request};
 use super::results::Results;
 use super::retry::locked;
@@ -54,20 +55,26 @@ impl Default for SessionOptions {
 ///
 /// Each write method adds the write to the queue at once. Await its [`Pending`] result to learn that a node has
 /// saved the write. Clones share the queue.
+///
+/// Await [`Session::close`] before your program ends. The drop of the last clone cannot report an error: it blocks while
+/// a node takes the queued writes, and logs a warning if none has answered for 2 s.
 #[derive(Debug, Clone)]
 pub struct Session {
     pub(super) nodes: Arc<Nodes>,
     pub(super) writes: Writes,
     results: Results,
     pub(super) priority: Priority,
+    _flush: Arc<FlushOnDrop>,
 }
 
 impl Client {
     /// Starts a session with the nodes of this client.
     pub fn session(&self, options: SessionOptions) -> Session {
         let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
+        let writes = Writes::start(nodes.clone());
         Session {
-            writes: Writes::start(nodes.clone()),
+            _flush: Arc::new(FlushOnDrop(writes.clone())),
+            writes,
             results: Results::start(nodes.clone()),
             nodes,
             priority: Priority::Normal,
@@ -99,7 +106,7 @@ impl Session {
         }
     }
 
-    /// Reads the documents that match a search, page by page.
+    /// Reads the documents that match a search, page by page. Logs the warning of the node, if any.
     pub fn find(&self, collection: &str, search: &Search) -> BoxStream<'static, Result<Document, SessionError>> {
         let nodes = self.nodes.clone();
         let mut parameters = json!(search);
@@ -108,7 +115,7 @@ impl Session {
             loop {
                 let request = Request::get(format!("{path}{}", query(&parameters)));
                 let answer = nodes.ask(&request).await?;
-                let page: Listing = parse(&answer)?;
+                let page = parse_page(&answer)?;
                 for document in page.items {
                     yield document;
                 }
@@ -301,13 +308,6 @@ impl Session {
         self.writes.flush().await;
     }
 
-    /// Closes the session now. Queued writes and updates fail, and subscriptions end.
-    pub async fn close(&self) {
-        self.nodes.is_closed.send_replace(true);
-        self.writes.close();
-        self.flush().await;
-    }
-
     fn change(
         &self,
         method: Method,
@@ -323,4 +323,13 @@ impl Session {
 pub(super) fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, SessionError> {
     let malformed = |error| SessionError::Invalid(format!("cannot understand the answer: {error}"));
     serde_json::from_slice(&answer.body).map_err(malformed)
+}
+
+/// A node warns if it has left out documents, for example because the filter failed for them.
+pub(super) fn parse_page(answer: &Answer) -> Result<Listing, SessionError> {
+    let page: Listing = parse(answer)?;
+    if let Some(warning) = &page.findings.warning {
+        tracing::warn!("{warning}");
+    }
+    Ok(page)
 }

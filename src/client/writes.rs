@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::address::query;
 use super::backlog::{Backlog, UpdateId, WriteResult};
+use super::closing::Losses;
 use super::nodes::{Nodes, Request, SILENCE_MAX};
 use super::retry::locked;
 use super::runtimes::spawn_in_background;
@@ -88,10 +89,24 @@ impl Writes {
         Ok(UpdatePlace { writes: self.clone(), id, priority, earlier })
     }
 
-    /// Frees the places of all updates, so that the writes behind them get their results.
-    pub(super) fn close(&self) {
-        self.backlog.send_modify(Backlog::close);
+    /// Refuses new writes. The queued ones are still sent.
+    pub(super) fn seal(&self) {
+        self.backlog.send_modify(Backlog::seal);
+    }
+
+    /// Call this once the nodes are closed. Gives each remaining write its error, and returns the losses since `seal`.
+    pub(super) async fn close(&self) -> Losses {
+        self.backlog.send_modify(Backlog::end_updates);
         let _ = self.wake.try_send(());
+        self.flush().await;
+        let mut losses = Losses::default();
+        self.backlog.send_modify(|backlog| losses = backlog.take_losses());
+        losses
+    }
+
+    /// True if a write is on its way, or waits only for a node.
+    pub(super) fn has_ready(&self) -> bool {
+        self.backlog.borrow().has_ready()
     }
 
     pub(super) fn queued(&self) -> usize {

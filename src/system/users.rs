@@ -34,11 +34,19 @@ const OVERFLOW_USER: u32 = 65_534;
 /// `None` means that the other end is closed, is on another host, or has a user that cannot be found. An error means
 /// that this process lacks a resource, such as a file descriptor.
 pub fn of_peer(connection: impl AsFd) -> io::Result<Option<u32>> {
-    let Some((local, peer)) = ends_of(&connection).filter(|_| can_be_found()) else { return Ok(None) };
-    let user = user_of_end(&open()?, peer, local)?;
+    let Some((local, peer)) = ends_of(&connection) else { return Ok(None) };
+    let user = of_receiver(local, peer)?;
     // After a reset, the addresses are free for a new connection, and the answer may be about that one.
-    let is_connected = ends_of(&connection).is_some();
-    Ok(user.filter(|user| is_connected && !is_ambiguous(*user)))
+    Ok(user.filter(|_| ends_of(&connection).is_some()))
+}
+
+/// Like [`of_peer`], for a caller that knows only the addresses of its connection. It tells who gets what you send from
+/// now on. It does not prove who has sent what you have received, because the connection may have been reset since.
+pub fn of_receiver(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32>> {
+    if !can_be_found() {
+        return Ok(None);
+    }
+    Ok(user_of_end(&open()?, peer, local)?.filter(|user| !is_ambiguous(*user)))
 }
 
 /// True for the user of this process, and for root.

@@ -8,6 +8,7 @@ use clap::Args;
 use folkmoot_client::{API_DEFAULT, Client, Target, Trust};
 use folkmoot_contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
 use folkmoot_node::RunError;
+use folkmoot_system::users;
 use zeroize::Zeroizing;
 
 use crate::exit::Error;
@@ -68,7 +69,7 @@ impl ApiArg {
             target.token = Some(token.trim().to_owned());
         }
         if target.addresses.is_empty() {
-            target.addresses.push(local_address(target.token.is_some())?);
+            return unnamed_client(&local_address(target.token.is_some())?, target.token);
         }
         let ca_file = self.ca_file.clone().or_else(|| variable("FOLKMOOT_CA_FILE").map(PathBuf::from));
         if let (Trust::System, Some(path)) = (&target.trust, ca_file) {
@@ -78,8 +79,7 @@ impl ApiArg {
             }
             target.trust = Trust::File(path);
         }
-        let warn = |warning: &str| Output { json: false }.say(format!("warning: {warning}"));
-        Ok(Client::of(&target)?.with_rate_wait(RATE_WAIT_MAX).on_warning(warn))
+        connect(&target, None)
     }
 
     /// The client for a command that acts on one node. A client string must not choose that node: its first address
@@ -160,6 +160,24 @@ impl ApiArg {
     }
 }
 
+/// A client for an address of this host that the user has not given. If it is the default port or the default socket,
+/// each connection must lead to one of the [trusted users](local::trusted_users).
+pub fn unnamed_client(address: &str, token: Option<String>) -> Result<Client, Error> {
+    let is_default = match address.strip_prefix("unix:") {
+        Some(socket) => local::socket_path(None, &local::data_dir_default()).as_deref() == Some(Path::new(socket)),
+        None => address == API_DEFAULT,
+    };
+    connect(
+        &Target { addresses: vec![address.to_owned()], token, ..Target::default() },
+        is_default.then(local::trusted_users),
+    )
+}
+
+fn connect(target: &Target, owners: Option<Vec<u32>>) -> Result<Client, Error> {
+    let warn = |warning: &str| Output { json: false }.say(format!("warning: {warning}"));
+    Ok(Client::of_owners(target, owners)?.with_rate_wait(RATE_WAIT_MAX).on_warning(warn))
+}
+
 /// Without a credential, a command on the node's host is an admin. So a credential that failed to load must not pass.
 fn credential(name: &str) -> Result<Option<String>, Error> {
     match variable(name) {
@@ -170,10 +188,8 @@ fn credential(name: &str) -> Result<Option<String>, Error> {
     }
 }
 
-/// The address of the node on this host. Every user can listen on the default port while no node runs. So a token goes
-/// there only if the user names that port. With `trust_loopback = "off"`, this rule applies to every request.
-///
-/// A command does not use the default port either if that port may belong to another node.
+/// The address of the node on this host: its socket, or else the default port. That port is not used with a token, with
+/// `trust_loopback = "off"`, if the settings name another node, or if the system cannot tell who listens there.
 fn local_address(has_token: bool) -> Result<String, Error> {
     let LocalNode { socket, trusts_loopback, has_default_api, .. } = local::node()?;
     match socket.map(|path| (format!("unix:{}", path.display()), folkmoot_contract::unix::probe(&path))) {
@@ -184,9 +200,13 @@ fn local_address(has_token: bool) -> Result<String, Error> {
         ))),
         // A named node never falls back, because another node may use the default port.
         Some((address, Err(_))) if trusts_loopback && local::is_named() => Ok(address),
-        _ if trusts_loopback && has_default_api => Ok(API_DEFAULT.to_owned()),
+        _ if trusts_loopback && has_default_api && users::can_be_found() => Ok(API_DEFAULT.to_owned()),
         // The node is down. A request to its socket fails with the right message.
         Some((address, Err(error))) if error.kind() != ErrorKind::PermissionDenied => Ok(address),
+        _ if trusts_loopback && has_default_api => Err(Error::Usage(format!(
+            "the node's socket is off or not accessible, and this system does not tell which user listens on \
+             {API_DEFAULT}. If you trust that address, name it with --api or FOLKMOOT_API"
+        ))),
         _ if trusts_loopback => Err(Error::Usage(
             "the node's socket is off or not accessible, and a settings file sets `api` to another address than \
              127.0.0.1:7117. Name the node with FOLKMOOT_API or --api. If it has a socket, you can instead use `sudo`"

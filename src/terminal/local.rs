@@ -145,9 +145,23 @@ fn check_regular(file: &Metadata) -> io::Result<()> {
 }
 
 fn is_trusted(file: &Metadata) -> bool {
+    own_users().contains(&file.uid())
+}
+
+/// Root, the user of this process, and the one who has called `sudo`.
+fn own_users() -> Vec<u32> {
     let user = rustix::process::geteuid();
-    let of_sudo = variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse().ok());
-    [Some(0), Some(user.as_raw()), of_sudo].contains(&Some(file.uid()))
+    let mut users = vec![0, user.as_raw()];
+    users.extend(variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse::<u32>().ok()));
+    users
+}
+
+/// The users whose node a command uses although nobody has named it. The user of the service is one of them, because
+/// only root can give it the service's directory. The clients for Python and TypeScript have the same rule.
+pub fn trusted_users() -> Vec<u32> {
+    let mut users = own_users();
+    users.extend(Path::new(SERVICE_DATA_DIR).metadata().map(|dir| dir.uid()));
+    users
 }
 
 /// The ways to reach a node on this host, according to its settings.

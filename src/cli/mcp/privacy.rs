@@ -6,7 +6,7 @@
 use folkmoot_client::Client;
 use folkmoot_node::LISTEN_FOR_OTHER_HOSTS;
 use folkmoot_system::sockets::users_of_port;
-use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::api::{ApiArg, unnamed_client};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
 use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, socket_path};
@@ -49,7 +49,7 @@ pub(super) fn local_client(api: &ApiArg) -> Result<Client, Error> {
              setting `socket`, or name a node with --api"
         )));
     };
-    ApiArg { url: Some(format!("unix:{}", socket.display())), ..api.clone() }.client()
+    unnamed_client(&format!("unix:{}", socket.display()), None)
 }
 
 /// The flags for a node that `folkmoot mcp` starts. They replace only defaults, and never a setting of the user.

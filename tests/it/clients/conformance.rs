@@ -315,7 +315,7 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
         "cancel" => _ = session.cancel_task(text(&command, "id")).await?,
         "reset_session" => session.reset(),
         "flush" => session.flush().await,
-        "close" => session.close().await,
+        "close" => session.close().await?,
         verb => assert!(matches!(verb, "open" | "stop"), "{verb}"),
     }
     Ok(Value::Null)

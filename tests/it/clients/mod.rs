@@ -1,6 +1,7 @@
 //! The clients in Rust, Python and TypeScript.
 
 pub mod causal;
+mod closing;
 pub mod conformance;
 pub mod errors;
 pub mod handles;
@@ -11,5 +12,6 @@ pub mod repeats;
 pub mod shared;
 pub mod timed;
 pub mod two_agents;
+mod unnamed;
 pub mod updates;
 pub mod waits;

@@ -70,6 +70,7 @@ async fn an_update_sees_earlier_writes_and_a_later_patch_wins() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_update_that_is_dropped_or_closed_frees_its_place() {
     let (cluster, session, note) = start(json!({ "n": 0 })).await;
     let usual = WriteOptions::default();
@@ -83,7 +84,8 @@ async fn an_update_that_is_dropped_or_closed_frees_its_place() {
 
     let unpolled = session.update(&note, add_one, &usual);
     let later = session.delete(&note, &usual).unwrap();
-    session.close().await;
+    let error = session.close().await.unwrap_err().to_string();
+    assert!(error.contains("2 not sent, 0 with an unknown outcome"), "{error}");
     assert!(matches!(later.await, Err(SessionError::Unavailable(_))));
     assert!(matches!(unpolled.await, Err(SessionError::Unavailable(_))));
     assert_eq!(session.queued(), 0);

@@ -41,7 +41,7 @@ async fn many_waits_for_tasks_that_come_later_share_a_few_requests() {
         create_cancelled(http, &format!("t{n:04}")).await;
         assert_eq!(waits.remove(n).await.unwrap().unwrap().state, TaskState::Cancelled);
     }
-    session.close().await;
+    session.close().await.unwrap();
     assert!(matches!(waits.remove(0).await.unwrap(), Err(SessionError::Unavailable(_))));
 }
 

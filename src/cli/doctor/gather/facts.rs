@@ -2,7 +2,7 @@
 
 use folkmoot_client::Client;
 use folkmoot_server::CertificateFiles;
-use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::api::{ApiArg, unnamed_client};
 use folkmoot_terminal::local::{socket_path, variable};
 use futures::future::join;
 
@@ -80,7 +80,10 @@ impl NodeFacts {
             false => error,
         })?;
         let settings = &config.settings;
-        let client = api.and_then(|api| Client::new(&api).ok());
+        let client = api.and_then(|api| {
+            let is_named = !api.starts_with("unix:") && config.given["api"].origin != "default";
+            if is_named { Client::new(&api).ok() } else { unnamed_client(&api, None).ok() }
+        });
         let named_live = async { Live::read(named.clone().transpose().map_err(Silence::NoAnswer)?.as_ref()).await };
         let of_process = presence.clone();
         let (has_key, process, files, sync_ms, seeds, lives, failure, has_read_only_checkpoints) = tokio::join!(
