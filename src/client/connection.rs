@@ -92,7 +92,7 @@ impl Connection {
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request =
             self.pools.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
-        // With this header, the node refuses to create a document that does not belong in its reserved collection.
+        // Without this header, a node of version 0.5 creates documents that do not belong in their reserved collection.
         let request = request.header("folkmoot-strict", "1");
         self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
     }
