@@ -4,9 +4,10 @@ use std::borrow::Cow;
 use std::io::Read;
 use std::path::Path;
 
+use folkmoot_contract::UniqueKeys;
 use folkmoot_contract::base::pattern::unmatched_star;
 use folkmoot_core::document::address::{AddressError, check_collection};
-use folkmoot_core::document::json;
+use folkmoot_core::document::json::{self, JsonError};
 use folkmoot_core::query::type_of;
 use folkmoot_terminal::exit::Error;
 use serde::de::DeserializeOwned;
@@ -21,9 +22,9 @@ const BODY_BYTES_MAX: u64 = 8 << 20;
 pub fn value(text: &str) -> Result<Value, Error> {
     let text = json::without_bom(text);
     let meant_json = ["{", "[{", "[[", "[\""].iter().any(|start| text.starts_with(start));
-    match json::parse(text) {
+    match exact_value(text) {
         Ok(value) => Ok(value),
-        // The syntax is right, so a number was refused.
+        // The syntax is right, so a number or a repeated key was refused.
         Err(error) if serde_json::from_str::<Value>(text).is_ok() => Err(Error::Usage(error.to_string())),
         Err(error) if meant_json => {
             let advice = "To pass it as a string, write it as a JSON string";
@@ -31,6 +32,16 @@ pub fn value(text: &str) -> Result<Value, Error> {
         }
         Err(_) => Ok(Value::String(text.to_owned())),
     }
+}
+
+/// Parses JSON, and refuses what would lose a digit or a value. A lone number that would read back in another spelling
+/// becomes a string, because it may be a version or a hash, such as `1.10` or `1234e56`.
+pub fn exact_value(text: &str) -> Result<Value, JsonError> {
+    let UniqueKeys(value) = json::parse(text)?;
+    let Value::Number(number) = &value else { return Ok(value) };
+    // The store has no negative zero.
+    let reads_back = number.to_string() == text && text != "-0.0";
+    Ok(if reads_back { value } else { Value::String(text.to_owned()) })
 }
 
 /// Validates the name of a collection. Also accepts `vms/`, as a selection does.
@@ -50,7 +61,8 @@ pub fn body(argument: &str) -> Result<Value, Error> {
         "-" => (Cow::Owned(stdin()?), "stdin"),
         text => (Cow::Borrowed(text), "the body"),
     };
-    json::parse(&*text).map_err(|error| Error::Usage(format!("{place} is not valid JSON: {error}")))
+    let parsed = json::parse(&*text).map(|UniqueKeys(value)| value);
+    parsed.map_err(|error| Error::Usage(format!("{place} is not valid JSON: {error}")))
 }
 
 /// Parses a body that must be an object of fields.
@@ -104,6 +116,23 @@ mod tests {
         assert_eq!(value("gpu"), json!("gpu"));
         assert_eq!(value(""), json!(""));
         assert_eq!(value("[draft] a note"), json!("[draft] a note"));
+    }
+
+    #[test]
+    fn a_text_that_only_looks_like_a_number_keeps_its_spelling() {
+        for text in ["1.10", "007", "1234e56", "1E5", "-0", "-0.0", "0e1", " 5"] {
+            assert_eq!(value(text).unwrap(), json!(text));
+        }
+        assert_eq!(value("18446744073709551615").unwrap(), json!(u64::MAX));
+        assert_eq!(value("[1.10, 1e-07]").unwrap(), json!([1.1, 1e-7]));
+    }
+
+    #[test]
+    fn a_repeated_key_is_refused() {
+        let text = r#"{"list":[{"a":1,"\u0061":2}]}"#;
+        for error in [value(text).unwrap_err(), body(text).unwrap_err()] {
+            assert!(error.to_string().contains("the key `a` is repeated"), "{error}");
+        }
     }
 
     #[test]

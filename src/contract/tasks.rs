@@ -85,7 +85,7 @@ pub struct TaskResult {
     /// The fencing token that the holder got with its lease.
     pub token: u64,
     /// The output of the task: any JSON value.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "super::UniqueKeys::value")]
     pub result: Value,
 }
 

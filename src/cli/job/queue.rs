@@ -24,7 +24,7 @@ use super::holder::{
     ATTEMPT, Connection, Job, JobOutcome, QUEUE, REPORT_TIME, RESULTS_FILE, TASK, TASK_FENCING_TOKEN, cannot_start,
     own_name, parse_lease, writes_variable,
 };
-use super::result::{Captured, payload_file, results_file};
+use super::result::{Captured, payload_file, results_file, unstorable};
 use crate::config::host_name;
 use crate::lock::warn_of_writes;
 use crate::task::line;
@@ -45,8 +45,9 @@ const SIGNAL_LAG: Duration = Duration::from_secs(1);
 /// The command gets the payload on stdin, as one line of JSON. It also gets $FOLKMOOT_TASK, $FOLKMOOT_ATTEMPT and
 /// $FOLKMOOT_FENCING_TOKEN. If the task has prerequisites, $FOLKMOOT_RESULTS_FILE names a JSON file with their results.
 ///
-/// If the command exits with 0, the task is done, and its stdout is the result. Otherwise the attempt has failed. The
-/// worker renews the lease. It stops the command if the lease is lost or the task is cancelled.
+/// If the command exits with 0, the task is done, and its stdout is the result. Otherwise the attempt has failed. An
+/// output above 64 KiB, or not in UTF-8, fails the task. The worker renews the lease. It stops the command if the lease
+/// is lost or the task is cancelled.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -256,9 +257,10 @@ impl Worker<'_> {
             self.enter(Stage::Finishing);
         }
         let mut answer = self.report(nodes, id, token, &ended).await;
-        let is_refused = answer.as_ref().is_err_and(|error| matches!(error.status(), Some(400 | 413 | 422)));
-        if is_refused && matches!(ended, Ended::Done { .. }) {
-            answer = self.report(nodes, id, token, &Ended::Done { result: captured.summary() }).await;
+        if let (Ended::Done { .. }, Err(refusal)) = (&ended, &answer)
+            && matches!(refusal.status(), Some(400 | 413 | 422))
+        {
+            answer = self.report(nodes, id, token, &unstorable(&refusal.cause())).await;
         }
         match answer {
             Ok(task) => result.and(self.print(task).await),
@@ -336,7 +338,10 @@ impl Worker<'_> {
     fn evaluate(&self, outcome: &JobOutcome, holding: &Holding<'_>, captured: &Captured) -> (Ended, Result<(), Error>) {
         let failed = |error: String| Ended::Failed { error, retry: true };
         let ended = match &outcome.ending {
-            Ending::Exited(0) => Ended::Done { result: captured.result() },
+            Ending::Exited(0) => match captured.result() {
+                Ok(result) => Ended::Done { result },
+                Err(cause) => unstorable(&cause),
+            },
             _ if holding.is_cancelled() => Ended::Cancelled,
             Ending::Exited(code) => {
                 let error = captured.error(format!("exit code {code}"));

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 
 use folkmoot_contract::redact;
 use folkmoot_core::crdt::value::LEVELS_MAX;
-use folkmoot_core::document::json::parse;
+use folkmoot_fleet::tasks::Ended;
 use folkmoot_server::depth_of;
 use folkmoot_terminal::output::Output;
 use serde_json::{Value, json};
@@ -14,10 +14,11 @@ use tempfile::{NamedTempFile, TempPath};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
-/// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
-const OUTPUT_BYTES_MAX: usize = 32 << 10;
-/// The part of a longer output that is kept. Each byte that is not UTF-8 takes three bytes in the result.
-const START_BYTES: usize = 4 << 10;
+use crate::input::exact_value;
+
+/// The longest output that is offered to the node. It takes a result of 64 KiB, but indented JSON is much longer than
+/// its stored form.
+const OUTPUT_BYTES_MAX: usize = 1 << 20;
 /// The end of stderr that is kept. The error of a task has at most 4 KiB.
 const END_BYTES: usize = 1 << 10;
 
@@ -76,22 +77,30 @@ impl Captured {
         }
     }
 
-    /// The output as JSON if it is JSON that can be stored exactly, or else as text without its last line break.
-    pub fn result(&self) -> Value {
-        match std::str::from_utf8(&self.kept) {
-            Ok("") => Value::Null,
-            Ok(text) if self.total_bytes <= OUTPUT_BYTES_MAX as u64 => {
-                // The request adds one level to the result.
-                let value = parse::<Value>(text).ok().filter(|_| depth_of(&self.kept) < LEVELS_MAX);
-                value.unwrap_or_else(|| json!(text.strip_suffix('\n').unwrap_or(text)))
-            }
-            _ => self.summary(),
+    /// The output as JSON if it is JSON that can be stored exactly, or else as text without its last line break. The
+    /// error says why the output can be neither.
+    pub fn result(&self) -> Result<Value, String> {
+        if self.total_bytes > OUTPUT_BYTES_MAX as u64 {
+            return Err(format!("the output has {} bytes, but a result has at most 64 KiB", self.total_bytes));
         }
+        let text = std::str::from_utf8(&self.kept).map_err(|error| format!("the output is not UTF-8 text: {error}"))?;
+        if text.is_empty() {
+            return Ok(Value::Null);
+        }
+        let text = text.strip_suffix('\n').unwrap_or(text);
+        // The request adds one level to the result.
+        let value = exact_value(text).ok().filter(|_| depth_of(&self.kept) < LEVELS_MAX);
+        Ok(value.unwrap_or_else(|| json!(text)))
     }
+}
 
-    /// The result for an output that cannot be stored. The work is done, so the task must not fail.
-    pub fn summary(&self) -> Value {
-        let start = String::from_utf8_lossy(&self.kept[..self.kept.len().min(START_BYTES)]);
-        json!({ "truncated": true, "bytes": self.total_bytes, "start": start })
+/// The report for a command that has succeeded, but whose output cannot be its result. Another attempt would only
+/// repeat the work.
+pub fn unstorable(cause: &str) -> Ended {
+    let advice = "Let the command save its output elsewhere, or send it to stderr with `>&2` (see \"Results of tasks\" \
+                  in CHANGELOG.md)";
+    Ended::Failed {
+        error: format!("the work is done, but its result cannot be stored: {cause}. {advice}"),
+        retry: false,
     }
 }

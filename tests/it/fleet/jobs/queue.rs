@@ -42,7 +42,6 @@ async fn a_command_reports_its_progress_under_the_token_of_its_task() {
 async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_empty() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
-    let summary = |bytes: u64, start: String| json!({ "truncated": true, "bytes": bytes, "start": start });
     let deep = "[".repeat(126) + &"]".repeat(126);
     let print_deep = format!("echo {deep}");
     let tasks = [
@@ -54,7 +53,6 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
         ("hopeless", "echo no space >&2; exit 65", json!(["failed", 1, "exit code 65: no space"])),
         ("noisy", "printf '%9000s' . >&2; echo >&2; echo why >&2; exit 65", json!(["failed", 1, "exit code 65: why"])),
         ("deep", &print_deep, json!(["done", 1, deep])),
-        ("long", "yes | head -c 1000000", json!(["done", 1, summary(1_000_000, "y\n".repeat(2_048))])),
     ];
     for (id, script, _) in &tasks {
         create(node, id, script).await;
@@ -65,8 +63,51 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
     for (id, _, expected) in &tasks {
         assert_eq!(&outcome(node, id).await, expected, "{id}");
     }
-    assert_eq!(ended.ok().lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), 10, "{ended:?}");
+    assert_eq!(ended.ok().lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), 9, "{ended:?}");
     assert!(ended.stderr.contains("no space\n"), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_result_is_exact_or_its_task_fails_without_another_attempt() {
+    let cluster = Cluster::start(1).await;
+    let node = &cluster[0];
+    let list = json!(Vec::from_iter(0..10_000));
+    let repeated = r#"{"a":1,"a":2}"#;
+    let texts = ["1234e56", "1.10", "007", "12345678901234567890123", "[12345678901234567890123]", repeated];
+    let mut exact = Vec::from_iter(texts.map(|text| (format!("{text}\n"), json!(text))));
+    exact.push((format!("{list:#}"), list));
+    exact.push(("x".repeat(60_000), json!("x".repeat(60_000))));
+    exact.push((format!("{}\n", u64::MAX), json!(u64::MAX)));
+    let refused =
+        [(vec![b'x'; 70_000], "64 KiB"), (vec![b'x'; 2_000_000], "2000000 bytes"), (vec![b'a', 0xff], "UTF-8")];
+    let outputs =
+        exact.iter().map(|(output, _)| output.as_bytes()).chain(refused.iter().map(|(output, _)| &output[..]));
+    for (n, output) in outputs.enumerate() {
+        std::fs::write(cluster.dir().join(format!("t{n}")), output).unwrap();
+        create(node, &format!("t{n}"), &format!("cat t{n}")).await;
+    }
+    Background::start(node, cluster.dir(), "queue work q --until-empty", RUNS_PAYLOAD).ended().await.ok();
+    for (n, (_, result)) in exact.iter().enumerate() {
+        assert_eq!(outcome(node, &format!("t{n}")).await, json!(["done", 1, result]));
+    }
+    for (n, (_, cause)) in refused.iter().enumerate() {
+        let ended = outcome(node, &format!("t{}", exact.len() + n)).await;
+        assert!(ended[0] == "failed" && ended[1] == 1 && ended[2].as_str().unwrap().contains(cause), "{ended}");
+    }
+
+    node.cli(&["task", "create", "by-hand", "--queue", "other", "--payload", "1.10"]).await.ok();
+    let claim = node.cli(&["task", "claim", "by-hand", "--worker", "ash", "--json"]).await.json();
+    assert_eq!(claim["task"]["payload"], "1.10");
+    let token = claim["token"].to_string();
+    let body = format!(r#"{{"token":{token},"result":{repeated}}}"#);
+    let reply =
+        node.http.send("POST", "/v1/tasks/by-hand/complete", &[("content-type", "application/json")], body).await;
+    assert!(reply.unwrap().refused(400, "bad-json").contains("`a` is repeated"));
+    let complete =
+        async |result| node.cli(&["task", "complete", "by-hand", "--token", &token, "--result", result]).await;
+    complete(repeated).await.failed(2);
+    complete("1234e56").await.ok();
+    assert_eq!(outcome(node, "by-hand").await, json!(["done", 1, "1234e56"]));
 }
 
 #[tokio::test]
