@@ -33,8 +33,8 @@ pub enum CacheCommand {
     /// Print the cached output of a command, or run the command and cache its output
     ///
     /// Concurrent calls at one node run the command once. Only the stdout of a successful command is cached. The
-    /// command gets no stdin. The exit code is that of the command. If the node does not answer, the command runs
-    /// without the cache.
+    /// command gets no stdin, and no variables that describe your terminal or login, such as $TERM and $SHLVL. The exit
+    /// code is that of the command. If the node does not answer, the command runs without the cache.
     Run(CacheRunArgs),
     /// The former spelling of `cache run --keys`
     #[command(hide = true)]

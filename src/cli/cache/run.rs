@@ -2,7 +2,6 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -23,6 +22,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use super::command::KeepArgs;
+use super::key::{default_key, visible_variables};
 use crate::input;
 
 /// In `cache run --keys`, the key replaces this argument.
@@ -34,8 +34,8 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub struct CacheRunArgs {
-    /// The key of the entry. It must differ whenever the output can differ [default: a hash of the command, its
-    /// arguments and the working directory]
+    /// The key of the entry. All users and hosts share it, so it must differ whenever the output can differ [default: a
+    /// hash of the command line, the variables, the working directory, the user and the host]
     #[arg(long)]
     key: Option<String>,
     /// Warm the cache: run the command for each key of this file that is not cached, and print only the counts. The
@@ -89,7 +89,7 @@ pub async fn run(
     if let Some(keys) = keys {
         return warm(client, WarmArgs { keys, jobs, fill }, output).await;
     }
-    let key = key.map_or_else(|| key_of(&fill.command), Ok)?;
+    let key = key.map_or_else(|| default_key(&fill.command), Ok)?;
     fill.check(&key)?;
     let lease = match fill.look_up(client, &key).await {
         Ok(CacheAnswer::Hit(hit)) if output.json => return output.compact(&json!({ "hit": true, "value": hit.value })),
@@ -261,6 +261,7 @@ async fn execute(command: &[OsString], shows: bool, output: Output) -> Result<Op
     folkmoot_node::runtime::huge_pages::resume();
     let mut spawning = Command::new(program);
     spawning.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    spawning.env_clear().envs(visible_variables());
     let mut child = spawning.spawn().map_err(|error| {
         let (code, why) = folkmoot_terminal::children::cannot_run(program, &error);
         output.say(why);
@@ -300,15 +301,4 @@ fn print(value: &Value, output: Output) -> Result<(), Error> {
         Some(bytes) if bytes.is_empty() || !output.stdout_is_terminal() => output.binary(&bytes),
         Some(bytes) => output.line(Block(String::from_utf8_lossy(&bytes).trim_end_matches('\n').to_owned())),
     }
-}
-
-/// The key is a hash, because arguments can be long, and can contain secrets.
-fn key_of(command: &[OsString]) -> Result<String, Error> {
-    let lost = |error| Error::Failed(format!("cannot find the working directory ({error}): change it, or use --key"));
-    let mut hasher = blake3::Hasher::new();
-    let dir = std::env::current_dir().map_err(lost)?.into_os_string();
-    for part in std::iter::once(&dir).chain(command) {
-        hasher.update(part.as_bytes()).update(&[0]);
-    }
-    Ok(hasher.finalize().to_string())
 }

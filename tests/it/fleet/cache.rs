@@ -264,6 +264,25 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
 }
 
 #[tokio::test]
+async fn a_command_gets_no_output_for_other_variables_but_that_of_another_shell() {
+    let cluster = Cluster::start(1).await;
+    let api = &cluster[0].http.base;
+    let script = r#"echo "$REGION/$SSH_TTY/$(cat) $$""#;
+    let args = ["cache", "run", "sh", "--api", api, "--", "sh", "-c", script];
+    let in_shell = async |region, shell| {
+        let variables = [("REGION", region), ("SSH_TTY", shell), ("OLDPWD", shell), ("PWD", shell)];
+        run_with_input(&args, &variables, shell, LIMIT).await.ok().to_owned()
+    };
+    let first = in_shell("north", "/a").await;
+    assert!(first.starts_with("north// "), "what is not in the key is hidden: {first}");
+    assert!(in_shell("south", "/a").await.starts_with("south// "));
+    assert_eq!(in_shell("north", "/b").await, first);
+    assert!(!cluster[0].cli(&["cache", "ls", "sh"]).await.ok().contains("north"));
+    let piped = run(&["cache", "run", "cat", "--api", api, "--", "cat", "/dev/fd/0"], LIMIT).await;
+    assert!(piped.failed(2).contains("--key"));
+}
+
+#[tokio::test]
 async fn a_command_does_not_wait_for_a_node_that_freezes_while_it_runs_or_before() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
