@@ -36,7 +36,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
-        .needs(Role::Read, Subject::Nothing)
+        .needs(Role::Read, Subject::Cluster)
         .without_data()
         .description("Returns metrics in the text format of Prometheus.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
@@ -71,19 +71,9 @@ async fn metrics(req: ApiRequest) -> HandlerResult {
     let text = req.api.metrics.render();
     let text =
         text.map_err(|_| Problem::new(Kind::Internal, "the metrics cannot be written as text: this is a bug"))?;
-    let mut response = Response::new(Body::from(visible(text, &req.caller)));
+    let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Metrics::MEDIA_TYPE));
     Ok(Raw(response))
-}
-
-/// The labels whose values come from documents, each with the collection of these documents.
-const LABELS_OF_DOCUMENTS: [(&str, &str); 3] =
-    [("policy=\"", "policies"), ("service=\"", "services"), ("worker=\"", "workers")];
-
-/// Leaves out the series that name documents which the caller must not list.
-fn visible(text: String, caller: &Caller) -> String {
-    let hidden = LABELS_OF_DOCUMENTS.iter().filter(|(_, collection)| !caller.has_collection(collection));
-    hidden.fold(text, |text, (label, _)| text.split_inclusive('\n').filter(|line| !line.contains(label)).collect())
 }
 
 #[cfg(test)]

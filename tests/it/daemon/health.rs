@@ -342,11 +342,11 @@ async fn a_rule_checks_each_worker_separately() {
     }
     let alerts = firing(node, &["hot c", "hot d\",x="], 95).await;
     assert_eq!((&alerts[0]["value"], &alerts[0]["advice"]), (&json!(90.0), &json!("Cool it")));
-    for (collection, is_shown) in [("workers", true), ("things", false)] {
-        let secret = run(node, &format!("token create t --role read --collections {collection} --bearer")).await;
+    for (limit, is_shown) in [("", true), (" --collections workers", false)] {
+        let secret = run(node, &format!("token create t --role read --bearer{limit}")).await;
         let bearer = format!("Bearer {}", secret.trim());
         let metrics = node.http.open("/metrics", &[("authorization", &bearer)]).await.text().await.unwrap();
-        assert_eq!((metrics.contains("\"heat\""), metrics.contains("process_")), (is_shown, true));
+        assert_eq!((metrics.contains("\"heat\""), metrics.contains("process_")), (is_shown, is_shown));
     }
     run(node, "worker publish c heat=60").await;
     run(node, "worker leave d\",x=").await;

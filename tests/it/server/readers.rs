@@ -121,6 +121,6 @@ async fn a_limited_token_learns_no_name_outside_its_collections() {
     }
     let answers = read_all(&cluster[0], &token, &[("hidden", "hidden"), ("open", "visible")]).await;
     assert!(paths_with(&answers, "open/visible").contains(&"/v1/docs/open"));
-    assert!(paths_with(&answers, "folkmoot_quorum").contains(&"/metrics"));
+    assert_eq!(paths_with(&answers, "folkmoot_quorum"), [""; 0], "the metrics count hidden documents too");
     assert_eq!(paths_with(&answers, "hidden"), [""; 0]);
 }
