@@ -20,7 +20,7 @@ use folkmoot_sim::scenario::{Contest as Settings, Over};
 use folkmoot_terminal::exit::Error;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
+use tokio::net::UnixListener;
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
@@ -31,6 +31,7 @@ use crate::chaos::fence::{Fence, Message};
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::Act;
 use crate::chaos::worker::WRITE_PAUSE;
+use crate::cluster::Temporary;
 use crate::driver::NodeInfo;
 use crate::processes::{program, signal, spawn};
 
@@ -48,6 +49,7 @@ pub struct Contest {
     shared: Arc<Shared>,
     workers: Vec<Child>,
     listener: AbortHandle,
+    _socket_dir: Temporary,
     record: ContestRecord,
 }
 
@@ -77,8 +79,11 @@ impl Contest {
             client.post(&format!("/v1/vms/{VM}"), json!({ "cpus": 1, "memory_mb": 64 })).await?;
         }
         let failed = |error| Error::Failed(format!("cannot listen for the writes of the workers: {error}"));
-        let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
-        let fence = listener.local_addr().map_err(failed)?.to_string();
+        // Other users of the host could write to a port. The path of `dir` may be too long for a socket.
+        let socket_dir = Temporary::create_in(Path::new("/tmp")).map_err(failed)?;
+        let socket = socket_dir.path().join("fence.sock");
+        let listener = UnixListener::bind(&socket).map_err(failed)?;
+        let fence = format!("unix:{}", socket.display());
         let shared = Arc::new(Shared { fence: watch::Sender::default(), begin: Instant::now() });
         let router = router(shared.clone());
         let mut contest = Self {
@@ -86,6 +91,7 @@ impl Contest {
             shared,
             workers: Vec::new(),
             listener: tokio::spawn(async move { axum::serve(listener, router).await }).abort_handle(),
+            _socket_dir: socket_dir,
             record: ContestRecord { lease_us: settings.lease.as_us(), ..ContestRecord::default() },
         };
         for (worker, node) in settings.workers.iter().enumerate() {

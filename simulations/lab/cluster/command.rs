@@ -1,5 +1,7 @@
 //! Starts the nodes, and watches them until Ctrl-C.
 
+use std::io::IsTerminal;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -92,7 +94,10 @@ async fn run(args: ClusterArgs, output: Output) -> Result<(), Error> {
         () = signals.end() => return Err(Error::Failed(String::from("stopped before all nodes were up"))),
     };
     let api = driver.node(0)?.ready.api;
-    output.say(format!("dashboard: {api}/ (in a terminal: folkmoot top --api {api})"));
+    // The link has a secret, which must not get into a log.
+    let link = folkmoot_system::private::login_link(&api).filter(|_| std::io::stderr().is_terminal());
+    let link = link.unwrap_or_else(|| format!("{api}/"));
+    output.say(format!("dashboard: {link} (in a terminal: folkmoot top --api {api})"));
     output.say(format!("to use this cluster in another terminal: export FOLKMOOT_API={api}"));
     let mut failed = Vec::new();
     let watched = tokio::select! {
@@ -123,7 +128,10 @@ async fn start(plan: Plan) -> Result<Driver, Error> {
 /// Creates the named directory, or a temporary one.
 pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<Temporary>), Error> {
     if let Some(dir) = named {
-        std::fs::create_dir_all(&dir)
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&dir)
             .map_err(|error| Error::Failed(format!("cannot create {}: {error}", dir.display())))?;
         folkmoot_node::store::ownership::check_path(&dir).map_err(|error| Error::Node(error.into()))?;
         return Ok((dir, None));

@@ -1,8 +1,8 @@
 //! A temporary directory that the next run removes if this process is killed.
 
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
@@ -20,14 +20,16 @@ pub struct Temporary {
 }
 
 impl Temporary {
-    pub(super) fn create_in(parent: &Path) -> io::Result<Self> {
+    /// Only this user can open it, because the logs and reports of a run show its data.
+    pub(crate) fn create_in(parent: &Path) -> io::Result<Self> {
         for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(PREFIX) {
                 // Another run may be removing it too.
                 let _ = remove_if_abandoned(&entry.path());
             }
         }
-        let dir = tempfile::Builder::new().prefix(PREFIX).tempdir_in(parent)?;
+        let dir =
+            tempfile::Builder::new().prefix(PREFIX).permissions(Permissions::from_mode(0o700)).tempdir_in(parent)?;
         let lock = File::open(dir.path())?;
         lock.lock()?;
         File::create(dir.path().join(MARK))?;

@@ -109,6 +109,13 @@ addEventListener('keydown', (event) => {
 });
 addEventListener('hashchange', () => document.querySelector('h1')?.focus());
 
+// Where a node cannot find the user of a connection, it prints a link with a secret. Browsers never send a hash.
+const secret = location.hash.match(/^#login=(\w+)$/)?.[1];
+if (secret) {
+  history.replaceState(null, '', location.pathname);
+  const headers = { authorization: `Bearer ${secret}` };
+  fetch('v1/login', { method: 'POST', headers }).finally(() => location.reload());
+}
 // Scripts cannot read the cookie. This request succeeds only with a valid cookie, and its answer has the role.
 fetch('v1/login', { method: 'POST' })
   .then((answer) => answer.json())

@@ -9,3 +9,4 @@ pub mod socket;
 pub mod timed;
 pub mod tls;
 pub mod tokens;
+pub mod users;
