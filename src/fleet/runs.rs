@@ -3,6 +3,11 @@
 //! The record is one quorum field of the document `locks/NAME`. A process reads the record, changes it, and writes it
 //! back only if nobody has changed it meanwhile. A process starts the job only after the voters have accepted its
 //! [`JobRun`]. So a period starts at most once, whatever happens to leases and clocks.
+//!
+//! The name of a period does not tell its time, because people also run a job by hand, under any name. So the record
+//! numbers its runs. Names are compared only if they have the same *form*: if they differ only in their digits.
+
+use std::cmp::Reverse;
 
 use folkmoot_core::document::Address;
 use serde::{Deserialize, Serialize};
@@ -17,6 +22,8 @@ pub const FIELD: &str = "runs";
 pub const RUNS_MAX: usize = 128;
 /// The maximum length of a period, and of the holder's name in a run, in bytes.
 pub const TEXT_MAX: usize = 64;
+/// The number of forms for which a record remembers the dropped periods separately. They take about 1 KiB.
+const FORMS_MAX: usize = 16;
 
 /// The document that belongs to a lock. The lock `things/1` guards the quorum fields of the document `things/1`, so
 /// whoever takes it needs access to that document. Any other lock has its document in [`COLLECTION`].
@@ -27,13 +34,29 @@ pub fn document_of_lock(name: &str) -> String {
 /// The recent runs of a job that runs once per period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunHistory {
-    /// The runs, in the order of their periods. Each period has at most one run.
+    /// The runs, sorted by the names of their periods. Each period has at most one run.
     pub items: Vec<JobRun>,
     /// The highest period that was dropped from the record. A missing period up to this one may or may not have run.
     pub forgotten: Option<String>,
+    /// Says more exactly which periods were dropped. A command of version 0.5 removes it, and keeps `forgotten`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<DroppedPeriods>,
+    /// The last attempt, if its command could not be started. It does not use up its period.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unstarted: Option<JobRun>,
     /// The longest planned time between two starts, in milliseconds. Only the alert `job_missed` uses it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
+}
+
+/// Bounds for the periods that a full record has dropped. Each form has its own bound, so that a dropped `manual-7` does
+/// not make all dates count as dropped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DroppedPeriods {
+    /// The highest period of each form, sorted.
+    by_form: Vec<String>,
+    /// The highest period that has no place in `by_form`. It is a bound for all forms.
+    of_any_form: Option<String>,
 }
 
 /// The record of the last attempt to run a periodic job in one period, such as one night: who started it, when, and how
@@ -56,6 +79,12 @@ pub struct JobRun {
     pub started_ms: u64,
     /// When the run ended, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
+    /// A run that starts later has a higher number. It is 0 if a command of version 0.5 has written the record.
+    #[serde(default)]
+    pub number: u64,
+    /// True if somebody has made up for an older period with `--again`. Its success says nothing about the newest one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_backfill: bool,
 }
 
 /// The state of one run of a periodic job: whether it still runs, or how it ended.
@@ -100,33 +129,80 @@ impl RunHistory {
         abandoned.map(mark).collect()
     }
 
+    /// The runs, in the order in which they have started.
+    pub fn in_order(&self) -> Vec<&JobRun> {
+        let mut runs = Vec::from_iter(&self.items);
+        runs.sort_by_key(|run| (run.number, run.token));
+        runs
+    }
+
+    /// The run that makes the job count as failed: the last one that has ended, unless that has succeeded. A backfill
+    /// that succeeds leaves the failure of the newest period.
+    pub fn failure(&self) -> Option<&JobRun> {
+        let mut ended = self.in_order();
+        ended.retain(|run| run.state != RunState::Running);
+        let newest = ended.iter().rfind(|run| !run.is_backfill);
+        ended.last().into_iter().chain(newest).copied().find(|run| run.state != RunState::Done)
+    }
+
+    /// The period of the last run that has the same form as `period`, if it sorts after `period`. Names that fall in
+    /// this way are refused once the record is full.
+    pub fn earlier_higher_period(&self, period: &str) -> Option<&str> {
+        let periods = self.in_order().into_iter().map(|run| run.period.as_str());
+        periods.filter(|other| *other != period && have_same_form(other, period)).last().filter(|last| *last > period)
+    }
+
     /// Records the start of a run. With `again`, it may replace any run that is not done. Returns the replaced run.
     ///
     /// A process may repeat this call until it starts the command, because the answer of the voters can be lost.
     pub fn begin(&mut self, run: JobRun, again: bool) -> Result<Option<JobRun>, RunRefusal> {
-        if let Some(old) = self.items.iter_mut().find(|old| old.period == run.period) {
-            let may_replace = old.id == run.id || again && old.state != RunState::Done;
-            return if may_replace {
-                Ok(Some(std::mem::replace(old, run)))
-            } else {
-                Err(RunRefusal::Started(old.clone()))
-            };
+        let place = self.items.iter().position(|old| old.period == run.period);
+        let is_dropped = self.dropped_periods().may_contain(&run.period);
+        match place.map(|place| &mut self.items[place]) {
+            Some(old) if old.id == run.id => return Ok(Some(old.update(run))),
+            Some(old) if !again || old.state == RunState::Done => return Err(RunRefusal::Started(old.clone())),
+            None if !again && is_dropped => return Err(RunRefusal::Forgotten),
+            _ => {}
         }
-        if !again && self.forgotten.as_ref().is_some_and(|forgotten| run.period <= *forgotten) {
-            return Err(RunRefusal::Forgotten);
+        let earlier = self.in_order();
+        let is_backfill = match place {
+            Some(_) => earlier.iter().rfind(|it| !it.is_backfill).is_some_and(|newest| newest.period != run.period),
+            None => again && earlier.last().is_some_and(|last| last.period > run.period),
+        };
+        let number = earlier.last().map_or(0, |last| last.number).saturating_add(1);
+        let run = JobRun { number, is_backfill, ..run };
+        self.unstarted = None;
+        if let Some(place) = place {
+            return Ok(Some(std::mem::replace(&mut self.items[place], run)));
         }
         if self.items.len() >= RUNS_MAX {
-            self.forgotten = self.forgotten.take().max(Some(self.items.remove(0).period));
+            self.drop_one();
         }
         let place = self.items.partition_point(|old| old.period < run.period);
         self.items.insert(place, run);
         Ok(None)
     }
 
+    /// Drops the lowest period of the most frequent form. The lowest, because all lower ones are refused from then on.
+    fn drop_one(&mut self) {
+        let count = |run: &JobRun| self.items.iter().filter(|other| have_same_form(&other.period, &run.period)).count();
+        let places = 0..self.items.len();
+        let Some(place) = places.min_by_key(|place| Reverse(count(&self.items[*place]))) else { return };
+        let period = self.items.remove(place).period;
+        let mut dropped = self.dropped_periods();
+        dropped.add(period.clone());
+        self.dropped = Some(dropped);
+        self.forgotten = self.forgotten.take().max(Some(period));
+    }
+
+    fn dropped_periods(&self) -> DroppedPeriods {
+        self.dropped.clone().unwrap_or(DroppedPeriods { by_form: Vec::new(), of_any_form: self.forgotten.clone() })
+    }
+
     /// Records the end of a run. A late report also replaces the state `unknown`. Returns false if the record no longer
     /// has this run.
     pub fn end(&mut self, ended: &JobRun) -> bool {
-        self.items.iter_mut().find(|run| run.id == ended.id).map(|run| *run = ended.clone()).is_some()
+        self.items.iter_mut().find(|run| run.id == ended.id).map(|run| run.update(ended.clone())).is_some()
     }
 
     /// Undoes [`RunHistory::begin`]. Call this only if the command has not started. `replaced` is the run that `begin`
@@ -138,6 +214,39 @@ impl RunHistory {
             None => drop(self.items.remove(place)),
         }
     }
+}
+
+impl JobRun {
+    /// Takes a later report of the same process, which does not know the run's place in the record. Returns the earlier
+    /// report.
+    fn update(&mut self, report: Self) -> Self {
+        let updated = Self { number: self.number, is_backfill: self.is_backfill, ..report };
+        std::mem::replace(self, updated)
+    }
+}
+
+impl DroppedPeriods {
+    fn may_contain(&self, period: &str) -> bool {
+        let bounds = self.by_form.iter().filter(|bound| have_same_form(bound, period)).chain(&self.of_any_form);
+        bounds.map(String::as_str).any(|bound| period <= bound)
+    }
+
+    fn add(&mut self, period: String) {
+        if self.may_contain(&period) {
+            return;
+        }
+        self.by_form.retain(|bound| !have_same_form(bound, &period));
+        self.by_form.push(period);
+        self.by_form.sort();
+        if self.by_form.len() > FORMS_MAX {
+            self.of_any_form = self.of_any_form.take().max(Some(self.by_form.remove(0)));
+        }
+    }
+}
+
+/// True if two periods differ only in their digits, as two dates do.
+fn have_same_form(a: &str, b: &str) -> bool {
+    a.len() == b.len() && a.bytes().zip(b.bytes()).all(|(a, b)| a == b || a.is_ascii_digit() && b.is_ascii_digit())
 }
 
 impl RunState {
@@ -175,7 +284,84 @@ mod tests {
         let period = period.to_owned();
         let id = id.to_owned();
         let holder = "ash".to_owned();
-        JobRun { period, state: RunState::Running, code: None, holder, token: 1, id, started_ms: 5, ended_ms: None }
+        let state = RunState::Running;
+        JobRun {
+            period,
+            state,
+            code: None,
+            holder,
+            token: 1,
+            id,
+            started_ms: 5,
+            ended_ms: None,
+            number: 1,
+            is_backfill: false,
+        }
+    }
+
+    /// Runs each period to its end. A `!` after its name makes it fail, and a `+` before it stands for `--again`.
+    fn after(periods: impl IntoIterator<Item = impl AsRef<str>>) -> RunHistory {
+        let mut runs = RunHistory::default();
+        for (id, word) in periods.into_iter().enumerate() {
+            let word = word.as_ref();
+            let run = run(word.trim_matches(['+', '!']), &id.to_string());
+            assert!(runs.begin(run.clone(), word.starts_with('+')).is_ok(), "{word} is refused");
+            runs.end(&JobRun { state: if word.ends_with('!') { RunState::Failed } else { RunState::Done }, ..run });
+        }
+        runs
+    }
+
+    #[test]
+    fn a_job_has_failed_if_its_last_run_has_whatever_the_periods_are_called() {
+        for (periods, failed) in [
+            ("manual-run 2027-03-02 2027-03-03!", Some("2027-03-03")),
+            ("2072-03-01 2027-03-02 2027-03-03!", Some("2027-03-03")),
+            ("+2072-03-01 +2027-03-02!", Some("2027-03-02")),
+            ("31.01. 01.02.!", Some("01.02.")),
+            ("manual-run! 2027-03-02", None),
+            ("2072-03-01! 2027-03-02", None),
+            ("+2072-03-01! +2027-03-02 +2027-03-03", None),
+            ("9! 10", None),
+            ("1! 2! +1", Some("2")),
+            ("2! +1", Some("2")),
+            ("1! 2! +1 +2", None),
+            ("1! 2! +2", None),
+            ("1! 2 +1!", Some("1")),
+        ] {
+            assert_eq!(after(periods.split(' ')).failure().map(|run| run.period.as_str()), failed, "{periods}");
+        }
+    }
+
+    #[test]
+    fn the_runs_that_version_0_5_has_recorded_are_ordered_by_their_tokens() {
+        let run = |period: &str, state: &str, token: u64| json!({ "period": period, "state": state, "holder": "ash", "token": token, "id": "", "started_ms": 5 });
+        let items = [run("2027-03-03", "failed", 8), run("manual-run", "done", 7)];
+        let runs = RunHistory::deserialize(json!({ "items": items })).unwrap();
+        assert_eq!(runs.failure().unwrap().period, "2027-03-03");
+    }
+
+    #[test]
+    fn runs_by_hand_neither_crowd_out_nor_bar_the_regular_periods() {
+        let by_hand = (0..3 * RUNS_MAX).map(|n| format!("manual-{n:03}"));
+        let nights = (1..=1_200).map(|n| n.to_string());
+        let mut runs = after(["9999".to_owned()].into_iter().chain(by_hand).chain(nights));
+        assert!((1_180..=1_200).all(|night| runs.get(&night.to_string()).is_some()));
+        for period in ["manual-000", "500", "1000"] {
+            assert_eq!(runs.begin(run(period, "other"), false), Err(RunRefusal::Forgotten));
+        }
+    }
+
+    #[test]
+    fn no_period_starts_twice_among_many_forms_or_after_a_write_of_version_0_5() {
+        let periods = Vec::from_iter(
+            (0..2 * RUNS_MAX)
+                .map(|n| format!("{}{}", char::from(b'a' + n as u8 / 16), char::from(b'a' + n as u8 % 16))),
+        );
+        let runs = after(&periods);
+        assert_eq!(runs.dropped.as_ref().unwrap().by_form.len(), FORMS_MAX);
+        for mut runs in [RunHistory { dropped: None, ..runs.clone() }, runs] {
+            assert!(periods.iter().all(|period| runs.begin(run(period, "other"), false).is_err()));
+        }
     }
 
     #[test]
@@ -223,8 +409,8 @@ mod tests {
         for period in &started {
             assert!(runs.begin(run(period, "other"), false).is_err(), "{period}");
         }
-        assert_eq!(runs.begin(run("0", "other"), false), Err(RunRefusal::Forgotten));
-        assert_eq!(runs.begin(run("0", "other"), true), Ok(None));
+        assert_eq!(runs.begin(run("105", "other"), false), Err(RunRefusal::Forgotten));
+        assert_eq!(runs.begin(run("105", "other"), true), Ok(None));
     }
 
     #[test]
@@ -237,9 +423,18 @@ mod tests {
             token: u64::MAX,
             started_ms: u64::MAX,
             ended_ms: Some(u64::MAX),
+            number: u64::MAX,
+            is_backfill: true,
             ..run(&"x".repeat(TEXT_MAX), &"f".repeat(32))
         };
-        let runs = RunHistory { items: vec![largest; RUNS_MAX], forgotten: Some(text), every_ms: Some(u64::MAX) };
+        let by_form = vec![largest.period.clone(); FORMS_MAX];
+        let runs = RunHistory {
+            dropped: Some(DroppedPeriods { by_form, of_any_form: Some(text.clone()) }),
+            unstarted: Some(largest.clone()),
+            items: vec![largest; RUNS_MAX],
+            forgotten: Some(text),
+            every_ms: Some(u64::MAX),
+        };
         assert!(Value::encode_json(&json!(runs)).len() < 480 * RUNS_MAX);
         assert_eq!(builtin(COLLECTION).unwrap().field(FIELD).map(|field| field.kind), Some(FieldKind::Quorum));
     }

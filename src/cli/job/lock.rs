@@ -222,6 +222,9 @@ impl<'a> Runner<'a> {
             Ending::NotStarted => return Ok(None),
             Ending::Unusable { code, cause } => {
                 self.output.say(format!("folkmoot: {cause}"));
+                if let Some(once) = &mut self.once {
+                    once.on_unusable(*code);
+                }
                 return Ok(Some(*code));
             }
             Ending::Exited(0) => (RunState::Done, 0, None),

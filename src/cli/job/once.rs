@@ -63,6 +63,8 @@ impl<'a> Once<'a> {
             id: format!("{:032x}", rand::random::<u128>()),
             started_ms: 0,
             ended_ms: None,
+            number: 0,
+            is_backfill: false,
         };
         Ok(Self { nodes, address: address(lock)?, run, again, is_reserved: false, replaced: None, output })
     }
@@ -81,7 +83,7 @@ impl<'a> Once<'a> {
         let again = self.again;
         let replaced = RefCell::new(&mut self.replaced);
         let abandoned = RefCell::new(Vec::new());
-        let last_period = RefCell::new(None);
+        let higher_period = RefCell::new(None);
         let begin = |runs: &mut RunHistory| {
             // This process still holds the lock after it has read the record. So no other run in the record is alive.
             if keeper.check().is_err() {
@@ -95,7 +97,7 @@ impl<'a> Once<'a> {
                 Ok(old) => **replaced.borrow_mut() = old,
                 Err(refusal) => return Start::Refused(refusal),
             }
-            last_period.replace(runs.items.last().map(|last| last.period.clone()));
+            higher_period.replace(runs.earlier_higher_period(&run.period).map(str::to_owned));
             Start::Allowed
         };
         let address = &self.address;
@@ -104,8 +106,7 @@ impl<'a> Once<'a> {
             self.output.say(format!("folkmoot: warning: {}", self.describe(earlier)));
         }
         // Periods that sort in the wrong order cause errors only when the record is full. So warn early.
-        let later = last_period.take().filter(|last| *last > run.period);
-        if let (Start::Allowed, None, Some(later)) = (&start, &self.replaced, later) {
+        if let (Start::Allowed, None, Some(later)) = (&start, &self.replaced, higher_period.take()) {
             self.output.say(format!(
                 "folkmoot: warning: {} sorts before {later}. After {RUNS_MAX} periods, such a period may be refused. \
                  Use names that grow as text, such as the output of `date -u +%F`",
@@ -161,10 +162,21 @@ impl<'a> Once<'a> {
         UNKNOWN
     }
 
+    /// Notes that the command cannot be started, so that the withdrawal leaves a trace for the alert `job_failed`.
+    pub fn on_unusable(&mut self, code: u8) {
+        self.run.state = RunState::Failed;
+        self.run.code = Some(code);
+    }
+
     /// Lets another host run the period. If this fails, the period becomes unknown.
     pub async fn withdraw_unless_started(&mut self) {
         if self.is_reserved {
-            let withdraw = |runs: &mut RunHistory| runs.withdraw(&self.run.id, self.replaced.clone());
+            let withdraw = |runs: &mut RunHistory| {
+                runs.withdraw(&self.run.id, self.replaced.clone());
+                if self.run.state == RunState::Failed {
+                    runs.unstarted = Some(self.run.clone());
+                }
+            };
             let answer = self.nodes.each(DECISION_TIME, |client| change(client, &self.address, &withdraw)).await;
             self.is_reserved = answer.is_err();
         }
@@ -181,7 +193,7 @@ impl<'a> Once<'a> {
     }
 }
 
-/// Prints the runs of a lock, the oldest period first.
+/// Prints the runs of a lock, in the order in which they have started.
 pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<(), Error> {
     let address = address(lock)?;
     let mut runs = read(client, &address).await?.0;
@@ -204,7 +216,8 @@ pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<()
     if runs.items.is_empty() {
         return Err(Error::Nothing(format!("lock {lock} has no runs: `folkmoot lock run --once` records them")));
     }
-    output.rows(Table::new(["PERIOD", "STATE", "EXIT CODE", "HOLDER", "TOKEN", "STARTED", "TOOK"]), &runs.items, cells)
+    let table = Table::new(["PERIOD", "STATE", "EXIT CODE", "HOLDER", "TOKEN", "STARTED", "TOOK"]);
+    output.rows(table, &runs.in_order(), |run| cells(run))
 }
 
 fn cells(run: &JobRun) -> [String; 7] {

@@ -54,7 +54,6 @@ impl JobInspector {
                     self.lost.insert(key, is_lost);
                 }
             }
-            drop_future(&mut runs, now);
             conditions.extend(failed(&name, &runs).into_iter().chain(missed(&name, &runs, now)));
         }
         Some(conditions)
@@ -90,26 +89,18 @@ fn seems_free(replica: &Replica, lock: &str, now: Now) -> bool {
         && (!ballots.is_lock_held(lock) || replica.membership().lease_state(lock, now) == LeaseState::Expired)
 }
 
-/// A run by a host whose clock was far ahead would hide all later runs. If all runs are ahead, this clock is behind.
-fn drop_future(runs: &mut RunHistory, now: Now) {
-    let is_past = |run: &JobRun| run.started_ms <= now.wall_ms.saturating_add(AHEAD_MS_MAX);
-    if runs.items.iter().any(is_past) {
-        runs.items.retain(is_past);
-    }
-}
-
-/// The run of the newest period, even if somebody has repeated an older one since. Only periods of one length sort by
-/// time. Without this rule, a period such as `test` would hide all later dates.
-fn newest<'r>(runs: impl Iterator<Item = &'r JobRun> + Clone) -> Option<&'r JobRun> {
-    let len = runs.clone().max_by_key(|run| run.started_ms)?.period.len();
-    runs.filter(|run| run.period.len() == len).max_by_key(|run| &run.period)
+/// The run with the latest start. One by a host whose clock was far ahead would hide all missed periods, so it does not
+/// count. If all runs are ahead, this clock is behind.
+fn last_start(runs: &RunHistory, now: Now) -> Option<&JobRun> {
+    let past = runs.items.iter().filter(|run| run.started_ms <= now.wall_ms.saturating_add(AHEAD_MS_MAX));
+    past.max_by_key(|run| run.started_ms)
 }
 
 fn failed(name: &str, runs: &RunHistory) -> Option<Condition> {
-    let ended = runs.items.iter().filter(|run| run.state != RunState::Running);
-    let JobRun { period, holder, state, code, .. } = newest(ended)?;
+    let JobRun { period, holder, state, code, .. } = runs.unstarted.as_ref().or_else(|| runs.failure())?;
     let outcome = match state {
         RunState::Running | RunState::Done => return None,
+        RunState::Failed if runs.unstarted.is_some() => "could not start its command".to_owned(),
         RunState::Failed => format!("has failed with exit code {}", code.unwrap_or_default()),
         RunState::Stopped => "was stopped, because it lost its lock".to_owned(),
         RunState::Unknown => "has lost its lock without a report, so its outcome is unknown".to_owned(),
@@ -126,7 +117,7 @@ fn failed(name: &str, runs: &RunHistory) -> Option<Condition> {
 
 fn missed(name: &str, runs: &RunHistory, now: Now) -> Option<Condition> {
     let every_ms = runs.every_ms?.max(1);
-    let last = newest(runs.items.iter())?;
+    let last = last_start(runs, now)?;
     let JobRun { period, holder, started_ms, .. } = last;
     let due = to_timestamp(started_ms.saturating_add(every_ms));
     let text = format!("the job {name} was due at {due}, but has not started. Its last period is {period}");
@@ -147,18 +138,34 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_run_from_the_future_hides_no_failure() {
-        let run = |period: &str, state: &str, ms: u64| {
+    const DAY_MS: u64 = 86_400_000;
+
+    /// The record of a nightly job. Each run has its period, its state and the day of its start.
+    fn nightly(runs: &[(&str, &str, u64)]) -> RunHistory {
+        let item = |((period, state, day), token): (&(&str, &str, u64), u64)| {
             json!({
-                "period": period, "state": state, "holder": "ash", "token": 1, "id": "", "started_ms": ms,
+                "period": period, "state": state, "holder": "ash", "token": token, "id": "", "started_ms": day * DAY_MS,
             })
         };
-        let items = [run("2026", "failed", 1_000 * AHEAD_MS_MAX), run("2099", "done", 9_000 * AHEAD_MS_MAX)];
-        let mut runs = RunHistory::deserialize(json!({ "items": items })).unwrap();
-        drop_future(&mut runs, Now { wall_ms: 0, mono_us: 0 });
-        assert_eq!(runs.items.len(), 2, "this node has started in 1970");
-        drop_future(&mut runs, Now { wall_ms: 1_001 * AHEAD_MS_MAX, mono_us: 0 });
+        let items = Vec::from_iter(runs.iter().zip(1..).map(item));
+        RunHistory::deserialize(json!({ "items": items, "every_ms": DAY_MS })).unwrap()
+    }
+
+    fn days_since_start(runs: &RunHistory, day: u64) -> Option<f64> {
+        missed("backup", runs, Now { wall_ms: day * DAY_MS, mono_us: 0 })?.value
+    }
+
+    #[test]
+    fn a_run_from_the_future_hides_neither_a_failure_nor_a_missed_period() {
+        let runs = nightly(&[("2099", "done", 9_000), ("2026", "failed", 1_000)]);
         assert!(failed("backup", &runs).is_some());
+        assert_eq!(days_since_start(&runs, 1_002), Some(2.0));
+        assert_eq!(days_since_start(&runs, 0), None, "this node has started in 1970");
+    }
+
+    #[test]
+    fn an_old_run_by_hand_does_not_make_a_job_late() {
+        let runs = nightly(&[("manual-run", "done", 1_000), ("2027-03-02", "done", 1_009)]);
+        assert_eq!(days_since_start(&runs, 1_010), Some(1.0));
     }
 }
