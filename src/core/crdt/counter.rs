@@ -44,6 +44,7 @@
 //! ```
 
 pub mod fold;
+pub mod late;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -253,15 +254,19 @@ pub(crate) fn count_if_won(seen: &[TypedCell<'_>], entry: &LiveEntry<'_>) -> Opt
     Some(count_from(seen, &CounterAssignment::decode(entry.value)?))
 }
 
-/// The count without its bounds. The latest assignment wins, or in a gcounter the one with the highest count.
+/// The count without its bounds.
 fn count(seen: &[TypedCell<'_>], kind: FieldKind) -> i128 {
-    let rank = |entry: &LiveEntry<'_>| {
-        let count = count_if_won(seen, entry)?;
-        Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
-    };
+    let rank = |entry: &LiveEntry<'_>| assignment_rank(seen, kind, entry);
     let winner =
         live_state_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
-    winner.map_or_else(|| count_from(seen, &CounterAssignment::default()), |(.., count)| count)
+    winner.map_or_else(|| count_from(seen, &CounterAssignment::default()), |(_, count)| count)
+}
+
+/// The rank of an assignment, and the count if it wins. The latest one wins, or in a gcounter the one with the highest
+/// count.
+fn assignment_rank(seen: &[TypedCell<'_>], kind: FieldKind, entry: &LiveEntry<'_>) -> Option<(impl Ord + use<>, i128)> {
+    let count = count_if_won(seen, entry)?;
+    Some(((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank()), count))
 }
 
 fn count_from(seen: &[TypedCell<'_>], assignment: &CounterAssignment) -> i128 {

@@ -1,10 +1,12 @@
 //! Plans the compaction of all counters in a document. In each counter, the shares (the counts of single replicas) of
-//! forgotten members and of starts that have ended are [folded](fold) into one entry.
+//! forgotten members and of starts that have ended are [folded](fold) into one entry. A share that comes
+//! back after that is [taken over](late).
 
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
-use super::{Document, PlannedOp, Schema};
-use crate::clock::ReplicaTable;
+use super::{Document, PlannedOp, Schema, reading};
+use crate::clock::{ReplicaId, ReplicaTable};
 use crate::crdt::counter::fold::{self, FinalShares};
+use crate::crdt::counter::late::{self, UnsentShare};
 use crate::crdt::{FieldKind, map};
 
 /// The ops for each counter that has something to fold. Those of one counter belong in one transaction.
@@ -41,4 +43,23 @@ pub fn plan_folds(
         op.supersedes.extend(creations().map(|entry| entry.dot));
     }
     plans
+}
+
+/// The ops with which the replica `me` takes over the `late` shares of a document, which are sorted by their cells.
+pub fn plan_takeovers(
+    document: &Document,
+    table: &ReplicaTable,
+    late: &[UnsentShare],
+    me: ReplicaId,
+    next_seq: u64,
+) -> Vec<PlannedOp> {
+    let mut ops = Vec::new();
+    for shares in late.chunk_by(|a, b| a.key == b.key) {
+        let seen = match shares[0].place() {
+            (field, None) => reading::cells(document, field, table),
+            (field, Some(key)) => map::cells_of_key(document, field, key, table),
+        };
+        ops.extend(late::take_over(&seen, shares, me, next_seq));
+    }
+    ops
 }

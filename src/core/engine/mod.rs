@@ -96,5 +96,6 @@ pub use replica::restore::{CheckpointContents, RestoringReplica};
 pub use replica::{Replica, housekeeping};
 pub use sync::flow_control::CatchUpProgress;
 pub use sync::iblt;
+pub use sync::unsent::{UnsentDocument, UnsentRefusal, UnsentWrites};
 pub use work::Deferred;
 pub use write::AwaitedDurability;

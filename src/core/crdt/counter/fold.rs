@@ -16,7 +16,8 @@
 //! only the higher fold.
 //!
 //! A fold does not remember the single shares. If a later version of one arrives, from a disk that nobody waited for,
-//! nothing tells its new increments from the folded ones. The next plan drops it, so that nothing counts twice.
+//! nothing tells its new increments from the folded ones. The next plan drops it, so that nothing counts twice. Only
+//! an operator's command looks the folded version up in the history: see [`late`](super::late).
 //!
 //! ```text
 //! fold     the kind `bytes` u8 | first mark u64 | last mark u64 | witness: writer u64, version u64 | amount…
@@ -196,6 +197,12 @@ fn key_of(assignment: &CounterAssignment) -> u64 {
 /// The last mark of the folds that removals have seen, or 0.
 fn last_removed(kind: FieldKind, removed: &[Share]) -> u64 {
     removed.iter().filter(|copy| copy.writer == u64::from(kind.tag())).map(|copy| copy.version).max().unwrap_or(0)
+}
+
+/// The last mark whose shares were ever folded in this cell, or 0. `removed` has the copies that removals have left.
+pub(super) fn last_folded(kind: FieldKind, cell: CellRef<'_>, removed: &[Share]) -> u64 {
+    let folds = cell.entries().filter_map(|entry| Fold::decode(entry.value?));
+    folds.map(|fold| fold.last).fold(last_removed(kind, removed), u64::max)
 }
 
 /// The ops that fold the final shares of a field, or of one key of a map. They change no count.

@@ -81,7 +81,9 @@ impl Replica {
             return;
         }
         self.emit_changes(now);
-        let SliceOutcome { changed, fences, finished } = self.sync.continue_join(&mut lend!(data, self, now));
+        let outcome = self.sync.continue_join(&mut lend!(data, self, now));
+        let SliceOutcome { late_shares, changed, fences, finished } = outcome;
+        self.take_over(&late_shares, now);
         // Watchers hear of all changes when readers first see them. The feed repeats them for the engine's parts.
         self.react_to_changes(now);
         if !changed.is_empty() && !self.config.planted(Mutant::CatchUpUntold) {

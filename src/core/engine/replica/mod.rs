@@ -15,6 +15,7 @@
 //! | `consensus` | requests to the voters, and votes on conflicts |
 //! | `commits` | writes to the disk, and what waits for them |
 //! | `past`, `restore` | the archive, the audit and checkpoints; a start from a checkpoint |
+//! | `unsent` | the writes in the old store of a forgotten host |
 
 mod changes;
 mod commits;
@@ -25,6 +26,7 @@ mod lend;
 mod links;
 mod past;
 pub(super) mod restore;
+mod unsent;
 mod writes;
 
 use std::sync::Arc;

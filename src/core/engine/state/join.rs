@@ -301,7 +301,13 @@ impl State {
 }
 
 /// Writes the join of one cell into `packed`.
-fn join_cell(own: CellRef<'_>, theirs: &[StagedEntry<'_>], clock: &Clock, their_clock: &Clock, packed: &mut Vec<u8>) {
+pub(in crate::engine) fn join_cell(
+    own: CellRef<'_>,
+    theirs: &[StagedEntry<'_>],
+    clock: &Clock,
+    their_clock: &Clock,
+    packed: &mut Vec<u8>,
+) {
     packed.clear();
     let mine = own.entries().map(|entry| (entry.dot, entry));
     for pair in zip_by_dot(mine, theirs.iter().map(|theirs| (theirs.entry.dot, theirs))) {

@@ -11,6 +11,7 @@ use super::flow_control::CatchUpProgress;
 use super::pull::{Pull, SenderSnapshotInfo};
 use super::request_clock::detect_cloned_node;
 use super::staged::StagingBuffer;
+use super::unsent::LateShares;
 use crate::clock::{Clock, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::Dots;
 use crate::engine::context::DataContext;
@@ -44,6 +45,8 @@ pub(in crate::engine) struct Join {
     bytes: usize,
     walk: DocumentWalk,
     delayed_fences: BTreeMap<ReplicaId, Fence>,
+    /// Empty unless the sender is the old store of a forgotten host.
+    pub(super) late_shares: LateShares,
 }
 
 /// Joins one document after the other, in the order of their names.
@@ -70,7 +73,9 @@ struct DocumentWalk {
 /// What one slice of a join has reached. The replica reacts to it in the order of the fields.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct SliceOutcome {
-    /// The documents of which watchers must be told. They all come in the slice that reveals the join.
+    /// The shares of counters to take over. They come in the slice that reveals the join.
+    pub late_shares: LateShares,
+    /// The documents of which watchers must be told. They all come in that slice.
     pub changed: Vec<Arc<str>>,
     /// The fences that had to wait for that slice.
     pub fences: BTreeMap<ReplicaId, Fence>,
@@ -128,6 +133,7 @@ impl Join {
             bytes,
             walk,
             delayed_fences,
+            late_shares: LateShares::new(),
         })
     }
 
@@ -174,6 +180,7 @@ impl Join {
             if !is_ready {
                 return outcome;
             }
+            outcome.late_shares = std::mem::take(&mut self.late_shares);
             outcome.changed = self.reveal(cx);
             outcome.fences = std::mem::take(&mut self.delayed_fences);
         }

@@ -10,6 +10,7 @@
 //! | [`request_clock`] | the clock in a request, and the search for forks |
 //! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
 //! | [`reconcile`], [`join`](super::state::join), [`iblt`] | find the differences between two states |
+//! | [`unsent`] | a catch-up from the old store of a forgotten host |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
 pub(crate) mod check;
@@ -28,6 +29,7 @@ pub(crate) mod serve;
 pub(crate) mod source;
 pub(crate) mod staged;
 mod synchronizer;
+pub(crate) mod unsent;
 
 #[cfg(test)]
 mod join_tests;

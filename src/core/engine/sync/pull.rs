@@ -17,6 +17,7 @@ use super::reconcile::Reconciliation;
 use super::request_clock::{clock_for_request, detect_rollback};
 use super::reuse::ReuseProgress;
 use super::staged::StagingBuffer;
+use super::unsent::{UnsentRefusal, UnsentWrites};
 use crate::clock::{Clock, HybridTime, NodeId, ReplicaId};
 use crate::document::batch::{Dots, PeerSlots};
 use crate::document::codec::DecodeError;
@@ -213,6 +214,29 @@ impl Puller {
             started_ms: cx.now.mono_ms(),
             touched_ms: cx.now.mono_ms(),
         }
+    }
+
+    /// Begins the join of a forgotten host's writes, in place of the current session.
+    pub(super) fn join_unsent(
+        &mut self,
+        writes: UnsentWrites,
+        is_urgent: fn(&str) -> bool,
+        cx: &mut DataContext<'_>,
+    ) -> Result<(), UnsentRefusal> {
+        if self.join.is_some() {
+            return Err(UnsentRefusal::Outdated);
+        }
+        writes.check(cx)?;
+        self.abandon_pull(&mut cx.link_context());
+        let late_shares = writes.late_shares();
+        let UnsentWrites { sender, latest, staged, .. } = writes;
+        let own = cx.own.id.node;
+        let pull = self.new_pull(own, PullPurpose::CatchUp, None, LinkId(0), &cx.link_context());
+        self.join = Join::begin(Pull { start: Some(sender), latest, staged, ..pull }, is_urgent, cx);
+        if let Some(join) = &mut self.join {
+            join.late_shares = late_shares;
+        }
+        Ok(())
     }
 
     /// The current session, if it has this peer and this number.

@@ -5,6 +5,7 @@ use super::check::{self, SelfChecker, ShardDigests};
 use super::joining::SliceOutcome;
 use super::puller::Puller;
 use super::serve::SyncServer;
+use super::unsent::{UnsentRefusal, UnsentWrites};
 use crate::clock::{Incarnation, NodeId, ReplicaId};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
@@ -102,6 +103,16 @@ impl Synchronizer {
         if self.puller.finish_if_complete(is_urgent, cx) {
             self.checker.check_again(cx.now);
         }
+    }
+
+    /// Like [`Self::finish_if_complete`], for a catch-up from the old store of a forgotten host.
+    pub(in crate::engine) fn join_unsent(
+        &mut self,
+        writes: UnsentWrites,
+        is_urgent: fn(&str) -> bool,
+        cx: &mut DataContext<'_>,
+    ) -> Result<(), UnsentRefusal> {
+        self.puller.join_unsent(writes, is_urgent, cx)
     }
 
     /// Does one slice of the running join. After its last slice, call [`Self::start_next`].

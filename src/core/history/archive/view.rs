@@ -10,12 +10,13 @@ use std::sync::Arc;
 use super::coverage::BaseClocks;
 use super::files::Result;
 use super::merge::{SegmentMerger, Selection, covered_by};
-use super::ranges::OpRanges;
+use super::ranges::{OpRange, OpRanges};
 use super::segment::{OmittedFields, PastOp, Segment, SegmentKind};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
-use crate::crdt::cell::is_removed_shares;
+use crate::crdt::cell::{CellKey, is_removed_shares};
 use crate::document::Document;
+use crate::document::address::collection_of;
 use crate::document::expiry::MARK_KEY;
 use crate::document::view::EXISTENCE_KEY;
 
@@ -195,6 +196,30 @@ impl ArchiveView {
         let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
         ops.retain(|op| op.key != MARK_KEY && !deletions.contains(&write(op)));
         Ok(past.is_complete().then(|| past.document(name, ops)))
+    }
+
+    /// The last share that a replica has written into this cell of a counter, even if it was removed since. `None` if
+    /// the history lacks it, or lacks ops of the replica that may have a later one.
+    pub fn last_share(&self, name: &str, key: &[u8], writer: Slot) -> Result<Option<(Dot, Vec<u8>)>> {
+        let field = CellKey::decode(key).map(|key| key.field).unwrap_or_default();
+        let last_seq = self.live.clock.get(writer);
+        for base in self.start_points().rev() {
+            let past = self.read_from(base, HybridTime::MAX, false);
+            let base_seq = past.base.get(writer);
+            let later = OpRange::new(*self.replica_table().id(writer), base_seq + 1, last_seq);
+            if base_seq < last_seq && !self.kept.contains(later) || past.omits(collection_of(name), field) {
+                continue;
+            }
+            let mut merge = past.merge(&Selection::document(name));
+            let ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+            let entries = ops.iter().filter(|op| op.key == key).map(|op| op.entry);
+            let own = entries.filter(|entry| entry.dot.slot() == writer && self.live.clock.covers(entry.dot));
+            let shares = own.filter_map(|entry| Some((entry.dot, entry.value.filter(|it| Value::is_count(it))?)));
+            if let Some((dot, value)) = shares.max_by_key(|(dot, _)| *dot) {
+                return Ok(Some((dot, value.to_vec())));
+            }
+        }
+        Ok(None)
     }
 
     fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> PastState<'_> {
