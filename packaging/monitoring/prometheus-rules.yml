@@ -14,10 +14,10 @@ groups:
           runbook: "docs/cluster/alerts.md#{{ if match `^(\
             no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|outdated_member|\
             second_cluster|old_key|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
-            rolled_back|writes_waiting|store_repaired|history_failed|history_damaged|history_short|checkpoint_stale|\
-            checkpoint_failed|skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|\
+            rolled_back|writes_waiting|writes_unsent|store_repaired|history_failed|history_damaged|history_short|\
+            checkpoint_stale|checkpoint_failed|skewed|clock_behind|conflict_backlog|conflict_critical|conflict_recurring|\
             resolver_failed|vm_unconfirmed|vm_split|vm_stray|vm_crashing|\
-            vm_down|service_unavailable|job_failed|job_missed|queue_stuck|\
+            vm_down|service_unavailable|job_failed|job_missed|queue_stuck|task_failed|\
             embeddings_failed|token_expiring|limit_near\
             )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 

@@ -99,7 +99,7 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, SelfReconciled, Bulk]),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
-    row("queues", Any, "`folkmoot queue set`", &[]),
+    row("queues", Any, "`folkmoot queue set`", &[Essential]),
     row("repeats", Never, "a numbered write of a client", &[System, AdminsOnly, Internal, PerNode, Essential]),
     row(
         "replicas",

@@ -29,7 +29,7 @@ pub struct BuiltInAlert {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltInAlert; 46] = [
+pub static BUILT_INS: [BuiltInAlert; 48] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the voters that `folkmoot members ls --voters` marks as unreachable, or repair the network"),
@@ -45,7 +45,7 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
     ),
     event("set_back", Warning, Quorum, "The disk of this voter was set back")
         .advise("Find out who restored the disk. Check that `folkmoot members ls --voters` lists this node again"),
-    state("partition", Warning, Members, "This node cannot reach some members").after(10).advise(
+    state("partition", Warning, Members, "This node cannot reach some permanent members").after(10).advise(
         "Start these members, or repair the network. `folkmoot members peers` shows the errors, and `folkmoot \
          timeline --from -1h` what has happened",
     ),
@@ -88,12 +88,17 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
         .advise("After a crash, a power cut or a restore, do nothing. In other cases, check the disk"),
     state("writes_waiting", Warning, Storage, "A damaged store has the only copy of some writes")
         .advise("Start the members that are away. Do not delete store.damaged-<time> yet"),
+    state("writes_unsent", Warning, Storage, "The old store of this forgotten host has writes that the cluster lacks")
+        .advise(
+            "Run `folkmoot members resend` on this host to bring them back. Add --dry-run to see them first, or \
+             --discard to give them up",
+        ),
     state("store_repaired", Warning, Storage, "This node has repaired its damaged store")
         .advise("Check the disk. The alert ends when you restart the node"),
     state("history_failed", Warning, Storage, "This node cannot write its history")
         .advise("Free some space, or remove the cause. Do this before you restart the node"),
     state("history_damaged", Warning, Storage, "A file of this node's history is damaged")
-        .advise("Check the disk. Then delete history/*.damaged in the data directory"),
+        .advise("Check the disk. Then delete history/*.damaged in the data directory, and restart the node"),
     state("history_short", Warning, Storage, "Too many percent of `history_age` were deleted for lack of room")
         .above(90.0)
         .advise("Raise `history_size`, lower `history_age`, or declare busy fields with `history = false`"),
@@ -102,7 +107,7 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
         .above(3.0)
         .after(60)
         .advise("Run `folkmoot checkpoint create`, and remove the cause of its error"),
-    state("checkpoint_failed", Warning, Checkpoints, "The last attempt to write a checkpoint failed")
+    state("checkpoint_failed", Warning, Checkpoints, "This node could not write, ship or prune its checkpoints")
         .advise("Remove the cause, and run `folkmoot checkpoint create`"),
     // Members send their time every five seconds. So one wrong measurement fires no alert.
     state("skewed", Warning, Clocks, "The clock of a member is ahead of this host's clock")
@@ -160,6 +165,8 @@ pub static BUILT_INS: [BuiltInAlert; 46] = [
         .above(300.0)
         .after(10)
         .advise("Start a worker for this queue. `folkmoot worker ls` shows whether its workers are silent or draining"),
+    state("task_failed", Warning, Work, "Tasks of a queue have failed for good, and nobody has dealt with them")
+        .advise("Remove the cause, and run `folkmoot task retry`, or give the tasks up with `folkmoot task discard`"),
     // A server needs some time to restart and to load its model.
     state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
         .after(30)

@@ -406,6 +406,14 @@ impl QueueIndex {
         })
     }
 
+    /// Each queue that has failed tasks, with their number and the first of their ids.
+    pub fn failed(&self) -> impl Iterator<Item = (&str, usize, &str)> {
+        self.queues.iter().filter_map(|(queue, indexed)| {
+            let ids = indexed.ids.get(&TaskState::Failed)?;
+            Some((queue.as_str(), ids.len(), &**ids.first()?))
+        })
+    }
+
     /// Tasks that reuse the id of a deleted task, and whose documents still show the decisions about that task.
     pub fn with_leftovers(&self) -> impl Iterator<Item = &str> {
         self.with_leftovers.iter().map(String::as_str)

@@ -3,6 +3,9 @@
 //! A member that was away cannot run a deleted task again. Either the voters still have the task's last state, or they
 //! have freed it. In that case, the member must first catch up to their *freed clock*, which covers the documents of
 //! everything that they have freed.
+//!
+//! A failed task needs a person, so the retention notes its deletion in the document of the queue. The alert
+//! `task_failed` then goes on until somebody discards that note.
 
 use std::ops::RangeInclusive;
 
@@ -25,6 +28,50 @@ const DAY_MS: u64 = 86_400_000;
 /// The lower limit lets a node answer the worker before the task is deleted.
 const ALLOWED_MS: RangeInclusive<u64> = 1_000..=3_650 * DAY_MS;
 
+const DELETED_FAILURES: &str = "deleted_failures";
+const LAST_DELETED_FAILURE: &str = "last_deleted_failure";
+
+/// The failed tasks that the retention has deleted from one queue.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeletedFailures {
+    /// Their number. A task counts twice if two voters have deleted it at the same time.
+    pub count: u64,
+    /// The id of the last one.
+    pub last: String,
+}
+
+impl DeletedFailures {
+    /// Reads the fields of a queue's document. `None` if there are no such tasks.
+    pub fn of(fields: &Map<String, Json>) -> Option<Self> {
+        let count = fields.get(DELETED_FAILURES)?.as_u64().filter(|count| *count > 0)?;
+        let last = fields.get(LAST_DELETED_FAILURE).and_then(Json::as_str).unwrap_or_default();
+        Some(Self { count, last: last.to_owned() })
+    }
+
+    /// Forgets those of a queue, as far as this node knows them. Returns their number.
+    pub fn discard<H: Host>(host: &H, queue: &str) -> Result<u64, TaskError> {
+        let Ok(address) = Address::new(COLLECTION, queue) else { return Ok(0) };
+        let mut count = 0;
+        host.write_with(|replica| {
+            let Some(deleted) = replica.view(address.as_str()).and_then(|view| Self::of(&view.fields)) else {
+                return Vec::new();
+            };
+            count = deleted.count;
+            let edits = [DELETED_FAILURES, LAST_DELETED_FAILURE].map(|field| Edit::Unset { field: field.to_owned() });
+            vec![(address, Write::Edits(edits.into()))]
+        })?;
+        Ok(count)
+    }
+
+    /// The write that adds a task, if it has failed.
+    fn note(task: &Task) -> Option<(Address, Write)> {
+        let address = Address::new(COLLECTION, &task.queue).ok().filter(|_| task.state == TaskState::Failed)?;
+        let count = Edit::Incr { field: DELETED_FAILURES.to_owned(), by: 1 };
+        let last = Edit::Set { field: LAST_DELETED_FAILURE.to_owned(), value: task.id.as_str().into() };
+        Some((address, Write::Upsert(vec![count, last])))
+    }
+}
+
 /// The edits of the queue's document.
 pub fn edits(change: RetentionChange) -> Result<Vec<Edit>, TaskError> {
     let set = |field: &str, ms: u64| match ALLOWED_MS.contains(&ms) {
@@ -45,8 +92,22 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
     Retention { retention_ms: ms("retention_ms", DAY_MS), failed_retention_ms: ms("failed_retention_ms", 7 * DAY_MS) }
 }
 
-/// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
+/// Deletes a task whose retention has ended, unless it has changed since it was read. Call this on a voter.
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskError> {
+    delete_with(tasks, task, DeletedFailures::note(task)).await
+}
+
+/// Deletes a failed task that somebody has given up. Fails if it has been retried meanwhile.
+pub async fn discard<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TaskError> {
+    let task = tasks.get(id)?;
+    if task.state != TaskState::Failed {
+        return Err(TaskError::State { state: task.state, verb: "discarded", wanted: "failed" });
+    }
+    delete_with(tasks, &task, None).await
+}
+
+/// Deletes a finished task and its agents. The `note` is written together with the deletion of the task.
+async fn delete_with<H: Host>(tasks: &Tasks<H>, task: &Task, note: Option<(Address, Write)>) -> Result<(), TaskError> {
     // With a time in the future, each new task with this id would count as finished.
     let now_ms = tasks.host.read_replica(|replica| plausible_ms(replica, tasks.host.now()));
     let host = &tasks.host;
@@ -63,11 +124,11 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskEr
         documents.filter_map(|(name, _)| Address::parse(name).ok()).collect()
     });
     // Together, the documents may be too large for one write. The task is last, so a crash leaves no agent behind.
-    for document in agents.into_iter().chain([address.clone()]) {
+    for (document, note) in agents.into_iter().map(|agent| (agent, None)).chain([(address.clone(), note)]) {
         host.write_with(|replica| {
             let current = replica.view(address.as_str()).map(|view| Task::of(&task.id, &view.fields, Vec::new()));
             let is_same = current.is_some_and(|it| (it.state, it.created_ms) == (task.state, task.created_ms));
-            if is_same { vec![(document, Write::Delete)] } else { Vec::new() }
+            if is_same { [(document, Write::Delete)].into_iter().chain(note).collect() } else { Vec::new() }
         })?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use folkmoot_fleet::alerts::Condition;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{jobs, limits, workload};
+use super::{jobs, limits, queues, workload};
 use crate::monitoring::Monitor;
 use crate::monitoring::alerts::Alerts;
 use crate::runtime::replica_lock::block_in_place;
@@ -30,12 +30,13 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 /// the moment, and the earlier conditions then stay.
 type Inspection = fn(&Monitor, &mut InspectionState) -> Option<Vec<Condition>>;
 
-const INSPECTIONS: [(&str, Inspection); 9] = [
+const INSPECTIONS: [(&str, Inspection); 10] = [
     ("conflicts", |monitor, _| Some(workload::inspect_conflicts(monitor))),
     ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurrence_conditions(monitor.node.now()))),
     ("vms", |monitor, _| workload::inspect_vms(monitor)),
     ("services", |monitor, _| workload::inspect_services(monitor)),
-    ("queues", |monitor, _| workload::inspect_queues(monitor)),
+    ("queues", |monitor, _| queues::inspect_progress(monitor)),
+    ("failed tasks", |monitor, _| queues::inspect_failures(monitor)),
     ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),
     ("embeddings", |monitor, _| Some(Vec::from_iter(monitor.fleet.knowledge.shared().alert_condition()))),
     ("tokens", |monitor, notes| workload::inspect_tokens(monitor, &mut notes.counts.tokens)),

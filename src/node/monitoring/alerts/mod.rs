@@ -1,13 +1,14 @@
 //! The alerts of a running node. See [`folkmoot_fleet::alerts`] for the rules and the evaluator.
 //!
 //! `settings` reads the user's file. `handle` evaluates the rules, and `views` shows the results. `webhook` sends
-//! notifications. `inspection` reads documents in the background, to find the conditions of `workload`, `jobs` and
-//! `limits`. `timeline` turns alerts, lost members and new voters into records of the audit.
+//! notifications. `inspection` reads documents in the background, to find the conditions of `workload`, `jobs`,
+//! `queues` and `limits`. `timeline` turns alerts, lost members and new voters into records of the audit.
 
 mod handle;
 mod inspection;
 mod jobs;
 pub mod limits;
+mod queues;
 mod settings;
 mod timeline;
 mod views;

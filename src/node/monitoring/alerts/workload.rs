@@ -1,5 +1,5 @@
 //! Finds the conditions for the alerts about the user's workload: critical conflicts, VMs that are down or may run
-//! twice, unavailable services, stuck task queues, and expiring access tokens.
+//! twice, unavailable services, and expiring access tokens.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,11 @@ use folkmoot_core::history::audit::HOSTS;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
-use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::vms::{self, Crashes, ONE_HOST, Power, Stray, Vm};
 use serde_json::json;
 
 use super::inspection::{condition, shell_quote, to_timestamp};
 use crate::cluster::access::{AccessTokens, TOKENS_MAX};
-use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
 use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
@@ -30,8 +28,6 @@ const CONFLICTS_MAX: usize = 1_024;
 /// A service is not reported while a standby takes over its checks. The wait allows for this many earlier standbys that
 /// are off.
 const STANDBYS_OFF: usize = 2;
-/// Workers that hold tasks may just have long tasks. So their queue may stand still for this many times as long.
-const BUSY_PATIENCE: f64 = 12.0;
 /// A token is reported in the last fifth of its life, but for at most two weeks.
 const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
 
@@ -270,28 +266,6 @@ fn unavailability_cause(replica: &Replica, address: &Address, now: Now) -> Optio
         Health::Failing | Health::Unknown => "Repair the service, or its check",
     };
     Some((format!("the last check on {} says \"{}\"", check.node, check.answer), advice))
-}
-
-pub(super) fn inspect_queues(monitor: &Monitor) -> Option<Vec<Condition>> {
-    // Without a quorum, this node sees no claims.
-    monitor
-        .node
-        .read_replica(|replica| replica.membership().is_up_to_date_with_quorum(monitor.node.now()))
-        .then_some(())?;
-    Some(Tasks::of(&monitor.node).activity().ok()?.iter().filter_map(stuck_queue_condition).collect())
-}
-
-/// The condition `queue_stuck` of a queue in which tasks wait. Its value is the time without progress, because a long
-/// queue that moves is not stuck.
-fn stuck_queue_condition(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueActivity) -> Option<Condition> {
-    let seconds = (*waiting_ms)?.min(idle_ms.unwrap_or(u64::MAX)) as f64 / 1e3;
-    let (value, cause, advice) = match depth.iter().any(|(state, count)| state.is_held() && *count > 0) {
-        true => (seconds / BUSY_PATIENCE, "its workers finish nothing", "Add workers, or restart those that hang"),
-        false => (seconds, "no worker claims them", "Start or undrain a worker for this queue"),
-    };
-    let text = format!("tasks wait in the queue {queue}, but {cause}");
-    let advice = format!("{advice}. See `folkmoot worker ls` and `folkmoot task ls --queue {}`", shell_quote(queue));
-    Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
 }
 
 /// The conditions of access tokens that are about to expire. Also stores the number of active tokens in `active`.

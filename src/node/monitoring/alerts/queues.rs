@@ -1,0 +1,110 @@
+//! Finds the conditions for the alerts `queue_stuck` and `task_failed`. Both come from the index of the queues, so
+//! their cost does not depend on the number of tasks.
+
+use std::collections::BTreeMap;
+
+use folkmoot_fleet::Host;
+use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::tasks::queue_index::QueueActivity;
+use folkmoot_fleet::tasks::retention::{self, DeletedFailures};
+
+use super::inspection::{condition, shell_quote};
+use crate::fleet::tasks::Tasks;
+use crate::monitoring::Monitor;
+
+/// Workers that hold tasks may just have long tasks. So their queue may stand still for this many times as long.
+const BUSY_PATIENCE: f64 = 12.0;
+/// The maximum number of queues whose failures are conditions. Each evaluation visits them.
+const QUEUES_MAX: usize = 1_024;
+
+pub(super) fn inspect_progress(monitor: &Monitor) -> Option<Vec<Condition>> {
+    // Without a quorum, this node sees no claims.
+    monitor
+        .node
+        .read_replica(|replica| replica.membership().is_up_to_date_with_quorum(monitor.node.now()))
+        .then_some(())?;
+    let queues = Tasks::of(&monitor.node).activity().ok()?;
+    Some(queues.iter().filter_map(|queue| unclaimed(queue).or_else(|| blocked_for_good(queue))).collect())
+}
+
+/// The condition of a queue in which tasks wait for a worker. Its value is the time without progress, because a long
+/// queue that moves is not stuck.
+fn unclaimed(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueActivity) -> Option<Condition> {
+    let seconds = (*waiting_ms)?.min(idle_ms.unwrap_or(u64::MAX)) as f64 / 1e3;
+    let (value, cause, advice) = match depth.iter().any(|(state, count)| state.is_held() && *count > 0) {
+        true => (seconds / BUSY_PATIENCE, "its workers finish nothing", "Add workers, or restart those that hang"),
+        false => (seconds, "no worker claims them", "Start or undrain a worker for this queue"),
+    };
+    let text = format!("tasks wait in the queue {queue}, but {cause}");
+    let advice = format!("{advice}. See `folkmoot worker ls` and `folkmoot task ls --queue {}`", shell_quote(queue));
+    Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
+}
+
+/// The condition of a queue with tasks that go on only if somebody retries or creates a prerequisite.
+fn blocked_for_good(QueueActivity { queue, stuck, idle_ms, .. }: &QueueActivity) -> Option<Condition> {
+    if *stuck == 0 {
+        return None;
+    }
+    let text =
+        format!("tasks in the queue {queue} wait for a prerequisite that has failed, is cancelled or is missing");
+    let advice = format!(
+        "See `folkmoot task ls --queue {} --state blocked`. Retry or create the prerequisites, or cancel the tasks",
+        shell_quote(queue)
+    );
+    Some(Condition { value: idle_ms.map(|ms| ms as f64 / 1e3), ..condition("queue_stuck", queue, text, advice) })
+}
+
+/// One condition for each queue that has failed tasks, or whose retention has deleted some. It needs no quorum, because
+/// a failure that this node knows stays one until somebody acts.
+pub(super) fn inspect_failures(monitor: &Monitor) -> Option<Vec<Condition>> {
+    monitor.node.read_replica(|replica| replica.membership().has_data()).then_some(())?;
+    let mut queues = BTreeMap::<String, QueueFailures>::new();
+    // The tasks come first. Otherwise one that is deleted between the two reads would be in neither.
+    Tasks::of(&monitor.node).0.with_index(|index| {
+        for (queue, count, first) in index.failed().take(QUEUES_MAX) {
+            queues.entry(queue.to_owned()).or_default().kept = Some((count, first.to_owned()));
+        }
+    });
+    for (queue, resolved) in monitor.node.documents(retention::COLLECTION, None) {
+        if let Some(deleted) = DeletedFailures::of(&resolved.view.fields) {
+            queues.entry(queue).or_default().deleted = Some(deleted);
+        }
+    }
+    Some(queues.iter().take(QUEUES_MAX).map(|(queue, failures)| failures.condition(queue)).collect())
+}
+
+/// The tasks of one queue that have failed for good, and that nobody has dealt with.
+#[derive(Default)]
+struct QueueFailures {
+    /// The number of those that still exist, and one of their ids.
+    kept: Option<(usize, String)>,
+    deleted: Option<DeletedFailures>,
+}
+
+impl QueueFailures {
+    fn condition(&self, queue: &str) -> Condition {
+        let name = shell_quote(queue);
+        let mut parts = Vec::new();
+        let mut total = 0;
+        let mut advice = format!("Run `folkmoot task discard --queue {name}` to end this alert");
+        if let Some((count, id)) = &self.kept {
+            parts.push(format!("{}, such as {id}", failed_tasks(*count as u64)));
+            total += *count as u64;
+            advice = format!(
+                "See the errors with `folkmoot task ls --queue {name} --state failed`, and remove their cause. Then run \
+                 `folkmoot task retry --queue {name}`, or give the tasks up with `folkmoot task discard --queue {name} \
+                 --force`"
+            );
+        }
+        if let Some(DeletedFailures { count, last }) = &self.deleted {
+            parts.push(format!("lost {} to its retention, the last of which was {last}", failed_tasks(*count)));
+            total += count;
+        }
+        let text = format!("the queue {queue} has {}", parts.join(", and has "));
+        Condition { value: Some(total as f64), ..condition("task_failed", queue, text, advice) }
+    }
+}
+
+fn failed_tasks(count: u64) -> String {
+    if count == 1 { "1 failed task".to_owned() } else { format!("{count} failed tasks") }
+}
