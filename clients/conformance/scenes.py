@@ -167,7 +167,8 @@ async def offline(cluster: Cluster, client: Driver) -> None:
     # A caller that blocks waits for room.
     if client.name != "blocking":
         expect((await client.result(large.pop())).get("error"), "queue-full", f"{client.name}: a write without room")
-    await client.ok("close")
+    closed = await client.fails("unavailable", "close")
+    assert "not sent, 0 with an unknown outcome" in closed["detail"], f"{client.name}: {closed}"
     for write in large[1:]:
         expect((await client.result(write)).get("error"), "unavailable", f"{client.name}: an unsent write")
 
@@ -180,7 +181,14 @@ async def offline(cluster: Cluster, client: Driver) -> None:
     await client.ok("flush")
     expect(["ok" in await client.result(write) for write in sent], [True] * 3, client.name)
     expect(await cluster.nodes[2].documents(collection), {"a": {"version": 3}}, client.name)
+
+    client.network.down(2)
+    sent = [client.send("put", name=f"{collection}/a", fields={"version": n}) for n in (4, 5)]
+    await until(f"{client.name}: the queued writes", lambda: client.ok("queued"), 2)
+    closing = client.send("close")
     await client.network.up()
+    expect(["ok" in await client.result(it) for it in (*sent, closing)], [True] * 3, f"{client.name}: a close")
+    await until(f"{client.name}: the last write", lambda: cluster.nodes[2].documents(collection), {"a": {"version": 5}})
 
 
 async def priorities(cluster: Cluster, client: Driver) -> None:

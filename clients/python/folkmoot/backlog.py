@@ -10,7 +10,7 @@ from urllib.parse import unquote
 
 from . import shared
 from .drivers import Flag
-from .errors import QueueFull
+from .errors import OutcomeUnknown, QueueFull, Refused, is_temporary
 from .request import Request
 
 Priority = Literal["low", "normal", "high", "urgent"]
@@ -46,6 +46,8 @@ class Backlog:
         self.sent: dict[Write, None] = {}
         self._lanes = {priority: deque[Write]() for priority in PRIORITIES}
         self._writes_max, self._bytes_max, self._count, self.bytes = writes_max, bytes_max, 0, 0
+        # These count the writes that have failed, except those that a node has refused for good.
+        self.unsent = self.unknown = 0
 
     def __len__(self) -> int:
         return self._count
@@ -91,6 +93,10 @@ class Backlog:
         self._lanes[write.priority].remove(write)
         self._count, self.bytes = self._count - 1, self.bytes - len(write.request.body)
         self.sent.pop(write, None)
+        if isinstance(error, OutcomeUnknown):
+            self.unknown += 1
+        elif error and (not isinstance(error, Refused) or is_temporary(error)):
+            self.unsent += 1
         write.set(value, error)
 
     def _make_room(self, write: Write, others: int) -> None:

@@ -1,5 +1,6 @@
 """The cache of a node: the results of slow tools."""
 
+import json
 import random
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Sequence
@@ -14,7 +15,7 @@ from .drivers import Driver, Places, Work
 from .errors import FolkmootError, Refused, is_crowded
 from .leases import Holding
 from .nodes import RELEASE_MAX
-from .request import Request, segment
+from .request import Request, encode, segment
 from .session import log
 from .writes import Writes
 
@@ -83,6 +84,7 @@ class AsyncCache:
         self, key: str, value: Any, *, ttl: float | None = None, tags: Sequence[str] = (), replicate: bool = False
     ) -> None:
         """Stores a JSON value at the current node. With `replicate`, all nodes get a copy."""
+        value = _as_hit(value)
         await self._await_invalidations()
         await self._ask(Request.of("PUT", f"{self._path}/entry", {**_entry(key, ttl, tags, replicate), "value": value}))
 
@@ -100,7 +102,8 @@ class AsyncCache:
 
         A caller waits for `wait` seconds. Then it computes the value for itself, and does not store it.
         If the node has no lease left, each caller does that at once.
-        The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
+        The value must be JSON, and each caller gets it as the cache has it: a tuple as a list, and the keys of a dict
+        as sorted strings. If the request to store it fails, the client logs a warning and returns the value.
         """
         await self._await_invalidations()
         entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
@@ -127,7 +130,9 @@ class AsyncCache:
 
         async def use(answer: Any) -> T:
             nonlocal store
-            value = answer["value"] if answer["state"] == "hit" else await nodes.driver.result_of(compute())
+            if answer["state"] == "hit":
+                return cast(T, answer["value"])
+            value = _as_hit(await nodes.driver.result_of(compute()))
             if answer["state"] == "fill":
                 store = Request.of("PUT", f"{self._path}/entry", {**entry, "lease": answer["lease"], "value": value})
             return cast(T, value)
@@ -200,6 +205,17 @@ class AsyncCache:
 
     async def _ask(self, request: Request) -> Any:
         return (await self._nodes.ask(request)).body
+
+
+def _as_hit(value: Any) -> Any:
+    """Returns the value as a node will, so that a program behaves the same after a miss and after a hit."""
+
+    def exact(digits: str) -> int:
+        if not -(1 << 63) <= (number := int(digits)) < 1 << 64:
+            raise ValueError("the cache would round an integer of more than 64 bits: store it as a string")
+        return number
+
+    return json.loads(encode(value), parse_int=exact, object_pairs_hook=lambda it: dict(sorted(dict(it).items())))
 
 
 def _entry(key: str, ttl: float | None, tags: Sequence[str], replicate: bool) -> dict[str, Any]:

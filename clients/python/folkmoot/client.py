@@ -1,18 +1,18 @@
 """The client: documents, subscriptions, queues, messages, and all other requests."""
 
 import os
-from asyncio import Future
+from asyncio import CancelledError, Future
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, Self, TypedDict, Unpack
 
-from . import batches, leases
+from . import batches, closing, leases
 from .arguments import checked
 from .backlog import Priority
 from .cache import AsyncCache, Waiters
 from .documents import Document, Neighbour, Receipt, path_of
 from .drivers import BLOCKING, AsyncioDriver
-from .errors import Refused
+from .errors import FolkmootError, OutcomeUnknown, Refused
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
@@ -119,7 +119,10 @@ class AsyncClient:
     async def find(
         self, collection: str, where: str | None = None, *, prefix: str | None = None, sort: str | None = None
     ) -> AsyncGenerator[Document, None]:
-        """Reads the documents that match a filter, such as `host == "ash"`, page by page."""
+        """Reads the documents that match a filter, such as `host == "ash"`, page by page.
+
+        It logs a warning if the node has left out a document, because the filter failed for it.
+        """
         params = {"where": where, "prefix": prefix, "sort": sort}
         async for item in pages(self._writes.call, f"/v1/docs/{segment(collection)}", params):
             yield Document.of({**item, "collection": collection})
@@ -357,40 +360,59 @@ class AsyncClient:
         await self._writes.flush_or_raise()
 
     async def close(self) -> None:
-        """Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
+        """Sends the queued writes, and closes the client. Workers give their tasks back, and locks are released.
+
+        It gives up when no write has got its result for 10 s, or for `timeout` if that is shorter. To wait through any
+        outage, call `flush` first. It raises `Unavailable` if some writes were not sent, and `OutcomeUnknown` if some
+        may have been applied. A write that a node refuses has that error as its own result.
 
         It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
         """
-        await self._stop(min(RELEASE_MAX, self._nodes.timeout), flushes=False)
+        await self._stop(min(RELEASE_MAX, self._nodes.timeout), closing.CLOSE_WAIT)
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, error: type[BaseException] | None, *_: object) -> None:
-        """Cancels the running handlers, and waits for their cleanup for at most `timeout`."""
-        await self._stop(self._nodes.timeout, flushes=error is None)
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, *_: object) -> None:
+        """Like `close`, but waits up to `timeout` for the handlers. It does not replace the block's own exception."""
+        is_interrupted = isinstance(error, KeyboardInterrupt | CancelledError)
+        try:
+            await self._stop(self._nodes.timeout, closing.INTERRUPTED_WAIT if is_interrupted else closing.CLOSE_WAIT)
+        except FolkmootError as loss:
+            # `sys.exit(0)` would report a success.
+            if error is None or (isinstance(error, SystemExit) and not error.code):
+                raise
+            log.error("%s", loss)
 
-    async def _stop(self, seconds: float, flushes: bool) -> None:
+    async def _stop(self, seconds: float, patience: float) -> None:
+        """Waits `seconds` for the handlers, and then `patience` for each further result of a write."""
+        nodes, patience = self._nodes, min(patience, self._nodes.timeout)
+
         async def close_after_last() -> None:
-            await self._nodes.settle(inf, only_undoing=False)
-            await self._close()
+            await nodes.settle(inf, only_undoing=False)
+            try:
+                await self._close(patience)
+            except FolkmootError as loss:
+                log.error("%s", loss)
 
         try:
-            self._nodes.closing.set()
+            nodes.closing.set()
             # A handler would wait for itself.
-            is_handler = any(it.nodes is self._nodes for it in leases.current.get())
-            await self._nodes.settle(0 if is_handler else seconds, only_undoing=False)
-            if flushes:
-                await self.flush()
-        finally:
-            if await self._nodes.settle(0, only_undoing=False):
-                await self._close()
-            else:
-                self._nodes.driver.spawn(close_after_last, is_lasting=True)
+            is_handler = any(it.nodes is nodes for it in leases.current.get())
+            has_settled = await nodes.settle(0 if is_handler else seconds, only_undoing=False)
+            is_stuck = not has_settled and not await self._writes.flush(patience)
+        except BaseException:
+            nodes.driver.spawn(close_after_last, is_lasting=True)
+            raise
+        if await nodes.settle(0, only_undoing=False):
+            return await self._close(0 if is_stuck else patience)
+        nodes.driver.spawn(close_after_last, is_lasting=True)
+        if is_stuck:
+            count = len(self._writes)
+            raise OutcomeUnknown(f"a handler still runs, and {count} writes still wait for a node. {closing.ADVICE}")
 
-    async def _close(self) -> None:
-        self._nodes.close()
-        await self._writes.flush(RELEASE_MAX)
+    async def _close(self, patience: float) -> None:
+        await closing.close(self._writes, patience)
 
     def _change(
         self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, params: Object

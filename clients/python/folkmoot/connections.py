@@ -42,12 +42,15 @@ class Endpoint:
 class Connections:
     """Lends each request a connection of its own. Any thread can call `exchange`."""
 
-    def __init__(self, driver: Driver, tls: ssl.SSLContext) -> None:
-        self._driver, self._tls, self._is_closed = driver, tls, False
+    def __init__(self, driver: Driver, tls: ssl.SSLContext, is_default: bool = False) -> None:
+        self._driver, self._tls, self._is_default, self._is_closed = driver, tls, is_default, False
         self.busy, self.idle = set[Connection](), defaultdict[str, list[Connection]](list)
 
+    async def open(self, url: str, timeout: float) -> Connection:
+        return await Connection.open(self._driver, url, self._tls, timeout, is_default=self._is_default)
+
     async def exchange(self, message: bytes, timeout: float, hangs: Callable[[], bool] | None, url: str) -> Response:
-        connection = _take(idle := self.idle[url]) or await Connection.open(self._driver, url, self._tls, timeout)
+        connection = _take(idle := self.idle[url]) or await self.open(url, timeout)
         try:
             self.busy.add(connection)
             if self._is_closed:

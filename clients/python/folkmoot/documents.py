@@ -26,6 +26,8 @@ class Document:
     """Pass it as `if_match`, to write only if the document has not changed."""
     stale: list[str] = field(default_factory=list)
     """The quorum fields that may have newer values."""
+    expired_fields: list[str] = field(default_factory=list)
+    """The fields that nobody has written within their `ttl_ms`. They keep their last values."""
 
     @property
     def name(self) -> str:
@@ -35,7 +37,8 @@ class Document:
     @staticmethod
     def of(body: dict[str, Any], etag: str | None = None) -> "Document":
         etag = etag or body.get("etag")
-        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, body.get("stale", []))
+        stale, expired = body.get("stale", []), body.get("expired_fields", [])
+        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, stale, expired)
 
 
 @dataclass(frozen=True)

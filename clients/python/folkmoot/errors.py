@@ -32,7 +32,7 @@ class Unavailable(FolkmootError):
 
 
 class Untrusted(Unavailable):
-    """The certificate of a node was refused. Nothing was sent."""
+    """The certificate of a node was refused, or a default address belongs to another user. Nothing was sent."""
 
 
 class NodeGone(Unavailable):

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -15,7 +15,10 @@ from .nodes import OVERDUE_TIMEOUT, PROBE_TIMEOUT
 from .process import LEFT_FILE, Process, Setting
 from .runner import blocking
 from .session import log
-from .target import Target
+from .target import Target, absolute_path
+
+# The settings that name a file or a directory.
+PATHS = ("alerts_file", "checkpoint_to", "encryption_key_file", "join_file", "psk", "socket", "tls_cert", "tls_key")
 
 
 @checked
@@ -36,7 +39,7 @@ def start(
     joins = [it.strip() for it in ([join] if isinstance(join, str) else join or [])]
     if not all(joins):
         raise StartError("`join` is empty: pass a join string, or None to create a new cluster")
-    node = Node(process := Process(Path(data_dir).expanduser().absolute(), joins, settings))
+    node = Node(process := Process(_path("data_dir", data_dir), joins, _with_absolute_paths(settings)))
     try:
         if wait:
             _await_ready(process, wait)
@@ -95,10 +98,12 @@ class AsyncNode(AsyncClient, _Attributes):
             log.warning("%s may have the last copy of the data, so keep this directory", self._process.directory)
         await self.close()
 
-    async def _close(self) -> None:
+    async def _close(self, patience: float) -> None:
         """Also closes the other form of this client, and stops the node if it has no other users."""
-        await super()._close()
-        await self._nodes.driver.offload(self._process.stop)
+        try:
+            await super()._close(patience)
+        finally:
+            await self._nodes.driver.offload(self._process.stop)
 
 
 class Node(Client, _Attributes):
@@ -112,10 +117,28 @@ class Node(Client, _Attributes):
     leave = blocking(AsyncNode.leave)
 
     async def __aenter__(self) -> AsyncNode:
-        client, own = AsyncNode(self._process, blocks=False), self._inner()._nodes
-        client._nodes.dependents.add(own)
-        own.dependents.add(client._nodes)
+        client, own = AsyncNode(self._process, blocks=False), self._inner()._writes
+        client._writes.adopt(own)
+        own.adopt(client._writes)
         return self._enter(client)
+
+
+def _with_absolute_paths(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+    """The program may have changed its directory when it starts a dead node again."""
+    absolute = dict(settings)
+    for name in PATHS:
+        value = settings.get(name)
+        # The node itself explains what is wrong with anything that resembles a URL.
+        if isinstance(value, os.PathLike) or (isinstance(value, str) and value != "off" and ":" not in value):
+            absolute[name] = _path(name, value)
+    return absolute
+
+
+def _path(name: str, value: str | os.PathLike[str]) -> Path:
+    try:
+        return Path(absolute_path(f"`{name}`", value))
+    except ValueError as error:
+        raise StartError(str(error)) from None
 
 
 def _await_ready(process: Process, seconds: float) -> None:

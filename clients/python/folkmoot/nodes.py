@@ -51,7 +51,7 @@ class Nodes:
         # With this header, the node refuses to create a document that does not belong in its reserved collection.
         self.headers["folkmoot-strict"] = "1"
         self.trust, self._places = Trust(driver, target), Places(driver, RUNNING_MAX)
-        self.connections = Connections(driver, self.trust.context)
+        self.connections = Connections(driver, self.trust.context, target.is_default)
         # Handlers stop when the client is closing. Its dependents are other clients, which close with it.
         self.closing, self.closed, self.dependents = Flag[None](), Flag[None](), WeakSet[Nodes]()
         # The jobs for which the client must stay open, and whether each only undoes a request.

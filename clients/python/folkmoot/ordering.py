@@ -112,6 +112,13 @@ class DocumentQueues:
         outer = _enclosing_call()
         return [it for it in self.calls.copy() if it.number > since and outer in (None, it.outer)]
 
+    def count_waiting(self) -> int:
+        """The number of calls that have no write in the backlog."""
+        return sum(not it.is_writing for it in self.calls.copy())
+
+    def is_inside_call(self) -> bool:
+        return _enclosing_call() in self.calls
+
     async def await_all(self, calls: list[QueuedCall]) -> None:
         for call in calls:
             # Nothing interrupts the function of an update, but it cannot write once the client is closed.

@@ -136,6 +136,8 @@ async def pages(ask: Ask, path: str, params: Mapping[str, Any], cursor: str = "a
     params = dict(params)
     while True:
         page = await ask("GET", path, params=params)
+        if page.get("warning"):
+            log.warning("%s", page["warning"])
         # An age would mean another time for each page.
         for name in ("from", "to"):
             if name in page and params[name] != "now" and cursor not in params:

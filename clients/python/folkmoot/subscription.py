@@ -77,7 +77,7 @@ class _View:
                 self._unconfirmed = set(self._hashes)
             case "enter" | "update":
                 document = Document.of(event)
-                text = json.dumps([document.fields, document.siblings], sort_keys=True)
+                text = json.dumps([document.fields, document.siblings, document.expired_fields], sort_keys=True)
                 before, now = self._hashes.get(document.id), hashlib.sha256(text.encode()).digest()
                 self._hashes[document.id] = now
                 self._unconfirmed.discard(document.id)
@@ -133,8 +133,7 @@ async def events(nodes: Nodes, options: Mapping[str, Any]) -> AsyncGenerator[dic
 async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
     """The frames of one connection. An event is acknowledged when the caller asks for the next frame."""
     await nodes.trust.prepare(nodes.urls[node], nodes.timeout)
-    open = partial(Connection.open, nodes.driver, tls=nodes.trust.context, timeout=nodes.timeout)
-    connection = await nodes.reach(node, open)
+    connection = await nodes.reach(node, partial(nodes.connections.open, timeout=nodes.timeout))
     url, texts, pieces = base_of(nodes.urls[node]), dict[str, bytes](), list[Frame]()
     socket = ClientProtocol(parse_uri(f"ws{url.removeprefix('http')}/v1/ws"), max_size=EVENT_BYTES_MAX)
     (request := socket.connect()).headers.update(nodes.headers)

@@ -4,14 +4,17 @@ import base64
 import ipaddress
 import os
 import re
+import sys
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Protocol
 from urllib.parse import urlsplit
 
 from . import program
+from .owners import default_socket
 
 DEFAULT = "http://127.0.0.1:7117"
 
@@ -34,6 +37,8 @@ class Target:
     # The SHA-256 of the public key of the cluster's CA. It has priority over `ca_file`.
     ca_hash: bytes | None = None
     own: OwnNode | None = None
+    # True if nobody has named the address, so that each connection must lead to a trusted user.
+    is_default: bool = False
 
     @staticmethod
     def of(nodes: str | Sequence[str] | None, token: str | None, ca_file: str | os.PathLike[str] | None) -> "Target":
@@ -43,15 +48,29 @@ class Target:
         else:
             variable = os.getenv("FOLKMOOT_CONNECT")
             string = Target() if variable is None else _decode(variable)
-            nodes = (os.getenv("FOLKMOOT_API") or None) if nodes is None else nodes
+            nodes = _api_variable() if nodes is None else nodes
             token = os.getenv("FOLKMOOT_TOKEN") if token is None else token
         token = string.token if token is None else _checked_token(token)
-        if nodes is None:
-            nodes = string.urls or _local_address(token)
+        is_default = False
+        if nodes is None and not (nodes := string.urls):
+            nodes = _local_address(token)
+            is_default = nodes in (DEFAULT, default_socket())
         urls = [_checked(url, token is not None) for url in ([nodes] if isinstance(nodes, str) else nodes)]
         if not urls:
             raise ValueError("a client needs the URL of at least one node")
-        return Target(urls, token, ca_file or os.getenv("FOLKMOOT_CA_FILE") or None, string.ca_hash)
+        if ca_file:
+            ca_file = absolute_path("`ca_file`", ca_file)
+        elif not string.ca_hash and (variable := os.getenv("FOLKMOOT_CA_FILE")):
+            ca_file = _path_variable("FOLKMOOT_CA_FILE", variable)
+        return Target(urls, token, ca_file or None, string.ca_hash, is_default=is_default)
+
+
+def absolute_path(name: str, path: str | os.PathLike[str]) -> str:
+    """Expands `~`, and fixes the path now, because the program may change its directory later."""
+    text = os.path.expanduser(path)
+    if not text or text.startswith("~") or text != text.strip() or re.search(r"[\x00-\x1f]", text):
+        raise ValueError(f"{name} is empty, or has a line break, a space at one end, or an unknown `~`: correct it")
+    return str(Path(text).absolute())
 
 
 def socket_of(url: str) -> str | None:
@@ -71,6 +90,18 @@ def is_local(url: str) -> bool:
         return host == "localhost"
 
 
+def _api_variable() -> str | None:
+    api = os.getenv("FOLKMOOT_API", "")
+    return f"unix:{_path_variable('FOLKMOOT_API', socket)}" if (socket := socket_of(api)) else api or None
+
+
+def _path_variable(name: str, path: str) -> str:
+    """A variable is inherited. In another directory, a relative path could name the file of a stranger."""
+    if not os.path.isabs(os.path.expanduser(path)):
+        raise ValueError(f'{name} needs an absolute path. See "Give the clients absolute paths" in CHANGELOG.md')
+    return absolute_path(name, path)
+
+
 def _local_address(token: str | None) -> str:
     """Asks the program, because it knows the settings files, and which of them can be trusted."""
     if path := program.find():
@@ -78,7 +109,10 @@ def _local_address(token: str | None) -> str:
         return str(program.ask(path, "config", "address", variables=variables))
     if token:
         raise ValueError("there is a token, but no node is named: pass its URL, or set FOLKMOOT_API")
-    return DEFAULT
+    if sys.platform == "win32":
+        raise ValueError("no node is named: pass its URL, or set FOLKMOOT_API")
+    # Only Linux tells which user listens on a port.
+    return DEFAULT if sys.platform == "linux" else default_socket()
 
 
 def _decode(text: str) -> Target:
@@ -107,8 +141,7 @@ def _checked_token(token: str) -> str:
 
 def _checked(url: str, has_token: bool) -> str:
     if socket := socket_of(url):
-        # The program may change its directory later.
-        return f"unix:{os.path.abspath(socket)}"
+        return f"unix:{os.path.normpath(absolute_path('the path of the socket', socket))}"
     if url.count("://") > 1:
         raise ValueError("a string names one node: for several nodes, pass a list of URLs")
     if short := re.fullmatch(r"([^/]+:)?(\d+)", url):

@@ -17,6 +17,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from .drivers import Driver, is_ready
 from .errors import unreachable
+from .owners import check_owner
 from .target import base_of, socket_of
 
 CONNECT_TIMEOUT = 3.0
@@ -116,7 +117,12 @@ class Connection:
 
     @staticmethod
     async def open(
-        driver: Driver, url: str, tls: ssl.SSLContext, timeout: float, bytes_max: int = ANSWER_BYTES_MAX
+        driver: Driver,
+        url: str,
+        tls: ssl.SSLContext,
+        timeout: float,
+        bytes_max: int = ANSWER_BYTES_MAX,
+        is_default: bool = False,
     ) -> "Connection":
         parts = urlsplit(base_of(url))
         failure: OSError = TimeoutError("timed out")
@@ -126,6 +132,8 @@ class Connection:
                     with driver.until(seconds=timeout / min(len(addresses), 2)):
                         connection = Connection(driver, socket.socket(family), bytes_max)
                         await connection._connect(address, tls if parts.scheme == "https" else None, parts.hostname)
+                        if is_default:
+                            connection._check_owner(url)
                         return connection
                 except OSError as error:
                     if error.errno is None:
@@ -188,6 +196,13 @@ class Connection:
         self.link.close()
 
     __del__ = close
+
+    def _check_owner(self, url: str) -> None:
+        try:
+            check_owner(self.link, url)
+        except BaseException:
+            self.close()
+            raise
 
     async def _connect(self, address: Any, tls: ssl.SSLContext | None, host: str | None) -> None:
         try:

@@ -19,9 +19,11 @@ from functools import partial
 from itertools import islice
 from math import inf
 from typing import Any, TypeVar, cast
+from weakref import WeakSet
 
 from . import shared
 from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write, documents_of
+from .closing import drain_at_end
 from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
 from .errors import FolkmootError, NodeGone, OutcomeUnknown, QueueFull, Refused, TimedOut, Unavailable
 from .errors import is_full, is_lasting, is_temporary
@@ -81,14 +83,17 @@ class Writes:
         self._failure: FolkmootError | None = None
         # The calls that wait for earlier writes. They are told when no node has answered.
         self._followers = set[Flag[FolkmootError]]()
+        # The queues of the clients that close with this one.
+        self.dependents = WeakSet[Writes]()
+        self._is_sealed = False
 
     def __len__(self) -> int:
-        return len(self._arrivals) + len(self._backlog) + sum(not it.is_writing for it in self.queues.calls.copy())
+        return len(self._arrivals) + len(self._backlog) + self.queues.count_waiting()
 
     def __del__(self) -> None:
         if self._driver is not BLOCKING and (count := len(self)):
-            advice = "use `async with`, or await `flush` before the end"
-            log.warning("the event loop has ended with %d queued writes, which may be lost: %s", count, advice)
+            advice = "await `flush` before the end, which waits through an outage"
+            log.error("the event loop has ended with %d queued writes, which may be lost: %s", count, advice)
 
     def add(self, request: Request, parse: Callable[[Any], T], priority: Priority = "normal") -> asyncio.Future[T]:
         self._check_accepts(priority)
@@ -195,6 +200,22 @@ class Writes:
         if not await self.flush(self.wait):
             raise TimedOut(f"{len(self)} writes still wait for a node after {self.wait} s")
 
+    def adopt(self, dependent: "Writes") -> None:
+        """Makes the client of `dependent` close with this one."""
+        self.dependents.add(dependent)
+        self.nodes.dependents.add(dependent.nodes)
+
+    def seal(self) -> None:
+        """Refuses new writes, except those of the queued updates, and begins to count the losses."""
+        if not self._is_sealed:
+            self._is_sealed = True
+            self._backlog.unsent = self._backlog.unknown = 0
+
+    def losses(self) -> tuple[int, int]:
+        """The numbers of writes since `seal` that were not sent, and that have an unknown outcome."""
+        backlog, sent = self._backlog, len(self._backlog.sent)
+        return backlog.unsent + len(backlog) - sent, backlog.unknown + sent + len(self._arrivals)
+
     def take_over(self) -> None:
         """If this thread is in the middle of a write, we are in a signal handler, and must not wait for that call."""
         for arrival in self._arrivals[:]:
@@ -202,7 +223,7 @@ class Writes:
                 arrival.set()
 
     def _check_accepts(self, priority: Priority) -> None:
-        if self.nodes.closed:
+        if self.nodes.closed or (self._is_sealed and not self.queues.is_inside_call()):
             raise Unavailable("the client is closed")
         if priority not in PRIORITIES:
             raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
@@ -305,6 +326,8 @@ class Writes:
                 self._queue(arrival)
             if not was_sending:
                 self._driver.spawn(self._send_all, is_lasting=self._driver is not BLOCKING)
+                if self._driver is not BLOCKING:
+                    drain_at_end(self)
         return self._backlog
 
     def _queue(self, arrival: _Arrival) -> None:

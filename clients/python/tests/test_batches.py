@@ -65,13 +65,16 @@ def test_a_read_follows_the_writes_that_nobody_has_awaited(nodes: list[str]) -> 
     asyncio.run(main())
 
 
-def test_offline_a_read_fails_behind_a_queued_write() -> None:
+def test_offline_a_read_fails_behind_a_queued_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("folkmoot.closing.CLOSE_WAIT", 0.1)
+
     async def main() -> None:
         client = folkmoot.AsyncClient("http://127.0.0.1:1", timeout=3_600)
         written = client.put("drafts/a", {})
         with pytest.raises(folkmoot.Unavailable, match="still queued: cannot reach"):
             await asyncio.wait_for(client.get("drafts/a"), 60)
-        await client.close()
+        with pytest.raises(folkmoot.Unavailable, match="1 not sent"):
+            await client.close()
         with pytest.raises(folkmoot.Unavailable):
             await written
 

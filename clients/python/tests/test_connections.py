@@ -140,10 +140,11 @@ def test_the_timeout_of_a_signal_handler_reaches_the_caller() -> None:
     signal.signal(signal.SIGALRM, before)
 
 
-def test_a_close_ends_the_blocking_write_of_another_thread() -> None:
+def test_a_close_ends_the_blocking_write_of_another_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("folkmoot.closing.CLOSE_WAIT", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(folkmoot.Unavailable, match="closed"):
         client = folkmoot.connect(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=600)
-        threading.Timer(0.1, client.close).start()
+        threading.Timer(0.1, pytest.raises, [folkmoot.Unavailable, client.close]).start()
         client.put("a/b", {})
 
 

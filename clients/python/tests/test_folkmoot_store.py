@@ -182,3 +182,14 @@ def test_a_wrong_put_writes_nothing_of_its_batch(nodes: list[str], collection: s
         assert store.search(()) == []
     with pytest.raises(Unavailable, match="closed"):
         read(store, NOTES, "good")
+
+
+def test_the_end_of_the_block_waits_for_the_puts_that_are_under_way(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with FolkmootStore(nodes[0], collection="ending") as store:
+            puts = [asyncio.create_task(store.aput(("a",), str(n), {"n": n})) for n in range(50)]
+        await asyncio.gather(*puts)
+
+    asyncio.run(main())
+    with FolkmootStore(nodes[0], collection="ending") as store:
+        assert len(store.search(("a",), limit=100)) == 50

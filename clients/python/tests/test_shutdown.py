@@ -295,12 +295,13 @@ def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatc
     asyncio.run(main())
 
 
-def test_a_program_that_ends_with_queued_writes_gets_one_plain_warning() -> None:
+def test_a_program_that_ends_during_an_outage_gets_one_plain_error() -> None:
     program = """if True:
-        import asyncio, folkmoot, socket
+        import asyncio, folkmoot, logging, socket
         silent = socket.create_server(("127.0.0.1", 0))
         async def main():
-            client = folkmoot.AsyncClient(f"http://127.0.0.1:{silent.getsockname()[1]}")
+            client = folkmoot.AsyncClient(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=1)
+            logging.getLogger("folkmoot").setLevel(logging.ERROR)
             client.put("a/1", {}), client.put("a/2", {})
             await asyncio.sleep(0)
         asyncio.run(main())

@@ -2,6 +2,7 @@
 
 import { FolkmootError, Refused, isCrowded } from "./errors.js";
 import { RELEASE_MS_MAX } from "./holders.js";
+import { parse, stringify } from "./json.js";
 import { type CallOptions, type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions, signalOf } from "./options.js";
 import { type Session, scope, sleep } from "./retry.js";
@@ -88,14 +89,16 @@ export class Cache<V = unknown> {
   /** Stores a JSON value at the current node. */
   async put(key: string, value: V, options: EntryOptions = {}): Promise<void> {
     checkOptions("put", options, ["ttlMs", "tags", "replicate", "signal"]);
+    const body = { ...entryOf(key, options), value: asHit(value) };
     await this.#awaitInvalidations(options.signal);
-    await this.#call("PUT", "entry", { body: { ...entryOf(key, options), value }, signal: options.signal });
+    await this.#call("PUT", "entry", { body, signal: options.signal });
   }
 
   /**
    * Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
    * If the node has no lease left, each caller computes the value at once, and does not store it.
-   * The value must be JSON. If the request to store it fails, the client warns and returns the value.
+   * The value must be JSON, and each caller gets it as the cache has it: a `Date` as a string, `undefined` as null, and
+   * the keys of an object sorted. If the request to store it fails, the client warns and returns the value.
    */
   async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
     checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs", "signal"]);
@@ -112,8 +115,9 @@ export class Cache<V = unknown> {
       return answer;
     });
     if (answer.state === "hit") return answer.value;
-    if (answer.state !== "fill") return compute();
-    return this.nodes.holders.hold(this.#fill(entry, { key, lease: answer.lease }, compute));
+    const computeAsHit = async () => asHit(await compute());
+    if (answer.state !== "fill") return computeAsHit();
+    return this.nodes.holders.hold(this.#fill(entry, { key, lease: answer.lease }, computeAsHit));
   }
 
   /**
@@ -206,6 +210,21 @@ export class Cache<V = unknown> {
     if (part === "lease") call.lane = "leases";
     return (await this.nodes.ask(call, this.session, false, options.signal)).body;
   }
+}
+
+/** Returns the value as a node will, so that a program behaves the same after a miss and after a hit. */
+function asHit<V>(value: V): V {
+  return normalized(parse(stringify(value) ?? "null")) as V;
+}
+
+function normalized(value: unknown): unknown {
+  if (typeof value === "bigint" && (value < -(2n ** 63n) || value >= 2n ** 64n)) {
+    throw new TypeError("the cache would round an integer of more than 64 bits: store it as a string");
+  }
+  if (typeof value !== "object" || value === null) return value;
+  if (Array.isArray(value)) return value.map(normalized);
+  const entries = Object.entries(value).sort(([a], [b]) => (a < b ? -1 : 1));
+  return Object.fromEntries(entries.map(([key, member]) => [key, normalized(member)]));
 }
 
 function entryOf(key: string, options: EntryOptions): object {

@@ -1,8 +1,10 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+
 import { Cache, Waiters } from "./cache.js";
 import { limitsOfBrowser } from "./connections.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 import { type BatchWrite, type IncrOptions, type PatchOptions, type PatchStep, pack, pathOf } from "./documents.js";
-import { Refused } from "./errors.js";
+import { OutcomeUnknown, Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
 import { Lock } from "./locks.js";
@@ -15,7 +17,7 @@ import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
 import { Updater } from "./updates.js";
-import { Writes } from "./writes.js";
+import { CLOSE_ADVICE, CLOSE_WAIT_MS, Writes } from "./writes.js";
 
 export interface ClientOptions {
   /**
@@ -120,13 +122,17 @@ export class Client {
     }
   }
 
-  /** Reads the documents that match a filter, such as `host == "ash"`, page by page. */
+  /**
+   * Reads the documents that match a filter, such as `host == "ash"`, page by page. It warns if the node has left out a
+   * document, because the filter failed for it.
+   */
   async *find<F = Fields>(
     collection: string,
     options: CallOptions & { where?: string; prefix?: string; sort?: string } = {},
   ): AsyncGenerator<Document<F>, void> {
     checkOptions("find", options, ["where", "prefix", "sort", "signal"]);
-    for await (const item of pages(this, `/v1/docs/${segment(collection)}`, options)) yield { ...item, collection };
+    const items = pages(this, `/v1/docs/${segment(collection)}`, options, "after", this.#nodes.warn);
+    for await (const item of items) yield { ...item, collection };
   }
 
   /**
@@ -339,16 +345,35 @@ export class Client {
   }
 
   /**
-   * Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
+   * Sends the queued writes, and closes the client. Workers give their tasks back, and locks are released.
+   *
+   * It gives up when no write has got its result for 10 s, or for `timeoutMs` if that is shorter. To wait through any
+   * outage, await `flush` first. It rejects with `Unavailable` if some writes were not sent, and with `OutcomeUnknown`
+   * if some may have been applied. A write that a node refuses has that error as its own result.
+   *
    * It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
    * An abort ends only the wait.
    */
   async close(options?: CallOptions): Promise<void> {
     const signal = signalOf("close", options);
-    const closed = this.#nodes.holders.stop().then(() => {
-      this.#nodes.closing.abort();
-      return this.flush();
-    });
-    await unlessAborted(endsWithin(closed, RELEASE_MS_MAX), signal);
+    const patienceMs = Math.min(CLOSE_WAIT_MS, this.#nodes.timeoutMs);
+    const stopped = this.#nodes.holders.stop();
+    const closed = stopped.then(() => this.#writes.close(patienceMs));
+    // The caller may have left by the time that this fails.
+    closed.catch((loss) => this.#nodes.warn(loss.message));
+    await unlessAborted(this.#awaitClose(stopped, closed, patienceMs), signal);
+  }
+
+  /** Closes the client at the end of a block with `await using`. */
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.close();
+  }
+
+  async #awaitClose(stopped: Promise<void>, closed: Promise<void>, patienceMs: number): Promise<void> {
+    const hasStopped = await endsWithin(stopped, RELEASE_MS_MAX);
+    const isStuck = !hasStopped && !(await endsWithin(this.#writes.flush(), patienceMs));
+    if (this.#nodes.holders.isEmpty) return closed;
+    if (!isStuck) return;
+    throw new OutcomeUnknown(`a handler still runs, and ${this.queued} writes still wait for a node. ${CLOSE_ADVICE}`);
   }
 }

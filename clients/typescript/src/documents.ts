@@ -13,6 +13,8 @@ export interface Document<F = Fields> {
   etag?: string;
   /** The quorum fields that may be out of date, because the node reaches no quorum. */
   stale?: string[];
+  /** The fields that nobody has written within their `ttl_ms`. They keep their last values. */
+  expired_fields?: string[];
 }
 
 export interface Neighbour<F = Fields> {

@@ -24,7 +24,7 @@ export class Refused extends FolkmootError {
 /** No node could serve the request. Nothing was changed. */
 export class Unavailable extends FolkmootError {}
 
-/** The certificate of a node was refused. Nothing was sent. */
+/** The certificate of a node was refused, or the default address belongs to another user. Nothing was sent. */
 export class Untrusted extends Unavailable {}
 
 /**

@@ -11,6 +11,10 @@ export class Holders {
   readonly stopping = new AbortController();
   private running = new Set<Promise<unknown>>();
 
+  get isEmpty(): boolean {
+    return !this.running.size;
+  }
+
   hold<T>(work: Promise<T>): Promise<T> {
     const leave = () => this.running.delete(ended);
     const ended: Promise<unknown> = work.then(leave, leave);

@@ -10,8 +10,9 @@ import { CONNECTIONS_MAX } from "./connections.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
+import { ForeignOwner, checkOwner } from "./owners.js";
 import { delayExit } from "./signals.js";
-import { distrust, targetOf } from "./target.js";
+import { caFileOf, distrust, targetOf } from "./target.js";
 
 export * from "./index.js";
 
@@ -28,12 +29,12 @@ export class Client extends portable.Client {
   constructor(options: ClientOptions = {}) {
     checkOptions("new Client", options, [...portable.OPTIONS, "caFile"]);
     const { caFile, ...rest } = options;
-    const { caHash, ...target } = targetOf(options.nodes, options.token);
-    super({ ...rest, ...target }, platform(caFile ?? process.env.FOLKMOOT_CA_FILE, caHash));
+    const { caHash, isDefault = false, ...target } = targetOf(options.nodes, options.token);
+    super({ ...rest, ...target }, platform(caHash ? undefined : caFileOf(caFile), caHash, isDefault));
   }
 }
 
-function platform(caFile: string | undefined, caHash: Buffer | undefined): Platform {
+function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefault: boolean): Platform {
   // With a client string, `distrust` checks each connection. A resumed session would show it no certificates.
   const trust = caHash ? { rejectUnauthorized: false, maxCachedSessions: 0 } : caFile && { ca: readFileSync(caFile) };
   // Only the errors of the connector prove that a request was not sent.
@@ -48,7 +49,8 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
     const connect: typeof connector = (options, callback) =>
       connector(options, (failure, socket) => {
         const reason = socket && caHash && options.protocol === "https:" && distrust(socket as TLSSocket, caHash);
-        const error = reason ? Object.assign(new Error(reason), { code: "CERT_UNTRUSTED" }) : failure;
+        let error = reason ? Object.assign(new Error(reason), { code: "CERT_UNTRUSTED" }) : failure;
+        if (socket && isDefault) error ??= checkOwner(socket, socketPath) ?? null;
         if (socket) sockets.add(socket.once("close", () => sockets.delete(socket)));
         if (!error) return callback(null, socket!);
         socket?.destroy();
@@ -79,6 +81,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
     unsent(url, failure) {
       const cause = (failure as Error).cause as NodeJS.ErrnoException;
       if (!unconnected.has(cause)) return undefined;
+      if (cause instanceof ForeignOwner) return new Untrusted(`cannot trust ${url}: ${cause.message}`, { cause });
       if (!/CERT|UNABLE_TO_VERIFY/.test(cause.code ?? "")) {
         return new Unavailable(`cannot reach ${url}: ${cause.code ?? cause.message}`, { cause });
       }

@@ -95,6 +95,13 @@ export class DocumentQueues {
     return [...this.calls].filter((call) => call.number > since && (!outer || call.outer === outer));
   }
 
+  /** True if the current code may be the function of one of these updates. */
+  mayBeInside(): boolean {
+    if (!detectsNesting) return [...this.calls].some((call) => call.isChanging);
+    const outer = enclosingCall();
+    return outer !== undefined && this.calls.has(outer);
+  }
+
   /** Nothing interrupts the function of an update, but it cannot write once the client is closed. */
   async awaitAll(calls: QueuedCall[]): Promise<void> {
     await endsWithin(Promise.all(calls.map((call) => call.ended)), undefined, this.closing);

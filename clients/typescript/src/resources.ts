@@ -148,16 +148,24 @@ export interface SchemaOptions extends Pick<WriteOptions, "durability" | "signal
   force?: boolean;
 }
 
+interface Page {
+  items: any[];
+  next: string | null;
+  warning?: string;
+}
+
 /** Yields the items of all pages of a list. `options` has the parameters, and can have a `signal`. */
 export async function* pages(
   client: Client,
   path: string,
   options: ApiObject,
   cursor = "after",
+  warn?: Warn,
 ): AsyncGenerator<any, void> {
   const { signal, rest: params } = splitSignal<ApiObject>("find", options);
   do {
-    const page = await client.request<{ items: any[]; next: string | null }>("GET", path, { params, signal });
+    const page = await client.request<Page>("GET", path, { params, signal });
+    if (page.warning) warn?.(page.warning);
     for (const item of page.items) {
       signal?.throwIfAborted();
       yield item;

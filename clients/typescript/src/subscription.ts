@@ -24,14 +24,14 @@ export type Frame = Record<string, any>;
 export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<Change<F>, void> {
   const texts = new Map<string, string>();
   let unconfirmed = new Set<string>();
-  for await (const { event, collection, id, fields, siblings } of source) {
+  for await (const { event, collection, id, fields, siblings, expired_fields, stale } of source) {
     unconfirmed.delete(id);
     if (event === "gap") {
       unconfirmed = new Set(texts.keys());
     } else if (event === "enter" || event === "update") {
-      const [before, now] = [texts.get(id), stringify([fields, siblings])];
+      const [before, now] = [texts.get(id), stringify([fields, siblings, expired_fields])];
       texts.set(id, now);
-      const document = { collection, id, fields, siblings };
+      const document = { collection, id, fields, siblings, ...given({ expired_fields, stale }) };
       if (before !== now) yield { event: before ? "update" : "enter", id, document };
     } else if (event === "leave" && texts.delete(id)) {
       yield { event, id };
@@ -41,6 +41,10 @@ export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<
       yield { event };
     }
   }
+}
+
+function given(members: Frame): Frame {
+  return Object.fromEntries(Object.entries(members).filter(([, value]) => value !== undefined));
 }
 
 export async function* events(nodes: Nodes, session: Session, options: Frame, signal?: AbortSignal) {

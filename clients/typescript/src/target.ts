@@ -1,14 +1,20 @@
 // Client strings, and the CA that they name. Only Node can use them, because a browser verifies certificates itself.
 
 import { X509Certificate, createHash } from "node:crypto";
+import { homedir } from "node:os";
+import { isAbsolute, resolve } from "node:path";
 import type { TLSSocket } from "node:tls";
 import { crc32 } from "node:zlib";
+
+import { defaultAddress } from "./owners.js";
 
 export interface Target {
   nodes: string[];
   token?: string;
   /** The SHA-256 of the public key of the cluster's CA. */
   caHash?: Buffer;
+  /** True if nobody has named the address, so that each connection must lead to a trusted user. */
+  isDefault?: boolean;
 }
 
 /** Completes the options from the environment. */
@@ -19,8 +25,40 @@ export function targetOf(nodes: string | string[] | undefined, token: string | u
   }
   const { FOLKMOOT_API, FOLKMOOT_CONNECT, FOLKMOOT_TOKEN } = process.env;
   const string = FOLKMOOT_CONNECT === undefined ? undefined : decode(FOLKMOOT_CONNECT);
-  nodes ??= FOLKMOOT_API || string?.nodes || "http://127.0.0.1:7117";
-  return { nodes: [nodes].flat(), token: token ?? FOLKMOOT_TOKEN ?? string?.token, caHash: string?.caHash };
+  const ofVariable = () => FOLKMOOT_API && withSocket(FOLKMOOT_API, (path) => pathVariable("FOLKMOOT_API", path));
+  const named = nodes ?? (ofVariable() || string?.nodes);
+  return {
+    nodes: [named ?? defaultAddress()].flat().map((url) => withSocket(url, absolutePath)),
+    token: token ?? FOLKMOOT_TOKEN ?? string?.token,
+    caHash: string?.caHash,
+    isDefault: named === undefined,
+  };
+}
+
+/** The file with the CA, from the option or from the environment. */
+export function caFileOf(option: string | undefined): string | undefined {
+  const { FOLKMOOT_CA_FILE } = process.env;
+  if (option !== undefined) return option && absolutePath(option);
+  return FOLKMOOT_CA_FILE ? pathVariable("FOLKMOOT_CA_FILE", FOLKMOOT_CA_FILE) : undefined;
+}
+
+function withSocket(url: string, change: (path: string) => string): string {
+  return /^unix:./.test(url) ? `unix:${change(url.slice("unix:".length))}` : url;
+}
+
+/** Expands `~`, and fixes the path now, because the program may change its directory later. */
+function absolutePath(path: string): string {
+  return resolve(expandHome(path));
+}
+
+/** A variable is inherited. In another directory, a relative path could name the file of a stranger. */
+function pathVariable(name: string, path: string): string {
+  if (isAbsolute(expandHome(path))) return absolutePath(path);
+  throw new TypeError(`${name} needs an absolute path. See "Give the clients absolute paths" in CHANGELOG.md`);
+}
+
+function expandHome(path: string): string {
+  return path.replace(/^~(?=\/|$)/, () => homedir());
 }
 
 /** Says why the peer is not a member. Its name does not matter, because each member is as good as another. */

@@ -6,7 +6,7 @@
 import { Backlog, Write, documentsOf, rankOf } from "./backlog.js";
 import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
 import { abortedTooLate, isFinal, isFull, isLasting, temporary } from "./errors.js";
-import { endsWithin } from "./holders.js";
+import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import type { Priority } from "./messages.js";
 import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, isRead, request } from "./nodes.js";
 import { DocumentQueues, QueuedCall, detectsNesting } from "./ordering.js";
@@ -22,6 +22,10 @@ const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
 const RENEWALS_MAX = 8;
 /** These routes are about the nodes. They must answer at once, because they tell why writes are stuck. */
 const NODE_ROUTES = /^\/(?!v1\/)|^\/v1\/(alerts|chaos|cluster|lag|locks|peers|ticket|voters)\b/;
+/** A node restarts within this time, and most supervisors allow a program at least as long to stop. */
+export const CLOSE_WAIT_MS = 10_000;
+export const CLOSE_ADVICE =
+  'To wait through an outage, await `flush` first. See "Handle the error of `close`" in CHANGELOG.md';
 
 interface Attempt {
   node: number;
@@ -41,6 +45,8 @@ export class Writes {
   private confirmed?: { node: number; atMs: number };
   /** The calls that wait for earlier writes. They are told when no node has answered. */
   private followers = new Set<(failure: FolkmootError) => void>();
+  /** Counts the writes that have failed since the client began to close. */
+  private losses?: { unsent: number; unknown: number };
 
   constructor(
     private nodes: Nodes,
@@ -52,10 +58,11 @@ export class Writes {
   }
 
   get length(): number {
-    return this.backlog.length + [...this.queues.calls].filter((call) => !call.write).length;
+    return this.backlog.length + this.countWaiting();
   }
 
   async add(request: Request, priority?: Priority, signal?: AbortSignal): Promise<any> {
+    this.checkAccepts();
     const call = this.queues.callFor(request);
     const addNow = () => {
       const write = this.addNow(request, priority, signal);
@@ -80,6 +87,7 @@ export class Writes {
   addUpdate<T>(path: string, update: (call: QueuedCall) => Promise<T>, priority?: Priority, signal?: AbortSignal) {
     // Report a wrong priority now, because the update may never write.
     rankOf(priority ?? "normal");
+    this.checkAccepts();
     const call = new QueuedCall(request("PATCH", path));
     return this.queues.run(call, () => update(call), signal);
   }
@@ -125,6 +133,44 @@ export class Writes {
     await Promise.all([...this.backlog.all()].map((write) => write.ended));
   }
 
+  /**
+   * Refuses new writes, sends the queued ones, and closes the nodes. It gives up after `patienceMs` without a result,
+   * so a long queue at a working node is never cut short. Throws if some writes were not sent, or may not have been.
+   */
+  async close(patienceMs: number): Promise<void> {
+    if (this.nodes.isClosed) return;
+    const losses = (this.losses ??= { unsent: 0, unknown: 0 });
+    const flushed = this.flush();
+    for (let left = this.length; !(await endsWithin(flushed, patienceMs)) && this.length < left; ) left = this.length;
+    if (!this.nodes.isClosed) losses.unsent += this.countWaiting();
+    this.nodes.closing.abort();
+    // Each remaining write now gets its error.
+    await endsWithin(this.flush(), RELEASE_MS_MAX);
+    const unknown = losses.unknown + this.backlog.sent.size;
+    const unsent = losses.unsent + this.backlog.length - this.backlog.sent.size;
+    if (!unsent && !unknown) return;
+    throw new (unknown ? OutcomeUnknown : Unavailable)(
+      `the client was closed before a node confirmed all its writes: ${unsent} not sent, ${unknown} with an unknown ` +
+        `outcome. ${CLOSE_ADVICE}`,
+    );
+  }
+
+  /** The number of calls that have no write in the backlog. */
+  private countWaiting(): number {
+    return [...this.queues.calls].filter((call) => !call.write).length;
+  }
+
+  /** While the client closes, only the queued updates can still write. */
+  private checkAccepts(): void {
+    if (this.losses && !this.queues.mayBeInside()) throw new Unavailable("the client is closed");
+  }
+
+  private fail(write: Write, error: unknown): void {
+    write.reject(error);
+    if (!this.losses || (error instanceof Refused && isFinal(error))) return;
+    this.losses[error instanceof OutcomeUnknown ? "unknown" : "unsent"]++;
+  }
+
   /** A write that a node may have received stays in the backlog, so that the later ones keep their order. */
   private withdrawOnAbort(write: Write, signal: AbortSignal): void {
     const stopListening = onAbort(signal, () => {
@@ -146,7 +192,7 @@ export class Writes {
         if (error instanceof OutcomeUnknown) this.session.gaps++;
         // After a refusal, nothing was written. Each write gets its own error when it travels alone.
         if (error instanceof Refused && this.backlog.sent.size > 1) this.finishEach([]);
-        else this.finish((write) => write.reject(error));
+        else this.finish((write) => this.fail(write, error));
       }
     }
     this.isSending = false;
@@ -166,7 +212,7 @@ export class Writes {
     if (results.some((it) => it instanceof OutcomeUnknown)) this.session.gaps++;
     for (const [index, write] of [...this.backlog.sent].entries()) {
       const result = results[index];
-      if (result instanceof Error) this.backlog.remove(write).reject(result);
+      if (result instanceof Error) this.fail(this.backlog.remove(write), result);
       else if (result) this.backlog.remove(write).resolve(result);
     }
     this.backlog.sent.clear();

@@ -109,7 +109,7 @@ test("a worker that stops before its writes are sent gives the task back, and wa
   const { client, log, signal } = fake(never);
   const working = client.queue("q").work(() => (client.put("a/b", {}).catch(() => {}), signal(true), "result"));
   while (!log.includes("done") && !log.includes("given back")) await sleep(5);
-  await Promise.all([client.close(), working]);
+  await Promise.all([assert.rejects(client.close(), /0 not sent, 1 with an unknown outcome/), working]);
   assert.match(log.join(), /giving the task t back.*given back/);
 });
 

@@ -1,6 +1,8 @@
 """The client of a store or a checkpointer. It blocks, so any thread can use it, and any loop through a thread."""
 
+import asyncio
 import math
+import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -12,6 +14,7 @@ from ..blocking import Client
 from ..client import AsyncClient
 from ..drivers import BLOCKING, AsyncioDriver, Flag, Places, Work
 from ..errors import FolkmootError, Refused, Unavailable
+from ..nodes import RELEASE_MAX
 from ..request import encode
 from ..runner import PerProcess
 from ..session import log
@@ -34,8 +37,10 @@ class Connected:
         given = nodes._inner() if isinstance(nodes, Client) else nodes
         self._client = own = Client(given._nodes.target if isinstance(given, AsyncClient) else given, **options)
         self._places = PerProcess(lambda: Places(_ANY_LOOP, THREADS_MAX))
+        # One value for each asynchronous operation that is under way.
+        self._running = set[object]()
         if isinstance(given, AsyncClient):
-            given._nodes.dependents.add(own._inner()._nodes)
+            given._writes.adopt(own._inner()._writes)
         return PerProcess(lambda: make(own._inner()))
 
     async def _arun(self, work: Work[T]) -> T:
@@ -45,8 +50,10 @@ class Connected:
 
         left = Flag[None]()
         try:
+            self._running.add(left)
             return cast(T, await self._places().run(lambda: _ANY_LOOP.join(BLOCKING.spawn(call))))
         finally:
+            self._running.discard(left)
             left.set()
 
     def _sweep_every(self, minutes: float | None, sweep: Work[int]) -> None:
@@ -63,20 +70,28 @@ class Connected:
             BLOCKING.spawn(lambda: repeat(minutes * 60), is_lasting=True)
 
     def close(self) -> None:
-        """Closes the connections now. Running operations fail. A node that you have passed keeps running."""
+        """Sends the queued writes, as `Client.close` does. A node that you have passed keeps running."""
         self._client.close()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, *error: Any) -> None:
+        self._client.__exit__(*error)
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await _ANY_LOOP.offload(self.close)
+    async def __aexit__(self, *error: Any) -> None:
+        """An operation may not have queued its writes yet, so it gets as much time as a handler does in `close`."""
+        deadline = time.monotonic() + RELEASE_MAX
+        try:
+            # This lets the tasks start that the block has just created.
+            await asyncio.sleep(0)
+            while self._running and time.monotonic() < deadline:
+                await asyncio.sleep(0.01)
+        finally:
+            await _ANY_LOOP.offload(lambda: self.__exit__(*error))
 
 
 @contextmanager

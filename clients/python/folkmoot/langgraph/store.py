@@ -78,7 +78,11 @@ class FolkmootStore(Connected, BaseStore):
             self._waiting[loop] = {}
             loop.call_soon(self._send_waiting, loop)
         self._waiting[loop][batch] = result = loop.create_future()
-        return list(await result)
+        try:
+            self._running.add(result)
+            return list(await result)
+        finally:
+            self._running.discard(result)
 
     def sweep_ttl(self) -> int:
         """Deletes the expired items, and returns their number. Reads never return an expired item."""

@@ -5,12 +5,13 @@ import os
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from itertools import combinations, permutations, product
 from pathlib import Path
 from typing import Any, Self
 
 from ..blocking import Client
+from ..errors import FolkmootError
 from ..retry import Backoff
 from ..target import Target
 from .process import ClusterError, ClusterProcess
@@ -155,7 +156,9 @@ class Cluster:
         """Stops the nodes. Raises `ClusterError` if one has crashed by itself."""
         with self._cleanup:
             for node in self.nodes:
-                node.close()
+                # A thread may still write to a node that the test has killed. That write gets its own error.
+                with suppress(FolkmootError):
+                    node.close()
             if failure := self._process.stop():
                 raise ClusterError(failure)
 
