@@ -1,5 +1,6 @@
 //! `folkmoot checkpoint`: creates, inspects and deletes checkpoints. Also reads the checkpoint of `run --restore`.
 
+use std::cell::Cell;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -19,6 +20,7 @@ use futures::StreamExt;
 use jiff::Timestamp;
 use tempfile::NamedTempFile;
 
+use crate::deletion::confirm_if_refused;
 use crate::encryption::EncryptionKeyArg;
 use crate::history::print_diffs;
 use crate::selection::Documents;
@@ -40,8 +42,10 @@ Examples:
   folkmoot checkpoint rm --keep-last 3 --keep-daily 7 --dry-run")]
 pub enum CheckpointCommand {
     /// Write a checkpoint with the writes of all members, verify it, and print its id
+    ///
+    /// The checkpoint is a manual one: it stays until you delete it with `folkmoot checkpoint rm`.
     Create {
-        /// Write the whole state, not only the changes since the last checkpoint
+        /// Write the whole state, not only the changes since the last manual checkpoint
         #[arg(long)]
         full: bool,
         /// The maximum time to wait for the writes of the members that the node reaches [default: 5s]
@@ -113,7 +117,9 @@ pub struct Named {
 /// Delete checkpoints from the destination of the node.
 ///
 /// A rule applies to each node of this cluster separately. It keeps the node's newest checkpoint, and all files that a
-/// kept checkpoint builds on.
+/// kept checkpoint builds on. It leaves the manual checkpoints, those of `checkpoint create`, alone.
+///
+/// If other nodes have written some of the checkpoints, the command asks. Without a terminal, it then needs --force.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rule").multiple(true))]
 #[command(override_usage = "folkmoot checkpoint rm <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
@@ -130,6 +136,12 @@ pub struct ForgetArgs {
     /// Keep the newest checkpoint of each of N days
     #[arg(long, value_name = "N", group = "rule")]
     keep_daily: Option<usize>,
+    /// Apply the rule to the manual checkpoints, instead of the scheduled ones
+    #[arg(long, requires = "rule", conflicts_with = "ids")]
+    manual: bool,
+    /// Delete the checkpoints of other nodes without asking
+    #[arg(long, visible_alias = "yes")]
+    force: bool,
     /// Print the ids, but delete nothing
     #[arg(long)]
     dry_run: bool,
@@ -182,11 +194,18 @@ async fn create(api: &ApiArg, full: bool, wait: Option<Millis>, output: Output) 
     let client = api.client()?;
     let checkpoints = client.checkpoints();
     let Some(wait) = wait else { return Ok(checkpoints.create(&NewCheckpoint { full, wait_ms: None }).await?) };
+    let incomplete = Cell::new(None);
     let ask = async |wait_ms| {
+        // Nobody learns the id from an earlier round, so its file would stay for ever. If the node refuses to delete
+        // it, it is the only checkpoint, and worth keeping.
+        if let Some(id) = incomplete.take() {
+            let _ = checkpoints.forget(&ForgetCheckpoints { ids: vec![id], ..Default::default() }).await;
+        }
         let round = crate::wait::deadline(Millis(wait_ms));
         let view = checkpoints.create(&NewCheckpoint { full, wait_ms: Some(wait_ms) }).await?;
         // The node does not wait for a member that it cannot reach.
         let is_final = view.missing.is_empty() || !round.has_passed();
+        incomplete.set(Some(view.id.clone()));
         Ok((view, is_final))
     };
     let (view, _) = crate::wait::in_rounds(crate::wait::deadline(wait), output, ask, |(_, is_final)| *is_final).await?;
@@ -288,10 +307,18 @@ fn diff(from: &CheckpointContents, to: &CheckpointContents, names: &Documents, o
 async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Error> {
     let [last, hourly, daily] = [args.keep_last, args.keep_hourly, args.keep_daily].map(Option::unwrap_or_default);
     let keep = args.ids.is_empty().then_some(KeepCheckpoints { last, hourly, daily });
-    let request = ForgetCheckpoints { ids: args.ids, keep, dry_run: args.dry_run };
-    let gone = api.client_of_one_node()?.checkpoints().forget(&request).await?;
+    let client = api.client_of_one_node()?;
+    let send = async |force| {
+        let request =
+            ForgetCheckpoints { ids: args.ids.clone(), keep, manual: args.manual, force, dry_run: args.dry_run };
+        client.checkpoints().forget(&request).await
+    };
+    let gone = confirm_if_refused(args.force, output, send).await?;
     let verb = if args.dry_run { "would delete" } else { "deleted" };
     output.say(format!("{verb} {}, {}", many(gone.ids.len() as u64, "checkpoint"), bytes(gone.bytes)));
+    if keep.is_some() && !args.manual {
+        output.say("manual checkpoints stay: to delete some, name their ids, or add --manual");
+    }
     if output.json { output.compact(&gone) } else { gone.ids.iter().try_for_each(|id| output.line(id)) }
 }
 
@@ -445,7 +472,7 @@ fn summary(view: &CheckpointView) -> String {
 
 fn notes(view: &CheckpointView) -> Vec<String> {
     let missing = (!view.missing.is_empty()).then(|| format!("may lack writes of {}", view.missing.join(", ")));
-    let flags = [(!view.quorum, "no quorum"), (view.encrypted, "encrypted")];
+    let flags = [(!view.quorum, "no quorum"), (view.encrypted, "encrypted"), (view.manual, "manual")];
     missing.into_iter().chain(flags.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned())).collect()
 }
 

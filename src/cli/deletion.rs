@@ -1,7 +1,8 @@
-//! Asks before a command deletes many documents.
+//! Asks before a command deletes many documents, or harms other nodes.
 
 use std::io::{self, BufRead, Read};
 
+use folkmoot_contract::ProblemKind;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 
@@ -30,4 +31,20 @@ pub fn confirm(plan: &str, advice: &str, output: Output) -> Result<(), Error> {
         true => Ok(()),
         false => Err(Error::Failed("cancelled: nothing was changed".to_owned())),
     }
+}
+
+/// Sends a request. If the node refuses it for lack of `force`, this asks whether to go ahead with the node's plan, and
+/// sends it again. `send` gets the value for `force`.
+pub async fn confirm_if_refused<T>(
+    force: bool,
+    output: Output,
+    send: impl AsyncFn(bool) -> Result<T, folkmoot_client::Error>,
+) -> Result<T, Error> {
+    let problem = match send(force).await {
+        Err(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::NeedsForce) => problem,
+        answer => return Ok(answer?),
+    };
+    let plan = problem.extensions.get("plan").and_then(|plan| plan.as_str()).unwrap_or(&problem.detail);
+    confirm(plan, "To go ahead, add --force (see \"Commands that ask\" in CHANGELOG.md)", output)?;
+    Ok(send(true).await?)
 }

@@ -9,6 +9,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, word};
 
 use crate::ca;
+use crate::deletion::confirm_if_refused;
 use crate::shared_args::RemoteArgs;
 
 /// Print the join string for a new host.
@@ -60,12 +61,16 @@ Examples:
     },
     /// Replace the key on all members, while they run. Needs a quorum.
     ///
-    /// Earlier join strings stop working. A member that is unreachable now needs a new string from `folkmoot invite`.
+    /// Earlier join strings stop working. A member that is off or cut off would need a new string from `folkmoot
+    /// invite`, so the command names such members and asks. Without a terminal, it then needs --force.
     Rotate {
         /// Also replace the certificate authority of the API. Do this if the old key has leaked. All clients on other
         /// hosts then need a new client string
         #[arg(long)]
         ca: bool,
+        /// Lock out the members that are off or cut off without asking
+        #[arg(long, visible_alias = "yes")]
+        force: bool,
     },
     /// The former spelling of `keys show --ca`
     #[command(hide = true)]
@@ -76,7 +81,11 @@ pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: 
     let client = api.client()?;
     match command {
         KeysCommand::Show { ca: false } => output.answer(client.keys().status().await?, shown),
-        KeysCommand::Rotate { ca } => output.answer(client.keys().rotate(ca).await?, |done| Block(rotated(done))),
+        KeysCommand::Rotate { ca, force } => {
+            let rotation =
+                confirm_if_refused(force, output, async |force| client.keys().rotate(ca, force).await).await?;
+            output.answer(rotation, |done| Block(rotated(done)))
+        }
         KeysCommand::Show { ca: true } | KeysCommand::Ca => ca::ca(&client, output).await,
     }
 }

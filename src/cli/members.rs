@@ -201,8 +201,9 @@ fn eviction_preview(member: &MemberView, force: bool) -> String {
              would need a new join string. To evict it, add --yes"
         ),
         _ => format!(
-            "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. If the \
-             member joins again, its unreplicated writes are copied to the cluster. To evict it, add --yes"
+            "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. Members \
+             that have expired, and ephemeral ones that are cut off, would need a new join string. If the member joins \
+             again, its unreplicated writes are copied to the cluster. To evict it, add --yes"
         ),
     }
 }
@@ -213,7 +214,7 @@ fn eviction(member: &str, evicted: &Evicted) -> String {
         (Some(rotation), _) => format!("{removed}\n{}", rotated(rotation)),
         (_, Some(error)) => format!(
             "{removed}, but it can still connect: {}\nRun `folkmoot keys rotate` when the other members are reachable, \
-             or at once if the host is in the wrong hands",
+             or at once with --force if the host is in the wrong hands",
             word(error)
         ),
         (None, None) => removed,

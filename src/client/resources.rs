@@ -444,8 +444,9 @@ resources! {
         invite -> Invitation = GET "/v1/invite";
         /// Describes the cluster key.
         status -> ClusterKey = GET "/v1/keys";
-        /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API.
-        rotate(ca: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}";
+        /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API. Without
+        /// `force`, the node refuses to lock out an absent member.
+        rotate(ca: bool, force: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}&force={force}";
     }
 
     /// The alerts of one node.

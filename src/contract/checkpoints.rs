@@ -15,6 +15,9 @@ pub struct CheckpointView {
     pub file: String,
     /// The size of the file.
     pub bytes: u64,
+    /// True if somebody asked for this checkpoint. Only those of the schedule are ever deleted automatically.
+    #[serde(default)]
+    pub manual: bool,
     /// True if reading the file needs a key.
     pub encrypted: bool,
     /// True if the file is encrypted, and the reader does not have its key. `unreadable` is then set too.
@@ -42,7 +45,7 @@ pub struct CheckpointView {
 /// A page of the list of checkpoints.
 pub type CheckpointPage = Page<CheckpointView>;
 
-/// A request for a checkpoint.
+/// A request for a manual checkpoint, which stays until somebody deletes it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewCheckpoint {
@@ -70,8 +73,14 @@ pub struct KeepCheckpoints {
 pub struct ForgetCheckpoints {
     /// Delete these checkpoints.
     pub ids: Vec<String>,
-    /// Delete the checkpoints of this cluster that this rule does not keep.
+    /// Delete the scheduled checkpoints of this cluster that this rule does not keep.
     pub keep: Option<KeepCheckpoints>,
+    /// Apply the rule to the manual checkpoints instead.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub manual: bool,
+    /// Go ahead even if other nodes have written some of the checkpoints.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
     /// Answer as usual, but delete nothing.
     pub dry_run: bool,
 }

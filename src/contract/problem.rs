@@ -57,6 +57,7 @@ kinds! {
     KeptStopped 409 "kept-stopped" "An operator has stopped the VM",
     NoRoom 409 "no-room" "The worker has too little free capacity",
     MailboxFull 409 "mailbox-full" "The receiver has too many unread messages",
+    NeedsForce 409 "needs-force" "The request would harm other nodes, and does not have `force`",
     UnreliableTime 409 "unreliable-time" "The time is in the future, or its history is incomplete",
     PositionExpired 410 "position-expired" "The watch cannot resume from this position",
     StaleTicket 410 "stale-ticket" "The node cannot tell whether this numbered write is new",

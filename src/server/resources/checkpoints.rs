@@ -32,16 +32,17 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .description(
             "Waits for the writes of all members, then writes a checkpoint and verifies it. `missing` names the \
-             members that did not answer.",
+             members that did not answer. The checkpoint stays until somebody deletes it.",
         )
         .body::<NewCheckpoint>()
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS, &[Kind::NotReady, Kind::StorageFull]]);
     api.on("POST /v1/checkpoints/forget", "forgetCheckpoints", forget)
         .for_admins()
         .description(
-            "Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint.",
+            "Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint. \
+             Without `force`, it also refuses to delete those of other nodes.",
         )
-        .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NotReady]]);
+        .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NeedsForce, Kind::NotReady]]);
     api.on("GET /v1/checkpoints/{id}", "readCheckpoint", read)
         .needs(Role::Read, Subject::Cluster)
         .without_data()
@@ -111,6 +112,9 @@ impl From<CheckpointsError> for Problem {
             | CheckpointsError::Location(_)
             | CheckpointsError::NeedsKey(_)
             | CheckpointsError::OlderEncryption(_) => Kind::WrongState,
+            CheckpointsError::NeedsForce(ref plan) => {
+                return Self::new(Kind::NeedsForce, error.to_string()).with("plan", plan.as_str());
+            }
             CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
             CheckpointsError::Broken(_) => Kind::Internal,
             CheckpointsError::Full(_) => Kind::StorageFull,

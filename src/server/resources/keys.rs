@@ -9,6 +9,8 @@ use crate::http::query::Parameter;
 
 static CA: Parameter =
     Parameter::flag("ca", "Also replace the certificate authority of the API. All clients then need the new one.");
+static FORCE: Parameter =
+    Parameter::flag("force", "Replace the key even if that locks out members that are off or cut off.");
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/invite", "invite", invite)
@@ -25,12 +27,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .without_data()
         .description(
-            "Replaces the cluster key on all reachable members. Needs a quorum. Earlier join strings stop working. The \
-             answer names the members that missed the rotation.",
+            "Replaces the cluster key on all members. Needs a quorum. Earlier join strings stop working. Refuses if a \
+             member would miss the rotation, unless `force` is set. The answer then names these members.",
         )
-        .takes(&[&CA])
+        .takes(&[&CA, &FORCE])
         .problems_of(&[OF_QUORUMS])
-        .problems(&[Kind::WrongState, Kind::Behind, Kind::Storage, Kind::ShuttingDown]);
+        .problems(&[Kind::WrongState, Kind::NeedsForce, Kind::Behind, Kind::Storage, Kind::ShuttingDown]);
 }
 
 async fn invite(req: ApiRequest) -> HandlerResult<Invitation> {
@@ -42,7 +44,11 @@ async fn show(req: ApiRequest) -> HandlerResult<ClusterKey> {
 }
 
 async fn rotate(req: ApiRequest) -> HandlerResult<Rotation> {
-    let kind = if req.params.flag(&CA) { Rotate::KeyAndCa } else { Rotate::Key };
+    let kind = match (req.params.flag(&FORCE), req.params.flag(&CA)) {
+        (true, ca) => Rotate::Forced { ca },
+        (false, true) => Rotate::KeyAndCa,
+        (false, false) => Rotate::Key,
+    };
     req.wait_for_others().await?;
     Ok(req.node.keys().rotate(kind).await?)
 }
@@ -53,6 +59,9 @@ impl From<KeysError> for Problem {
             KeysError::Lock(error) => return error.into(),
             KeysError::NoKey | KeysError::NoAddress | KeysError::LockedOut | KeysError::NeedsVoters(_) => {
                 Kind::WrongState
+            }
+            KeysError::NeedsForce(ref plan) => {
+                return Self::new(Kind::NeedsForce, error.to_string()).with("plan", plan.as_str());
             }
             KeysError::NoCluster => Kind::NotReady,
             KeysError::Busy => Kind::Busy,

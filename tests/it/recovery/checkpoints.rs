@@ -48,13 +48,13 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     }
     cluster.voters(3).await;
     let [other, _] = create(&cluster[1], false).await;
-    create(&cluster[0], false).await;
+    let [oldest, _] = create(&cluster[0], false).await;
     let [full, _] = create(&cluster[0], true).await;
     cluster.nodes[2].kill();
     cluster[1].http.put("notes/a", json!({ "n": 1 })).await.ok();
     let last = cluster[0].cli(&["checkpoint", "create", "--json", "--wait=2s"]).await.json();
     assert_eq!((&last["missing"], &last["parent"]), (&json!(["node-2"]), &json!(full)));
-    assert_eq!(json!(ids(&cluster[1]).await), json!([last["id"], full, other]));
+    assert_eq!(json!(ids(&cluster[1]).await), json!([last["id"], full, oldest, other]));
     cluster.nodes[..2].iter_mut().for_each(Node::kill);
 
     cluster.restart(2).await;
@@ -75,7 +75,7 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     eventually("the restored document", async || second.http.get("/v1/docs/notes/a").await.status, |s| *s == 200).await;
 
     let [id, file] = create(&first, false).await;
-    assert_eq!(json!(ids(&first).await), json!([id, last["id"], full, other]));
+    assert_eq!(json!(ids(&first).await), json!([id, last["id"], full, oldest, other]));
     let unclear = restoring(&cluster, "third", &shared).refused().await;
     assert!(unclear.failed(2).contains(&file) && unclear.stderr.contains(last["file"].as_str().unwrap()));
 
@@ -143,12 +143,38 @@ async fn forget_keeps_chains_whole_and_one_checkpoint_intact() {
     forget(&["../node.key"]).await.failed(4);
     forget(&[]).await.failed(2);
     damage(&create(node, true).await[1]);
-    forget(&["--keep-last=1"]).await.failed(5);
+    forget(&["--manual", "--keep-last=1"]).await.failed(5);
     let [last, _] = create(node, true).await;
-    assert_eq!(forget(&["--keep-last=0", "--dry-run"]).await.ok().lines().count(), 3);
+    assert_eq!(forget(&["--keep-last=0"]).await.ok(), "", "a rule spares the manual checkpoints");
+    assert_eq!(forget(&["--manual", "--keep-last=0", "--dry-run"]).await.ok().lines().count(), 3);
     assert_eq!(ids(node).await.len(), 4);
-    forget(&["--keep-last=0"]).await.ok();
+    forget(&["--manual", "--keep-last=0"]).await.ok();
     assert_eq!(ids(node).await, [last]);
+}
+
+#[tokio::test]
+async fn the_checkpoints_of_another_node_are_deleted_only_with_force() {
+    let mut cluster = Cluster::empty().await;
+    let shared = format!("--checkpoint-to={}/shared", cluster.dir().display());
+    for _ in 0..2 {
+        cluster.launch(cluster.next("sled").with(&shared).with("--checkpoint-every=off")).await;
+    }
+    cluster.all_joined().await;
+    let mut all = Vec::new();
+    for node in [0, 1, 0, 1] {
+        all.insert(0, create(&cluster[node], true).await[0].clone());
+    }
+    let node = &cluster[0];
+    let rule = ["checkpoint", "rm", "--manual", "--keep-last=1"];
+    for args in [&rule[..], &["checkpoint", "rm", &all[2]]] {
+        let refused = node.cli(args).await;
+        assert!(refused.failed(2).contains("node-1") && refused.stderr.contains("--force"), "{refused:?}");
+    }
+    node.http.post("/v1/checkpoints/forget", json!({ "ids": [all[2]] })).await.refused(409, "needs-force");
+    assert_eq!(node.cli(&[&rule[..], &["--dry-run"]].concat()).await.ok().lines().count(), 2);
+    assert_eq!(ids(node).await, all);
+    node.cli(&[&rule[..], &["--force"]].concat()).await.ok();
+    assert_eq!(ids(node).await, all[..2]);
 }
 
 #[tokio::test]
@@ -236,10 +262,11 @@ async fn a_lost_cluster_is_restored_from_s3() {
         "--keep-daily=0",
     ];
     let mut node = flags.into_iter().fold(with_s3(cluster.next("sled")), Launch::with).start().await;
-    create(&node, true).await;
+    let [first, _] = create(&node, true).await;
     let [full, full_url] = create(&node, true).await;
     node.http.put("notes/a", json!({ "n": 1 })).await.ok();
     let [last, last_url] = create(&node, false).await;
+    node.cli(&["checkpoint", "rm", &first]).await.ok();
     assert_eq!(ids(&node).await, [last, full]);
     node.http.get("/v1/checkpoints/cp-1-a").await.refused(404, "not-found");
     node.kill();

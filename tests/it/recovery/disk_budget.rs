@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Launch, eventually, files};
 
@@ -17,30 +17,41 @@ fn fill_to(dir: &Path, percent: f64, name: &str) {
 }
 
 #[tokio::test]
-async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
+async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest_or_a_manual_one() {
     let cluster = Cluster::empty().await;
     let mut node = cluster.next("redb").with("--disk-budget=64MiB").start().await;
     let dir = node.launch.data_dir.clone();
     let bytes =
         |part: &str| files::below(&dir.join(part)).iter().flat_map(fs::metadata).map(|it| it.len()).sum::<u64>();
     let noise = String::from_iter((0..25_000).map(|_| format!("{:016x}", rand::random::<u64>())));
-    let mut ids = Vec::new();
     for n in 0..24 {
         node.http.put("notes/a", json!({ "text": format!("{n}{noise}") })).await.ok();
-        if n % 8 == 7 {
-            ids.push(node.http.post("/v1/checkpoints", json!({ "full": true })).await.ok()["id"].clone());
-        }
+    }
+    let mut ids = vec![node.http.post("/v1/checkpoints", json!({})).await.ok()["id"].clone()];
+    let http = node.http.clone();
+    let full_ones = async || {
+        let all = http.get("/v1/checkpoints").await.ok()["items"].as_array().unwrap().clone();
+        Vec::from_iter(all.iter().rev().filter(|view| view["parent"] == Value::Null).map(|view| view["id"].clone()))
+    };
+    // The first scheduled checkpoint after a start is a full one.
+    node.launch.more.push("--checkpoint-every=1s".to_owned());
+    for _ in 0..2 {
+        node.stop().await;
+        node.restart().await;
+        eventually("a scheduled checkpoint", &full_ones, |now| now.len() > ids.len()).await;
+        ids = full_ones().await;
     }
     node.stop().await;
+    node.launch.more.pop();
     node.restart().await;
     assert!(bytes("history") > 8 << 20);
-    let checkpoints = async || node.http.get("/v1/checkpoints").await.ok()["items"].as_array().unwrap().len();
 
     fill_to(&dir, 78.0, "first");
     eventually("less history", async || bytes("history"), |bytes| *bytes < 4 << 20).await;
-    assert_eq!(checkpoints().await, 3);
+    assert_eq!(full_ones().await, ids);
     fill_to(&dir, 90.0, "second");
-    eventually("fewer checkpoints", &checkpoints, |count| *count == 1).await;
+    ids.remove(1);
+    eventually("fewer checkpoints", &full_ones, |now| *now == ids).await;
     node.http.put("notes/b", json!({})).await.ok();
 
     fill_to(&dir, 105.0, "third");
@@ -51,7 +62,9 @@ async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
     node.cli(&["worker", "drain", "ash"]).await.ok();
     assert_eq!(node.http.get("/readyz").await.json()["serves_reads"], true);
     assert_eq!(node.http.metric_where("folkmoot_bottleneck", "disk").await, 1.0);
-    node.cli(&["checkpoint", "verify", ids[2].as_str().unwrap()]).await.ok();
+    for id in &ids {
+        node.cli(&["checkpoint", "verify", id.as_str().unwrap()]).await.ok();
+    }
     fs::remove_file(dir.join("third")).unwrap();
     eventually("an accepted write", async || put().await.status, |status| *status < 300).await;
 }

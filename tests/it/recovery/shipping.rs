@@ -236,17 +236,16 @@ async fn a_lost_destination_raises_an_alert_and_is_filled_again() {
 }
 
 #[tokio::test]
-async fn a_deleted_full_checkpoint_is_replaced_after_the_next_change() {
+async fn changes_are_shipped_after_a_manual_checkpoint_and_do_not_need_it() {
     let cluster = Cluster::empty().await;
     let dir = cluster.dir().join("backups");
-    let node = shipping(cluster.next("sled"), &dir).start().await;
-    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"].is_object()).await;
-    let full = node.http.post("/v1/checkpoints", json!({ "full": true })).await.ok();
-    node.http.post("/v1/checkpoints", json!({})).await.ok();
-    fs::remove_file(full["file"].as_str().unwrap()).unwrap();
-    node.http.put("notes/a", json!({})).await.ok();
-    let verify = async || run(&["checkpoint", "verify", dir.to_str().unwrap()], LIMIT).await.stdout;
-    eventually("a new checkpoint", verify, |said| said.starts_with("intact")).await;
+    let mut node = shipping(cluster.next("sled"), &dir).start().await;
+    put_and_ship(&node, &dir, "notes/before").await;
+    let manual = node.cli(&["checkpoint", "create"]).await;
+    put_and_ship(&node, &dir, "notes/after").await;
+    node.cli(&["checkpoint", "rm", manual.ok().trim()]).await.ok();
+    node.kill();
+    assert_eq!(restoring(&cluster, "new", &dir).start().await.http.list("notes").await.len(), 2);
 }
 
 #[tokio::test]

@@ -35,6 +35,12 @@ pub enum KeysError {
     /// These permanent members did not answer, so the key stays.
     #[error("the key was not rotated, because these members did not answer: {}", .0.join(", "))]
     WouldMiss(Vec<String>),
+    /// The rotation would lock members out, and the caller has not accepted that. The text names them.
+    #[error(
+        "{0}. Nothing was changed. To go ahead, set `force`, or use `Rotate::Forced` in Rust (see \"Commands that ask\" in \
+         CHANGELOG.md)"
+    )]
+    NeedsForce(String),
     /// These voters would not get the new key, and the others are no majority. So the key stays.
     #[error(
         "the key was not rotated, because the cluster would have no quorum without these voters: {}. Bring back the \
@@ -57,7 +63,9 @@ pub enum KeysError {
 impl Classified for KeysError {
     fn error_kind(&self) -> ErrorKind {
         match self {
-            Self::NoKey | Self::NoAddress | Self::LockedOut | Self::NeedsVoters(_) => ErrorKind::WrongState,
+            Self::NoKey | Self::NoAddress | Self::LockedOut | Self::NeedsForce(_) | Self::NeedsVoters(_) => {
+                ErrorKind::WrongState
+            }
             Self::NoCluster | Self::Busy => ErrorKind::Unavailable,
             Self::WouldMiss(_) => ErrorKind::NoQuorum,
             Self::Storage(_) => ErrorKind::Storage,

@@ -47,10 +47,15 @@ const ANSWER_WAIT: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Rotate {
-    /// Replace only the key.
+    /// Replace only the key. Keep the old one if any member would miss the new one.
     Key,
-    /// Also replace the CA seed. Clients then no longer trust the API, until they get the new CA.
+    /// Like `Key`, and also replace the CA seed. Clients then no longer trust the API, until they get the new CA.
     KeyAndCa,
+    /// Replace the key, even if that locks out the members that are off or cut off.
+    Forced {
+        /// Also replace the CA seed.
+        ca: bool,
+    },
     /// Do not give the new key to the named node. Keep the old key if a permanent member would miss the new one.
     Without(NodeId),
     /// Do not give the new key to the named node, and replace the key even if other members miss the new one.
@@ -58,10 +63,14 @@ pub enum Rotate {
 }
 
 impl Rotate {
+    fn replaces_ca(self) -> bool {
+        matches!(self, Self::KeyAndCa | Self::Forced { ca: true })
+    }
+
     /// The node that must not get the new key.
     fn excluded(self) -> Option<NodeId> {
         match self {
-            Self::Key | Self::KeyAndCa => None,
+            Self::Key | Self::KeyAndCa | Self::Forced { .. } => None,
             Self::Without(node) | Self::LockOut(node) => Some(node),
         }
     }
@@ -120,7 +129,8 @@ impl MembershipHandle {
 
 impl Keys {
     /// Replaces the cluster key on all members. Links between members stay open, and all other connections are closed.
-    /// Earlier join strings stop working. A member that misses the rotation needs a new join string.
+    /// Earlier join strings stop working. A member that misses the rotation needs a new join string, so `kind` says
+    /// whether any may.
     pub async fn rotate(&self, kind: Rotate) -> Result<Rotation, Error> {
         Ok(self.replace_key(kind).await?)
     }
@@ -151,7 +161,10 @@ impl Keys {
 
     async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
         let members = self.members(kind);
-        let unreachable = self.node.read_replica(|replica| replica.membership().unreachable().to_vec());
+        let mut unreachable = self.node.read_replica(|replica| replica.membership().unreachable().to_vec());
+        // The key can take a detour to a member that only this node cannot reach.
+        let reached = self.reached(&unreachable);
+        unreachable.retain(|node| !reached.contains(node));
         self.check_may_miss(kind, &unreachable)?;
         let (mut id, mut lacking) = self.offer(kind, &members).await?;
         self.check_may_miss(kind, &lacking)?;
@@ -189,7 +202,7 @@ impl Keys {
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> KeyGeneration {
         let own = self.distributor.ring.read().keys().last().map_or(0, |key| key.number);
         let number = own.max(self.distributor.gossip.lock().number_max()).saturating_add(1);
-        let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { ca_seed(self) };
+        let ca_seed = if kind.replaces_ca() { Secret::random() } else { ca_seed(self) };
         KeyGeneration { number, recipients, ..KeyGeneration::generate(ca_seed) }
     }
 
@@ -203,7 +216,7 @@ impl Keys {
         let missed_ephemeral = sorted_member_names(&replica, ephemeral);
         drop(replica);
         tracing::info!(number = id.number, ?missed, "rotated the cluster key");
-        let ca_replaced = kind == Rotate::KeyAndCa;
+        let ca_replaced = kind.replaces_ca();
         Rotation { number: id.number, fingerprint: id.fingerprint(), ca_replaced, missed, missed_ephemeral }
     }
 
@@ -232,14 +245,30 @@ impl Keys {
         members.iter().filter(lacks).copied().collect()
     }
 
-    /// Fails if this kind of rotation must not leave one of these members behind. An ephemeral member never holds up a
-    /// rotation, because one that does not answer has usually ended.
+    /// Fails if this kind of rotation must not leave one of these members behind.
     fn check_may_miss(&self, kind: Rotate, nodes: &[NodeId]) -> Result<(), KeysError> {
-        let Rotate::Without(excluded) = kind else { return Ok(()) };
         let replica = self.node.inner.replica.read();
-        let permanent = nodes.iter().copied().filter(|node| *node != excluded && !replica.members().is_ephemeral(node));
-        let names = sorted_member_names(&replica, permanent);
-        if names.is_empty() { Ok(()) } else { Err(KeysError::WouldMiss(names)) }
+        let nodes = nodes.iter().copied();
+        match kind {
+            Rotate::Forced { .. } | Rotate::LockOut(_) => Ok(()),
+            Rotate::Key | Rotate::KeyAndCa => {
+                let names = sorted_member_names(&replica, nodes.chain(expired_permanent_members(&replica)));
+                if names.is_empty() {
+                    return Ok(());
+                }
+                Err(KeysError::NeedsForce(format!(
+                    "this would lock out the members that do not answer, until you give them a new join string: {}",
+                    names.join(", ")
+                )))
+            }
+            // The old key would let the evicted host back in. So a member that has probably ended for good, because it
+            // is ephemeral or has expired, does not hold up this rotation.
+            Rotate::Without(excluded) => {
+                let permanent = nodes.filter(|node| *node != excluded && !replica.members().is_ephemeral(node));
+                let names = sorted_member_names(&replica, permanent);
+                if names.is_empty() { Ok(()) } else { Err(KeysError::WouldMiss(names)) }
+            }
+        }
     }
 
     /// Fails if the cluster would have no quorum without the nodes that do not get the key.

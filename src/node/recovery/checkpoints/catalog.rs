@@ -3,6 +3,10 @@
 //!
 //! An id is `cp-<milliseconds>-<series>`. A *series* is the checkpoints of one node in one cluster, so nodes that share
 //! a destination never use the same name. A *chain* is a full checkpoint and the incremental ones that build on it.
+//!
+//! The id of a *manual* checkpoint, which somebody has asked for, has more digits after its series. They differ from
+//! one checkpoint to the next. So version 0.5 takes each for the newest checkpoint of an unknown node, which it lists
+//! and restores, but never prunes.
 
 use folkmoot_contract::CheckpointView;
 use folkmoot_core::clock::{ClusterId, NodeId};
@@ -24,6 +28,29 @@ pub(super) const CHANGES_SUFFIX: &str = ".changes";
 /// The maximum number of checkpoints in a chain: four hours of the default schedule.
 pub(super) const CHAIN_FILES_MAX: usize = 48;
 pub(super) const REQUESTS_AT_ONCE: usize = 16;
+const SERIES_DIGITS: usize = 12;
+const MANUAL_DIGITS: usize = 6;
+
+/// Why a checkpoint was written. A chain never mixes the two, so that neither holds on to the files of the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    Schedule,
+    Manual,
+}
+
+impl Origin {
+    pub fn of(id: &str) -> Self {
+        let digits = id.rsplit('-').next().map_or(0, str::len);
+        if digits == SERIES_DIGITS + MANUAL_DIGITS { Self::Manual } else { Self::Schedule }
+    }
+
+    pub fn new_id(self, ms: u64, series: &str) -> String {
+        match self {
+            Self::Schedule => new_id(ms, series),
+            Self::Manual => format!("{}{:0MANUAL_DIGITS$x}", new_id(ms, series), ms % (1 << (4 * MANUAL_DIGITS))),
+        }
+    }
+}
 
 /// True if the text has the form of a checkpoint's id. Such a text is safe as the name of a file.
 pub fn is_checkpoint_id(text: &str) -> bool {
@@ -34,7 +61,7 @@ pub fn is_checkpoint_id(text: &str) -> bool {
 pub(super) fn parse_id(id: &str) -> Option<(u64, &str)> {
     let (ms, series) = id.strip_prefix("cp-")?.split_once('-')?;
     let is_valid = id.len() <= 64 && !series.is_empty() && series.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid.then_some((ms.parse().ok()?, series))
+    is_valid.then_some((ms.parse().ok()?, series.get(..SERIES_DIGITS).unwrap_or(series)))
 }
 
 /// Ids sort by their time.
@@ -43,7 +70,7 @@ pub(super) fn new_id(ms: u64, series: &str) -> String {
 }
 
 pub(super) fn series_id(cluster: ClusterId, node: NodeId) -> String {
-    format!("{:012x}", xxh3_64(format!("{cluster}{node}").as_bytes()) >> 16)
+    format!("{:0SERIES_DIGITS$x}", xxh3_64(format!("{cluster}{node}").as_bytes()) >> 16)
 }
 
 pub(super) fn series_of(id: &str) -> &str {
@@ -95,7 +122,7 @@ impl Destination {
             Err(error) => error.to_string(),
         };
         let unreadable = Some(reason);
-        Ok((CheckpointView { id, file, bytes, encrypted, needs_key, unreadable, ..CheckpointView::default() }, None))
+        Ok((CheckpointView { bytes, encrypted, needs_key, unreadable, ..view_of_name(id, file) }, None))
     }
 
     /// Reads several headers. Skips the files that their node has deleted in the meantime. A file that cannot
@@ -107,12 +134,7 @@ impl Destination {
                 match view {
                     Err(CheckpointsError::NotFound(_)) => {}
                     Err(CheckpointsError::Io { place: file, cause, .. }) => {
-                        views.push(CheckpointView {
-                            id: id.clone(),
-                            file,
-                            unreadable: Some(cause),
-                            ..Default::default()
-                        });
+                        views.push(CheckpointView { unreadable: Some(cause), ..view_of_name(id.clone(), file) });
                     }
                     view => views.push(view?),
                 }
@@ -154,20 +176,11 @@ pub(super) fn view_of(header: CheckpointHeader, file: String, bytes: u64) -> Che
     let CheckpointHeader { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
     let cluster = header.cluster.to_string();
     let quorum = header.quorum;
-    CheckpointView {
-        id,
-        file,
-        bytes,
-        parent,
-        cluster,
-        node,
-        at,
-        documents,
-        changed,
-        quorum,
-        missing,
-        ..CheckpointView::default()
-    }
+    CheckpointView { bytes, parent, cluster, node, at, documents, changed, quorum, missing, ..view_of_name(id, file) }
+}
+
+fn view_of_name(id: String, file: String) -> CheckpointView {
+    CheckpointView { manual: Origin::of(&id) == Origin::Manual, id, file, ..CheckpointView::default() }
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ pub enum CheckpointsError {
     /// The request is unsafe, or the node has no destination.
     #[error("{0}")]
     Refused(String),
+    /// The request would delete checkpoints of other nodes, and does not have `force`. The text says which.
+    #[error("{0}. Nothing was changed. To go ahead, set `force` (see \"Commands that ask\" in CHANGELOG.md)")]
+    NeedsForce(String),
     /// A file is damaged, has a newer format, or lacks its parent.
     #[error("{0}")]
     Unusable(String),
@@ -61,9 +64,11 @@ impl Classified for CheckpointsError {
         match self {
             Self::NotFound(_) => ErrorKind::NotFound,
             Self::NotReady(_) => ErrorKind::Unavailable,
-            Self::Refused(_) | Self::Location(_) | Self::NeedsKey(_) | Self::OlderEncryption(_) => {
-                ErrorKind::WrongState
-            }
+            Self::Refused(_)
+            | Self::NeedsForce(_)
+            | Self::Location(_)
+            | Self::NeedsKey(_)
+            | Self::OlderEncryption(_) => ErrorKind::WrongState,
             Self::Unusable(_) => ErrorKind::Invalid,
             Self::Full(_) | Self::ReadOnly(_) | Self::NoAnswer(_) | Self::Io { .. } => ErrorKind::Storage,
             Self::Broken(_) => ErrorKind::Stopped,

@@ -11,11 +11,11 @@ use folkmoot_core::engine::checkpoint::{CheckpointChain, CheckpointHeader};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::{CheckpointAge, Condition};
 
-use super::catalog::{not_found_error, series_of};
+use super::catalog::{Origin, not_found_error, series_of};
 use super::error::{CheckpointsError, Result};
 use super::reader::{ChainReader, Export};
 use super::retention::expired_ids;
-use super::writer::{CheckpointWriter, OwnCheckpoints};
+use super::writer::{CheckpointWriter, OwnCheckpoints, checkpoint_series};
 use crate::data::DataNode;
 use crate::data::read::paginate;
 use crate::runtime::metrics::{counter, gauge};
@@ -43,6 +43,9 @@ impl Checkpoints {
 
     /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
     /// `wait`. The result names the members that did not answer.
+    ///
+    /// The checkpoint stays until somebody [deletes](Self::forget) it. Unless it is `full`, it may build on the last one
+    /// that this method has written.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView, Error> {
         let node = self.node.clone();
         let writer = self.writer()?.clone();
@@ -50,9 +53,10 @@ impl Checkpoints {
         writer.check_can_checkpoint(&node)?;
         let mut series = writer.series.clone().lock_owned().await;
         if full {
-            series.chain = None;
+            *series.chain_of(Origin::Manual) = None;
         }
-        Ok(self.node.run_to_completion(async move { writer.create(&node, &mut series, Some(wait)).await }).await?)
+        let create = async move { writer.create(&node, &mut series, Origin::Manual, Some(wait)).await };
+        Ok(self.node.run_to_completion(create).await?)
     }
 
     /// Lists checkpoints, the newest first. The page starts after the id `after`.
@@ -95,13 +99,16 @@ impl Checkpoints {
         let checked = check.await;
         if matches!(checked, Err(CheckpointsError::Unusable(_))) && series.files.iter().any(|own| own.id == id) {
             // Later files must not build on the damage.
-            series.chain = None;
-            writer.shipping.on_lost_checkpoint();
+            *series.chain_of(Origin::of(id)) = None;
+            if !view.manual {
+                writer.shipping.on_lost_checkpoint();
+            }
         }
         checked.map(|(header, reading)| (view, reading, header))
     }
 
-    /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint.
+    /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint. Without
+    /// `force`, it also refuses to delete those of other nodes.
     pub async fn forget(&self, request: &ForgetCheckpoints) -> Result<ForgottenCheckpoints, Error> {
         let writer = self.writer()?;
         let mut series = writer.series.lock().await;
@@ -111,6 +118,9 @@ impl Checkpoints {
         let (gone, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|view| chosen.contains(&view.id));
         if !gone.is_empty() {
             self.check_kept_suffice(&kept, &cluster, &chosen, &mut series).await?;
+        }
+        if !request.force && !request.dry_run {
+            check_all_are_own(&gone, &checkpoint_series(&self.node)?)?;
         }
         let bytes = gone.iter().map(|view| view.bytes).sum();
         let ids: Vec<String> = gone.into_iter().map(|view| view.id).collect();
@@ -208,7 +218,7 @@ impl Checkpoints {
         all
     }
 
-    fn writer(&self) -> Result<&Arc<CheckpointWriter>> {
+    pub(super) fn writer(&self) -> Result<&Arc<CheckpointWriter>> {
         let reason = "this node has no place for checkpoints: start it with a data directory or a destination";
         self.writer.as_ref().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
     }
@@ -222,9 +232,29 @@ fn ids_to_forget(all: &[CheckpointView], cluster: &str, request: &ForgetCheckpoi
     }
     let Some(keep) = request.keep else { return Ok(chosen) };
     let mut by_series: BTreeMap<&str, Vec<CheckpointView>> = BTreeMap::new();
-    for view in all.iter().filter(|view| view.cluster == cluster || view.unreadable.is_some()) {
+    let of_cluster = all.iter().filter(|view| view.cluster == cluster || view.unreadable.is_some());
+    for view in of_cluster.filter(|view| view.manual == request.manual) {
         by_series.entry(series_of(&view.id)).or_default().push(view.clone());
     }
     chosen.extend(by_series.values().flat_map(|series| expired_ids(series, &series[0].id, keep)));
     Ok(chosen)
+}
+
+/// In a shared destination, the checkpoints of another node may be the only copy of a lost host or cluster.
+fn check_all_are_own(gone: &[CheckpointView], own_series: &str) -> Result<()> {
+    let foreign = Vec::from_iter(gone.iter().filter(|view| series_of(&view.id) != own_series));
+    if foreign.is_empty() {
+        return Ok(());
+    }
+    let writer_of = |view: &&CheckpointView| match view.unreadable {
+        Some(_) => "an unknown node".to_owned(),
+        None => format!("{} of cluster {:.6}", view.node, view.cluster),
+    };
+    let writers = Vec::from_iter(BTreeSet::from_iter(foreign.iter().map(writer_of)));
+    Err(CheckpointsError::NeedsForce(format!(
+        "this would delete checkpoints of other nodes, {} of {} in all: those of {}",
+        foreign.len(),
+        gone.len(),
+        writers.join(", ")
+    )))
 }

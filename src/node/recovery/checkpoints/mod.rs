@@ -20,7 +20,7 @@
 //!
 //! No checkpoint gets its final name before it was read back and verified, and none changes afterwards. No file is in
 //! memory as a whole. Unless an operator asks for it, a node never deletes the checkpoints of another node or cluster,
-//! except for the old ones of members that have left its cluster.
+//! except for the old ones of members that have left its cluster. It never deletes a manual checkpoint by itself.
 
 mod capture;
 mod catalog;

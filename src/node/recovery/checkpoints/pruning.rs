@@ -1,5 +1,6 @@
 //! Deletes old checkpoints, and the incremental files of changes that build on them. Files go when the retention rule
-//! no longer keeps them, when disk space is short, or some time after their member has left the cluster.
+//! no longer keeps them, when disk space is short, or some time after their member has left the cluster. None of
+//! this applies to manual checkpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +9,7 @@ use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 use folkmoot_core::clock::Slot;
 use folkmoot_fleet::wall_clock::plausible_ms;
 
-use super::catalog::{CHANGES_SUFFIX, VERIFIED_SUFFIX, ids_in, parse_id, series_id, series_of};
+use super::catalog::{CHANGES_SUFFIX, Origin, VERIFIED_SUFFIX, ids_in, parse_id, series_id, series_of};
 use super::error::{CheckpointsError, Result};
 use super::retention::{DAY_MS, HOUR_MS, expired_ids};
 use super::writer::{CheckpointWriter, OwnCheckpoints};
@@ -24,10 +25,11 @@ const RECENT_INCARNATIONS: usize = 4_096;
 impl CheckpointWriter {
     /// Shipped changes stay as long as their checkpoint is one of the last `keep.last`.
     pub(super) async fn apply_retention(&self, series: &mut OwnCheckpoints, latest: &str) -> Result<()> {
+        let scheduled = series.scheduled();
         let needed = self.shipping.oldest_needed();
-        let in_use = needed.map_or(0, |needed| series.files.partition_point(|view| view.id >= needed));
+        let in_use = needed.map_or(0, |needed| scheduled.partition_point(|view| view.id >= needed));
         let keep = KeepCheckpoints { last: self.keep.last.max(in_use).max(1), ..self.keep };
-        if let Some(oldest) = series.files.get(keep.last - 1).filter(|_| !series.changes.is_empty()) {
+        if let Some(oldest) = scheduled.get(keep.last - 1).filter(|_| !series.changes.is_empty()) {
             let mut kept = series.changes.partition_point(|id| *id > oldest.id);
             // While a checkpoint is written, changes still build on the one before it.
             while let Some(id) = series.changes[..kept].last()
@@ -38,7 +40,7 @@ impl CheckpointWriter {
             }
             self.destination.delete_changes(&series.changes[kept..]).await?;
         }
-        let expired = expired_ids(&series.files, latest, keep);
+        let expired = expired_ids(&scheduled, latest, keep);
         series.files.retain(|view| !expired.contains(&view.id));
         self.delete(&expired).await
     }
@@ -68,6 +70,7 @@ impl CheckpointWriter {
         let listing = self.destination.list("").await?;
         let mut changes = ids_in(&listing, CHANGES_SUFFIX);
         let mut files = ids_in(&listing, VERIFIED_SUFFIX);
+        files.retain(|id| Origin::of(id) == Origin::Schedule);
         let now_ms = latest.at.min(plausible_ms(&node.inner.replica.read(), node.now()));
         let is_young = |(ms, series): &(u64, &str)| kept_ms.get(*series).is_some_and(|kept| ms + kept > now_ms);
         let ids = changes.iter().chain(&files).filter_map(|id| parse_id(id));
@@ -124,10 +127,10 @@ impl CheckpointWriter {
     /// deletions. The newest checkpoint always stays, so only a new one can free its space.
     async fn replace_large(&self, node: &DataNode, series: &mut OwnCheckpoints) {
         let state_bytes = node.inner.replica.read().state().bytes() as u64;
-        let newest_full = series.files.iter().find(|view| view.parent.is_none());
+        let newest_full = series.scheduled().into_iter().find(|view| view.parent.is_none());
         if self.every.is_some() && newest_full.is_some_and(|view| view.bytes > 2 * state_bytes) {
             series.chain = None;
-            if self.create(node, series, None).await.is_ok() {
+            if self.create(node, series, Origin::Schedule, None).await.is_ok() {
                 self.delete_while_space_is_short(node, series).await;
             }
         }
@@ -148,7 +151,7 @@ impl CheckpointWriter {
     /// Deletes old checkpoints while space is short. Those that every retention rule keeps stay.
     async fn delete_while_space_is_short(&self, node: &DataNode, series: &mut OwnCheckpoints) {
         let Some(latest) = self.health.lock().last.as_ref().map(|last| last.id.clone()) else { return };
-        let mut old = expired_ids(&series.files, &latest, KeepCheckpoints::default());
+        let mut old = expired_ids(&series.scheduled(), &latest, KeepCheckpoints::default());
         while let Some(oldest) = old.iter().rposition(|id| series.files.iter().all(|it| it.parent.as_ref() != Some(id)))
             && block_in_place(|| node.inner.disk_budget.space()).is_some_and(|space| space.spare_bytes < 0)
         {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::capture::{ClusterSurvey, is_caught_up_with_quorum};
-use super::catalog::{CHANGES_SUFFIX, file_name, ids_in, new_id, parse_id, series_id, series_of};
+use super::catalog::{CHANGES_SUFFIX, Origin, file_name, ids_in, new_id, parse_id, series_id, series_of};
 use super::destination::FileListing;
 use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
@@ -261,7 +261,7 @@ impl Shipper<'_> {
     async fn ship_once(&self, parent: &CheckpointMark, observed: &ReplicaObservation) -> Result<()> {
         // A survey of the voters would take too long. The documents have the decided fields a moment later.
         let answers = ClusterSurvey { registers: None, quorum: observed.quorum, missing: observed.missing.clone() };
-        let mut snapshot = self.writer.take_snapshot(self.node, answers, Some(parent))?;
+        let mut snapshot = self.writer.take_snapshot(self.node, answers, Origin::Schedule, Some(parent))?;
         if snapshot.header.parent.is_none() {
             self.writer.shipping.on_lost_checkpoint();
             return Ok(());

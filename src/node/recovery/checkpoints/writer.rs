@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::capture::{ClusterSurvey, SavedBaseline, is_caught_up_with_quorum, survey_cluster};
 use super::catalog::{
-    CHAIN_FILES_MAX, CHANGES_SUFFIX, PARTIAL_SUFFIX, VERIFIED_SUFFIX, file_name, ids_in, new_id, parse_id, series_id,
+    CHAIN_FILES_MAX, CHANGES_SUFFIX, Origin, PARTIAL_SUFFIX, VERIFIED_SUFFIX, file_name, ids_in, parse_id, series_id,
     series_of,
 };
 use super::destination::{Destination, FileListing, FileMetadata, TEMPORARY_SUFFIX};
@@ -52,7 +52,7 @@ pub struct Schedule {
     /// directory, the changes between them are shipped there within a second. With `None`, the node writes checkpoints
     /// only on demand, and ships nothing.
     pub every: Option<Duration>,
-    /// The checkpoints that stay when the node deletes old ones.
+    /// The scheduled checkpoints that stay when the node deletes old ones. Manual ones always stay.
     pub keep: KeepCheckpoints,
 }
 
@@ -90,9 +90,11 @@ pub(super) struct OwnCheckpoints {
     pub files: Vec<CheckpointView>,
     /// The ids of the files of shipped changes, the newest first.
     pub changes: Vec<String>,
-    /// `None` if the next checkpoint must be full.
+    /// `None` if the next scheduled checkpoint must be full.
     pub chain: Option<CurrentChain>,
-    /// `None` if the state has changed since the last checkpoint of this process.
+    /// `None` if the next manual checkpoint must be full.
+    manual_chain: Option<CurrentChain>,
+    /// `None` if the state has changed since the last scheduled checkpoint of this process.
     saved: Option<SavedBaseline>,
 }
 
@@ -273,7 +275,7 @@ impl CheckpointWriter {
             let is_voter = node.read_replica(|replica| replica.consensus().is_voter(&node.id()));
             let wait = (is_voter || !self.is_local).then_some(MEMBERS_WAIT);
             let mut retry = Duration::from_secs(1);
-            while self.create(node, &mut *self.series.lock().await, wait).await.is_err() {
+            while self.create(node, &mut *self.series.lock().await, Origin::Schedule, wait).await.is_err() {
                 tokio::time::sleep(retry.min(every)).await;
                 retry = RETRY_AFTER.min(2 * retry);
             }
@@ -321,12 +323,13 @@ impl CheckpointWriter {
         &self,
         node: &DataNode,
         series: &mut OwnCheckpoints,
+        origin: Origin,
         wait: Option<Duration>,
     ) -> Result<CheckpointView> {
         let started = Instant::now();
-        let mut written = self.write(node, series, wait).await;
+        let mut written = self.write(node, series, origin, wait).await;
         if matches!(written, Err(CheckpointsError::Full(_))) && self.make_room(node, series).await {
-            written = self.write(node, series, wait).await;
+            written = self.write(node, series, origin, wait).await;
         }
         let view = written.inspect_err(|error| self.on_failure(error))?;
         self.on_verified(&view, started);
@@ -343,6 +346,7 @@ impl CheckpointWriter {
         &self,
         node: &DataNode,
         series: &mut OwnCheckpoints,
+        origin: Origin,
         wait: Option<Duration>,
     ) -> Result<CheckpointView> {
         let started = Instant::now();
@@ -355,7 +359,8 @@ impl CheckpointWriter {
         // This comes before the snapshot, so that no change in between is missed.
         let mut saved = SavedBaseline::default();
         saved.update_if_changed(node)?;
-        let snapshot = self.take_snapshot(node, answers, series.chain.as_ref().map(|chain| &chain.last))?;
+        let chain = series.chain_of(origin);
+        let snapshot = self.take_snapshot(node, answers, origin, chain.as_ref().map(|chain| &chain.last))?;
         self.check_can_checkpoint(node)?;
         let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes() as u64));
         let stored = self.store(node, snapshot, started).await;
@@ -367,11 +372,13 @@ impl CheckpointWriter {
             _ => {}
         }
         let view = stored?;
-        series.saved = Some(saved);
-        let chain = series.chain.take().filter(|_| view.parent.is_some());
-        series.chain =
-            chain.unwrap_or_else(|| CurrentChain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
-        self.shipping.on_checkpoint(mark, view.parent.is_none());
+        let continued = chain.take().filter(|_| view.parent.is_some());
+        *chain = continued.unwrap_or_else(|| CurrentChain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
+        // The schedule and the shipper must not rely on a manual checkpoint, because it may be deleted at any time.
+        if origin == Origin::Schedule {
+            series.saved = Some(saved);
+            self.shipping.on_checkpoint(mark, view.parent.is_none());
+        }
         Ok(view)
     }
 
@@ -381,13 +388,14 @@ impl CheckpointWriter {
         &self,
         node: &DataNode,
         answers: ClusterSurvey,
+        origin: Origin,
         since: Option<&CheckpointMark>,
     ) -> Result<CheckpointSnapshot> {
         let series = checkpoint_series(node)?;
         let mut next_ms = self.next_ms.lock();
         let mut snapshot = answers.take_snapshot(node, since)?;
         let ms = snapshot.header.at_ms.max(*next_ms);
-        snapshot.header.id = new_id(ms, &series);
+        snapshot.header.id = origin.new_id(ms, &series);
         *next_ms = ms.saturating_add(1);
         Ok(snapshot)
     }
@@ -456,6 +464,7 @@ impl CheckpointWriter {
         if series.chain.take_if(|chain| !chain.matches_listing(&listing)).is_some() {
             tracing::warn!("a file in the chain of checkpoints is missing or has changed; the next checkpoint is full");
         }
+        series.manual_chain.take_if(|chain| !chain.matches_listing(&listing));
         series.changes = ids_in(&listing, CHANGES_SUFFIX);
         series.changes.retain(|id| series_of(id) == own);
         let mut ids = ids_in(&listing, VERIFIED_SUFFIX);
@@ -500,6 +509,18 @@ impl CheckpointWriter {
 }
 
 impl OwnCheckpoints {
+    pub fn chain_of(&mut self, origin: Origin) -> &mut Option<CurrentChain> {
+        match origin {
+            Origin::Schedule => &mut self.chain,
+            Origin::Manual => &mut self.manual_chain,
+        }
+    }
+
+    /// The only checkpoints that the node may delete by itself, the newest first.
+    pub fn scheduled(&self) -> Vec<CheckpointView> {
+        self.files.iter().filter(|view| !view.manual).cloned().collect()
+    }
+
     fn has(&self, id: &str) -> bool {
         self.files.binary_search_by(|view| id.cmp(&view.id)).is_ok()
     }

@@ -12,7 +12,8 @@ const COLUMNS = {
     if (checkpoint.needs_key) return badge('needs_key', 'warn');
     return badge(checkpoint.quorum && !checkpoint.missing.length ? 'complete' : 'incomplete');
   },
-  Kind: ({ parent, encrypted }) => `${parent ? 'incremental' : 'full'}${encrypted ? ', encrypted' : ''}`,
+  Kind: ({ parent, manual, encrypted }) =>
+    `${parent ? 'incremental' : 'full'}${manual ? ', manual' : ''}${encrypted ? ', encrypted' : ''}`,
   Documents: ({ documents }) => number(documents),
   Size: (checkpoint) => bytes(checkpoint.bytes),
 };

@@ -35,7 +35,8 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
         }
     };
     let rotate = async {
-        let both = tokio::join!(cluster[0].cli(&["keys", "rotate"]), cluster[1].cli(&["keys", "rotate"]));
+        let forced = ["keys", "rotate", "--force"];
+        let both = tokio::join!(cluster[0].cli(&forced), cluster[1].cli(&forced));
         is_done.set(true);
         both.0.ok().to_owned() + both.1.ok()
     };
@@ -207,6 +208,23 @@ async fn keyed_with(members: &[&[&str]]) -> Cluster {
     cluster
 }
 
+#[tokio::test]
+async fn a_rotation_locks_out_no_absent_member_without_force() {
+    let mut cluster = keyed_with(&[&["--vote=off"], &["--ephemeral"]]).await;
+    cluster.nodes[1..].iter_mut().for_each(Node::kill);
+    sees_down(&cluster[0], 2).await;
+    let node = &cluster[0];
+    let before = node.http.get("/v1/keys").await.ok();
+    for args in [&["keys", "rotate"][..], &["keys", "rotate", "--ca"]] {
+        let refused = node.cli(args).await;
+        assert!(refused.failed(2).contains("node-1, node-2") && refused.stderr.contains("--force"), "{refused:?}");
+    }
+    assert!(node.http.post("/v1/keys/rotate", Value::Null).await.refused(409, "needs-force").contains("node-1"));
+    assert_eq!(node.http.get("/v1/keys").await.ok(), before);
+    let forced = node.cli(&["keys", "rotate", "--ca", "--force", "--json"]).await.json();
+    assert_eq!((&forced["missed"], &forced["ca_replaced"]), (&json!(["node-1", "node-2"]), &json!(true)));
+}
+
 /// Checks that a new write of the first node does not reach this node.
 async fn gets_no_more_data(cluster: &Cluster, node: usize) {
     cluster[node].logs("the cluster key was rotated").await;
@@ -258,6 +276,7 @@ async fn an_eviction_rotates_the_key_beside_an_ended_ephemeral_host_and_names_an
     assert_eq!(key_number(&cluster[0]).await, 2);
     let unlisted = cluster[0].cli(&["members", "rm", "node-2", "--yes", "--force"]).await;
     assert!(unlisted.stderr.contains("run `folkmoot keys rotate --ca`"), "{unlisted:?}");
+    assert!(cluster[0].cli(&["keys", "rotate"]).await.failed(2).contains("node-2"), "an expired member may return");
 }
 
 #[tokio::test]
