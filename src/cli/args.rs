@@ -147,7 +147,7 @@ enum Command {
 pub fn main() -> ExitCode {
     huge_pages::suspend();
     folkmoot_terminal::local::set_setting_keys(crate::settings::keys());
-    let program = Cli::command();
+    let program = flags::with_checked_paths(Cli::command());
     let arguments = flags::move_behind_command(&program, std::env::args_os());
     let texts = || Vec::from_iter(arguments.iter().map(|argument| argument.to_string_lossy().into_owned()));
     let is_node = arguments.get(1).is_some_and(|command| command == "run");

@@ -1,16 +1,17 @@
-//! Reads a node's settings from flags, `FOLKMOOT_*` variables, `folkmoot.toml` and defaults, in this order of priority.
+//! Reads a node's settings from flags, `FOLKMOOT_*` variables, a named file and defaults, in this order of priority.
 //!
 //! The source of each value is recorded. Error messages and `config show --origin` show this source. Unknown keys are
 //! errors, so that the user notices a misspelt key.
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_contract::has_secret;
 use folkmoot_core::document::toml::check_toml;
+use folkmoot_node::store::location::{self, Base, unwrapped};
+use folkmoot_node::store::permissions;
 use folkmoot_node::{JoinSetting, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::local::{
-    CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path, variable,
-};
+use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, data_dir_default, named_config, variable};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -31,7 +32,13 @@ const OTHER_VARIABLES: [&str; 8] = [
     folkmoot_lab::chaos::NODE_VARIABLE,
 ];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
-const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
+const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT_"];
+/// For these settings, a script that has lost a value would start an empty node or a second cluster, or leave the data
+/// open or without a backup. Each setting of a group can stand in for the others.
+const NEVER_EMPTY: [&[&str]; 5] =
+    [&["data_dir"], &["join", "join_file"], &["allow"], &["encryption_key_file"], &["checkpoint_to"]];
+/// A name with this many slips, as in `FOLKMOT_DATADIR`, was still meant as one of our variables.
+const SLIPS_MAX: usize = 2;
 /// A name is suggested from this similarity on. It allows one slip in a name of three letters, such as `API`.
 const SIMILARITY_MIN: f64 = 0.6;
 
@@ -44,15 +51,31 @@ pub struct Config {
 
 /// Reads the settings from all sources.
 pub fn load(flags: Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<Config, Error> {
-    let [file, variables] = read_sources(&flags, file, ignored_variable)?;
-    resolve(defaults(&host_name(), &data_dir_default()), file, variables, flags)
+    let mut variables = environment();
+    variables.retain(|(name, _)| Some(name.as_str()) != ignored_variable);
+    let sources = [read_file(file)?, from_variables(&variables)?, flags];
+    check_empty_variables(&variables, &sources)?;
+    let defaults = defaults(&host_name(), &data_dir_in(&sources)?);
+    let [file, variables, flags] = sources;
+    resolve(defaults, file, variables, flags)
 }
 
 /// The data directory of a node without flags. Unlike [`load`], this opens none of the files that the settings name.
 pub fn data_dir() -> Result<PathBuf, Error> {
-    let [file, variables] = read_sources(&Layer::new(), None, None)?;
-    let given = variables.get("data_dir").or(file.get("data_dir"));
-    Ok(given.and_then(|given| given.texts.first()).map_or_else(data_dir_default, PathBuf::from))
+    data_dir_in(&[read_file(None)?, from_variables(&environment())?])
+}
+
+fn data_dir_in(sources: &[Layer]) -> Result<PathBuf, Error> {
+    let Some(Given { texts, origin, base }) = sources.iter().rev().find_map(|source| source.get("data_dir")) else {
+        return Some(data_dir_default()).filter(|dir| dir.is_absolute()).ok_or_else(|| {
+            Error::Usage(
+                "the default data directory needs HOME. Set it, or name a directory with --data-dir or \
+                 FOLKMOOT_DATA_DIR. See \"Check the paths\" in CHANGELOG.md"
+                    .to_owned(),
+            )
+        });
+    };
+    location::path(texts.concat(), base).map_err(|cause| Error::Usage(format!("{origin}: data_dir: {cause}")))
 }
 
 /// True if the sources of a `run` with these arguments set `log_format` to `json`. Unlike [`load`], this ignores all
@@ -65,45 +88,61 @@ pub fn asks_for_json_log(arguments: &[String]) -> bool {
         })
     };
     let in_file = || {
-        let text = match flag("--config").or_else(|| variable("FOLKMOOT_CONFIG")) {
-            // A pipe has already been read, and opening it again could block.
-            Some(path) => Path::new(&path).is_file().then(|| std::fs::read_to_string(&path))?,
-            None => read_default_config().ok()?,
-        };
+        let path = location::path(flag("--config").or_else(|| variable("FOLKMOOT_CONFIG"))?, &Base::WorkingDir).ok()?;
+        // A pipe has already been read, and opening it again could block.
+        let text = path.is_file().then(|| std::fs::read_to_string(&path))?;
         // The file may be malformed elsewhere, so each line is parsed alone.
         text.ok()?.lines().find_map(|line| from_file(Path::new(""), line).ok()?.remove("log_format")?.texts.pop())
     };
     let format = flag("--log-format").or_else(|| variable("FOLKMOOT_LOG_FORMAT")).or_else(in_file);
-    format.as_deref() == Some("json")
+    format.as_deref().map(unwrapped) == Some("json")
 }
 
-/// The settings in the file, and those in the variables.
-fn read_sources(flags: &Layer, file: Option<&Path>, ignored_variable: Option<&str>) -> Result<[Layer; 2], Error> {
-    let mut variables = environment();
-    variables.retain(|(name, _)| Some(name.as_str()) != ignored_variable);
-    let named = match file {
-        Some(file) => Some(file.to_owned()),
+/// Fails if the working directory has a settings file that the user has not named. It may have come with a cloned
+/// repository, and could open the user's data to strangers. To ignore it would start another node than its author means.
+pub fn check_working_dir() -> Result<(), Error> {
+    if named_config()?.is_some() || std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_err() {
+        return Ok(());
+    }
+    Err(Error::Usage(format!(
+        "the working directory has a {CONFIG_FILE_DEFAULT}, which is used only if you name it, because a stranger may \
+         have written it. If you trust the file, add `--config {CONFIG_FILE_DEFAULT}`, or set FOLKMOOT_CONFIG to its \
+         absolute path, as `folkmoot mcp` needs. To do without it, set FOLKMOOT_CONFIG=/dev/null. See \"Name the \
+         settings file\" in CHANGELOG.md"
+    )))
+}
+
+/// The settings in the file that `flag` or `FOLKMOOT_CONFIG` names.
+fn read_file(flag: Option<&Path>) -> Result<Layer, Error> {
+    let named = match flag {
+        Some(path) => Some(path.to_owned()),
         None => named_config()?.map(PathBuf::from),
     };
-    let (path, text) = match named.as_deref() {
-        Some(path) => (path, std::fs::read_to_string(path)),
-        None => (Path::new(CONFIG_FILE_DEFAULT), read_default_config()?),
-    };
-    let file = match text {
-        Ok(text) => from_file(path, &text)?,
-        Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Layer::new(),
-        Err(error) => return Err(Error::Usage(format!("cannot read {}: {error}", path.display()))),
-    };
-    let of_variables = from_variables(&variables)?;
-    // A relative path in a named file must not create a second node in another directory.
-    for key in ["data_dir", "socket"] {
-        let is_used = named.is_some() && !flags.contains_key(key) && !of_variables.contains_key(key);
-        let text = file.get(key).and_then(|given| given.texts.first()).filter(|_| is_used);
-        if let Some(text) = text.filter(|text| key != "socket" || socket_path(Some(text), path).is_some()) {
-            check_node_path(Path::new(text), Some(path))?;
+    let Some(path) = named else { return check_working_dir().map(|()| Layer::new()) };
+    let unusable = |error| Error::Usage(format!("cannot read the settings in {}: {error}", path.display()));
+    let file = permissions::open(&path).map_err(unusable)?;
+    let layer = from_file(&path, &std::io::read_to_string(&file).map_err(unusable)?)?;
+    let is_secret = |key: &str, text: &str| has_secret(text) || key == "embeddings" && text.contains('@');
+    if layer.iter().any(|(key, given)| given.texts.iter().any(|text| is_secret(key, text))) {
+        permissions::check_secret(&file, &path).map_err(unusable)?;
+    }
+    Ok(layer)
+}
+
+/// Fails if an empty variable would leave one of [`NEVER_EMPTY`] at its default.
+fn check_empty_variables(variables: &[(String, String)], sources: &[Layer]) -> Result<(), Error> {
+    for group in NEVER_EMPTY {
+        if sources.iter().any(|source| group.iter().any(|key| source.contains_key(key))) {
+            continue;
+        }
+        if let Some((name, _)) = variables.iter().find(|(name, _)| group.iter().any(|key| variable_of(key) == *name)) {
+            return Err(Error::Usage(format!(
+                "${name} is set, but empty: give it a value, or unset it to get the default. See \"Check the \
+                 variables\" in CHANGELOG.md"
+            )));
         }
     }
-    Ok([file, of_variables])
+    Ok(())
 }
 
 /// Merges the sources. A later source overrides an earlier one.
@@ -131,7 +170,7 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
     };
     let given = |&Setting { key, default, .. }: &Setting| {
         let texts = default.map(str::to_owned).or_else(|| of_host(key)).into_iter().collect();
-        (key, Given { texts, origin: String::from("default") })
+        (key, Given { texts, origin: String::from("default"), base: Base::WorkingDir })
     };
     SETTINGS.iter().map(given).collect()
 }
@@ -140,21 +179,37 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
 pub fn from_variables(variables: &[(String, String)]) -> Result<Layer, Error> {
     let mut layer = Layer::new();
     for (name, value) in meant_as_settings(variables) {
-        let Some(key) = known(&name[VARIABLE_PREFIX.len()..].to_ascii_lowercase()) else {
+        let Some(key) = keys().find(|key| variable_of(key) == *name) else {
             let advice = suggestion(name).unwrap_or_else(known_keys);
-            return Err(Error::Usage(format!("${name} is not a setting; {advice}")));
+            return Err(Error::Usage(format!("${} is not a setting; {advice}", name.escape_debug())));
         };
+        if key == "check_commands" && has_comma_in_argument(value) {
+            return Err(Error::Usage(format!(
+                "${name}: a comma after `=` may be a part of a command. Put such a command into a settings file. If \
+                 the comma separates two commands, put a space after it"
+            )));
+        }
         let texts = if is_list(key) { split(value) } else { vec![value.clone()] };
-        layer.insert(key, Given { texts, origin: format!("${name}") });
+        if !texts.is_empty() {
+            layer.insert(key, Given { texts, origin: format!("${name}"), base: Base::None });
+        }
     }
     Ok(layer)
 }
 
-/// The variables of this process, as far as they are text.
+/// True for `db=probe --with a=1,b=2`, whose end would be taken for a command with the name `b`.
+fn has_comma_in_argument(commands: &str) -> bool {
+    let items: Vec<&str> = commands.split(',').collect();
+    items.windows(2).any(|pair| {
+        let line = pair[0].split_once('=').map_or("", |(_, line)| line);
+        line.rsplit(' ').next().is_some_and(|word| word.contains('=')) && pair[1].starts_with(|c| c != ' ')
+    })
+}
+
+/// The variables of this process. A byte that is not UTF-8 becomes a character that no path may have.
 pub fn environment() -> Vec<(String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect()
+    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect()
 }
 
 /// A warning for each `FOLKMOOT_*` variable that this program does not know. A command that ignores a misspelled
@@ -171,10 +226,23 @@ pub fn warnings_about(variables: &[(String, String)]) -> Vec<String> {
 /// The `FOLKMOOT_*` variables that have a value, and no other use.
 fn meant_as_settings(variables: &[(String, String)]) -> impl Iterator<Item = &(String, String)> {
     variables.iter().filter(|(name, value)| {
-        let has_other_use = FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-            || OTHER_VARIABLES.iter().chain(&super::job::VARIABLES).any(|other| other == name);
-        name.starts_with(VARIABLE_PREFIX) && !value.is_empty() && !has_other_use
+        let is_of_kubernetes = FOREIGN_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+            || name == "FOLKMOOT_PORT" && value.contains("://");
+        let has_other_use = OTHER_VARIABLES.iter().chain(&super::job::VARIABLES).any(|other| other == name);
+        let is_ours = name.starts_with(VARIABLE_PREFIX) || has_misspelt_prefix(name);
+        is_ours && !unwrapped(value).is_empty() && !is_of_kubernetes && !has_other_use
     })
+}
+
+/// True for `FOLKMOT_API` and `folkmoot_api`, and for a name that follows a byte order mark. A name such as
+/// `_FOLKMOOT_API` was changed on purpose.
+fn has_misspelt_prefix(name: &str) -> bool {
+    let name = name.trim_start_matches([' ', '\u{feff}']).to_ascii_uppercase();
+    name.starts_with('F') && all_variables().any(|known| strsim::damerau_levenshtein(&name, &known) <= SLIPS_MAX)
+}
+
+fn all_variables() -> impl Iterator<Item = String> {
+    keys().map(variable_of).chain(OTHER_VARIABLES.map(String::from))
 }
 
 fn variable_of(key: &str) -> String {
@@ -183,9 +251,11 @@ fn variable_of(key: &str) -> String {
 
 /// Names the variable that is most similar to `name`, unless all are far from it.
 fn suggestion(name: &str) -> Option<String> {
-    let bare = |name: &str| name.trim_start_matches(VARIABLE_PREFIX).to_ascii_uppercase();
-    let all = keys().map(variable_of).chain(OTHER_VARIABLES.map(String::from));
-    let rated = all.map(|other| (strsim::normalized_damerau_levenshtein(&bare(name), &bare(&other)), other));
+    // The prefix would make any two names similar. A misspelt one must stay, because its end is not known.
+    let prefix = if name.starts_with(VARIABLE_PREFIX) { VARIABLE_PREFIX } else { "" };
+    let bare = |name: &str| name.strip_prefix(prefix).unwrap_or(name).to_ascii_uppercase();
+    let rated =
+        all_variables().map(|other| (strsim::normalized_damerau_levenshtein(&bare(name), &bare(&other)), other));
     let (similarity, meant) = rated.max_by(|a, b| a.0.total_cmp(&b.0))?;
     (similarity >= SIMILARITY_MIN).then(|| format!("did you mean ${meant}?"))
 }
@@ -209,7 +279,7 @@ pub fn from_file(path: &Path, text: &str) -> Result<Layer, Error> {
         if matches!(value.get_ref(), DeValue::Array(_)) && !is_list(known) {
             return Err(wrong(at, format!("{known}: give one value, not a list")));
         }
-        layer.insert(known, Given { texts, origin: origin(at) });
+        layer.insert(known, Given { texts, origin: origin(at), base: Base::File(path.to_owned()) });
     }
     Ok(layer)
 }
@@ -240,7 +310,7 @@ fn is_list(key: &str) -> bool {
 }
 
 fn split(value: &str) -> Vec<String> {
-    value.split(',').map(str::trim).filter(|part| !part.is_empty()).map(str::to_owned).collect()
+    unwrapped(value).split(',').map(unwrapped).filter(|part| !part.is_empty()).map(str::to_owned).collect()
 }
 
 fn line_of(text: &str, at: usize) -> usize {
@@ -268,7 +338,8 @@ mod tests {
     #[test]
     fn the_order_of_priority_is_flag_variable_file_default() {
         let file = "store = \"redb\"\nname = \"from-file\"\nlog = \"warn\"\n";
-        let flags = Layer::from([("store", Given { texts: vec!["memory".into()], origin: "--store".into() })]);
+        let flag = Given { texts: vec!["memory".into()], origin: "--store".into(), base: Base::WorkingDir };
+        let flags = Layer::from([("store", flag)]);
         let config = config(file, &[("FOLKMOOT_STORE", "sled"), ("FOLKMOOT_NAME", "from-env")], flags).unwrap();
         assert_eq!(config.settings.store.name(), "memory");
         assert_eq!(config.settings.name, "from-env");
@@ -318,12 +389,16 @@ mod tests {
             ("FOLKMOOT_api", "did you mean $FOLKMOOT_API?"),
             ("FOLKMOOT_DATADIR", "did you mean $FOLKMOOT_DATA_DIR?"),
             ("FOLKMOOT_CONNECTION", "did you mean $FOLKMOOT_CONNECT?"),
+            ("FOLKMOT_DATA_DIR", "did you mean $FOLKMOOT_DATA_DIR?"),
+            ("folkmoot_join", "did you mean $FOLKMOOT_JOIN?"),
+            ("\u{feff}FOLKMOOT_API", "did you mean $FOLKMOOT_API?"),
             ("FOLKMOOT_XYZZY", "rename it if it is your own"),
         ] {
             let said = warnings(name);
             assert!(said.contains(name) && said.ends_with(advice) && !said.contains("s3cret"), "{said}");
         }
-        let others = ["FOLKMOOT_API", "FOLKMOOT_TOKEN", "FOLKMOOT_NODE", "FOLKMOOT_SERVICE_NAME", "HOME"];
+        let others =
+            ["FOLKMOOT_API", "FOLKMOOT_TOKEN", "FOLKMOOT_NODE", "FOLKMOOT_SERVICE_NAME", "HOME", "_FOLKMOOT_API"];
         for name in others.into_iter().chain(crate::job::VARIABLES) {
             assert_eq!(warnings(name), "");
         }

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use folkmoot_node::RunError;
 use folkmoot_node::secret::Secret;
+use folkmoot_node::store::location::{self, Base};
 use folkmoot_node::store::{Cipher, DataDir, durable};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::variable;
@@ -37,8 +38,12 @@ pub struct EncryptionKeyArg {
 
 impl EncryptionKeyArg {
     pub fn read(&self) -> Result<Option<Secret>, Error> {
-        let file = self.encryption_key_file.clone().or_else(|| variable(FILE_VARIABLE));
-        find(file.as_deref().map(key_path).transpose().map_err(Error::Usage)?.as_deref())
+        let file = match (&self.encryption_key_file, variable(FILE_VARIABLE)) {
+            (Some(text), _) => key_path(text, &Base::WorkingDir),
+            (None, Some(text)) => key_path(&text, &Base::None).map_err(|cause| format!("${FILE_VARIABLE}: {cause}")),
+            (None, None) => return find(None),
+        };
+        find(Some(&file.map_err(Error::Usage)?))
     }
 }
 
@@ -49,13 +54,12 @@ pub fn node_key(settings: &NodeSettings) -> Result<Option<Secret>, Error> {
 }
 
 /// Parses the path of a key file. Refuses a key in its place, because paths appear in messages.
-pub fn key_path(text: &str) -> Result<PathBuf, String> {
-    let looks_like_key = text.trim().len() >= 32 && text.bytes().filter(|byte| !byte.is_ascii_hexdigit()).count() <= 2;
-    match text {
-        "" => Err("the path of the key file is empty".to_owned()),
-        _ if looks_like_key => Err(format!("give the path of a key file, not the key. Put a key into ${KEY_VARIABLE}")),
-        _ => Ok(text.into()),
+pub fn key_path(text: &str, base: &Base) -> Result<PathBuf, String> {
+    let bare = location::unwrapped(text);
+    if bare.len() >= 32 && bare.bytes().filter(|byte| !byte.is_ascii_hexdigit()).count() <= 2 {
+        return Err(format!("give the path of a key file, not the key. Put a key into ${KEY_VARIABLE}"));
     }
+    location::path(text, base)
 }
 
 /// Reads the key from the file or from the variable. Without both, it uses the systemd credential if there is one.
@@ -110,7 +114,7 @@ pub struct NewKeyArgs {
 }
 
 pub fn new_key(args: &NewKeyArgs, output: Output) -> Result<(), Error> {
-    let file = key_path(&args.file).map_err(Error::Usage)?;
+    let file = key_path(&args.file, &Base::WorkingDir).map_err(Error::Usage)?;
     let shown = file.display();
     write_new(&file).map_err(|error| Error::Usage(format!("cannot create {shown}: {error}; name another file")))?;
     output.say(format!(
@@ -148,7 +152,7 @@ pub struct ChangeKeyArgs {
 
 pub fn change_key(args: &ChangeKeyArgs, output: Output) -> Result<(), Error> {
     let settings = args.settings.load()?.settings;
-    let file = key_path(&args.new_file).map_err(Error::Usage)?;
+    let file = key_path(&args.new_file, &Base::WorkingDir).map_err(Error::Usage)?;
     let dir = &settings.data_dir;
     refuse_inside(dir, &file)?;
     let missing = || Error::Usage(format!("give the current key with --encryption-key-file or ${KEY_VARIABLE}"));

@@ -1,10 +1,15 @@
-//! Lets the connection flags stand anywhere on the command line.
+//! What holds for the arguments of all commands: the place of the connection flags, and the meaning of a path.
 //!
-//! They cannot be global options of clap, because `run` and `doctor` have an `--api` of their own.
+//! The connection flags can stand anywhere on the command line. They cannot be global options of clap, because `run`
+//! and `doctor` have an `--api` of their own.
 
+use std::any::TypeId;
 use std::ffi::OsString;
+use std::path::PathBuf;
 
-use clap::Command;
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::{Arg, Command};
+use folkmoot_node::store::location::{self, Base};
 
 /// The flags of [`ApiArg`](folkmoot_terminal::api::ApiArg). Each takes one value.
 pub const CONNECTION: [&str; 3] = ["--api", "--connect-file", "--ca-file"];
@@ -30,6 +35,20 @@ pub fn move_behind_command(mut command: &Command, arguments: impl Iterator<Item 
         }
     }
     names.into_iter().chain(flags).chain(rest).collect()
+}
+
+/// Makes each argument of the type `PathBuf` a [`location::path`]. A shell leaves the `~` in `--dir=~/a`, for example.
+pub fn with_checked_paths(command: Command) -> Command {
+    command.mut_args(check_if_path).mut_subcommands(with_checked_paths)
+}
+
+fn check_if_path(argument: Arg) -> Arg {
+    if argument.get_value_parser().type_id() != TypeId::of::<PathBuf>() {
+        return argument;
+    }
+    // A file that exists can have any name.
+    let parse = |path: PathBuf| if path.exists() { Ok(path) } else { location::path(path, &Base::WorkingDir) };
+    argument.value_parser(PathBufValueParser::new().try_map(parse))
 }
 
 /// True if the arguments have `--json`, even if the parser refuses them. What follows `--` is the command of a user.

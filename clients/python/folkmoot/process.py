@@ -305,8 +305,10 @@ def _variables(join: Sequence[str]) -> dict[str, str]:
     """The variables of this program may describe another node, and systemd must not take the node for this program."""
     foreign = {name for name in os.environ if name.startswith("FOLKMOOT_")} - {"FOLKMOOT_ENCRYPTION_KEY"}
     variables = {name: value for name, value in os.environ.items() if name not in foreign and name != "NOTIFY_SOCKET"}
-    # Other users can read the arguments of a process, so the join string is a variable.
-    return variables | {"FOLKMOOT_CONFIG": os.devnull, "FOLKMOOT_JOIN": ",".join(join)}
+    if join:
+        # Other users can read the arguments of a process, so the join string is a variable.
+        variables["FOLKMOOT_JOIN"] = ",".join(join)
+    return variables | {"FOLKMOOT_CONFIG": os.devnull}
 
 
 def _defaults(path: str, variables: Mapping[str, str], kept: Any, join: Sequence[str], file: Any) -> dict[str, Any]:

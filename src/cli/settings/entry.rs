@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_contract::has_secret;
+use folkmoot_node::store::location::{Base, unwrapped};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::on_off;
 
@@ -43,6 +44,8 @@ pub(super) use settings;
 pub struct Given {
     pub texts: Vec<String>,
     pub origin: String,
+    /// Where a relative path in this source begins.
+    pub base: Base,
 }
 
 /// Does not print the values, because one may be a secret.
@@ -79,7 +82,15 @@ pub enum Shape {
     Switch,
 }
 
-type Parser<V> = fn(&str) -> Result<V, String>;
+type TextParser<V> = fn(&str) -> Result<V, String>;
+type PathParser<V> = fn(&str, &Base) -> Result<V, String>;
+
+enum Parser<V> {
+    /// Gets the text without the spaces and quotes around it.
+    Text(TextParser<V>),
+    /// Gets the text as it was written, because a file may have exactly this name.
+    Path(PathParser<V>),
+}
 
 /// A setting of the type `T`. Each of its texts is parsed as a `V`.
 pub struct SettingEntry<V, T> {
@@ -90,21 +101,29 @@ pub struct SettingEntry<V, T> {
 }
 
 /// A setting that always has a value. It needs a default.
-pub const fn one<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, V> {
-    SettingEntry::new(Shape::Single, value_name, parse, |mut values| values.pop())
+pub const fn one<V>(value_name: &'static str, parse: TextParser<V>) -> SettingEntry<V, V> {
+    SettingEntry::new(Shape::Single, value_name, Parser::Text(parse), |mut values| values.pop())
 }
 
-pub const fn optional<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, Option<V>> {
-    SettingEntry::new(Shape::Single, value_name, parse, |mut values| Some(values.pop()))
+pub const fn optional<V>(value_name: &'static str, parse: TextParser<V>) -> SettingEntry<V, Option<V>> {
+    SettingEntry::new(Shape::Single, value_name, Parser::Text(parse), |mut values| Some(values.pop()))
 }
 
-pub const fn list<V>(value_name: &'static str, parse: Parser<V>) -> SettingEntry<V, Vec<V>> {
-    SettingEntry::new(Shape::List, value_name, parse, Some)
+pub const fn one_path<V>(value_name: &'static str, parse: PathParser<V>) -> SettingEntry<V, V> {
+    SettingEntry::new(Shape::Single, value_name, Parser::Path(parse), |mut values| values.pop())
+}
+
+pub const fn optional_path<V>(value_name: &'static str, parse: PathParser<V>) -> SettingEntry<V, Option<V>> {
+    SettingEntry::new(Shape::Single, value_name, Parser::Path(parse), |mut values| Some(values.pop()))
+}
+
+pub const fn list<V>(value_name: &'static str, parse: TextParser<V>) -> SettingEntry<V, Vec<V>> {
+    SettingEntry::new(Shape::List, value_name, Parser::Text(parse), Some)
 }
 
 /// A setting that is off by default. Its flag turns it on.
 pub const fn switch() -> SettingEntry<bool, bool> {
-    SettingEntry::new(Shape::Switch, "", on_off, |mut values| values.pop()).default("off")
+    SettingEntry::new(Shape::Switch, "", Parser::Text(on_off), |mut values| values.pop()).default("off")
 }
 
 impl<V, T> SettingEntry<V, T> {
@@ -142,10 +161,13 @@ impl<V, T> SettingEntry<V, T> {
     /// Parses each value of the setting. An error names the source of the value.
     pub fn read(&self, key: &str, given: &Layer) -> Result<T, Error> {
         let missing = || Error::Usage(format!("{key}: give one value"));
-        let Given { texts, origin } = given.get(key).ok_or_else(missing)?;
-        let parse = |text: &String| match self.refuses_secrets && has_secret(text) {
-            true => Err("this setting takes no secret. If the value is a join string, give it to --join".to_owned()),
-            false => (self.parse)(text),
+        let Given { texts, origin, base } = given.get(key).ok_or_else(missing)?;
+        let parse = |text: &String| match self.parse {
+            _ if self.refuses_secrets && has_secret(text) => {
+                Err("this setting takes no secret. If the value is a join string, give it to --join".to_owned())
+            }
+            Parser::Text(parse) => parse(unwrapped(text)),
+            Parser::Path(parse) => parse(text, base),
         };
         let values = texts.iter().map(parse).collect::<Result<_, _>>();
         (self.collect)(values.map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")))?).ok_or_else(missing)

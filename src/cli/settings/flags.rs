@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use folkmoot_node::net::parse_peer_address;
+use folkmoot_node::store::location::Base;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
 
@@ -18,8 +19,8 @@ use crate::{config, secrets};
 pub struct SettingArgs {
     #[command(flatten)]
     flags: Flags,
-    /// Read settings from this file [default: the absolute path in $FOLKMOOT_CONFIG, or folkmoot.toml in the working
-    /// directory if it exists]
+    /// Read settings from this file. Relative paths in it begin at its directory [default: the absolute path in
+    /// $FOLKMOOT_CONFIG]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -56,10 +57,7 @@ impl SettingArgs {
 
     /// True if this host has a service, and the user has named no other node.
     pub fn means_service(&self) -> bool {
-        self.config.is_none()
-            && self.flags.get("data_dir").is_empty()
-            && !local::has_default_config()
-            && local::means_service()
+        self.config.is_none() && self.flags.get("data_dir").is_empty() && local::means_service()
     }
 
     /// The address of an API that the user has given, unless a flag names a data directory or a settings file.
@@ -90,7 +88,7 @@ impl SettingArgs {
     pub fn load_ignoring(&self, variable: Option<&str>, with_join: bool) -> Result<config::Config, Error> {
         let mut flags = self.flags.0.clone();
         if !with_join {
-            let ignored = |key| (key, Given { texts: Vec::new(), origin: String::from("ignored") });
+            let ignored = |key| (key, Given { texts: Vec::new(), origin: String::from("ignored"), base: Base::None });
             flags.extend(["join", "join_file"].map(ignored));
         }
         config::load(flags, self.config.as_deref(), variable)
@@ -107,7 +105,7 @@ impl Flags {
     }
 
     fn set(&mut self, key: &'static str, texts: Vec<String>) {
-        self.0.insert(key, Given { texts, origin: format!("--{}", flag_name(key)) });
+        self.0.insert(key, Given { texts, origin: format!("--{}", flag_name(key)), base: Base::WorkingDir });
     }
 }
 

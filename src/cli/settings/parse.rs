@@ -12,9 +12,9 @@ use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::TTL_MAX;
 use folkmoot_node::LoopbackTrust;
 use folkmoot_node::net::parse_listen_address;
+use folkmoot_node::store::location::{self, Base};
 use folkmoot_terminal::local::on_off;
 use serde::Serialize;
-use tracing_subscriber::filter::Targets;
 
 /// A value, and the text that `config show` prints for it.
 #[derive(Debug, Clone, Serialize)]
@@ -31,18 +31,16 @@ pub fn displayed<T: FromStr<Err: Display> + Display>(text: &str) -> Result<Parse
     Ok(Parsed { text: value.to_string(), value })
 }
 
-/// A path, or a word or a URL in its place.
-pub fn location(text: &str) -> Result<String, String> {
-    path(text).map(|_| text.to_owned())
+pub fn path(text: &str, base: &Base) -> Result<PathBuf, String> {
+    location::path(text, base)
 }
 
-pub fn path(text: &str) -> Result<PathBuf, String> {
-    if text.is_empty() { Err(String::from("the path is empty")) } else { Ok(PathBuf::from(text)) }
-}
-
-/// The error does not quote the text, because it may be a private key.
-pub fn pem_path(text: &str) -> Result<PathBuf, String> {
-    if text.contains("-----") { Err(String::from("give the path of a PEM file, not its content")) } else { path(text) }
+/// The error does not quote a text that may be a private key.
+pub fn pem_path(text: &str, base: &Base) -> Result<PathBuf, String> {
+    if text.contains("-----") {
+        return Err(String::from("give the path of a PEM file, not its content"));
+    }
+    path(text, base)
 }
 
 const NAME_BYTES_MAX: usize = 128;
@@ -53,11 +51,13 @@ pub fn name(text: &str) -> Result<String, String> {
     if text.len() > NAME_BYTES_MAX || text.contains(is_bad) || ["", ".", ".."].contains(&text) {
         return Err(format!("`{text}` is not a valid name: use 1 to {NAME_BYTES_MAX} bytes without spaces and `/`"));
     }
+    location::check_text(text)?;
     Ok(text.to_owned())
 }
 
 pub fn region(text: &str) -> Result<String, String> {
-    if text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
+    location::check_text(text)?;
+    if text.len() > NAME_BYTES_MAX {
         return Err(format!("`{text}` is not a valid region: use at most {NAME_BYTES_MAX} bytes"));
     }
     Ok(text.to_owned())
@@ -105,6 +105,10 @@ pub fn listen(text: &str) -> Result<String, String> {
 }
 
 pub fn advertise(text: &str) -> Result<String, String> {
+    // Each of these words is also a valid name of a host.
+    if location::is_switch_word(text) {
+        return Err(format!("`{text}` is not an address: give one, or leave the setting out"));
+    }
     folkmoot_node::net::parse_advertised_address(text).map_err(|error| error.to_string())
 }
 
@@ -182,11 +186,6 @@ pub fn log_format(text: &str) -> Result<String, String> {
     }
 }
 
-pub fn log(text: &str) -> Result<String, String> {
-    let wrong = |error| format!("`{text}` is not a log filter ({error}); write it as info,folkmoot=debug");
-    text.parse::<Targets>().map(|_| text.to_owned()).map_err(wrong)
-}
-
 #[cfg(test)]
 mod tests {
     use folkmoot_core::clock::NodeId;
@@ -218,6 +217,7 @@ mod tests {
         assert!(displayed::<NodeId>("12D3").is_err());
         assert!(name("a b").is_err() && name("").is_err() && name("a/b").is_err() && name("worker-1.eu").is_ok());
         assert!(skew("500").is_err() && skew("2d").is_err() && skew("500ms").is_ok());
-        assert!(log("info,folkmoot=loudly").is_err() && log("info,folkmoot=debug").is_ok());
+        assert!(name("${HOSTNAME}").is_err() && name("%H").is_err() && region("eu # near").is_err());
+        assert!(advertise("auto").is_err() && advertise("h1").is_ok());
     }
 }

@@ -8,26 +8,28 @@
 //!     => the way to the node;
 //! ```
 //!
-//! In place of `one`, a setting can be `optional`, a `list` or a `switch`.
+//! In place of `one`, a setting can be `optional`, a `list` or a `switch`. A path is `one_path` or
+//! `optional_path`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use folkmoot_core::clock::{Millis, NodeId};
-use folkmoot_node::store::StoreKind;
+use folkmoot_node::store::{StoreKind, location};
 use folkmoot_node::{Builder, CheckTarget, JoinSetting, LoopbackTrust, NamedCommand};
 use folkmoot_server::ApiName;
 use folkmoot_terminal::local::on_off;
+use folkmoot_terminal::log;
 
-use super::entry::{list, one, optional, settings, switch};
+use super::entry::{list, one, one_path, optional, optional_path, settings, switch};
 use super::parse::{self, Parsed};
 use super::setup::Pass::{ToBuilder, ToDaemon, ToSetup};
 use crate::encryption::key_path;
 
 settings! {
     /// The directory for the node's key and data. It is created if it is missing.
-    data_dir: PathBuf = one("DIR", parse::path)
+    data_dir: PathBuf = one_path("DIR", parse::path)
         .default_help("`$XDG_DATA_HOME/folkmoot` or `~/.local/share/folkmoot`; for the user root, `/var/lib/folkmoot`")
         => ToBuilder(Builder::data_dir);
 
@@ -82,7 +84,7 @@ settings! {
     /// Also serve the API on this Unix socket. Commands on this host use it.
     ///
     /// `off` turns the [socket](tls.md#use-the-unix-socket) off.
-    socket: Option<String> = optional("PATH|off", parse::location)
+    socket: Option<String> = optional_path("PATH|off", location::path_or_off)
         .default_help("`api.sock` in the data directory")
         .show_none_as("<data_dir>/api.sock")
         => ToDaemon; // `daemon::run` binds it.
@@ -114,12 +116,12 @@ settings! {
     /// Use the certificate chain in this PEM file for the API. The node notices when the file changes.
     ///
     /// See [your own certificates](tls.md#use-your-own-certificates).
-    tls_cert: Option<PathBuf> = optional("FILE", parse::pem_path)
+    tls_cert: Option<PathBuf> = optional_path("FILE", parse::pem_path)
         .default_help("the node issues its own certificates")
         => ToSetup(|setup, file| setup.tls_cert = file);
 
-    /// The PEM file with the private key for --tls-cert.
-    tls_key: Option<PathBuf> = optional("FILE", parse::pem_path)
+    /// The PEM file with the private key for --tls-cert. Only its owner and its group may be able to read it.
+    tls_key: Option<PathBuf> = optional_path("FILE", parse::pem_path)
         => ToSetup(|setup, file| setup.tls_key = file);
 
     /// Join a cluster with the string that `folkmoot invite` prints. For a cluster without a key, give the address of a
@@ -131,13 +133,13 @@ settings! {
         => ToBuilder(|node, joins| joins.into_iter().map(reveal).fold(node, Builder::join));
 
     /// Read the join string from this file. Other users must not be able to read the file.
-    join_file: Option<PathBuf> = optional("FILE", parse::path)
+    join_file: Option<PathBuf> = optional_path("FILE", parse::path)
         => ToDaemon; // `config::resolve` adds the string to `join`.
 
     /// Import the libp2p swarm key of an existing cluster as its first cluster key. Ignored after a rotation.
     ///
     /// Other users must not be able to read the file. See [clusters without a key](keys.md#clusters-without-a-key).
-    psk: Option<PathBuf> = optional("FILE", parse::path)
+    psk: Option<PathBuf> = optional_path("FILE", parse::path)
         => ToSetup(|setup, file| setup.swarm_key_file = file);
 
     /// Accept connections only from the node with this id.
@@ -158,7 +160,7 @@ settings! {
     /// Give the key at every start, including the first.
     ///
     /// You cannot add [encryption](encryption.md) to an existing data directory.
-    encryption_key_file: Option<PathBuf> = optional("FILE", key_path)
+    encryption_key_file: Option<PathBuf> = optional_path("FILE", key_path)
         .default_help("the key in `$FOLKMOOT_ENCRYPTION_KEY`, the systemd credential folkmoot.key, or no encryption")
         => ToDaemon; // `encryption::node_key` reads it, because a restore needs the key before the node starts.
 
@@ -305,7 +307,7 @@ settings! {
     /// host. The changes between checkpoints are shipped there too.
     ///
     /// See [checkpoints](checkpoints.md).
-    checkpoint_to: Option<String> = optional("DIR|URL", parse::location)
+    checkpoint_to: Option<String> = optional_path("DIR|URL", location::destination)
         .default_help("`checkpoints` in the data directory")
         .show_none_as("<data_dir>/checkpoints")
         => ToSetup(|setup, place| setup.checkpoints.destination = place);
@@ -334,7 +336,7 @@ settings! {
     /// A TOML file that tunes the built-in alerts, adds your own rules, and names a webhook. See docs/cluster/alerts.md.
     ///
     /// It shows how to [tune an alert](alerts.md#tune-a-built-in-alert).
-    alerts_file: Option<PathBuf> = optional("FILE", parse::path)
+    alerts_file: Option<PathBuf> = optional_path("FILE", parse::path)
         => ToSetup(|setup, file| setup.alerts_file = file);
 
     /// An OpenAI-compatible embeddings endpoint and its model, such as `http://127.0.0.1:11434/v1#all-minilm`. The node
@@ -344,10 +346,11 @@ settings! {
     embeddings: Option<Parsed<folkmoot_node::EmbeddingsEndpoint>> = optional("URL#MODEL", parse::displayed)
         => ToBuilder(|node, endpoint| endpoint.into_iter().map(|it| it.value).fold(node, Builder::embeddings));
 
-    /// The log filter, as in info,folkmoot=debug.
+    /// The lowest level to log: off, error, warn, info, debug or trace. Modules can have their own, as in
+    /// warn,folkmoot_node::net=debug.
     ///
-    /// The log goes to stderr.
-    log: String = one("FILTER", parse::log).default("info")
+    /// If you give only modules, the others stay at `info`. The log goes to stderr.
+    log: String = one("FILTER", log::parse_filter).default("info")
         => ToDaemon; // `run::start_log` applies it.
 
     /// With `json`, each line on stderr is a JSON object, and so is the line that says that the node is ready.

@@ -33,6 +33,7 @@ use crate::runtime::startup::RunError;
 use crate::runtime::stop::{RuntimeOwner, wait_for_closed_ports};
 use crate::runtime::supervisor::TaskLifetime;
 use crate::secret::Secret;
+use crate::store::location::{self, Base};
 use crate::store::{CheckpointKeys, DataDir, StoreKind, disk_id};
 use crate::{Cache, Checkpoints, Instances, Knowledge, LoopbackTrust, Node, Services, net};
 
@@ -50,6 +51,10 @@ impl Builder {
     }
 
     async fn start_once(mut self) -> Result<Node, RunError> {
+        if let Some(dir) = &mut self.data_dir {
+            *dir = location::path(&dir, &Base::WorkingDir)
+                .map_err(|cause| RunError::Settings(format!("data_dir: {cause}")))?;
+        }
         for address in &mut self.network.listen {
             *address = net::parse_listen_address(address)?;
         }

@@ -11,4 +11,5 @@ pub mod ownership;
 pub mod packaging;
 pub mod refusal;
 pub mod secrets;
+pub mod settings;
 pub mod signals;

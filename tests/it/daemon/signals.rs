@@ -33,10 +33,10 @@ async fn sighup_reloads_the_settings_and_unused_signals_are_ignored() {
     drop(std::net::TcpStream::connect(("127.0.0.1", cluster[index].peer_port())).unwrap());
     logged(&cluster[index], "DEBUG").await;
 
-    fs::write(&file, "log = \"loudly=x\"\n").unwrap();
+    fs::write(&file, "log = \"verbose\"\n").unwrap();
     cluster[index].signal(Signal::HUP);
     logged(&cluster[index], "reload failed: no setting was changed").await;
-    cluster[index].http.put("vms/1", json!({})).await.ok();
+    cluster[index].http.put("notes/1", json!({})).await.ok();
     cluster[index].signal(Signal::QUIT);
     assert_eq!(cluster[index].ended(LIMIT).await, Some(0), "SIGQUIT shuts the node down cleanly");
 }

@@ -198,7 +198,9 @@ mod tests {
             .assert(Level::Warning, &["off"]);
         let on_nfs = Files { checkpoint_mount: Some(mount("nfs4", 2, 0)), ..files() };
         checkpoints(&config(to).settings, &on_nfs, true).assert(Level::Failure, &["ReadWritePaths=-/b"]);
-        diagnose("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
+        if !cfg!(feature = "s3") {
+            diagnose("checkpoint_to = 's3://me:pw@h/b'", None).assert(Level::Failure, &["s3://[hidden]@h/b"]);
+        }
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl NamedCommand {
 
     fn parse(text: &str, default_service: Option<&str>) -> Option<Self> {
         let (head, line) = text.split_once('=')?;
-        let words: Vec<&str> = head.split_whitespace().collect();
+        let words: Vec<&str> = head.split([' ', '\t', ',']).filter(|word| !word.is_empty()).collect();
         let (name, services) = match words[..] {
             [name] => (name, vec![default_service?.to_owned()]),
             [name, "for", _, ..] => (name, words[2..].iter().map(|word| (*word).to_owned()).collect()),

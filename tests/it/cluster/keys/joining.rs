@@ -8,6 +8,7 @@ use folkmoot_node::{JoinString, Node as Embedded, Rotate};
 use serde_json::{Value, json};
 
 use super::{invite, key_number, keyed, open, restart, secret_part};
+use crate::harness::files::write_private;
 use crate::harness::{Cluster, LIMIT, Launch, eventually, free_port, process, run, run_with_input};
 
 const USAGE: i32 = 2;
@@ -167,7 +168,7 @@ async fn no_error_and_no_setting_shows_a_join_string() {
     let dir = tempfile::tempdir().unwrap();
     let toml = dir.path().join("f.toml").display().to_string();
     let show = async |args: &[&str], text: String| {
-        fs::write(&toml, text).unwrap();
+        write_private(toml.as_ref(), text);
         let variables = [("FOLKMOOT_CONFIG", toml.as_str())];
         let ended = run_with_input(&[&["config", "show"], args].concat(), &variables, "", LIMIT).await;
         assert!(!format!("{ended:?}").contains(secret_part(&string)), "{ended:?}");
