@@ -73,7 +73,8 @@ impl Losses {
         let Self { unsent, unknown } = self;
         let text = format!(
             "the session was closed before a node confirmed all its writes: {unsent} not sent, {unknown} with an \
-             unknown outcome. To wait through an outage, call `flush` before `close`"
+             unknown outcome. To wait through an outage, call `flush` first. See \"Handle the error of `close`\" in \
+             CHANGELOG.md"
         );
         match (unsent, unknown) {
             (0, 0) => Ok(()),

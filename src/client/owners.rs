@@ -11,7 +11,7 @@ use hyper_util::client::legacy::connect::{Connection, HttpInfo};
 use tower::BoxError;
 
 const CURE: &str = "Nothing was sent, because nobody has named this address. If you trust it, name it with --api or \
-                    FOLKMOOT_API";
+                    FOLKMOOT_API. See \"Name the node of another user\" in CHANGELOG.md";
 
 /// The address belongs to the user with this id, who is not one of the accepted owners.
 #[derive(Debug, thiserror::Error)]

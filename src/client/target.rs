@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use folkmoot_contract::{ClientString, has_secret};
 use reqwest::Url;
@@ -55,11 +55,11 @@ impl Endpoint {
         }
         let endpoint = match (socket, text.strip_prefix("http://").unwrap_or(text).parse::<u16>()) {
             (Some(""), _) => None,
-            (Some(path), _) => Self::of("http://localhost").map(|local| Self {
-                api: api.to_owned(),
-                socket: Some(path.into()),
-                ..local
-            }),
+            (Some(path), _) => {
+                let path = with_home(Path::new(path));
+                let api = format!("unix:{}", path.display());
+                Self::of("http://localhost").map(|local| Self { api, socket: Some(path), ..local })
+            }
             (None, Ok(port)) => Self::of(&format!("http://127.0.0.1:{port}")),
             _ if text.ends_with(':') => None,
             _ if text.contains("://") => Self::of(text),
@@ -94,6 +94,15 @@ impl Endpoint {
     }
 }
 
+/// Replaces a leading `~`, which a shell leaves as it is after `unix:` or `--ca-file=`.
+#[doc(hidden)]
+pub fn with_home(path: &Path) -> PathBuf {
+    match (path.strip_prefix("~"), std::env::home_dir()) {
+        (Ok(rest), Some(home)) => home.join(rest),
+        _ => path.to_owned(),
+    }
+}
+
 /// Says how to correct an address that was refused.
 fn advice(text: &str) -> String {
     let rest = text.split_once("://").map_or(text, |(_, rest)| rest);
@@ -125,6 +134,12 @@ mod tests {
         for bad in ["ftp://a", "data/api.sock", "", "http://", "a:", "unix:", "https://a:1?x", "https://a:1#x"] {
             assert!(Endpoint::parse(bad).is_err(), "{bad:?} was accepted");
         }
+    }
+
+    #[test]
+    fn the_path_of_a_socket_can_begin_in_the_home_directory() {
+        let expected = std::env::home_dir().unwrap().join("data/api.sock");
+        assert_eq!(Endpoint::parse("unix:~/data/api.sock").unwrap().socket, Some(expected));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{API_DEFAULT, Client, Target, Trust};
+use folkmoot_client::{API_DEFAULT, Client, Target, Trust, with_home};
 use folkmoot_contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
 use folkmoot_node::RunError;
 use folkmoot_system::users;
@@ -123,7 +123,8 @@ impl ApiArg {
             Some(socket) => format!("unix:{}", absolute(Path::new(socket))),
             None => client.api().to_owned(),
         });
-        let both = [("FOLKMOOT_API", api), ("FOLKMOOT_CA_FILE", self.ca_file.as_deref().map(absolute))];
+        let ca_file = self.ca_file.as_deref().map(with_home);
+        let both = [("FOLKMOOT_API", api), ("FOLKMOOT_CA_FILE", ca_file.as_deref().map(absolute))];
         both.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 

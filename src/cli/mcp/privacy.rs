@@ -1,7 +1,6 @@
 //! Keeps each user's memory private from the other users of the host.
 //!
-//! By default, a node trusts every user of its host, and a command trusts any process on the default port. A user who
-//! only adds an MCP server to a client has not agreed to these defaults.
+//! Other commands fail if the default port belongs to another user. This one starts a node on other ports instead.
 
 use folkmoot_client::Client;
 use folkmoot_node::LISTEN_FOR_OTHER_HOSTS;
