@@ -33,7 +33,7 @@ def start(
     Args:
         data_dir: The directory of the node. With a new one, the node creates a cluster or joins one.
         join: The result of `invite` at a member. A node that joins does not vote, unless you pass `vote=True`.
-        wait: The seconds to wait until a new member has the data of its cluster. With 0, reads can miss data at first.
+        wait: The seconds to wait until a new member has the data of its cluster. With 0, the first calls can fail.
         settings: The settings of `folkmoot run`, such as `name="ash"` or `listen="0.0.0.0:7118"`.
     """
     joins = [it.strip() for it in ([join] if isinstance(join, str) else join or [])]

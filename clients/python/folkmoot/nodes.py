@@ -48,7 +48,7 @@ class Nodes:
         self.driver, self.target, self.timeout, self.session = driver, target, timeout, session
         self.urls, self.current, self._backoff = list(target.urls), 0, backoff
         self.headers = {"authorization": f"Bearer {target.token}"} if target.token else {}
-        # With this header, the node refuses to create a document that does not belong in its reserved collection.
+        # Without this header, a node of version 0.5 creates documents that do not belong in their reserved collection.
         self.headers["folkmoot-strict"] = "1"
         self.trust, self._places = Trust(driver, target), Places(driver, RUNNING_MAX)
         self.connections = Connections(driver, self.trust.context, target.is_default)

@@ -96,7 +96,7 @@ mod tests {
     #[tokio::test]
     async fn metrics_cover_the_node_and_the_requests() {
         let server = Server::start().await;
-        server.json("PUT", "/v1/docs/vms/a", json!({})).await;
+        server.json("PUT", "/v1/docs/jobs/a", json!({})).await;
         server.get("/v1/nothing/here").await;
         server.ask("BREW", "/healthz", &[], b"").await;
         let answer = server.get("/metrics").await;

@@ -83,7 +83,7 @@ async fn a_node_continues_when_its_stdout_and_stderr_are_closed() {
     })
     .await;
     for n in 0..20 {
-        http.put(&format!("vms/{n}"), json!({ "n": n })).await.ok();
+        http.put(&format!("machines/{n}"), json!({ "n": n })).await.ok();
     }
     kill_process(Pid::from_raw(child.0.id().cast_signed()).unwrap(), Signal::TERM).unwrap();
     let status = until("its end", LIMIT, async || child.0.try_wait().unwrap().ok_or("it runs".to_owned())).await;

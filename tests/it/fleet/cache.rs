@@ -200,7 +200,7 @@ async fn an_import_or_a_plain_write_brings_no_old_value_back() {
     let http = &node.http;
     let copy = key.document();
     store(http, json!({ "key": "a", "value": "old", "replicate": true })).await;
-    http.put("cache/of-the-user", json!({ "n": 1 })).await.ok();
+    http.put("cache/of-the-user", json!({ "entry": 1 })).await.ok();
     let fields = http.fields(&copy).await;
     let id = copy.strip_prefix("cache/").unwrap();
     store(http, json!({ "key": "a", "value": "new", "replicate": true })).await;

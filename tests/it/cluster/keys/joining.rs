@@ -18,7 +18,7 @@ const DENIED: i32 = 6;
 async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_restart_without_it() {
     let mut cluster = Cluster::start(1).await;
     assert!(cluster[0].cli(&["invite"]).await.failed(5).contains("has no cluster key"));
-    cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();
+    cluster[0].http.put("machines/1", json!({ "n": 1 })).await.ok();
     cluster[0].stop().await;
     cluster[0].launch = open(cluster[0].launch.clone());
     restart(&mut cluster[0], &[]).await;
@@ -48,7 +48,7 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
     cluster.all_joined().await;
     cluster.agree().await;
     for node in cluster.running() {
-        assert_eq!(node.http.fields("vms/1").await, json!({ "n": 1 }));
+        assert_eq!(node.http.fields("machines/1").await, json!({ "n": 1 }));
         assert!(!(node.stderr() + &node.ready_line).contains(secret_part(&string)));
     }
 }
@@ -57,14 +57,14 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
 #[ignore = "slow"]
 async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
     let (mut cluster, _) = keyed(3).await;
-    cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();
+    cluster[0].http.put("machines/1", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
     cluster[0].stop().await;
     fs::remove_dir_all(cluster[0].launch.data_dir.join("store")).unwrap();
     assert!(cluster[0].launch.refused().await.failed(DENIED).contains("its store is empty"));
     let string = invite(&cluster[1]).await;
     restart(&mut cluster[0], &[&string]).await;
-    cluster[0].http.shows("/v1/docs/vms/1", |document| document["fields"]["n"] == 1).await;
+    cluster[0].http.shows("/v1/docs/machines/1", |document| document["fields"]["n"] == 1).await;
 }
 
 #[tokio::test]
@@ -100,7 +100,7 @@ async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it
 #[tokio::test]
 async fn a_restored_cluster_gets_a_new_key() {
     let (mut cluster, old) = keyed(1).await;
-    cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();
+    cluster[0].http.put("machines/1", json!({ "n": 1 })).await.ok();
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
     cluster[0].kill();
     let restore = format!("--restore={}", cluster[0].launch.data_dir.join("checkpoints").display());
@@ -110,7 +110,7 @@ async fn a_restored_cluster_gets_a_new_key() {
     let joined = cluster.launch(open(cluster.next("memory")).joining(&new)).await;
     cluster.all_joined().await;
     cluster.agree().await;
-    assert_eq!(cluster[joined].http.fields("vms/1").await, json!({ "n": 1 }));
+    assert_eq!(cluster[joined].http.fields("machines/1").await, json!({ "n": 1 }));
 }
 
 #[tokio::test]

@@ -52,7 +52,7 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
     let has_alert = |list: &Value| list["alerts"][0]["kind"] == "key_rotated";
     cluster[2].http.shows("/v1/alerts", has_alert).await;
     // It cannot tell a rotation from a restore of its cluster, after which its writes would be lost.
-    assert!(cluster[2].http.put("vms/away", json!({})).await.refused(503, "fenced").contains("old cluster key"));
+    assert!(cluster[2].http.put("machines/away", json!({})).await.refused(503, "fenced").contains("old cluster key"));
     assert!(cluster[2].cli(&["lock", "acquire", "job"]).await.failed(7).contains("old cluster key"));
     let names_it = |list: &Value| list["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == "old_key");
     cluster[0].http.shows("/v1/alerts", names_it).await;
@@ -63,7 +63,7 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
     cluster.all_joined().await;
     cluster.agree().await;
     cluster[2].http.shows("/v1/alerts", |list| !has_alert(list)).await;
-    cluster[2].http.put("vms/away", json!({})).await.ok();
+    cluster[2].http.put("machines/away", json!({})).await.ok();
     assert_eq!(cluster[2].http.list("load").await.len(), written.get());
     let all_have_3 = |keys: &Value| keys["members"].as_array().unwrap().iter().all(|member| member["number"] == 3);
     cluster[0].http.shows("/v1/keys", all_have_3).await;
