@@ -27,8 +27,7 @@ pub struct Findings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<Group>>,
     /// Names a document that is left out because the filter failed for it, for example on a value of the wrong type.
-    /// It can also say that the query names fields of a collection without documents, or that the node does not have
-    /// the data of its cluster yet.
+    /// It can also say that the query names fields of a collection without documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
     /// Present if the request has `explain`.

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use folkmoot_client::{Client, Error};
-use folkmoot_contract::{AlertList, AlertState, AlertView, Conflict, ConflictFilter, Lag, MemberLag};
+use folkmoot_contract::{
+    AlertList, AlertState, AlertView, CATCHING_UP, Conflict, ConflictFilter, Lag, MemberLag, NO_CLUSTER,
+};
 use folkmoot_core::conflict::Status;
 use futures::future::try_join_all;
 use serde::Serialize;
@@ -48,9 +50,12 @@ impl Snapshot {
 
     async fn read_once(client: &Client) -> Result<Self, Error> {
         // The first request finds a node that answers. The others go together, because the link may be slow.
-        let lag = client.read(&format!("/v1/lag?writers={WRITERS_MAX}")).await?;
+        let lag: Lag = client.read(&format!("/v1/lag?writers={WRITERS_MAX}")).await?;
         let api = client.api().to_owned();
-        let pages = [Status::Open, Status::Unresolved, Status::NoQuorum].map(|status| async move {
+        // A node without data refuses to list conflicts, and the findings must still say why it is not ready.
+        let lacks_data = lag.not_ready.iter().any(|reason| reason == NO_CLUSTER || reason == CATCHING_UP);
+        let statuses: &[Status] = if lacks_data { &[] } else { &[Status::Open, Status::Unresolved, Status::NoQuorum] };
+        let pages = statuses.iter().copied().map(|status| async move {
             let filter = ConflictFilter { status: Some(status), ..ConflictFilter::default() };
             client.conflicts().list(&filter, CONFLICTS_MAX).await
         });

@@ -40,7 +40,8 @@ pub struct Schemas {
 }
 
 impl Schemas {
-    /// The active schema of a collection, and its origin.
+    /// The active schema of a collection, and its origin. Before [`Node::ready`](crate::Node::ready), a new node knows
+    /// only the built-in ones.
     pub fn get(&self, collection: &str) -> (Schema, Origin) {
         let replica = self.node.inner.replica.read();
         let (schema, origin) = replica.schemas().of(collection);

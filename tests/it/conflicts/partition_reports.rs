@@ -33,6 +33,9 @@ async fn all_told(cluster: &Cluster) {
 #[tokio::test]
 async fn after_a_split_all_five_nodes_print_the_same_report() {
     let cluster = Cluster::voting(5).await;
+    for task in ["tasks/1", "tasks/2", "tasks/3"] {
+        cluster[0].http.put(task, json!({ "payload": 1 })).await.ok();
+    }
     for document in ["tasks/1", "tasks/2", "tasks/3", "notes/1"] {
         set(&cluster, 0, document, "new").await;
     }

@@ -46,7 +46,8 @@ async fn a_node_at_its_budget_refuses_growth_but_reads_deletes_votes_and_replica
     cluster.agree().await;
     cluster[1].kill();
     for (name, len) in [("a/new", 1), ("a/1", 200), ("knowledge/new", 1)] {
-        let said = full.put(name, json!({ "text": "y".repeat(len), "n": 1 })).await.refused(507, "memory-full");
+        let said =
+            full.put(name, json!({ "text": "y".repeat(len), "n": 1, "source": "x" })).await.refused(507, "memory-full");
         assert!(said.contains("nothing was written") && said.contains("`memory_budget`"), "{said}");
     }
     full.post("/v1/queues/q", json!({})).await.refused(507, "memory-full");

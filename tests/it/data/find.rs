@@ -55,7 +55,7 @@ async fn the_memory_of_a_vm_can_be_named_like_a_field() {
     for (id, memory) in [("small", "512"), ("large", "4096")] {
         node.cli(&["vm", "create", id, "--cpus", "2", "--memory-mb", memory]).await.ok();
     }
-    node.http.put("vms/plain", json!({ "memory_mb": 2048 })).await.ok();
+    node.http.put("vms/plain", json!({ "power_state": "stopped", "memory_mb": 2048 })).await.ok();
     let search = ["ls", "vms", "--where", "memory_mb > 1024", "--sort", "-memory_mb", "--select", "memory_mb"];
     let expected = "large\t{\"memory_mb\":4096}\nplain\t{\"memory_mb\":2048}\n";
     assert_eq!(node.cli(&search).await.ok(), expected);

@@ -43,27 +43,27 @@ async fn an_identical_put_writes_nothing_and_a_put_removes_omitted_fields() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
     let fields = json!({ "power_state": "running", "restarts": 5, "labels": ["eu", "gpu"], "deep": { "a": 1 } });
-    let written = http.put("machines/vm-1", fields.clone()).await;
+    let written = http.put("vms/vm-1", fields.clone()).await;
     assert_eq!(written.ok()["clock"], written.header("folkmoot-clock"));
-    let again = http.put("machines/vm-1", fields).await.ok();
+    let again = http.put("vms/vm-1", fields).await.ok();
     assert_eq!(again["dot"], Value::Null);
-    http.put("machines/vm-1", json!({ "restarts": 7, "labels": ["eu"] })).await.ok();
-    let document = http.document("machines/vm-1").await;
+    http.put("vms/vm-1", json!({ "restarts": 7, "labels": ["eu"] })).await.ok();
+    let document = http.document("vms/vm-1").await;
     assert_eq!(document["fields"], json!({ "restarts": 7, "labels": ["eu"] }));
-    assert_eq!((&document["collection"], &document["id"]), (&json!("machines"), &json!("vm-1")));
+    assert_eq!((&document["collection"], &document["id"]), (&json!("vms"), &json!("vm-1")));
     assert!(document["clock"].is_string() && document["siblings"] == json!({}), "{document}");
-    http.incr("machines/vm-1", "restarts", -2).await.ok();
-    let read = http.get("/v1/docs/machines/vm-1").await;
+    http.incr("vms/vm-1", "restarts", -2).await.ok();
+    let read = http.get("/v1/docs/vms/vm-1").await;
     assert_eq!(
         (&read.ok()["fields"]["restarts"], &read.ok()["clock"]),
         (&json!(5), &json!(read.header("folkmoot-clock")))
     );
-    let head = http.ask("HEAD", "/v1/docs/machines/vm-1", &[], Value::Null).await;
+    let head = http.ask("HEAD", "/v1/docs/vms/vm-1", &[], Value::Null).await;
     assert_eq!((head.status, head.body.len(), head.header("etag")), (200, 0, read.header("etag")));
-    http.delete("machines/vm-1").await.ok();
-    http.get("/v1/docs/machines/vm-1").await.refused(404, "not-found");
-    assert_eq!(http.ask("HEAD", "/v1/docs/machines/vm-1", &[], Value::Null).await.status, 404);
-    let again = http.delete("machines/vm-1").await.refused(404, "not-found");
+    http.delete("vms/vm-1").await.ok();
+    http.get("/v1/docs/vms/vm-1").await.refused(404, "not-found");
+    assert_eq!(http.ask("HEAD", "/v1/docs/vms/vm-1", &[], Value::Null).await.status, 404);
+    let again = http.delete("vms/vm-1").await.refused(404, "not-found");
     assert!(again.contains("lists what exists") && !again.contains("PUT"), "{again}");
 }
 

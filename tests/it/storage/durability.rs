@@ -300,7 +300,7 @@ async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut 
         1 => {
             let value = reported.overwritten.1 + 1;
             reported.overwritten.1 = value;
-            let path = format!("/v1/docs/agents/{}", own_document(client));
+            let path = format!("/v1/docs/writers/{}", own_document(client));
             let sent = http.send("PUT", &path, &json, json!({ "value": value }).to_string());
             reported.acknowledged(sent.await.ok()?.ok());
             reported.overwritten.0 = value;
@@ -348,7 +348,7 @@ async fn verify(http: &Http, round: usize, ledger: &Ledger) {
     let there: BTreeMap<String, Value> = http.list("chores").await.into_iter().collect();
     let lost: Vec<_> = ledger.written.iter().filter(|(id, n)| there.get(*id) != Some(&json!({ "value": n }))).collect();
     assert!(lost.is_empty(), "round {round}: {} of {} lost: {lost:?}", lost.len(), ledger.written.len());
-    let own: BTreeMap<String, Value> = http.list("agents").await.into_iter().collect();
+    let own: BTreeMap<String, Value> = http.list("writers").await.into_iter().collect();
     for (id, (acknowledged, tried)) in &ledger.overwritten {
         let value = own.get(id).map_or(0, |fields| fields["value"].as_u64().unwrap());
         assert!(

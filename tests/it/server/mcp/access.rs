@@ -88,9 +88,11 @@ async fn not_even_an_admin_can_change_a_system_collection_with_a_tool() {
 #[tokio::test]
 async fn a_tool_cannot_resolve_a_conflict_in_a_system_collection() {
     let cluster = Cluster::start(2).await;
+    cluster[0].http.put("invalidations/a", json!({ "id": "a" })).await.ok();
+    cluster.agree().await;
     cluster.partition(&[&[0], &[1]]).await;
     for node in 0..2 {
-        cluster[node].http.put("invalidations/a", json!({ "note": node.to_string() })).await.ok();
+        cluster[node].http.put("invalidations/a", json!({ "id": "a", "note": node.to_string() })).await.ok();
     }
     cluster.heal().await;
     let http = &cluster[0].http;
