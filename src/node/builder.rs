@@ -1,6 +1,7 @@
 //! Starts a node inside a program. [`Builder`] collects the settings. `start` then opens the store, starts the network,
 //! and builds the layers of the node, and `tasks` starts their background tasks.
 
+mod listening;
 mod start;
 mod tasks;
 
@@ -38,6 +39,7 @@ pub struct Builder {
     network: net::Config,
     join: Vec<Result<JoinSetting, String>>,
     join_wait: Duration,
+    mdns: Option<bool>,
     swarm_key: Option<Secret>,
     insecure: bool,
     trust_loopback: LoopbackTrust,
@@ -89,6 +91,7 @@ impl Node {
             },
             join: Vec::new(),
             join_wait: Duration::from_secs(10),
+            mdns: None,
             swarm_key: None,
             insecure: false,
             trust_loopback: LoopbackTrust::Own,
@@ -192,6 +195,10 @@ impl Builder {
 
     /// Joins a cluster with a join string from [`Node::keys`], or through the node at `host:port` or a multiaddr.
     /// If all nodes are new and have the same list of addresses, they create one cluster.
+    ///
+    /// Without [`Builder::listen`], the node listens on a port of its own choice, so that the other members reach it.
+    /// Other hosts can connect only if the cluster has a key or an allow list, and one of these addresses is no
+    /// loopback address.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
         self.join.push(Zeroizing::new(string_or_address.into()).parse());
         self
@@ -241,9 +248,10 @@ impl Builder {
         self
     }
 
-    /// Searches for nodes on the LAN. Has no effect if all listen addresses are loopback.
+    /// Searches for nodes on the LAN. Has no effect if all listen addresses are loopback. By default, only a node that
+    /// [joins](Builder::join) and has chosen its own address searches.
     pub fn mdns(mut self, on: bool) -> Self {
-        self.network.mdns = on;
+        self.mdns = Some(on);
         self
     }
 

@@ -30,7 +30,7 @@ use crate::runtime::handle::{Runtime, wall_ms};
 use crate::runtime::memory::MemoryBudget;
 use crate::runtime::open::{self, OpenedStore};
 use crate::runtime::startup::RunError;
-use crate::runtime::stop::{RuntimeOwner, wait_for_closed_ports};
+use crate::runtime::stop::RuntimeOwner;
 use crate::runtime::supervisor::TaskLifetime;
 use crate::secret::Secret;
 use crate::store::location::{self, Base};
@@ -119,6 +119,7 @@ impl Builder {
             }
             start.check_never_member()?;
         }
+        self.network.mdns = self.mdns.unwrap_or(false);
         // No node on the LAN has a key that was created just now.
         let searches = self.network.mdns && !start.is_generated;
         if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
@@ -130,11 +131,7 @@ impl Builder {
         let known = loaded.cluster.is_some() || restores;
         let mut config = net::Config { secret_key: seed, keys: start.network_keys(), ..self.network.clone() };
         config.own_user_only = config.keys.is_none() && self.keeps_other_users_out();
-        if config.listen.iter().any(|address| net::has_fixed_port(address)) {
-            wait_for_closed_ports().await;
-        }
-        let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
-        let (network, events) = network?.unzip();
+        let (network, events) = self.start_network(config, keys.node()).await?.unzip();
         let (effects, engines) = IoHandles::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
