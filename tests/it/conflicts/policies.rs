@@ -198,7 +198,7 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     let policy =
         "[[rules]]\nname = \"people\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 300 }\n";
     put_text(world.http(EAST), "/v1/policies/slow", policy).await.ok();
-    merge(world.http(WEST), "vms/1?upsert=true", json!({"f/g": "x", "other": 1})).await;
+    merge(world.http(WEST), "vms/1?upsert=true", json!({"f/g": "x", "other": 1, "power_state": "stopped"})).await;
     world.both(&[("vms/1", json!({"f/g": "a"}), json!({"f/g": "b"}))]).await;
     let frozen = async |node: usize| {
         let listed = listed(world.http(node), "").await;

@@ -39,7 +39,7 @@ async fn the_total_number_of_rules_is_limited_and_the_error_names_the_limit() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
-    let world = with_conflicts(&["vms/1", "vms/2", "vms/3"]).await;
+    let world = with_conflicts(&["machines/1", "machines/2", "machines/3"]).await;
     let dir = tempfile::tempdir().unwrap();
     let write = |text: &str| {
         let path = dir.path().join("policy.toml");
@@ -48,7 +48,7 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
     };
     let file = write("[[rules]]\nname = \"most\"\nresolver = \"max\"\n");
     world.cli(&["conflicts", "policy", "put", "fleet", &file]).await.ok();
-    assert_eq!(world.reads("vms/1", "f").await, 9);
+    assert_eq!(world.reads("machines/1", "f").await, 9);
     let same = world.cli(&["conflicts", "policy", "preview", &file]).await;
     assert_eq!(same.ok(), "");
     assert!(same.stderr.starts_with("0 of 3 conflicts would change"), "{same:?}");
@@ -67,7 +67,7 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
         let answer = world.http(0).send("POST", &path, &media, some.to_owned()).await.unwrap().ok();
         assert_eq!((&answer["count"], &answer["of"]), (&json!(2), &json!(3)), "page {page}: {answer}");
         assert_eq!((answer["changed"].as_array().unwrap().len(), answer["next"].is_null()), (1, last), "{answer}");
-        assert_ne!(answer["changed"][0]["now"]["document"], "vms/3");
+        assert_ne!(answer["changed"][0]["now"]["document"], "machines/3");
         let named = answer["changed"][0]["then"]["policy"].as_str().unwrap();
         assert!(named.starts_with("previewed@") && named.ends_with("/latest"), "{answer}");
         after = format!("&after={}", answer["next"].as_str().unwrap_or_default());
@@ -226,11 +226,11 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
-    let world = with_conflicts(&["vms/1"]).await;
-    let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
+    let world = with_conflicts(&["machines/1"]).await;
+    let id = world.conflict("machines/1").await["id"].as_str().unwrap().to_owned();
     let short = world.cli(&["timeline", "--conflict", &id[..6], "--json"]).await;
     assert!(!short.ok().is_empty() && short.stdout.lines().all(|line| line.contains(&id)), "{short:?}");
-    let nothing = world.cli(&["timeline", "--document", "vms/none"]).await;
+    let nothing = world.cli(&["timeline", "--document", "machines/none"]).await;
     assert_eq!((nothing.ok(), nothing.stderr.trim()), ("", "no records"));
 
     let dir = tempfile::tempdir().unwrap();
