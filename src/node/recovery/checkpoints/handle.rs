@@ -248,11 +248,11 @@ fn check_all_are_own(gone: &[CheckpointView], own_series: &str) -> Result<()> {
     }
     let writer_of = |view: &&CheckpointView| match view.unreadable {
         Some(_) => "an unknown node".to_owned(),
-        None => format!("{} of cluster {:.6}", view.node, view.cluster),
+        None => format!("{} in cluster {:.6}", view.node, view.cluster),
     };
     let writers = Vec::from_iter(BTreeSet::from_iter(foreign.iter().map(writer_of)));
     Err(CheckpointsError::NeedsForce(format!(
-        "this would delete checkpoints of other nodes, {} of {} in all: those of {}",
+        "this would delete checkpoints that other nodes have written ({} of {}): {}",
         foreign.len(),
         gone.len(),
         writers.join(", ")

@@ -40,7 +40,7 @@ async fn a_node_that_missed_a_rotation_offers_its_own_instance_only_while_it_pas
     let is_healthy = |page: &Value| page["items"][0]["health"] == "healthy";
     cluster[0].http.shows("/v1/instances?service=web", is_healthy).await;
     cluster[1].stop().await;
-    cluster[0].cli(&["keys", "rotate"]).await.ok();
+    cluster[0].cli(&["keys", "rotate", "--force"]).await.ok();
     restart(&mut cluster[1], &[&old]).await;
     cluster[1].logs("the cluster key was rotated").await;
 

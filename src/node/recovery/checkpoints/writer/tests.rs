@@ -80,7 +80,7 @@ async fn a_departed_member_leaves_only_its_manual_checkpoints() {
     let schedule = Schedule { destination: Some(dir.path().display().to_string()), every: None, ..Schedule::default() };
     let builder = || Node::builder().checkpoints(schedule.clone()).listen("/ip4/127.0.0.1/tcp/0");
     let ash = builder().trust_loopback(false).start().await.unwrap();
-    let oak = builder().join(ash.keys().invite().unwrap().reveal()).start().await.unwrap();
+    let oak = builder().name("oak").join(ash.keys().invite().unwrap().reveal()).start().await.unwrap();
     let manual = oak.checkpoints().create(false, Duration::from_secs(60)).await.unwrap();
     let series = checkpoint_series(oak.data()).unwrap();
     let old = [Origin::Schedule, Origin::Manual]
