@@ -135,6 +135,13 @@ impl Connection {
 
     /// The timeout of the request ends with the head of its answer, because the body may be on a slow link.
     async fn execute(&self, api: &str, mut request: Request) -> Result<Response, Error> {
+        if self.authorization.is_none()
+            && let Some(secret) = folkmoot_system::private::secret_of(api)
+            && let Ok(mut header) = HeaderValue::try_from(format!("Bearer {secret}"))
+        {
+            header.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, header);
+        }
         let limit = request.timeout_mut().take().unwrap_or(Duration::MAX);
         let pool = self.pools.current().map_err(|error| Error::Setup(chain(&error)))?;
         unless_silent(api, limit, pool.execute(request)).await

@@ -62,6 +62,8 @@ impl Server {
     }
 
     async fn of(node: Node, options: Options, pools: RequestLimits) -> Self {
+        // Where the user of a connection cannot be found, each request would need the secret of the port.
+        let options = Options { trusts_all_users: !folkmoot_system::users::can_be_found(), ..options };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();

@@ -49,6 +49,12 @@ pub fn of_receiver(local: SocketAddr, peer: SocketAddr) -> io::Result<Option<u32
     Ok(user_of_end(&open()?, peer, local)?.filter(|user| !is_ambiguous(*user)))
 }
 
+/// The user who is opening a TCP connection with these addresses, for a program that forwards its first packet.
+pub fn of_dialler(from: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>> {
+    let socket = find(&open()?, from, to)?.filter(|it| it.is_open && it.state == SYN_SENT);
+    Ok(socket.map(|it| it.user).filter(|user| !is_ambiguous(*user)))
+}
+
 /// True for the user of this process, and for root.
 pub fn is_own_or_root(user: u32) -> bool {
     user == 0 || user == geteuid().as_raw()

@@ -7,6 +7,7 @@ from urllib.parse import quote, urlsplit
 
 from .drivers import Driver, interrupt
 from .errors import Unavailable
+from .owners import secret_file, secret_headers
 from .request import Request
 from .target import base_of, is_local
 from .wire import Connection, Response
@@ -24,10 +25,12 @@ class Endpoint:
         self.url, self._prefix = url, quote(parts.path, safe="/%")
         # On this host, compression would only cost time.
         self._headers = {"host": host, "accept-encoding": "identity" if is_local(url) else "gzip", **headers}
-        self._lines = _lines(self._headers)
+        self._lines, self._secret = _lines(self._headers), None if "authorization" in headers else secret_file(url)
 
     def message(self, request: Request, clock: str | None = None) -> bytes:
         head, headers = f"{request.method} {self._prefix}{request.path} HTTP/1.1\r\n", request.headers
+        if self._secret:
+            headers = {**secret_headers(self._secret), **headers}
         if self._headers.keys().isdisjoint(headers):
             head += self._lines + _lines(headers) if headers else self._lines
         else:

@@ -4,6 +4,7 @@ Every user of a host can listen on the default port while no node runs there, al
 """
 
 import os
+import re
 import socket
 import sys
 from contextlib import suppress
@@ -54,6 +55,25 @@ def default_socket() -> str:
     if not os.path.isabs(data := os.getenv("XDG_DATA_HOME", "")):
         data = os.path.expanduser("~/.local/share")
     return f"unix:{Path(data, 'folkmoot/api.sock')}"
+
+
+def secret_file(url: str) -> Path | None:
+    """Where a node cannot find the user of a connection, this file has the secret that its own user sends as a token.
+
+    src/system/private.rs has the same rule, and explains it.
+    """
+    port, folder = re.match(r"http://127\.0\.0\.1:(\d+)(/|$)", url), Path(os.path.expanduser("~/.folkmoot"))
+    if port and folder.is_absolute() and (sys.platform != "linux" or os.path.isdir(folder)):
+        return folder / port[1]
+    return None
+
+
+def secret_headers(file: Path | None) -> dict[str, str]:
+    """Call this for each request, because each start of the node makes a new secret."""
+    with suppress(OSError, ValueError):
+        if file and (secret := file.read_text("ascii")).isalnum():
+            return {"authorization": f"Bearer {secret}"}
+    return {}
 
 
 def _users_at_other_end(link: socket.socket) -> list[int]:

@@ -20,6 +20,7 @@ from .documents import Document
 from .drivers import Driver, Flag
 from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal
 from .nodes import Nodes
+from .owners import secret_file, secret_headers
 from .target import base_of
 from .wire import CONNECT_TIMEOUT, GZIP, SILENCE_MAX, Broken, Connection, Hung
 
@@ -136,7 +137,7 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
     connection = await nodes.reach(node, partial(nodes.connections.open, timeout=nodes.timeout))
     url, texts, pieces = base_of(nodes.urls[node]), dict[str, bytes](), list[Frame]()
     socket = ClientProtocol(parse_uri(f"ws{url.removeprefix('http')}/v1/ws"), max_size=EVENT_BYTES_MAX)
-    (request := socket.connect()).headers.update(nodes.headers)
+    (request := socket.connect()).headers.update(secret_headers(secret_file(url)) | nodes.headers)
     socket.send_request(request)
     heartbeat = _Heartbeat(nodes.driver, connection, socket)
     try:

@@ -10,7 +10,7 @@ import { CONNECTIONS_MAX } from "./connections.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { ForeignOwner, checkOwner } from "./owners.js";
+import { ForeignOwner, checkOwner, secretHeaders } from "./owners.js";
 import { delayExit } from "./signals.js";
 import { caFileOf, distrust, targetOf } from "./target.js";
 
@@ -42,6 +42,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
   const agents = new Map<string, undici.Agent>();
   // An agent forgets a WebSocket. If its node is frozen, it would never close, and keep the program running.
   const sockets = new Set<Socket>();
+  const secretOf = secretHeaders();
   let hasWarnedOfTimers = false;
 
   function newAgent(socketPath: string | undefined, connections?: number): undici.Agent {
@@ -75,7 +76,8 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
     fetch(url, init, node, lane) {
       const { base, dispatcher } = route(node, lane, CONNECTIONS_MAX[lane]);
       // On this host, compression would only cost time.
-      const headers = { "accept-encoding": isLocal(base) ? "identity" : "gzip", ...(init.headers as object) };
+      const encoding = isLocal(base) ? "identity" : "gzip";
+      const headers = { "accept-encoding": encoding, ...secretOf(node), ...(init.headers as object) };
       return undici.fetch(base + url.slice(node.length), { ...(init as object), headers, dispatcher }) as Promise<any>;
     },
     unsent(url, failure) {
@@ -90,7 +92,7 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
     },
     socket(url, headers) {
       const { base, dispatcher } = route(url, "subscriptions");
-      return new undici.WebSocket(socketUrl(base), { headers, dispatcher }) as any;
+      return new undici.WebSocket(socketUrl(base), { headers: { ...secretOf(url), ...headers }, dispatcher }) as any;
     },
     warnOfHang(warn) {
       // Jest, Vitest and Sinon all mark their fakes in this way.

@@ -44,6 +44,23 @@ export function checkOwner(socket: Socket, path: string | undefined): Error | un
   }
 }
 
+/**
+ * Where a node cannot find the user of a connection, its own user sends the secret in a private file as a token.
+ * Returns a function that gives this header. src/system/private.rs has the same rule, and explains it.
+ */
+export function secretHeaders(): (url: string) => Record<string, string> {
+  const folder = join(process.env.HOME ?? "", ".folkmoot");
+  if (!isAbsolute(folder) || (process.platform === "linux" && !existsSync(folder))) return () => ({});
+  return (url): Record<string, string> => {
+    const port = /^http:\/\/127\.0\.0\.1:(\d+)(\/|$)/.exec(url)?.[1];
+    try {
+      return port ? { authorization: `Bearer ${readFileSync(join(folder, port), "ascii")}` } : {};
+    } catch {
+      return {};
+    }
+  };
+}
+
 /** src/terminal/local.rs has the same rule, and explains it. */
 function trustedUsers(): number[] {
   const users = [0, process.geteuid!()];

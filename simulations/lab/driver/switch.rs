@@ -174,7 +174,7 @@ impl Switch {
 }
 
 /// True for the first frame of a TCP connection over IPv4. It has the flag SYN, but not ACK.
-fn opens_connection(frame: &[u8]) -> bool {
+pub(super) fn opens_connection(frame: &[u8]) -> bool {
     const TCP: u8 = 6;
     const SYN: u8 = 0x02;
     const ACK: u8 = 0x10;

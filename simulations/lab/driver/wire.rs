@@ -5,18 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use folkmoot_system::users;
 use folkmoot_terminal::exit::Error;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tappers::{Interface, Tap};
 
-use crate::driver::switch::Switch;
+use crate::driver::switch::{Switch, opens_connection};
 
 /// The maximum time between two checks of the stop flag.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
@@ -41,7 +43,8 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Starts a thread that forwards frames until the `Wire` is dropped. The index of a device is its port.
+    /// Starts a thread that forwards frames until the `Wire` is dropped. The index of a device is its port. The
+    /// last device is that of the clients.
     pub fn start(devices: Vec<Tap>, switch: Switch) -> Result<Self, Error> {
         let switch = Arc::new(Mutex::new(switch));
         let stop = Arc::new(AtomicBool::new(false));
@@ -70,6 +73,7 @@ impl Drop for Wire {
 fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
     let begin = Instant::now();
     let now_us = || begin.elapsed().as_micros() as u64;
+    let outside = devices.len() - 1;
     // After its namespace is removed, a device returns only errors. The loop drops such a device.
     let mut devices: BTreeMap<usize, Tap> = devices.into_iter().enumerate().collect();
     let mut buffer = [0; FRAME_BYTES_MAX];
@@ -77,7 +81,12 @@ fn carry(devices: Vec<Tap>, switch: &Mutex<Switch>, stop: &AtomicBool) {
         let due_us = switch.lock().next_due_us();
         let sleep = due_us.map_or(SLEEP_MAX, |due_us| Duration::from_micros(due_us.saturating_sub(now_us())));
         for port in awake(&devices, sleep.min(SLEEP_MAX)) {
-            if !read_burst(&devices[&port], port, &mut buffer, switch, now_us()) {
+            let forward = |frame: &[u8]| {
+                if port != outside || !opens_connection(frame) || is_of_this_user(frame) {
+                    switch.lock().handle_frame(port, frame, now_us());
+                }
+            };
+            if !read_burst(&devices[&port], &mut buffer, forward) {
                 devices.remove(&port);
             }
         }
@@ -108,14 +117,33 @@ fn awake(devices: &BTreeMap<usize, Tap>, sleep: Duration) -> Vec<usize> {
     }
 }
 
-/// Passes the waiting frames of a device to the switch. Returns `false` if the device is gone.
-fn read_burst(device: &Tap, port: usize, buffer: &mut [u8], switch: &Mutex<Switch>, now_us: u64) -> bool {
+/// Passes the waiting frames of a device on. Returns `false` if the device is gone.
+fn read_burst(device: &Tap, buffer: &mut [u8], forward: impl Fn(&[u8])) -> bool {
     for _ in 0..BURST_FRAMES_MAX {
         match device.recv(buffer) {
-            Ok(len) => switch.lock().handle_frame(port, &buffer[..len], now_us),
+            Ok(len) => forward(&buffer[..len]),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => return true,
             Err(_) => return false,
         }
     }
     true
+}
+
+/// True if this first frame of a TCP connection comes from root, or from the user who has run `sudo`. The nodes need no
+/// tokens, so the other users of the machine must not reach them.
+fn is_of_this_user(frame: &[u8]) -> bool {
+    let user = ends_of(frame).and_then(|(from, to)| users::of_dialler(from, to).ok()?);
+    let of_sudo = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok());
+    user.is_some_and(|user| users::is_own_or_root(user) || Some(user) == of_sudo)
+}
+
+/// The sender and the receiver of an Ethernet frame with TCP over IPv4.
+fn ends_of(frame: &[u8]) -> Option<(SocketAddr, SocketAddr)> {
+    let packet = frame.get(14..)?;
+    let segment = packet.get(usize::from(packet.first()? & 0x0f) * 4..)?;
+    let end = |ip: usize, port: usize| {
+        let ip: [u8; 4] = *packet.get(ip..)?.first_chunk()?;
+        Some(SocketAddr::from((ip, u16::from_be_bytes(*segment.get(port..)?.first_chunk()?))))
+    };
+    end(12, 0).zip(end(16, 2))
 }

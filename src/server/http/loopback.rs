@@ -31,6 +31,12 @@ pub(crate) enum LoopbackAccess {
 impl LoopbackAccess {
     /// `bound` is the address of the API.
     pub fn new(options: &Options, bound: SocketAddr) -> Self {
+        // At any other address, another user may have this port of loopback, and would get the clients' secret.
+        let has_port = bound.ip().is_loopback() || bound.ip().is_unspecified();
+        if has_port && let Ok(file) = PrivateFile::of_port(bound.port()) {
+            // Clients would send the secret of a killed node, and be refused even where they need none.
+            let _ = fs::remove_file(file.path());
+        }
         if options.loopback_needs_token {
             return Self::Nobody;
         }
@@ -40,8 +46,7 @@ impl LoopbackAccess {
         if users::can_be_found() {
             return Self::OwnUser;
         }
-        // Another user may then have this port of loopback, and clients would send the secret there.
-        if !bound.ip().is_loopback() && !bound.ip().is_unspecified() {
+        if !has_port {
             return Self::Nobody;
         }
         PortSecret::create(bound.port()).map(Self::Readers).unwrap_or_else(|error| {

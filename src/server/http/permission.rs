@@ -73,7 +73,8 @@ impl Permission {
             Subject::Cluster => {
                 let detail = format!(
                     "the token {} is limited to some collections, so it cannot see the state of the cluster. Ask an \
-                     admin to run `folkmoot token create NAME --role read`, without --collections",
+                     admin to run `folkmoot token create NAME --role read`, without --collections. For metrics, see \
+                     \"Access\" in the upgrade steps of CHANGELOG.md",
                     token.id
                 );
                 Err(Problem::new(Kind::Forbidden, detail))

@@ -40,10 +40,7 @@ impl Http {
         headers: &[(&str, &str)],
         body: impl Into<reqwest::Body>,
     ) -> Result<Reply, reqwest::Error> {
-        let mut request = self.client.request(Method::from_bytes(method.as_bytes()).unwrap(), self.url(path));
-        for (name, value) in headers {
-            request = request.header(*name, *value);
-        }
+        let request = self.request(Method::from_bytes(method.as_bytes()).unwrap(), path, headers);
         let response = request.body(body).send().await?;
         let status = response.status().as_u16();
         let headers = response.headers().clone();
@@ -149,11 +146,20 @@ impl Http {
 
     /// Opens an event stream.
     pub async fn open(&self, path: &str, headers: &[(&str, &str)]) -> Response {
-        let mut request = self.client.get(self.url(path)).timeout(Duration::from_secs(60));
+        self.request(Method::GET, path, headers).timeout(Duration::from_secs(60)).send().await.unwrap()
+    }
+
+    /// On macOS, a request without a token has the secret of the port, as that of any client.
+    fn request(&self, method: Method, path: &str, headers: &[(&str, &str)]) -> reqwest::RequestBuilder {
+        let mut request = self.client.request(method, self.url(path));
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        request.send().await.unwrap()
+        let has_token = headers.iter().any(|(name, _)| ["authorization", "cookie"].contains(name));
+        match folkmoot_system::private::secret_of(&self.base) {
+            Some(secret) if !has_token => request.bearer_auth(secret),
+            _ => request,
+        }
     }
 
     fn url(&self, path: &str) -> String {

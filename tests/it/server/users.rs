@@ -6,9 +6,11 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
+use folkmoot_lab::driver::Hosts;
+use folkmoot_sim::scenario::Network;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Ended, Reaped, eventually, process, program_path};
+use crate::harness::{Cluster, Ended, Launch, Reaped, eventually, process, program_path};
 
 const API: &str = "http://127.0.0.1:7117";
 const REFUSED_PEER: &str = "belongs to another user of this host";
@@ -215,4 +217,20 @@ async fn where_users_look_alike_only_private_files_give_access() {
 
     node.signal(Signal::TERM);
     eventually("the end of the secret", async || file.exists(), |exists| !exists).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and curl"]
+async fn another_user_does_not_reach_the_hosts_of_the_lab() {
+    // The names of the namespaces contain the id of this process. So no other test may use them now.
+    let room = Cluster::start_alone(0).await;
+    let hosts = Hosts::new(1, Network::default(), 1).unwrap();
+    let node = Launch::new(room.dir(), "ash", "sled").open_on(&hosts.seats()[0]).start().await;
+    let reaches = |user: &str| {
+        let mut curl = Command::new("setpriv");
+        curl.args(["--reuid", user, "curl", "-q", "--silent", "--fail", "--noproxy", "*", "--connect-timeout", "3"]);
+        curl.arg(format!("{}/healthz", node.http.base)).output().unwrap().status.code()
+    };
+    const TIMED_OUT: i32 = 28;
+    assert_eq!([reaches("0"), reaches("64202")], [Some(0), Some(TIMED_OUT)]);
 }
