@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, Deadline, Problem, QueueClient};
 use folkmoot_contract::{
-    AWAIT_ROUND_MS, AwaitedTasks, QueueClaim, QueueClaimRequest, QueueRetried, QueueView, StallReports,
+    AWAIT_ROUND_MS, AwaitedTasks, QueueClaim, QueueClaimRequest, QueueDiscarded, QueueRetried, QueueView, StallReports,
     TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
 };
 use folkmoot_core::clock::Millis;
@@ -68,6 +68,7 @@ Examples:
   folkmoot task ls --queue mail --state failed        # the tasks that failed permanently
   folkmoot task retry t1
   folkmoot task retry --queue mail                    # retries all its failed tasks
+  folkmoot task discard --queue mail                  # deletes them instead
 
 Without a quorum, no worker can claim a task, and the exit code is 7.
 `folkmoot queue work` claims tasks, runs a command for each, and reports the results.")]
@@ -157,6 +158,18 @@ pub enum TaskCommand {
         #[arg(long)]
         queue: Option<String>,
     },
+    /// Give up the failed tasks of a queue: delete them, and end the alert `task_failed`
+    ///
+    /// This also ends the alert for the failed tasks that the retention has deleted. To delete one task, use
+    /// `folkmoot rm tasks/ID`.
+    Discard {
+        /// The queue's name
+        #[arg(long)]
+        queue: String,
+        /// Do not ask if the queue has several failed tasks
+        #[arg(long, visible_alias = "yes")]
+        force: bool,
+    },
     /// Show a task
     Show {
         /// The task's id
@@ -241,6 +254,7 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
         TaskCommand::Retry { id: None, queue } => {
             retry_failed(client.queues(), &queue.unwrap_or_default(), output).await
         }
+        TaskCommand::Discard { queue, force } => discard_failed(client.queues(), &queue, force, output).await,
         TaskCommand::Show { id, wait: Some(wait) } => {
             let task = finished(&client, &id, wait, output).await?;
             output.pretty(&task)?;
@@ -477,6 +491,20 @@ async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> R
         output.say(format!("skipped {} that somebody else retried, deleted or cancelled", many(total.skipped, "task")));
     }
     output.either(&total, || format!("retried {} of queue {queue}", many(total.retried, "failed task")))
+}
+
+async fn discard_failed(queues: QueueClient<'_>, queue: &str, force: bool, output: Output) -> Result<(), Error> {
+    let failed = queues.get(queue).await?.tasks.get(&TaskState::Failed).copied().unwrap_or_default();
+    if failed > 1 && !force {
+        let plan = format!("this would delete {failed} failed tasks");
+        crate::deletion::confirm(&plan, "To delete them, add --force", output)?;
+    }
+    let mut total = queues.discard_failed(queue, None).await?;
+    while let Some(after) = total.next.take() {
+        let page = queues.discard_failed(queue, Some(after)).await?;
+        total = QueueDiscarded { discarded: total.discarded + page.discarded, ..page };
+    }
+    output.either(&total, || format!("discarded {} of queue {queue}", many(total.discarded, "failed task")))
 }
 
 /// Asks if a shorter retention applies to several finished tasks. Only the voters know how old these are.

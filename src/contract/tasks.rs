@@ -265,6 +265,15 @@ pub struct QueueRetried {
     pub next: Option<String>,
 }
 
+/// The result of discarding the failed tasks of a queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct QueueDiscarded {
+    /// The number of failed tasks that were given up, including those that the retention had already deleted.
+    pub discarded: u64,
+    /// If this is set, there are more failed tasks. Send it as `after`.
+    pub next: Option<String>,
+}
+
 /// The queues that have tasks or settings, sorted by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queues {

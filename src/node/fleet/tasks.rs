@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::QueueRetried;
 use folkmoot_contract::base::error::Error;
 use folkmoot_contract::base::lock::FencingToken;
+use folkmoot_contract::{QueueDiscarded, QueueRetried};
 use folkmoot_core::document::Address;
 
 use folkmoot_fleet::leases::read_lock;
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
+use folkmoot_fleet::tasks::retention::DeletedFailures;
 use folkmoot_fleet::tasks::workflow::address;
 use folkmoot_fleet::tasks::{
     DECIDED_AT_ONCE, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
@@ -32,7 +33,7 @@ use crate::data::snapshot::Snapshot;
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
 
-/// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
+/// The number of tasks that one call retries or discards. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 
 /// A handle to the tasks of the cluster. It creates and lists them, and lets workers claim and finish them.
@@ -108,6 +109,33 @@ impl RawQueue {
             }
         }
         Ok(outcome)
+    }
+
+    /// Deletes up to 256 failed tasks, in pages like those of [`RawQueue::retry_failed`]. The last page also forgets
+    /// the failed tasks that the retention has deleted, which ends the alert `task_failed`.
+    pub async fn discard_failed(&self, after: Option<&str>) -> Result<QueueDiscarded, TaskError> {
+        self.0.host.check_has_data().map_err(WriteError::from)?;
+        self.0.host.check_intact().map_err(WriteError::from)?;
+        let tasks = Tasks::of(&self.0.host);
+        let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), ..TaskFilter::default() };
+        let (ids, next) = tasks.page_of_ids(filter, after, RETRIED_MAX);
+        let mut discarded = 0;
+        for ids in ids.chunks(DECIDED_AT_ONCE) {
+            for result in join_all(ids.iter().map(|id| retention::discard(&tasks.0, id))).await {
+                match result {
+                    Ok(()) => discarded += 1,
+                    // Somebody else has retried or deleted the task.
+                    Err(TaskError::State { .. } | TaskError::NotFound(_)) => {}
+                    Err(TaskError::Decide(DecideError::Differs { .. } | DecideError::Held { .. })) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        if next.is_none() {
+            discarded += DeletedFailures::discard(&self.0.host, &self.0.name)?;
+        }
+        self.0.host.wait_durable().await?;
+        Ok(QueueDiscarded { discarded, next })
     }
 }
 
@@ -204,6 +232,12 @@ impl Tasks {
     /// until it is `None`. After an error, or if you cancel the call, some tasks may have been retried.
     pub async fn retry_failed(&self, queue: &str, after: Option<&str>) -> Result<QueueRetried, Error> {
         Ok(RawQueue::of(&self.0.host, queue).retry_failed(after).await?)
+    }
+
+    /// Deletes up to 256 failed tasks of a queue. Pass the `next` of the result as `after`, until it is `None`. That
+    /// ends the alert `task_failed`, also for the failed tasks that the retention has deleted.
+    pub async fn discard_failed(&self, queue: &str, after: Option<&str>) -> Result<QueueDiscarded, Error> {
+        Ok(RawQueue::of(&self.0.host, queue).discard_failed(after).await?)
     }
 
     /// Claims one particular task, where [`Queue::claim`](crate::Queue::claim) takes the next one. It does not wait.

@@ -5,9 +5,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use folkmoot_contract::{
-    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, LockToken, QueueClaim, QueueClaimRequest, QueueRetried, QueueRetry,
-    QueueView, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskPage, TaskProgress,
-    TaskPushed, TaskRenewed, TaskResult,
+    AWAITED_TASKS_MAX, AwaitedTasks, FinishedTasks, LockToken, QueueClaim, QueueClaimRequest, QueueDiscarded,
+    QueueRetried, QueueRetry, QueueView, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
+    TaskPage, TaskProgress, TaskPushed, TaskRenewed, TaskResult,
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::host::{Host, either};
@@ -163,6 +163,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .description(
             "Puts up to 256 failed tasks back into the queue. Repeat the request with `after` until `next` is null. \
              After an error, some tasks may have been retried.",
+        )
+        .problems_of(DECIDES);
+    api.on("POST /v1/queues/{queue}/discard", "discardFailedTasks", discard_failed)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
+        .description(
+            "Deletes up to 256 failed tasks. Repeat the request with `after` until `next` is null. That ends the alert \
+             `task_failed`, also for the failed tasks that the retention has deleted.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/queues/{queue}", "pushTask", push)
@@ -397,6 +404,11 @@ async fn update_queue(req: ApiRequest, change: RetentionChange) -> HandlerResult
 async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueRetried> {
     req.wait_for_others().await?;
     Ok(RawQueue::of(req.node.data(), req.name()).retry_failed(after.as_deref()).await?)
+}
+
+async fn discard_failed(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueDiscarded> {
+    req.wait_for_others().await?;
+    Ok(RawQueue::of(req.node.data(), req.name()).discard_failed(after.as_deref()).await?)
 }
 
 async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {

@@ -234,6 +234,66 @@ async fn a_queue_fires_if_nobody_claims_and_later_if_its_workers_hang() {
 }
 
 #[tokio::test]
+async fn a_job_fires_after_a_run_by_hand_and_if_its_command_is_missing() {
+    let cluster = start("job_failed.for = '0s'", &[]).await;
+    let node = &cluster[0];
+    run(node, "lock run report --once manual-run -- true").await;
+    assert_eq!(node.cli(&["lock", "run", "report", "--once", "2027-03-03", "--", "false"]).await.code, Some(1));
+    node.cli(&["lock", "run", "gone", "--once", "2027-03-03", "--", "no-such-program"]).await.failed(127);
+    let alerts = firing(node, &["job_failed gone", "job_failed report"], 93).await;
+    message(&alerts[0], "could not start its command");
+    for alert in &alerts {
+        follow(node, alert).await;
+    }
+    all_end(node, 2).await;
+    let listed = node.cli(&["lock", "show", "report", "--runs"]).await.rows();
+    assert!(listed.starts_with("manual-run\t"), "{listed}");
+}
+
+#[tokio::test]
+async fn failed_tasks_fire_until_somebody_acts_even_after_their_retention() {
+    let mut cluster = start("", &[]).await;
+    for (id, queue) in [("a", "retried"), ("b", "removed"), ("c", "discarded"), ("d", "discarded"), ("e", "short")] {
+        run(&cluster[0], &format!("task create {id} --queue {queue} --max-attempts 1")).await;
+        let token = run(&cluster[0], &format!("task claim {id} --worker ash --lease 10m")).await;
+        run(&cluster[0], &format!("task fail {id} --token {} --error lost", token.trim())).await;
+    }
+    run(&cluster[0], "queue set short --failed-retention 1s").await;
+    eventually("the deletion", async || cluster[0].http.get("/v1/tasks/e").await.status, |status| *status == 404).await;
+    cluster[0].stop().await;
+    cluster.restart(0).await;
+    let node = &cluster[0];
+    let expected = ["task_failed discarded", "task_failed removed", "task_failed retried", "task_failed short"];
+    let alerts = firing(node, &expected, 93).await;
+    message(&alerts[0], "has 2 failed tasks, such as c");
+    message(&alerts[3], "has lost 1 failed task to its retention, the last of which was e");
+    let commands = |alert: &Value| {
+        let quoted = alert["advice"].as_str().unwrap().split("`folkmoot ").skip(1);
+        Vec::from_iter(quoted.map(|rest| rest.split('`').next().unwrap().to_owned()))
+    };
+    node.cli(&["task", "discard", "--queue", "discarded"]).await.failed(2);
+    assert!(run(node, &commands(&alerts[0])[0]).await.contains("lost"));
+    assert!(run(node, &commands(&alerts[0])[2]).await.contains("discarded 2 failed tasks"));
+    run(node, "rm tasks/b").await;
+    run(node, &commands(&alerts[2])[1]).await;
+    follow(node, &alerts[3]).await;
+    all_end(node, 4).await;
+    assert_eq!(Vec::from_iter(node.http.list("tasks").await.into_iter().map(|(id, _)| id)), ["a"]);
+}
+
+#[tokio::test]
+async fn a_queue_fires_while_its_tasks_wait_for_a_cancelled_prerequisite() {
+    let cluster = start("queue_stuck.for = '0s'", &[]).await;
+    let node = &cluster[0];
+    for line in ["task create a --queue q", "task create b --queue q --after a", "task cancel a"] {
+        run(node, line).await;
+    }
+    assert!(follow(node, &firing(node, &["queue_stuck q"], 93).await[0]).await.contains("blocked by a"));
+    run(node, "task cancel b").await;
+    all_end(node, 1).await;
+}
+
+#[tokio::test]
 async fn a_token_fires_in_its_last_days_until_it_is_replaced_or_revoked() {
     let cluster = start("", &[]).await;
     let node = &cluster[0];

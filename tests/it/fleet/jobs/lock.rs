@@ -71,8 +71,9 @@ async fn a_period_runs_again_only_on_request_and_only_if_it_is_not_done() {
     lock_run(node, "l --once 02", &["true"]).await.failed(122);
 
     assert_eq!(lock_run(node, "l --once 9", &["true"]).await.stderr, "");
-    let unsorted = lock_run(node, "l --once 10", &["true"]).await;
-    assert!(unsorted.code == Some(0) && unsorted.stderr.contains("10 sorts before 9"), "{unsorted:?}");
+    assert_eq!(lock_run(node, "l --once 10", &["true"]).await.stderr, "");
+    let unsorted = lock_run(node, "l --once 08", &["true"]).await;
+    assert!(unsorted.code == Some(0) && unsorted.stderr.contains("08 sorts before 10"), "{unsorted:?}");
 }
 
 #[tokio::test]
