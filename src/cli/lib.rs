@@ -47,6 +47,7 @@ mod partition;
 mod policy;
 mod read;
 mod replica;
+mod resend;
 mod restore_plan;
 mod rm;
 mod run;

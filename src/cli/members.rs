@@ -13,7 +13,7 @@ use crate::conflicts::actor_name;
 use crate::keys::rotated;
 use crate::shared_args::RemoteArgs;
 use crate::status::{address_list, closed_gate, member_addresses};
-use crate::{connections, lock, replica};
+use crate::{connections, lock, replica, resend};
 
 /// Manage the nodes of the cluster, their votes and their replicas.
 ///
@@ -57,6 +57,7 @@ pub enum MembersCommand {
         force: bool,
     },
     Leave(LeaveArgs),
+    Resend(resend::ResendArgs),
     /// Declare that a majority of the voters is lost, and let one node decide alone
     ///
     /// Use this only if the lost voters will never come back. If they still run on the other side of a network
@@ -95,7 +96,9 @@ pub enum MembersCommand {
 
 pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, output: Output) -> Result<(), Error> {
     let client = match command {
-        MembersCommand::Leave(_) | MembersCommand::Recover { .. } => api.client_of_one_node()?,
+        MembersCommand::Leave(_) | MembersCommand::Resend(_) | MembersCommand::Recover { .. } => {
+            api.client_of_one_node()?
+        }
         _ => api.client()?,
     };
     match command {
@@ -130,6 +133,7 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
         }
         MembersCommand::Leave(args) => leave(args, &client, output).await,
+        MembersCommand::Resend(args) => resend::resend(args, &client, output).await,
         MembersCommand::Recover { version } => {
             let voters = client.members().recover_voters(version).await?;
             output.either(&voters, || format!("this node decides alone, from version {} on", voters.version))

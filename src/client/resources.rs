@@ -239,6 +239,9 @@ resources! {
         /// Retries a page of the failed tasks of a queue. The page starts after the given id.
         retry_failed[queue](after: Option<String>) -> QueueRetried
             = POST "/v1/queues/{queue}/retry" QueueRetry { after };
+        /// Deletes a page of the failed tasks of a queue. The page starts after the given id.
+        discard_failed[queue](after: Option<String>) -> QueueDiscarded
+            = POST "/v1/queues/{queue}/discard" QueueRetry { after };
         /// Counts the tasks of a queue.
         get[queue] -> QueueView = GET "/v1/queues/{queue}";
         /// Lists the queues.
@@ -473,6 +476,17 @@ resources! {
             = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}&force={force}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
+        /// Deletes the writes that the node's host had not sent when the cluster forgot it.
+        discard_unsent -> UnsentDiscarded = DELETE "/v1/unsent";
+    }
+}
+
+impl MemberClient<'_> {
+    /// Brings back the writes that the node's host had not sent when the cluster forgot it. Waits until that has ended.
+    pub async fn resend(self, request: ResendRequest) -> Result<ResendReport, Error> {
+        let mut body = Body::json(json!(request));
+        body.wait = RestoreRequest::TIME_MAX;
+        self.0.parse(&self.0.send(Method::POST, "/v1/unsent/resend", Some(body), &RequestOptions::default()).await?)
     }
 }
 

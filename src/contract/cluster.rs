@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::DocumentDiff;
+
 /// A cluster as one node sees it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
@@ -342,4 +344,35 @@ pub const CLOCK_OFFSET_MS_MAX: i64 = 365 * 24 * 3_600_000;
 pub struct Blocked {
     /// The peers that this node refuses now.
     pub blocked: Vec<String>,
+}
+
+/// Asks a host that the cluster had forgotten to send the writes in its old store.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct ResendRequest {
+    /// Only report what would change.
+    pub dry_run: bool,
+    /// Go on without the increments of the `uncertain` counters.
+    pub force: bool,
+}
+
+/// What the unsent writes of a forgotten host have changed, or would change. Each list has at most 1,000 entries.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct ResendReport {
+    /// The number of documents with unsent writes.
+    pub documents: u64,
+    /// What readers see differently. A write that loses against a newer one changes nothing.
+    pub changes: Vec<DocumentDiff>,
+    /// The documents in which the writes meet concurrent values or a deletion.
+    pub conflicts: Vec<String>,
+    /// The counters whose unsent increments cannot be told from the sent ones, as `collection/id field`. The cluster has
+    /// compacted or removed them, and its history no longer has their earlier state.
+    pub uncertain: Vec<String>,
+}
+
+/// The result of giving up the unsent writes of a forgotten host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct UnsentDiscarded {
+    /// The number of old stores that were deleted. A host has one for each time that the cluster has forgotten it.
+    pub stores: u64,
 }

@@ -34,6 +34,11 @@ impl Node {
         supervisor.spawn("cursors", TaskLifetime::UntilNodeStops, crate::data::find::free_search_memory(node.clone()));
         supervisor.spawn("keys", TaskLifetime::UntilDone, crate::cluster::keys::distribute_keys(members.keys()));
         supervisor.spawn(
+            "unsent",
+            TaskLifetime::UntilDone,
+            crate::cluster::unsent::examine_old_stores(members.clone()),
+        );
+        supervisor.spawn(
             "knowledge",
             TaskLifetime::UntilNodeStops,
             crate::fleet::knowledge::run_upkeep(fleet.knowledge.clone()),

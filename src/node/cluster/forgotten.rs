@@ -3,7 +3,8 @@
 //!
 //! When a peer refuses the node for this reason, the node stops taking writes, and leaves a marker file in
 //! its data directory. The next start renames the store, the history, the checkpoints and the node key, and so gets a
-//! new id. The key is renamed last, so that the following start finishes the work if this one is interrupted.
+//! new id. The key is renamed last, so that the following start finishes the work if this one is interrupted. The old
+//! store stays until somebody sends or discards its [unsent](super::unsent) writes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,6 +20,8 @@ use crate::store::{DataDir, durable};
 /// This file has the id of the forgotten node, and then the addresses of the member that refused it: one on each line.
 const MARKER: &str = "forgotten";
 const SET_ASIDE: [&str; 4] = ["store", "history", "checkpoints", "node.key"];
+/// The name of an old store is this text and the short id of its node.
+const OLD_STORE: &str = "store.forgotten-";
 
 /// Waits until a peer says that this node is forgotten. Then writes the marker, and lets
 /// [`MembershipHandle::wait_until_forgotten`] return.
@@ -85,12 +88,35 @@ fn set_aside(dir: &Path, node: NodeId) -> io::Result<()> {
     if aside("store").exists() {
         tracing::warn!(
             "the cluster has forgotten the node {node}, so this host joins as a new member. Writes that it had not sent \
-             are only in {0}. To export them, stop this node, and run `folkmoot checkpoint rescue {0} FILE`, `folkmoot \
-             run --data-dir NEW_DIR --restore FILE` and `folkmoot export`",
+             are only in {}. To bring them back, run `folkmoot members resend`",
             aside("store").display()
         );
     }
     Ok(())
+}
+
+/// The stores that were set aside in this data directory.
+pub(super) fn old_stores(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut stores = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(OLD_STORE) && entry.path().is_dir() {
+            stores.push(entry.path());
+        }
+    }
+    stores.sort();
+    Ok(stores)
+}
+
+/// Deletes one of the [`old_stores`], with its history and its key. Checkpoints are backups, so they stay.
+pub(super) fn delete_old_store(store: &Path) -> io::Result<()> {
+    let name = store.file_name().unwrap_or_default().to_string_lossy();
+    let beside = |other: &str| store.with_file_name(name.replacen("store", other, 1));
+    // The store comes last, so that a repeat finds what an interrupted call has left.
+    for path in [beside("history"), beside("node.key"), store.to_owned()].iter().filter(|path| path.exists()) {
+        if path.is_dir() { std::fs::remove_dir_all(path)? } else { std::fs::remove_file(path)? }
+    }
+    store.parent().map_or(Ok(()), durable::sync_dir)
 }
 
 fn failure(path: &Path, error: &io::Error) -> String {

@@ -12,6 +12,7 @@ use super::keys::{KeyDistributor, Keys};
 use super::lag::WriteTotals;
 use super::membership::ApiUrl;
 use super::second_cluster::SecondClusterEvidence;
+use super::unsent::OldStores;
 use crate::data::DataNode;
 use crate::net::LinkId;
 use crate::runtime::driver::NetworkListener;
@@ -39,6 +40,7 @@ pub(super) struct LocalMemberState {
     /// Set when this node has learned that the cluster has forgotten it. The value says whether the node could record
     /// this fact in its data directory.
     pub forgotten: tokio::sync::watch::Sender<Option<Result<(), String>>>,
+    pub old_stores: OldStores,
 }
 
 impl NetworkListener for MembershipHandle {

@@ -14,3 +14,4 @@ pub(crate) mod membership;
 pub(crate) mod quorum;
 pub(crate) mod replicas;
 pub(crate) mod second_cluster;
+pub(crate) mod unsent;

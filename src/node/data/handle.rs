@@ -61,7 +61,7 @@ pub(crate) struct DataState {
     pub plan_queues: PlanQueues,
     pub conflicts: ConflictTracker,
     /// Weak, because the directory must be unlocked when the node has stopped.
-    pub(super) dir: Weak<DataDir>,
+    pub dir: Weak<DataDir>,
     /// Locked while a background task saves its own state (a `StateFile`) to a file. The data directory stays locked
     /// for that time.
     pub saving: Arc<tokio::sync::Mutex<()>>,

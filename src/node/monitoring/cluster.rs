@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::{Durability, GateView, Lag, OwnLag, Rotation, Voters};
+use folkmoot_contract::{
+    Durability, GateView, Lag, OwnLag, ResendReport, ResendRequest, Rotation, UnsentDiscarded, Voters,
+};
 use folkmoot_core::clock::NodeId;
 
 use crate::Error;
@@ -92,6 +94,18 @@ impl Cluster {
     /// data directory if the answer says `last_copy`.
     pub async fn leave(&self) -> Result<folkmoot_contract::Left, Error> {
         Ok(self.members.leave().await?)
+    }
+
+    /// Brings back the writes that this host had not sent when the cluster forgot it, and deletes its old store once
+    /// another member has them. They merge like any concurrent writes, and a repeat changes nothing. Needs a quorum,
+    /// except for a dry run.
+    pub async fn resend(&self, request: ResendRequest) -> Result<ResendReport, Error> {
+        self.members.resend(request).await
+    }
+
+    /// Deletes the writes that [`Cluster::resend`] would bring back. **This cannot be undone.**
+    pub async fn discard_unsent(&self) -> Result<UnsentDiscarded, Error> {
+        self.members.discard_unsent().await
     }
 
     /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted

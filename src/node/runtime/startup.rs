@@ -34,9 +34,9 @@ pub enum RunError {
     Integrity(String),
     /// This ephemeral node was gone for so long that the cluster has forgotten it. Start it again.
     #[error(
-        "the cluster has forgotten this node, because it was gone for longer than its `forget_after`. Its unsent \
-         writes will not arrive. It must start again, which `folkmoot run` does by itself. It then keeps its old data \
-         aside, and joins as a new member"
+        "the cluster has forgotten this node, because it was gone for longer than its `forget_after`. It must \
+         start again, which `folkmoot run` does by itself. It then joins as a new member, and `folkmoot members \
+         resend` brings its unsent writes back"
     )]
     Forgotten,
     /// Any other failure, for example of the disk.

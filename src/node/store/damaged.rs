@@ -7,7 +7,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use folkmoot_core::engine::checkpoint::NameRange;
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::rows::keys::POSITION;
+use folkmoot_core::engine::rows::log::{LogFileHeader, intact_prefix};
 use folkmoot_core::engine::rows::persist::StoreTree;
+use folkmoot_core::engine::{LoadedStore, PageReader, StoreLoader};
 use tempfile::TempDir;
 
 use super::checked::{Backend, ScanDirection, Store};
@@ -89,6 +93,15 @@ impl StoreCopy {
         LogDir::of(self.dir.path(), self.cipher.as_ref())
     }
 
+    /// Reads the store and its log. `None` if damage may hide an acknowledged write.
+    pub(crate) fn load_intact(&self) -> Option<LoadedStore> {
+        let rows = self.read_rows();
+        let log = self.log();
+        let position = LogFileHeader::decode(rows.meta.rows.get(POSITION)?).ok()?;
+        let loaded = rows.load(Some(&log)).filter(|_| rows.is_current)?;
+        (log.read_watermark()? < position.first + loaded.log.replayed).then_some(loaded)
+    }
+
     pub(crate) fn read_rows(&self) -> ReadableRows {
         let mut reader = TolerantReader { copy: self, backend: None, may_open: true };
         let loose = reader.tree(StoreTree::Cells);
@@ -112,6 +125,37 @@ impl StoreCopy {
             holes,
             is_current: number.zip(durable).is_some_and(|(number, durable)| durable <= number),
         }
+    }
+}
+
+impl ReadableRows {
+    /// Makes the checks of a start, and replays the log up to the first damage that cannot be corrected.
+    pub fn load(&self, log: Option<&LogDir>) -> Option<LoadedStore> {
+        let mut loader = StoreLoader::default();
+        let trees = [
+            (StoreTree::Meta, &self.meta),
+            (StoreTree::Ballots, &self.ballots),
+            (StoreTree::Quarantine, &self.quarantine),
+        ];
+        for (tree, found) in trees {
+            found.rows.iter().try_for_each(|(key, value)| loader.load_row(tree, key, value)).ok()?;
+        }
+        let mut pages = PageReader::default();
+        self.cells.iter().try_for_each(|(key, value)| pages.read_row(key, value)).ok()?;
+        loader.add_documents(pages.finish().ok()?).ok()?;
+        let mut replay = loader.into_replay(Hooks::default()).ok()?;
+        if let Some(log) = log {
+            let needed_from = replay.first_needed_file();
+            // The replay refuses a file if earlier records are missing. So it never applies a record that follows a
+            // lost one.
+            for first in log.file_numbers().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {
+                let Ok(file) = log.read(first) else { break };
+                if replay.apply_file_with(first, &intact_prefix(&file), log.cipher()).is_err() {
+                    break;
+                }
+            }
+        }
+        replay.finish(0).ok()
     }
 }
 

@@ -12,7 +12,7 @@ use super::problem::{Kind, Problem};
 use crate::resources::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, export, health, history,
     import, instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services,
-    tasks, tokens, vms, waits, watch, workers, writes,
+    tasks, tokens, unsent, vms, waits, watch, workers, writes,
 };
 use crate::{mcp, socket};
 
@@ -58,6 +58,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         locks::operations,
         waits::operations,
         cluster::operations,
+        unsent::operations,
         crate::resources::alerts::operations,
         keys::operations,
         super::idempotency::operations,

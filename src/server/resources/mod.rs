@@ -31,6 +31,7 @@ pub(crate) mod schemas;
 pub(crate) mod services;
 pub(crate) mod tasks;
 pub(crate) mod tokens;
+pub(crate) mod unsent;
 pub(crate) mod vms;
 pub(crate) mod waits;
 pub(crate) mod watch;

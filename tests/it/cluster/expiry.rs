@@ -246,11 +246,11 @@ async fn a_forgotten_host_keeps_its_unsent_writes_aside_and_joins_as_a_new_membe
     eventually("it takes writes again", add, |ended| ended.code == Some(0)).await;
     http.shows("/v1/docs/stats/all", |document| document["fields"]["n"] == 6).await;
 
-    // Follow the advice in the log.
+    // The old store can also be read apart from the cluster.
     cluster[1].kill();
     let log = cluster[1].stderr();
     let file = cluster.dir().join("unsent").display().to_string();
-    let store = log.split("checkpoint rescue ").nth(1).unwrap().split(' ').next().unwrap();
+    let store = log.split("are only in ").nth(1).unwrap().split(". ").next().unwrap();
     cluster[0].cli(&["checkpoint", "rescue", store, &file]).await.ok();
     let apart = Launch::new(cluster.dir(), "apart", "sled").with(format!("--restore={file}")).start().await;
     assert_eq!(apart.http.fields("stats/all").await, json!({ "n": 105 }));

@@ -14,3 +14,4 @@ pub mod operator;
 pub mod partition;
 pub mod replicas;
 pub mod thin;
+pub mod unsent;

@@ -30,7 +30,7 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 /// the moment, and the earlier conditions then stay.
 type Inspection = fn(&Monitor, &mut InspectionState) -> Option<Vec<Condition>>;
 
-const INSPECTIONS: [(&str, Inspection); 10] = [
+const INSPECTIONS: [(&str, Inspection); 11] = [
     ("conflicts", |monitor, _| Some(workload::inspect_conflicts(monitor))),
     ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurrence_conditions(monitor.node.now()))),
     ("vms", |monitor, _| workload::inspect_vms(monitor)),
@@ -38,6 +38,7 @@ const INSPECTIONS: [(&str, Inspection); 10] = [
     ("queues", |monitor, _| queues::inspect_progress(monitor)),
     ("failed tasks", |monitor, _| queues::inspect_failures(monitor)),
     ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),
+    ("unsent writes", |monitor, _| Some(monitor.members.unsent_conditions())),
     ("embeddings", |monitor, _| Some(Vec::from_iter(monitor.fleet.knowledge.shared().alert_condition()))),
     ("tokens", |monitor, notes| workload::inspect_tokens(monitor, &mut notes.counts.tokens)),
     ("limits", |monitor, notes| Some(limits::inspect(monitor, &mut notes.counts))),

@@ -12,11 +12,8 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::ClusterId;
 use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointSnapshot, DamagedStore, Remains, RescueLosses};
-use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::rows::keys::{CLUSTER, POSITION};
 use folkmoot_core::engine::rows::log::{LogFileContents, LogFileHeader, intact_prefix};
-use folkmoot_core::engine::rows::persist::StoreTree;
-use folkmoot_core::engine::{LoadedStore, PageReader, StoreLoader};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveFiles};
 
 use super::source::Source;
@@ -70,7 +67,7 @@ pub async fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<RescuedStore, 
     let replaced = store::quarantined_stores(data_dir.path()).into_iter().take_while(|damaged| *damaged != dir).last();
     let stored_cluster = rows.meta.rows.get(CLUSTER).and_then(|id| id.as_slice().try_into().ok()).map(ClusterId);
     let position = rows.meta.rows.get(POSITION).and_then(|row| LogFileHeader::decode(row).ok());
-    let loaded = load(&rows, Some(&log)).or_else(|| load(&rows, None)).filter(|loaded| loaded.cluster.is_some());
+    let loaded = rows.load(Some(&log)).or_else(|| rows.load(None)).filter(|loaded| loaded.cluster.is_some());
 
     let mut remains = Remains::default();
     let replayed = loaded.as_ref().map_or(0, |loaded| loaded.log.replayed);
@@ -146,32 +143,6 @@ fn find_data_dir(store: &Path) -> Option<(PathBuf, PathBuf)> {
     let is_named_so = name == "store" || name.to_string_lossy().starts_with("store.") && store.is_dir();
     let has_had_node = ["lock", "node.key", "history"].iter().any(|file| data_dir.join(file).exists());
     (store.join("FORMAT").exists() || is_named_so && has_had_node).then_some((data_dir, store))
-}
-
-/// Makes the checks of a start, and replays the log up to the first damage that cannot be corrected.
-fn load(rows: &ReadableRows, log: Option<&LogDir>) -> Option<LoadedStore> {
-    let mut loader = StoreLoader::default();
-    let trees =
-        [(StoreTree::Meta, &rows.meta), (StoreTree::Ballots, &rows.ballots), (StoreTree::Quarantine, &rows.quarantine)];
-    for (tree, found) in trees {
-        found.rows.iter().try_for_each(|(key, value)| loader.load_row(tree, key, value)).ok()?;
-    }
-    let mut pages = PageReader::default();
-    rows.cells.iter().try_for_each(|(key, value)| pages.read_row(key, value)).ok()?;
-    loader.add_documents(pages.finish().ok()?).ok()?;
-    let mut replay = loader.into_replay(Hooks::default()).ok()?;
-    if let Some(log) = log {
-        let needed_from = replay.first_needed_file();
-        // The replay refuses a file if earlier records are missing. So it never applies a record that follows a lost
-        // one.
-        for first in log.file_numbers().unwrap_or_default().into_iter().filter(|first| *first >= needed_from) {
-            let Ok(file) = log.read(first) else { break };
-            if replay.apply_file_with(first, &intact_prefix(&file), log.cipher()).is_err() {
-                break;
-            }
-        }
-    }
-    replay.finish(0).ok()
 }
 
 /// Counts the records of the log that the store lacks.
