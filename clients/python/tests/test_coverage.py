@@ -32,6 +32,7 @@ SAMPLES: dict[str, Any] = {
     "SIZE": "3GiB",
     "TARGET": ["loopback", "public"],
     "URL#MODEL": "http://127.0.0.1:4321/v1#sample",
+    "own|on|off": "off",
     "sled|redb|memory": "redb",
     "text|json": "json",
 }

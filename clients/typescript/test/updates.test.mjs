@@ -150,7 +150,7 @@ test("a slow function holds up only its document, and closing fails the writes b
   await assert.rejects(client.delete("slow/a"), { name: "QueueFull" });
   await running.opened;
   await client.put("slow/b", {});
-  await client.close();
+  await assert.rejects(client.close(), /2 not sent/);
   await behind;
   closed.open();
   await assert.rejects(slow, { name: "Unavailable" });
