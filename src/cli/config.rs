@@ -67,7 +67,7 @@ pub fn data_dir() -> Result<PathBuf, Error> {
 
 fn data_dir_in(sources: &[Layer]) -> Result<PathBuf, Error> {
     let Some(Given { texts, origin, base }) = sources.iter().rev().find_map(|source| source.get("data_dir")) else {
-        return Some(data_dir_default()).filter(|dir| dir.is_absolute()).ok_or_else(|| {
+        return data_dir_default().ok_or_else(|| {
             Error::Usage(
                 "the default data directory needs HOME. Set it, or name a directory with --data-dir or \
                  FOLKMOOT_DATA_DIR. See \"Check the paths\" in CHANGELOG.md"
@@ -116,7 +116,7 @@ pub fn check_working_dir() -> Result<(), Error> {
 fn read_file(flag: Option<&Path>) -> Result<Layer, Error> {
     let named = match flag {
         Some(path) => Some(path.to_owned()),
-        None => named_config()?.map(PathBuf::from),
+        None => named_config()?,
     };
     let Some(path) = named else { return check_working_dir().map(|()| Layer::new()) };
     let unusable = |error| Error::Usage(format!("cannot read the settings in {}: {error}", path.display()));

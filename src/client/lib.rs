@@ -68,7 +68,7 @@ pub use resources::{
 pub use retry::Backoff;
 pub use session::{Session, SessionOptions};
 pub use subscription::{Change, Subscription};
-pub use target::{Target, with_home};
+pub use target::Target;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
 pub use writes::Pending;

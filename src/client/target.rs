@@ -95,8 +95,7 @@ impl Endpoint {
 }
 
 /// Replaces a leading `~`, which a shell leaves as it is after `unix:` or `--ca-file=`.
-#[doc(hidden)]
-pub fn with_home(path: &Path) -> PathBuf {
+pub(crate) fn with_home(path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::home_dir()) {
         (Ok(rest), Some(home)) => home.join(rest),
         _ => path.to_owned(),

@@ -56,7 +56,7 @@ pub(super) fn tls_config(trust: Option<&Trust>) -> Result<Option<ClientConfig>, 
 
 fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
     let shown = path.display();
-    let file = std::fs::File::open(super::with_home(path));
+    let file = std::fs::File::open(crate::target::with_home(path));
     let file = file.map_err(|error| Error::Address(format!("cannot read the CA file {shown}: {error}")))?;
     let mut roots = RootCertStore::empty();
     let certificates = CertificateDer::pem_reader_iter(io::Read::take(file, CA_FILE_BYTES_MAX));

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{API_DEFAULT, Client, Target, Trust, with_home};
+use folkmoot_client::{API_DEFAULT, Client, Target, Trust};
 use folkmoot_contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
 use folkmoot_node::RunError;
+use folkmoot_node::store::location::{self, Base, unwrapped};
 use folkmoot_system::users;
 use zeroize::Zeroizing;
 
 use crate::exit::Error;
-use crate::local::{LocalNode, variable};
+use crate::local::{LocalNode, setting_variable, variable};
 use crate::output::Output;
 use crate::{local, private};
 
@@ -56,11 +57,8 @@ impl ApiArg {
         if let Some(api) = variable(GRANT_API).filter(is_listed) {
             target.addresses = vec![api];
         }
-        if let Some(api) = self.url.clone().or_else(|| variable("FOLKMOOT_API")) {
-            if let Some(socket) = api.strip_prefix("unix:").filter(|_| self.url.is_none()) {
-                local::check_path_variable("FOLKMOOT_API", socket)?;
-            }
-            target.addresses = vec![public("--api or FOLKMOOT_API", &api)?.to_owned()];
+        if let Some(api) = self.named_address()? {
+            target.addresses = vec![api];
         }
         if let Some(token) = credential("FOLKMOOT_TOKEN")? {
             if ClientString::resembles(&token) {
@@ -68,16 +66,13 @@ impl ApiArg {
             }
             target.token = Some(token.trim().to_owned());
         }
+        if matches!(target.trust, Trust::System)
+            && let Some(path) = self.named_ca_file()?
+        {
+            target.trust = Trust::File(path);
+        }
         if target.addresses.is_empty() {
             return unnamed_client(&local_address(target.token.is_some())?, target.token);
-        }
-        let ca_file = self.ca_file.clone().or_else(|| variable("FOLKMOOT_CA_FILE").map(PathBuf::from));
-        if let (Trust::System, Some(path)) = (&target.trust, ca_file) {
-            public("--ca-file or FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
-            if self.ca_file.is_none() {
-                local::check_path_variable("FOLKMOOT_CA_FILE", &path.to_string_lossy())?;
-            }
-            target.trust = Trust::File(path);
         }
         connect(&target, None)
     }
@@ -86,12 +81,14 @@ impl ApiArg {
     /// that answers can be any host, and a repeated command can reach another one.
     pub fn client_of_one_node(&self) -> Result<Client, Error> {
         match self.client_string()? {
-            Some(string) if self.url.is_none() && variable("FOLKMOOT_API").is_none() => Err(Error::Usage(format!(
-                "this command acts on one node, but the client string does not say which one. Add --api with the URL \
+            Some(string) if self.url.is_none() && setting_variable("FOLKMOOT_API").is_none() => {
+                Err(Error::Usage(format!(
+                    "this command acts on one node, but the client string does not say which one. Add --api with the URL \
                  of the node, or run the command on its host without the client string. The client string has these \
                  addresses: {}",
-                string.addresses.join(", ")
-            ))),
+                    string.addresses.join(", ")
+                )))
+            }
             _ => self.client(),
         }
     }
@@ -99,7 +96,10 @@ impl ApiArg {
     /// False if the requests go to the node on this host, without a token.
     pub fn names_node(&self) -> bool {
         let has_credential = ["FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN"].into_iter().find_map(std::env::var_os).is_some();
-        self.url.is_some() || self.connect_file.is_some() || variable("FOLKMOOT_API").is_some() || has_credential
+        self.url.is_some()
+            || self.connect_file.is_some()
+            || setting_variable("FOLKMOOT_API").is_some()
+            || has_credential
     }
 
     /// The flags that were given, each with its value.
@@ -123,8 +123,7 @@ impl ApiArg {
             Some(socket) => format!("unix:{}", absolute(Path::new(socket))),
             None => client.api().to_owned(),
         });
-        let ca_file = self.ca_file.as_deref().map(with_home);
-        let both = [("FOLKMOOT_API", api), ("FOLKMOOT_CA_FILE", ca_file.as_deref().map(absolute))];
+        let both = [("FOLKMOOT_API", api), ("FOLKMOOT_CA_FILE", self.ca_file.as_deref().map(absolute))];
         both.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
 
@@ -150,6 +149,28 @@ impl ApiArg {
         self.flags().next().map_or(Ok(()), |(flag, _)| Err(Error::Usage(refusal(flag))))
     }
 
+    /// The address in `--api` or `FOLKMOOT_API`.
+    fn named_address(&self) -> Result<Option<String>, Error> {
+        let (origin, api, base) = match (&self.url, setting_variable("FOLKMOOT_API")) {
+            (Some(url), _) => ("--api", unwrapped(url).to_owned(), Base::WorkingDir),
+            (None, Some(url)) => ("$FOLKMOOT_API", url, Base::None),
+            (None, None) => return Ok(None),
+        };
+        let Some(socket) = public("--api or FOLKMOOT_API", &api)?.strip_prefix("unix:") else { return Ok(Some(api)) };
+        let socket = location::path(socket, &base).map_err(|cause| Error::Usage(format!("{origin}: {cause}")))?;
+        Ok(Some(format!("unix:{}", socket.display())))
+    }
+
+    /// The path in `--ca-file` or `FOLKMOOT_CA_FILE`.
+    fn named_ca_file(&self) -> Result<Option<PathBuf>, Error> {
+        if let Some(path) = &self.ca_file {
+            public("--ca-file", &path.to_string_lossy())?;
+            return Ok(Some(path.clone()));
+        }
+        public("FOLKMOOT_CA_FILE", &variable("FOLKMOOT_CA_FILE").unwrap_or_default())?;
+        local::path_variable("FOLKMOOT_CA_FILE")
+    }
+
     fn client_string(&self) -> Result<Option<ClientString>, Error> {
         let (origin, text) = match (&self.connect_file, credential("FOLKMOOT_CONNECT")) {
             (Some(path), _) => (public("--connect-file", &path.to_string_lossy())?.to_owned(), read(path)?),
@@ -165,7 +186,7 @@ impl ApiArg {
 /// each connection must lead to one of the [trusted users](local::trusted_users).
 pub fn unnamed_client(address: &str, token: Option<String>) -> Result<Client, Error> {
     let is_default = match address.strip_prefix("unix:") {
-        Some(socket) => local::socket_path(None, &local::data_dir_default()).as_deref() == Some(Path::new(socket)),
+        Some(socket) => local::socket_default().as_deref() == Some(Path::new(socket)),
         None => address == API_DEFAULT,
     };
     connect(

@@ -6,12 +6,14 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use folkmoot_node::store::location::{self, Base, unwrapped};
 use folkmoot_node::store::ownership;
+use folkmoot_node::store::permissions::{self, own_users};
 use rustix::fs::OFlags;
 
 use crate::exit::Error;
 
-/// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
+/// The usual name of a settings file. In the working directory, it counts only if the user names it.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
 /// The settings of the service. `folkmoot run` reads them only if it is told to, so that a demo never joins the cluster
 /// of its host.
@@ -34,22 +36,32 @@ pub fn variable(name: &str) -> Option<String> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
 }
 
+/// Like [`variable`], for a setting. A file of variables can leave quotes or a line ending around its value.
+pub fn setting_variable(name: &str) -> Option<String> {
+    variable(name).filter(|value| !unwrapped(value).is_empty()).map(|value| unwrapped(&value).to_owned())
+}
+
 /// The user root gets `/var/lib/folkmoot`. Other users get `$XDG_DATA_HOME/folkmoot`, or `~/.local/share/folkmoot` if
-/// this variable is not set.
-pub fn data_dir_default() -> PathBuf {
+/// this variable is not set. `None` if `HOME` is not set either.
+pub fn data_dir_default() -> Option<PathBuf> {
     if rustix::process::geteuid().is_root() {
-        return PathBuf::from(SERVICE_DATA_DIR);
+        return Some(PathBuf::from(SERVICE_DATA_DIR));
     }
     // The XDG Base Directory Specification says to ignore a relative path.
     let path = |name: &str| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
-    let data = path("XDG_DATA_HOME").or_else(|| Some(path("HOME")?.join(".local/share")));
-    data.map_or_else(|| PathBuf::from("folkmoot-data"), |dir| dir.join("folkmoot"))
+    let data = path("XDG_DATA_HOME").or_else(|| Some(path("HOME")?.join(".local/share")))?;
+    Some(data.join("folkmoot"))
+}
+
+/// The socket of a node without settings.
+pub fn socket_default() -> Option<PathBuf> {
+    socket_path(None, &data_dir_default()?)
 }
 
 /// The path of the API's Unix socket, given the setting `socket`. `None` if the socket is off.
 pub fn socket_path(setting: Option<&str>, data_dir: &Path) -> Option<PathBuf> {
     match setting {
-        Some("off" | "false") => None,
+        Some("off") => None,
         Some(path) => Some(path.into()),
         None => Some(data_dir.join("api.sock")),
     }
@@ -64,49 +76,28 @@ pub fn on_off(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Refuses a relative path in a variable. After `cd`, such a path could name the file of a stranger.
-pub fn check_path_variable(variable: &str, path: &str) -> Result<(), Error> {
-    match Path::new(path).is_absolute() {
-        true => Ok(()),
-        false => Err(Error::Usage(format!("{variable} needs an absolute path"))),
-    }
+/// The absolute path in a variable.
+pub fn path_variable(name: &str) -> Result<Option<PathBuf>, Error> {
+    let path = setting_variable(name).map(|text| location::path(text, &Base::None)).transpose();
+    path.map_err(|cause| Error::Usage(format!("${name}: {cause}")))
 }
 
 /// The settings file that `FOLKMOOT_CONFIG` names.
-pub fn named_config() -> Result<Option<String>, Error> {
-    variable("FOLKMOOT_CONFIG").map(|path| check_path_variable("FOLKMOOT_CONFIG", &path).map(|()| path)).transpose()
-}
-
-/// The absolute path of the directory that contains `file`. For a symbolic link, this is the directory of the link.
-pub fn directory_of(file: &Path) -> Option<PathBuf> {
-    std::path::absolute(file).ok()?.parent()?.canonicalize().ok()
+pub fn named_config() -> Result<Option<PathBuf>, Error> {
+    path_variable("FOLKMOOT_CONFIG")
 }
 
 /// Tells the user how to use the settings file of the working directory.
-pub fn trust_advice() -> String {
+fn trust_advice() -> String {
     let path = std::env::current_dir().unwrap_or_default().join(CONFIG_FILE_DEFAULT);
     format!("If you trust the file, set FOLKMOOT_CONFIG to {}", path.display())
 }
 
-/// Accepts a relative `path` only if the settings `file` is in the working directory. Elsewhere, the path could lead to
-/// another node, or to the socket of a stranger.
-pub fn check_node_path(path: &Path, file: Option<&Path>) -> Result<(), Error> {
-    let dir = file.and_then(directory_of);
-    if path.is_absolute() || dir.is_some_and(|dir| std::env::current_dir().is_ok_and(|working| working == dir)) {
-        return Ok(());
-    }
-    Err(Error::Usage(format!(
-        "the node's path {} depends on the working directory. Use an absolute path in the setting `data_dir` or \
-         `socket`, or in FOLKMOOT_DATA_DIR or FOLKMOOT_SOCKET. The default path needs HOME",
-        path.display()
-    )))
-}
-
 /// Reads the settings file of the working directory. The inner result has the text, or the error of the read.
 ///
-/// Fails if the file belongs to another user. In a directory like `/tmp`, that user could turn off the protection of a
-/// node, or get the token of a command.
-pub fn read_default_config() -> Result<io::Result<String>, Error> {
+/// No command obeys this file. It is read to tell whether the user may mean another node than the default one. Fails
+/// if the file belongs to another user, as it can in a directory like `/tmp`.
+fn read_default_config() -> Result<io::Result<String>, Error> {
     let check = |file: io::Result<Metadata>| match file {
         Ok(file) if !is_trusted(&file) => Err(Error::Usage(format!(
             "{CONFIG_FILE_DEFAULT} in the working directory belongs to the user with the id {}. Change to another \
@@ -148,14 +139,6 @@ fn is_trusted(file: &Metadata) -> bool {
     own_users().contains(&file.uid())
 }
 
-/// Root, the user of this process, and the one who has called `sudo`.
-fn own_users() -> Vec<u32> {
-    let user = rustix::process::geteuid();
-    let mut users = vec![0, user.as_raw()];
-    users.extend(variable("SUDO_UID").filter(|_| user.is_root()).and_then(|id| id.parse::<u32>().ok()));
-    users
-}
-
 /// The users whose node a command uses although nobody has named it. The user of the service is one of them, because
 /// only root can give it the service's directory. The clients for Python and TypeScript have the same rule.
 pub fn trusted_users() -> Vec<u32> {
@@ -179,39 +162,32 @@ pub struct LocalNode {
 /// The settings file of the working directory never chooses the node, because it may come from a cloned repository. A
 /// check of the socket's owner would not be enough: the path can lead to another socket at each new connection.
 pub fn node() -> Result<LocalNode, Error> {
-    let named = named_config()?;
-    let node = named.as_deref().map_or_else(unnamed_node, named_node)?;
-    match &node.socket {
-        // Without `HOME`, the default socket is relative. If it does not exist, the user runs no node here.
-        Some(socket) if socket.is_relative() && !is_named() && !socket.exists() => {
-            Ok(LocalNode { socket: None, ..node })
-        }
-        Some(socket) => {
-            check_node_path(socket, named.as_deref().map(Path::new))?;
-            // The socket of another user could pose as the node.
-            ownership::check_path(socket).map_err(|error| Error::Node(error.into()))?;
-            Ok(node)
-        }
-        None => Ok(node),
+    let node = named_config()?.as_deref().map_or_else(unnamed_node, named_node)?;
+    if let Some(socket) = &node.socket {
+        // The socket of another user could pose as the node.
+        ownership::check_path(socket).map_err(|error| Error::Node(error.into()))?;
     }
+    Ok(node)
 }
 
 /// The node in the settings file `path`. Fails if the file is unreadable or has an unknown key, because the default
 /// settings could lead to another node.
-fn named_node(path: &str) -> Result<LocalNode, Error> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
+fn named_node(path: &Path) -> Result<LocalNode, Error> {
+    let shown = path.display();
+    let text = permissions::open(path)
+        .and_then(io::read_to_string)
+        .map_err(|error| Error::Usage(format!("cannot read {shown}, which FOLKMOOT_CONFIG names: {error}")))?;
     let file = text.parse::<toml::Table>().unwrap_or_default();
     if let Some(key) = SETTING_KEYS.get().and_then(|known| file.keys().find(|key| !known.contains(&key.as_str()))) {
-        return Err(Error::Usage(format!("{path}: there is no setting `{key}`; repair the file, or use --api")));
+        return Err(Error::Usage(format!("{shown}: there is no setting `{key}`; repair the file, or use --api")));
     }
     node_in(path, Ok(text), data_dir_default())
 }
 
 /// The node that commands use without `FOLKMOOT_CONFIG`.
 fn unnamed_node() -> Result<LocalNode, Error> {
-    let of_file = node_in(CONFIG_FILE_DEFAULT, read_default_config()?, data_dir_default())?;
-    let own = node_in(CONFIG_FILE_DEFAULT, Ok(String::new()), data_dir_default())?;
+    let of_file = node_in(Path::new(CONFIG_FILE_DEFAULT), read_default_config()?, data_dir_default())?;
+    let own = node_in(Path::new(CONFIG_FILE_DEFAULT), Ok(String::new()), data_dir_default())?;
     let moves_socket = of_file.socket != own.socket;
     let node = if means_service() { own.or_service(std::fs::read_to_string(SERVICE_CONFIG_FILE))? } else { own };
     // Refuse the command. If we ignored the file, `leave` could act on a node that the user does not mean.
@@ -233,24 +209,18 @@ impl LocalNode {
         if self.socket.as_ref().is_some_and(|socket| folkmoot_contract::unix::probe(socket).is_ok()) {
             return Ok(self);
         }
-        node_in(SERVICE_CONFIG_FILE, settings, SERVICE_DATA_DIR.into())
+        node_in(Path::new(SERVICE_CONFIG_FILE), settings, Some(SERVICE_DATA_DIR.into()))
     }
 }
 
 /// True if a variable names a node.
 pub fn is_named() -> bool {
-    ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"].into_iter().find_map(variable).is_some()
-}
-
-/// True if the working directory has a settings file for `folkmoot run`.
-pub fn has_default_config() -> bool {
-    std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok_and(|file| is_trusted(&file))
+    ["FOLKMOOT_CONFIG", "FOLKMOOT_DATA_DIR", "FOLKMOOT_SOCKET"].into_iter().find_map(setting_variable).is_some()
 }
 
 /// True if the host has a service, and the user has named no node and runs no node of their own.
 pub fn means_service() -> bool {
-    let dir = data_dir_default();
-    let runs_own = dir != Path::new(SERVICE_DATA_DIR) && socket_path(None, &dir).is_some_and(|socket| socket.exists());
+    let runs_own = socket_default().is_some_and(|socket| !socket.starts_with(SERVICE_DATA_DIR) && socket.exists());
     has_service() && !is_named() && !runs_own
 }
 
@@ -266,18 +236,32 @@ pub fn needs_sudo() -> bool {
 }
 
 /// The node with the settings in this file. Variables override the file.
-fn node_in(path: &str, text: io::Result<String>, data_dir_default: PathBuf) -> Result<LocalNode, Error> {
+fn node_in(path: &Path, text: io::Result<String>, data_dir_default: Option<PathBuf>) -> Result<LocalNode, Error> {
+    let shown = path.display();
     // A user who cannot read the settings of a node usually cannot use its socket either.
     let file = text.unwrap_or_default().parse::<toml::Table>();
     // The full error quotes a line of the file, which may contain a secret.
-    let file = file.map_err(|error| Error::Usage(format!("{path}: {}; repair it, or use --api", error.message())))?;
+    let file = file.map_err(|error| Error::Usage(format!("{shown}: {}; repair it, or use --api", error.message())))?;
     let in_file = |key: &str| file.get(key).map(|value| value.as_str().map_or_else(|| value.to_string(), String::from));
-    let setting = |key: &str| variable(&format!("FOLKMOOT_{}", key.to_ascii_uppercase())).or_else(|| in_file(key));
-    let data_dir = setting("data_dir").map_or(data_dir_default, PathBuf::from);
-    let trusts_loopback = setting("trust_loopback").is_none_or(|text| on_off(&text) != Ok(false));
+    let name_of = |key: &str| format!("FOLKMOOT_{}", key.to_ascii_uppercase());
+    let locate = |key: &str, parse: fn(&str, &Base) -> Result<String, String>| {
+        let (text, origin, base) = match (setting_variable(&name_of(key)), in_file(key)) {
+            (Some(text), _) => (text, format!("${}", name_of(key)), Base::None),
+            (None, Some(text)) => (text, shown.to_string(), Base::File(path.to_owned())),
+            (None, None) => return Ok(None),
+        };
+        parse(&text, &base).map(Some).map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")))
+    };
+    let data_dir = locate("data_dir", |text, base| Ok(location::path(text, base)?.display().to_string()))?;
+    let data_dir = data_dir.map(PathBuf::from).or(data_dir_default);
+    let socket = match locate("socket", location::path_or_off)? {
+        Some(socket) => socket_path(Some(&socket), Path::new("")),
+        None => data_dir.and_then(|dir| socket_path(None, &dir)),
+    };
+    let trust = setting_variable(&name_of("trust_loopback")).or_else(|| in_file("trust_loopback"));
+    let trusts_loopback = trust.is_none_or(|text| on_off(unwrapped(&text)) != Ok(false));
     let has_default_api = in_file("api")
         .is_none_or(|api| api.trim_end_matches('/').rsplit('/').next().is_some_and(|api| DEFAULT_APIS.contains(&api)));
-    let socket = socket_path(setting("socket").as_deref(), &data_dir);
     Ok(LocalNode { socket, trusts_loopback, has_default_api })
 }
 

@@ -53,10 +53,11 @@ _running, _owner = WeakSet["Process"](), os.getpid()
 class Process:
     def __init__(self, directory: Path, join: Sequence[str], settings: Mapping[str, Setting]) -> None:
         """Returns when the API accepts requests."""
-        # The folder of a release may have a link to the directory, and is deleted while the node still runs.
         try:
+            _check_name_if_new(directory)
+            # The folder of a release may have a link to the directory, and is deleted while the node still runs.
             directory = check_path(directory)
-        except OSError as error:
+        except (OSError, ValueError) as error:
             raise StartError(f"cannot start a node in {directory}: {error}") from None
         self.directory, self.log, self._log_start, self._join = directory, directory / "node.log", 0, join
         self._given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
@@ -81,7 +82,8 @@ class Process:
             raise
 
     def __del__(self) -> None:
-        if _owner == os.getpid() and self.has_node():
+        # A refused directory leaves this object without its fields.
+        if _owner == os.getpid() and hasattr(self, "_user") and self.has_node():
             with suppress(Unavailable):
                 in_thread(self._detach, is_lasting=True)
 
@@ -279,6 +281,12 @@ class Process:
         if given or len(bytes(usual)) <= SOCKET_BYTES_MAX:
             return {"socket": os.path.abspath(given or usual), "is_scratch": False}
         return {"socket": os.path.join(tempfile.mkdtemp(prefix="folkmoot-"), "api.sock"), "is_scratch": True}
+
+
+def _check_name_if_new(directory: Path) -> None:
+    """The program refuses a slip such as `$HOME/data` only as long as nobody has created that directory."""
+    if not directory.exists() and (path := program.find()):
+        program.ask(path, "config", "show", f"--data-dir={directory}", variables=_variables([]))
 
 
 def _private(path: str, flags: int) -> int:

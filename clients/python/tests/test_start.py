@@ -350,3 +350,9 @@ def test_the_id_follows_a_node_that_rejoins_after_it_was_forgotten(tmp_path: Pat
             os.kill(job.pid, signal.SIGCONT)
         until(lambda: ash.get(f"members/{job.id}"))
         assert job.id != old
+
+
+def test_a_variable_that_was_not_replaced_creates_no_directory(tmp_path: Path) -> None:
+    with pytest.raises(folkmoot.StartError, match="was not replaced"):
+        folkmoot.start(tmp_path / "$NAME")
+    assert not list(tmp_path.iterdir())

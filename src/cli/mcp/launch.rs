@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process, setsid};
 use serde_json::json;
 use tokio::process::{Child, Command};
 
-use super::privacy::{check_working_dir, local_client, node_flags};
+use super::privacy::{local_client, node_flags};
 use crate::config;
 use crate::daemon::{NO_SOCKET, check_owner};
 use crate::settings::SettingArgs;
@@ -38,7 +38,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// A client of the node on this host. Starts the node if none answers.
 pub(super) async fn connect(api: &ApiArg, output: Output) -> Result<Client, Error> {
-    check_working_dir()?;
+    // MCP clients run this command in the directory of any project.
+    config::check_working_dir()?;
     let started = Instant::now();
     let mut child = None::<Child>;
     let mut log_start = 0;
@@ -101,7 +102,6 @@ pub(super) fn detach(log: &Path) -> Error {
 }
 
 pub(super) async fn stop(output: Output) -> Result<(), Error> {
-    check_working_dir()?;
     let dir = data_dir()?;
     let path = dir.join(PID_FILE);
     let failed = |error: io::Error| Error::Failed(format!("cannot stop the node in {}: {error}", dir.display()));
@@ -140,7 +140,6 @@ fn check_access(socket: &Path, probed: io::Result<()>) -> Result<(), Error> {
 
 fn data_dir() -> Result<PathBuf, Error> {
     let dir = config::data_dir()?;
-    local::check_node_path(&dir, local::named_config()?.as_deref().map(Path::new))?;
     check_owner(&dir)?;
     Ok(dir)
 }
@@ -159,10 +158,10 @@ fn start(dir: &Path) -> io::Result<Option<Child>> {
     let log = dir.join(LOG_FILE);
     let mut command = Command::new(program()?);
     command.args(["mcp", "detach", "--"]).arg(&log);
-    // Do not run the node in the project's directory. There, a relative path in the settings could name the file of a
-    // stranger. Without `/dev/null`, the node would read `/folkmoot.toml`.
-    let file = local::variable("FOLKMOOT_CONFIG").map_or_else(|| "/dev/null".into(), PathBuf::from);
-    let settings_dir = local::directory_of(&file).filter(|_| file.is_file());
+    // Do not run the node in the project's directory, where a check command could name the script of a stranger.
+    // Without `/dev/null`, the node would refuse to start if there is a `/folkmoot.toml`.
+    let file = local::named_config().map_err(io::Error::other)?.unwrap_or_else(|| "/dev/null".into());
+    let settings_dir = file.canonicalize().ok().filter(|file| file.is_file()).map(|file| file.with_file_name(""));
     command.env("FOLKMOOT_CONFIG", &file).current_dir(settings_dir.unwrap_or_else(|| "/".into()));
     // The MCP client reads this process's stdout until all copies are closed. So the node must not inherit it.
     command.stdin(pid_file.try_clone()?).stdout(Stdio::null()).stderr(open(&log)?);

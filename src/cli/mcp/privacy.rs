@@ -8,27 +8,13 @@ use folkmoot_system::sockets::users_of_port;
 use folkmoot_terminal::api::{ApiArg, unnamed_client};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
-use folkmoot_terminal::local::{CONFIG_FILE_DEFAULT, socket_path};
+use folkmoot_terminal::local::socket_path;
 use rustix::process::geteuid;
 
 use crate::config::Config;
 
 const API_PORT_DEFAULT: u16 = 7117;
 const PEER_PORT_DEFAULT: u16 = 7118;
-
-/// MCP clients run this command in the directory of any project. Settings from there could make the node that we start
-/// join a stranger's cluster.
-pub(super) fn check_working_dir() -> Result<(), Error> {
-    // A link counts even without a target, because a stranger may create the target after this check.
-    if local::variable("FOLKMOOT_CONFIG").is_none() && std::fs::symlink_metadata(CONFIG_FILE_DEFAULT).is_ok() {
-        return Err(Error::Usage(format!(
-            "`folkmoot mcp` does not use the {CONFIG_FILE_DEFAULT} of the working directory. {}. \
-             Otherwise set FOLKMOOT_CONFIG=/dev/null to use the defaults",
-            local::trust_advice()
-        )));
-    }
-    Ok(())
-}
 
 /// Returns a client for a trusted node: this user's node, the service, or a node that root runs. If the system
 /// does not tell who listens on the default port, only the socket is trusted.

@@ -62,7 +62,7 @@ impl SettingArgs {
 
     /// The address of an API that the user has given, unless a flag names a data directory or a settings file.
     pub fn only_api(&self) -> Option<String> {
-        let api = self.flags.get("api").first().cloned().or_else(|| local::variable("FOLKMOOT_API"));
+        let api = self.flags.get("api").first().cloned().or_else(|| local::setting_variable("FOLKMOOT_API"));
         api.filter(|_| self.config.is_none() && self.flags.get("data_dir").is_empty())
     }
 

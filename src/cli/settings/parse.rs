@@ -10,9 +10,9 @@ use std::str::FromStr;
 use folkmoot_contract::has_secret;
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::TTL_MAX;
-use folkmoot_node::LoopbackTrust;
 use folkmoot_node::net::parse_listen_address;
 use folkmoot_node::store::location::{self, Base};
+use folkmoot_node::{EmbeddingsEndpoint, LoopbackTrust};
 use folkmoot_terminal::local::on_off;
 use serde::Serialize;
 
@@ -31,6 +31,7 @@ pub fn displayed<T: FromStr<Err: Display> + Display>(text: &str) -> Result<Parse
     Ok(Parsed { text: value.to_string(), value })
 }
 
+/// The table cannot name `location::path` itself, because that function is generic.
 pub fn path(text: &str, base: &Base) -> Result<PathBuf, String> {
     location::path(text, base)
 }
@@ -123,6 +124,21 @@ pub fn socket(text: &str) -> Result<SocketAddr, String> {
     }
     let bare = bare.strip_prefix("localhost:").map_or_else(|| bare.to_owned(), |port| format!("127.0.0.1:{port}"));
     bare.parse().map_err(|_| format!("`{text}` is not an address with a port; write it as 127.0.0.1:7117"))
+}
+
+/// The address of a server that is off by default. `0` would start it on any free port.
+pub fn optional_socket(text: &str) -> Result<SocketAddr, String> {
+    if ["0", "1"].contains(&text) {
+        return Err(format!("`{text}` is not an address: write it as 127.0.0.1:8600, or leave the setting out"));
+    }
+    socket(text)
+}
+
+pub fn embeddings(text: &str) -> Result<Parsed<EmbeddingsEndpoint>, String> {
+    let endpoint = displayed(text)?;
+    // Quote only the model, because the URL may have a key.
+    location::check_text(text.split_once('#').unwrap_or_default().1)?;
+    Ok(endpoint)
 }
 
 pub fn age(text: &str) -> Result<Parsed<u64>, String> {
@@ -218,6 +234,8 @@ mod tests {
         assert!(name("a b").is_err() && name("").is_err() && name("a/b").is_err() && name("worker-1.eu").is_ok());
         assert!(skew("500").is_err() && skew("2d").is_err() && skew("500ms").is_ok());
         assert!(name("${HOSTNAME}").is_err() && name("%H").is_err() && region("eu # near").is_err());
+        assert!(optional_socket("0").is_err() && optional_socket("8600").is_ok());
+        assert!(embeddings("http://h#m # small").is_err() && embeddings("http://u:$k@h#a/m:1").is_ok());
         assert!(advertise("auto").is_err() && advertise("h1").is_ok());
     }
 }

@@ -92,7 +92,7 @@ settings! {
     /// Answer DNS queries for services and members on this address, such as 127.0.0.1:8600. DNS has no tokens.
     ///
     /// See [discovery](../fleet/discovery.md#find-instances-with-dns).
-    dns: Option<SocketAddr> = optional("ADDR", parse::socket).checks_secrets_itself()
+    dns: Option<SocketAddr> = optional("ADDR", parse::optional_socket).checks_secrets_itself()
         => ToDaemon; // `daemon::run` binds it.
 
     /// The domain of the DNS names, as in `web.service.folkmoot`.
@@ -103,7 +103,7 @@ settings! {
     /// token.
     ///
     /// See [Consul's API](../fleet/consul.md).
-    consul_api: Option<SocketAddr> = optional("ADDR", parse::socket).checks_secrets_itself()
+    consul_api: Option<SocketAddr> = optional("ADDR", parse::optional_socket).checks_secrets_itself()
         => ToDaemon; // `daemon::run` binds it.
 
     /// The users of this host who are admins over loopback without a token, and whose nodes need no cluster key. `own`
@@ -343,7 +343,7 @@ settings! {
     /// sends texts there, to compare and find them by meaning.
     ///
     /// See [compare by meaning](../fleet/knowledge.md#compare-by-meaning).
-    embeddings: Option<Parsed<folkmoot_node::EmbeddingsEndpoint>> = optional("URL#MODEL", parse::displayed)
+    embeddings: Option<Parsed<folkmoot_node::EmbeddingsEndpoint>> = optional("URL#MODEL", parse::embeddings)
         => ToBuilder(|node, endpoint| endpoint.into_iter().map(|it| it.value).fold(node, Builder::embeddings));
 
     /// The lowest level to log: off, error, warn, info, debug or trace. Modules can have their own, as in

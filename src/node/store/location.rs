@@ -189,6 +189,9 @@ fn slip(text: &str) -> Option<&'static str> {
     if text.starts_with(QUOTES) || text.ends_with(QUOTES) {
         return Some("has a stray quote: remove it");
     }
+    if text.starts_with('[') || text.ends_with([',', ';']) || text.contains("://") {
+        return Some("looks like a list: give one value, without brackets and separators");
+    }
     None
 }
 
@@ -222,7 +225,8 @@ mod tests {
         let placeholders = ["~ada/b", "$STATE/b", "/no/${NAME}", "/no/$(NAME)/b", "%h/b", "/no/%i", "<data_dir>/b"];
         let others =
             ["", "\r", "\"\"", "OFF", "none", "\"/no/b", "/no/b'", "“/no/b”", "/no/b # c", "/no\r/b", "/no /b"];
-        for text in [&urls[..], &placeholders, &others, &["/no/~/b", "/no/s3:/b", "\u{feff}/no"]].concat() {
+        let joined = ["/no/~/b", "/no/s3:/b", "\u{feff}/no", "/no/a,/no/b", "/no/a;", "[/no/a]", "s3://a,s3://b"];
+        for text in [&urls[..], &placeholders, &others, &joined].concat() {
             assert!(destination(text, &Base::WorkingDir).is_err(), "{text:?}");
         }
         assert!(path("s3://b", &Base::WorkingDir).is_err() && path("data", &Base::None).is_err());

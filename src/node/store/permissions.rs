@@ -47,7 +47,7 @@ pub fn check_secret(file: &File, path: &Path) -> io::Result<()> {
         return Ok(());
     }
     Err(denied(format!(
-        "it has a secret, but all users can read it (mode {:03o}). Run `chmod o-r {}`, and give it to the user or the \
+        "all users can see its secret (mode {:03o}). Run `chmod o-r {}`, and give it to the user or the \
          group of the node",
         metadata.mode() & 0o777,
         path.display()
@@ -93,5 +93,5 @@ fn is_read_only(file: &File) -> bool {
 }
 
 fn denied(cause: String) -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, format!("{cause}. {STEP}"))
+    io::Error::new(io::ErrorKind::PermissionDenied, format!("it is refused, because {cause}. {STEP}"))
 }

@@ -187,16 +187,14 @@ async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
         let output = program().args(args).current_dir(dir.path()).env_remove("SUDO_UID").env(name, value).output();
         output.map(|output| String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()).unwrap()
     };
-    for args in [["config", "show"], ["get", "vms/1"]] {
-        assert!(output(args, ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
-    }
-    for trust in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", file.to_str().unwrap())] {
-        assert!(output(["config", "show"], trust).contains("planted"));
+    assert!(output(["get", "vms/1"], ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
+    for variable in [("SUDO_UID", "4242"), ("FOLKMOOT_CONFIG", file.to_str().unwrap())] {
+        assert!(!output(["config", "show"], variable).contains("planted"));
     }
     // The name can lead to another file after its check. So the owner of the open file counts too.
     std::fs::rename(dir.path().join("folkmoot.toml"), dir.path().join("other")).unwrap();
     std::os::unix::fs::symlink("other", dir.path().join("folkmoot.toml")).unwrap();
-    assert!(output(["config", "show"], ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
+    assert!(output(["get", "vms/1"], ("SUDO_UID", "1000")).contains("belongs to the user with the id 4242"));
 }
 
 /// After `git clone`, the file belongs to the user, although a stranger wrote it.
@@ -220,30 +218,35 @@ fn the_settings_in_the_working_directory_choose_the_node_only_if_the_user_names_
     }
     let file = dir.path().join("folkmoot.toml");
     let error = put("socket = 'named.sock'\ntrust_loopback = 'off'", Some(("FOLKMOOT_CONFIG", file.to_str().unwrap())));
-    assert!(error.contains("unix:named.sock"), "{error}");
+    assert!(
+        error.contains(&format!("unix:{}", dir.path().canonicalize().unwrap().join("named.sock").display())),
+        "{error}"
+    );
 
     // These variables were meant for another directory. They must not lead to the stranger's socket.
-    let own = tempfile::NamedTempFile::new().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
+    let own = elsewhere.path().join("own.toml");
     std::fs::write(&own, "data_dir = '.'").unwrap();
+    let own_dir = elsewhere.path().canonicalize().unwrap();
     for (variable, expected) in [
         (("FOLKMOOT_CONFIG", "folkmoot.toml"), "needs an absolute path"),
         (("FOLKMOOT_API", "unix:api.sock"), "needs an absolute path"),
         (("FOLKMOOT_CONFIG", "/missing/folkmoot.toml"), "cannot read /missing/folkmoot.toml"),
-        (("FOLKMOOT_CONFIG", own.path().to_str().unwrap()), "depends on the working directory"),
+        (("FOLKMOOT_CONFIG", own.to_str().unwrap()), own_dir.to_str().unwrap()),
         (("FOLKMOOT_DATA_DIR", "."), "depends on the working directory"),
     ] {
         let error = put("socket = './api.sock'", Some(variable));
         assert!(error.contains(expected), "{variable:?}: {error}");
         assert!(stranger.accept().is_err());
     }
-    // Remove the file, because the doctor obeys it. Then only the variable names the stranger's socket.
+    // Remove the file, because the doctor refuses it. Then only the variable names the stranger's socket.
     std::fs::remove_file(&file).unwrap();
     let doctor = program().arg("doctor").env("FOLKMOOT_API", "unix:api.sock").current_dir(dir.path()).output();
     assert!(String::from_utf8_lossy(&doctor.unwrap().stdout).contains("needs an absolute path"));
     assert!(stranger.accept().is_err());
     // `run` reads its settings in the same way. It must not create a second data directory here.
-    let shown = program().args(["config", "show", "--config"]).arg(own.path()).current_dir(dir.path()).output();
-    assert!(String::from_utf8_lossy(&shown.unwrap().stderr).contains("depends on the working directory"));
+    let shown = program().args(["config", "show", "--config"]).arg(&own).current_dir(dir.path()).output();
+    assert!(String::from_utf8_lossy(&shown.unwrap().stdout).contains(own_dir.to_str().unwrap()));
 }
 
 #[tokio::test]
@@ -265,18 +268,16 @@ async fn a_command_does_not_try_the_default_port_if_the_settings_name_another_no
 }
 
 #[test]
-fn the_settings_in_the_working_directory_must_be_a_small_regular_file() {
+fn no_command_reads_an_endless_settings_file_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("folkmoot.toml");
-    let error = || {
-        let output = program().args(["config", "show"]).current_dir(dir.path()).output();
+    let error = |args: [&str; 2]| {
+        let output = program().args(args).env("FOLKMOOT_DATA_DIR", dir.path()).current_dir(dir.path()).output();
         String::from_utf8_lossy(&output.unwrap().stderr).into_owned()
     };
-    std::fs::write(&file, "\n".repeat(2 << 20)).unwrap();
-    assert!(error().contains("it has more than"));
-    std::fs::remove_file(&file).unwrap();
     std::os::unix::fs::symlink("/dev/zero", &file).unwrap();
-    assert!(error().contains("not a regular file"));
+    assert!(error(["config", "show"]).contains("--config"));
+    assert!(error(["get", "vms/1"]).contains("api.sock"));
 }
 
 /// Every user can listen on the default port while the node is down.

@@ -11,7 +11,7 @@ use folkmoot::storage::Schedule;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Ended, program};
+use crate::harness::{Cluster, Ended, program};
 use crate::server::tls::write_certificate;
 
 const USAGE: i32 = 2;
@@ -143,6 +143,7 @@ fn a_slip_that_only_a_variable_allows_is_refused() {
         ("FOLKMOOT_DATA_DIR", "data", "needs an absolute path"),
         ("FOLKMOOT_CHECKPOINT_TO", "bucket/prefix", "needs an absolute path"),
         ("FOLKMOT_DATA_DIR", "/srv/data", "did you mean $FOLKMOOT_DATA_DIR?"),
+        ("FOLKMOOT_CHECK_COMMANDS", "[\"db=true\"]", "write a name"),
         ("FOLKMOOT_PORT", "8000", "is not a setting"),
         ("FOLKMOOT_CHECK_COMMANDS", "db=probe --with a=1,b=2", "may be a part of a command"),
     ] {
@@ -184,6 +185,11 @@ fn the_paths_of_other_commands_follow_the_same_rules() {
     user.run(&["checkpoint", "ls", "~/man"], &[]).ok();
     assert!(user.run(&["checkpoint", "ls", "s3:/bucket"], &[]).failed(USAGE).contains("s3://BUCKET/PREFIX"));
     assert!(user.run(&["config", "man", "$STATE/man"], &[]).failed(USAGE).contains("placeholder"));
+    let socket = format!("unix:{}/data/api.sock", user.home.display());
+    for variable in [("FOLKMOOT_API", "\"unix:~/data/api.sock\"\r"), ("FOLKMOOT_DATA_DIR", "~/data\r")] {
+        assert_eq!(user.run(&["config", "address"], &[variable]).json(), socket);
+    }
+    assert!(user.run(&["get", "a/b", "--api=unix:~/data/api.sock"], &[]).failed(3).contains(&socket));
     assert!(is_empty(&user.working));
 }
 
@@ -198,6 +204,17 @@ async fn an_embedded_node_reads_its_paths_in_the_same_way() {
     assert!(refused.to_string().contains("s3://BUCKET/PREFIX") && is_empty(dir.path()), "{refused}");
     Node::builder().data_dir(format!("{data}\r")).start().await.unwrap().shutdown().await.unwrap();
     assert!(!is_empty(Path::new(&data)));
+}
+
+#[tokio::test]
+async fn a_node_names_a_rule_that_watches_nothing() {
+    let mut cluster = Cluster::empty().await;
+    let rules = "sample_every = '100ms'
+        rules.good = { metric = 'folkmoot_documents', above = 1e9 }
+        rules.misspelt = { metric = 'folkmoot_document', above = 1e9 }";
+    cluster.launch(super::alerts::with_file(&cluster, rules).0).await;
+    cluster[0].logs("the rule `misspelt` in alerts_file has matched no series").await;
+    assert!(!cluster[0].stderr().contains("`good`"));
 }
 
 #[test]

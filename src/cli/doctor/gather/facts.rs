@@ -3,7 +3,7 @@
 use folkmoot_client::Client;
 use folkmoot_server::CertificateFiles;
 use folkmoot_terminal::api::{ApiArg, unnamed_client};
-use folkmoot_terminal::local::{socket_path, variable};
+use folkmoot_terminal::local::{setting_variable, socket_path};
 use futures::future::join;
 
 use super::bounded::{Probe, bounded, late};
@@ -135,7 +135,7 @@ fn named_client(url: Option<String>, settings: &NodeSettings) -> Probe<Client> {
     match url {
         Some(_) => {
             // Do not pass `FOLKMOOT_API` as a flag. `ApiArg` refuses a relative path only in the variable.
-            let url = url.filter(|url| folkmoot_terminal::local::variable("FOLKMOOT_API").as_ref() != Some(url));
+            let url = url.filter(|url| setting_variable("FOLKMOOT_API").as_ref() != Some(url));
             ApiArg { url, ..ApiArg::default() }.client().map_err(|error| error.to_string())
         }
         None => Client::new(&tcp_address(settings)).map_err(|error| error.to_string()),
@@ -156,7 +156,7 @@ fn load(arguments: &SettingArgs) -> Probe<(Config, Option<String>)> {
 /// but `run` does not.
 fn ignored_variable() -> Option<&'static str> {
     let name = "FOLKMOOT_API";
-    variable(name).is_some_and(|api| socket(&api).is_err()).then_some(name)
+    setting_variable(name).is_some_and(|api| socket(&api).is_err()).then_some(name)
 }
 
 async fn with<T: Send + 'static>(settings: &NodeSettings, step: fn(&NodeSettings) -> Probe<T>) -> Probe<T> {

@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::runtime::huge_pages;
+use crate::store::location::check_text;
 
 /// A command gets only these variables of the node. Other variables can hold secret keys.
 const INHERITED: [&str; 4] = ["PATH", "HOME", "LANG", "TZ"];
@@ -63,7 +64,7 @@ impl NamedCommand {
             [name, "for", _, ..] => (name, words[2..].iter().map(|word| (*word).to_owned()).collect()),
             _ => return None,
         };
-        let is_valid = check_name("a command", name).is_ok() && !line.trim().is_empty();
+        let is_valid = check_name("a command", name).is_ok() && check_text(name).is_ok() && !line.trim().is_empty();
         is_valid.then(|| Self { name: name.into(), services, line: line.trim().into() })
     }
 

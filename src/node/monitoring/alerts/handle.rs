@@ -1,7 +1,7 @@
 //! The handle [`Alerts`], and the task that evaluates the rules of the alerts: once a second, and whenever somebody
 //! asks for the alerts. An alert that fires or is resolved goes to the log, the audit and the webhook.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -33,6 +33,8 @@ use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
 use crate::runtime::replica_lock::block_in_place;
 
 const EVALUATE_EVERY: Duration = Duration::from_secs(1);
+/// Some series appear only with the first worker or request. So a rule gets this many samples to find one.
+const SAMPLES_TO_MATCH: u64 = 6;
 /// The kind of the notification about a conflict that a policy has escalated. It is no alert of the node.
 const OVERDUE: &str = "conflict_overdue";
 
@@ -70,6 +72,31 @@ struct EvaluationState {
     notifications: u64,
     /// Caches whether two members have the same name, with the count of membership changes at which that was checked.
     duplicate_names: Option<(u64, bool)>,
+    /// The samples of the metrics since the rules were set, and the rules that have matched a series in one of them.
+    samples: u64,
+    matched_rules: BTreeSet<String>,
+}
+
+impl EvaluationState {
+    /// Warns once of each rule that watches nothing. A misspelt metric or label cannot be refused at the start, because
+    /// the node has many series only while it has something to report.
+    fn check_rules_match(&mut self, values_of: impl Fn(&MetricRule) -> BTreeMap<String, f64>) {
+        self.samples += 1;
+        if self.samples > SAMPLES_TO_MATCH {
+            return;
+        }
+        for (kind, _, metric) in self.evaluator.rules().metric_rules() {
+            if !values_of(metric).is_empty() {
+                self.matched_rules.insert(kind.clone());
+            }
+            if self.samples == SAMPLES_TO_MATCH && !self.matched_rules.contains(kind) {
+                tracing::warn!(
+                    "the rule `{kind}` in alerts_file has matched no series so far. Compare its `metric`, `labels` and \
+                     `by` with /metrics"
+                );
+            }
+        }
+    }
 }
 
 impl SharedAlerts {
@@ -162,6 +189,8 @@ impl Alerts {
     pub fn configure(&self, settings: AlertSettings) {
         let mut state = self.alerting().state.lock();
         state.evaluator.set_rules(settings.rules);
+        state.samples = 0;
+        state.matched_rules.clear();
         self.alerting().requests.fetch_add(1, Ordering::Relaxed);
         self.alerting().webhook_queue.configure(settings.webhook);
     }
@@ -314,7 +343,9 @@ impl Alerts {
         let text = block_in_place(|| if needs_workers { render() } else { without_worker_metrics(render) });
         let scrape = Scrape(text.unwrap_or_default());
         let values_of = |rule: &MetricRule| scrape.sums(&rule.name, &rule.labels, rule.by.as_deref());
-        self.alerting().state.lock().evaluator.sample_metrics(values_of, self.monitor.node.now());
+        let mut state = self.alerting().state.lock();
+        state.check_rules_match(values_of);
+        state.evaluator.sample_metrics(values_of, self.monitor.node.now());
     }
 }
 

@@ -52,7 +52,7 @@ impl fmt::Debug for Webhook {
 #[non_exhaustive]
 pub enum AlertSettingsError {
     /// The file cannot be read, or is open to other users.
-    #[error("cannot use the alerts file {}: {error}", path.display())]
+    #[error("cannot read the alerts file {}: {error}", path.display())]
     Unreadable {
         /// The file or directory.
         path: PathBuf,
@@ -110,7 +110,8 @@ impl std::str::FromStr for AlertSettings {
 /// Rewrites an error of the parser so that it does not quote the unexpected value, which can be a secret in the wrong
 /// place.
 fn without_value(message: &str) -> String {
-    match message.rsplit_once(", expected ").filter(|_| !message.starts_with("unknown field")) {
+    let has_value = ["invalid type", "invalid value", "unknown variant"].iter().any(|start| message.starts_with(start));
+    match message.rsplit_once(", expected ").filter(|_| has_value) {
         Some((_, "struct RuleSpec")) => "a rule must be a table. Put all other keys before the rules".to_owned(),
         Some((_, "f64")) => "the value must be a number, without quotes".to_owned(),
         Some((_, "a string")) => "the value must be a text in quotes. A duration has a unit, like \"5m\"".to_owned(),

@@ -116,13 +116,13 @@ fn read_pair(chain_path: &Path, key_path: &Path) -> Result<Certificate, Certific
 }
 
 fn read(path: &Path, is_secret: bool) -> Result<Vec<u8>, CertificateError> {
-    let unusable = |error: io::Error| CertificateError(format!("cannot use {}: {error}", path.display()));
-    let file = permissions::open(path).map_err(unusable)?;
+    let unreadable = |error: io::Error| CertificateError(format!("cannot read {}: {error}", path.display()));
+    let file = permissions::open(path).map_err(unreadable)?;
     if is_secret {
-        permissions::check_secret(&file, path).map_err(unusable)?;
+        permissions::check_secret(&file, path).map_err(unreadable)?;
     }
     let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unusable)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(unreadable)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(CertificateError(format!("{} is larger than {FILE_BYTES_MAX} bytes", path.display())));
     }
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(files.certificate(now_s + 1).expires_s, EXPIRIES_S[1]);
         fs::remove_file(&key).unwrap();
         assert_eq!(files.certificate(now_s + 2).expires_s, EXPIRIES_S[1]);
-        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot use"));
+        assert!(CertificateFiles::load(&chain, &key).unwrap_err().to_string().starts_with("cannot read"));
         write((&early.0, &early.1));
         set_mode(0o600);
         assert!(files.certificate(EXPIRIES_S[1] + 1).expires_s > EXPIRIES_S[1], "an expired certificate is no better");
