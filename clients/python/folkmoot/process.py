@@ -29,7 +29,7 @@ Setting = str | int | bool | os.PathLike[str] | Sequence[str] | None
 
 # The file with the settings that must stay the same from one start to the next.
 KEPT_FILE = "python.json"
-KEPT = ("name", "vote", "trust_loopback")
+KEPT = ("name", "vote")
 # The file that describes the running node to its other users.
 RUNNING_FILE = "running.json"
 # This file exists from a call of `leave` until the next call of `start`.
@@ -223,8 +223,10 @@ class Process:
         running: dict[str, Any] = {"settings": _digests({**settings, "join": join}), **self._socket()}
         self._write(RUNNING_FILE, running)
         settings |= {"data_dir": self.directory, "rotate_log": self.log, "socket": running["socket"]}
+        # `invite` needs a cluster key.
+        command = [path, "--json", "run", "--exit-with-parent", "--create-key", *_flags(settings)]
         try:
-            running |= self._run([path, "--json", "run", "--exit-with-parent", *_flags(settings)], variables)
+            running |= self._run(command, variables)
         except ValueError as error:
             if not kept or "listen" in given or "cannot listen on /" not in str(error):
                 raise
@@ -321,7 +323,7 @@ def _variables(join: Sequence[str]) -> dict[str, str]:
 
 def _defaults(path: str, variables: Mapping[str, str], kept: Any, join: Sequence[str], file: Any) -> dict[str, Any]:
     if kept:
-        return dict(kept)
+        return {name: kept[name] for name in (*KEPT, "listen")}
     # Only the program can tell whether a join string leads to other hosts.
     flags = _flags({"data_dir": os.devnull, "join_file": file or []})
     usual = program.ask(path, "config", "show", *flags, variables=variables) if join or file else {}
@@ -329,8 +331,6 @@ def _defaults(path: str, variables: Mapping[str, str], kept: Any, join: Sequence
         "name": f"{socket.gethostname()[:40]}-{secrets.token_hex(3)}",
         "listen": ["0.0.0.0:0" if "0.0.0.0" in str(usual.get("listen")) else "127.0.0.1:0"],
         "vote": not (join or file),
-        # A cluster that needs no join string has no key. It is open to all users of this host anyway.
-        "trust_loopback": bool(join) and all(":" in it or "/" in it for it in join),
     }
 
 

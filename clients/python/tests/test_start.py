@@ -196,6 +196,19 @@ def test_a_node_that_joins_has_the_data_and_never_gets_a_vote(tmp_path: Path) ->
         assert first.get("notes/b")
 
 
+def test_the_own_user_needs_no_token_at_the_port_whatever_an_old_directory_remembers(tmp_path: Path) -> None:
+    folkmoot.start(tmp_path).close()
+    kept = tmp_path / "python.json"
+    kept.write_text(json.dumps(json.loads(kept.read_text()) | {"trust_loopback": False}))
+    with folkmoot.start(tmp_path) as node:
+        node.put("notes/a", {"text": "mine"})
+        assert node.invite().startswith("fm1")
+        api = node.request("GET", "/v1/cluster")["members"][0]["api"]
+        with folkmoot.connect(api) as client:
+            assert client.get("notes/a").fields == {"text": "mine"}
+    assert "trust_loopback" not in kept.read_text()
+
+
 def test_only_the_last_node_that_leaves_warns_of_the_last_copy(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
