@@ -318,7 +318,7 @@ async fn a_limit_fires_at_four_fifths_and_not_below() {
     for key in 0..7 {
         write(key).await;
     }
-    put_many(node, "vms", 300, json!({})).await;
+    put_many(node, "vms", 300, json!({ "power_state": "stopped" })).await;
     for (vm, count) in [("vms/below", 51), ("vms/full", 52)] {
         node.http.put(vm, json!({ "snapshots": (0..count).map(|n| format!("s{n}")).collect::<Value>() })).await.ok();
     }
