@@ -58,7 +58,9 @@ class Host:
 
     def command(self, *arguments: str, home: int = ADA) -> subprocess.CompletedProcess[str]:
         command, variables = [self.program, *arguments], self.variables(home)
-        return subprocess.run(command, user=ADA, env=variables, cwd="/", capture_output=True, text=True, timeout=LIMIT)
+        return subprocess.run(
+            command, user=ADA, env=variables, cwd="/", input="", capture_output=True, text=True, timeout=LIMIT
+        )
 
     @contextmanager
     def node(self, user: int, *flags: str) -> Iterator[None]:
@@ -137,6 +139,17 @@ def check_reconnection(host: Host) -> None:
             expect_refusal(typescript("put"))
 
 
+def check_doctor_and_mcp(host: Host) -> None:
+    with listener_of_bob(socket.AF_INET, PORT):
+        with host.node(ADA, "--socket=off", "--api=127.0.0.1:0"):
+            assert f"id {BOB}" in " ".join(host.command("doctor").stdout.split())
+        # The input is empty, so the command ends as soon as it has started a node on another port.
+        try:
+            assert "starting a node" in host.command("mcp").stderr
+        finally:
+            host.command("mcp", "stop")
+
+
 def check_socket(host: Host) -> None:
     """Ada has Bob's HOME, as after `su`."""
     (folder := host.scratch / f"{BOB}/.local/share/folkmoot").mkdir(parents=True)
@@ -171,7 +184,7 @@ def main() -> None:
     # Below a shared directory such as /tmp, the check of its path would already refuse the socket of another user.
     with tempfile.TemporaryDirectory(dir="/var/lib") as scratch:
         host = Host(Path(scratch))
-        for check in check_port, check_reconnection, check_socket, check_service:
+        for check in check_port, check_reconnection, check_doctor_and_mcp, check_socket, check_service:
             check(host)
             print("passed:", check.__name__)
 

@@ -146,6 +146,10 @@ class Writes:
         call.task = task = loop.create_task(run(is_queued=True))
         # A task that is cancelled before its start runs none of its code.
         task.add_done_callback(lambda _: self.queues.end(call))
+        # Otherwise `asyncio.run` would cancel the update before `drain_at_end` can wait for it.
+        asyncio.tasks._unregister_task(task)
+        setattr(task, "_log_destroy_pending", False)
+        drain_at_end(self)
         return task
 
     async def ask(self, request: Request) -> Answer:

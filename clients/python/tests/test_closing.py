@@ -123,7 +123,9 @@ def test_a_program_that_drops_its_client_and_ends_sends_its_writes(nodes: list[s
             client = folkmoot.AsyncClient("{nodes[0]}")
             for _ in range(100):
                 client.incr("{name}", "n")
+            client.update("{name}", lambda it: it.update(seen=it["n"]))
+            client.incr("{name}", "n")
         {run}(main())
     """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stderr == ""
-    assert fields_of(nodes[0], name) == {"n": 100}
+    assert fields_of(nodes[0], name) == {"n": 101, "seen": 100}
