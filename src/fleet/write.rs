@@ -75,7 +75,8 @@ impl Broken {
         match cause.as_str() {
             Self::NO_DATA => format!(
                 "{cause}, so it refuses reads and writes; nothing was changed. Ask another node, or wait until this \
-                 one is ready (`/readyz`, or `Node::ready` in Rust). `folkmoot status` says what it waits for"
+                 one is ready (`/readyz`, or `Node::ready` in Rust). `folkmoot status` says what it waits for. \
+                 See \"Wait until a new node is ready\" in CHANGELOG.md"
             ),
             Self::DROPPED => format!("{stopped} {cause}. Keep a `Node` for as long as you use its handles"),
             Self::SHUT_DOWN => format!("{stopped} {cause}. Start a new node, and use its handles"),
@@ -181,7 +182,8 @@ pub enum WriteError {
     /// A plain write would create a document in a reserved collection, without any field of that collection.
     #[error(
         "Folkmoot itself uses the collection `{}`, and {address} would have none of its fields: keep your own data \
-         in another collection, such as `my-{}`, or use {owner}; nothing was written",
+         in another collection, such as `my-{}`, or use {owner} (see \"Keep your own data out of the reserved \
+         collections\" in CHANGELOG.md); nothing was written",
         .address.collection(),
         .address.collection()
     )]

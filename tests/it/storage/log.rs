@@ -235,8 +235,9 @@ async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
     let knows_that_it_is_empty = async |node: &Node| {
         assert!(node.cli(&["members", "recover", "--version", "0"]).await.failed(5).contains("checkpoint rescue"));
         assert_eq!(node.http.get("/readyz").await.status, 503);
-        assert_eq!(node.http.get("/v1/docs/notes?at=-0s").await.ok()["coverage"]["complete"], false);
-        assert!(node.cli(&["export"]).await.failed(1).contains("the export is incomplete"));
+        node.http.get("/v1/docs/notes?wait_ms=0").await.refused(503, "not-ready");
+        node.http.get("/v1/docs/notes?at=-0s&wait_ms=0").await.refused(503, "not-ready");
+        assert!(node.cli(&["export"]).await.failed(1).contains("has not received the data"));
         assert!(node.cli(&["status"]).await.ok().contains("NO DATA yet"));
     };
     cluster.restart(1).await;
