@@ -8,7 +8,6 @@ use folkmoot_system::sockets::users_of_port;
 use folkmoot_terminal::api::{ApiArg, unnamed_client};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local;
-use folkmoot_terminal::local::socket_path;
 use rustix::process::geteuid;
 
 use crate::config::Config;
@@ -42,10 +41,6 @@ pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static st
     let is_default = |key: &'static str| given[key].origin == "default";
     let is_taken = |port: u16| !users_of_port(port).is_empty();
     let mut flags = Vec::new();
-    // Without its socket, the node would also refuse its own user.
-    if is_default("trust_loopback") && socket_path(settings.socket.as_deref(), &settings.data_dir).is_some() {
-        flags.push("--trust-loopback=off");
-    }
     if is_default("api") && is_taken(API_PORT_DEFAULT) {
         flags.push("--api=127.0.0.1:0");
     }

@@ -117,8 +117,8 @@ async fn clients_that_start_together_share_one_node_which_outlives_them() {
 }
 
 #[tokio::test]
-async fn other_users_need_a_token_for_a_started_node_unless_its_settings_trust_them() {
-    for (setting, status) in [("", 401), ("trust_loopback = 'on'", 200)] {
+async fn the_user_of_a_started_node_needs_no_token_unless_its_settings_ask_for_one() {
+    for (setting, status) in [("", 200), ("trust_loopback = 'off'", 401)] {
         let cluster = Cluster::empty().await;
         let api = format!("127.0.0.1:{}", free_port());
         let user = User::new(&cluster, &api);
@@ -134,7 +134,7 @@ async fn other_users_need_a_token_for_a_started_node_unless_its_settings_trust_t
         assert_eq!(read().await, Some(status));
         assert_eq!(user.run(&["mcp", "export"]).await.ok(), "");
         let invited = user.run(&["invite"]).await;
-        assert_eq!(invited.stdout.starts_with("fm1"), status == 401, "only a key keeps other nodes out: {invited:?}");
+        assert_eq!(invited.stdout.starts_with("fm1"), status == 401, "only `off` needs a key: {invited:?}");
     }
 }
 
