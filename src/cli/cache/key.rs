@@ -38,8 +38,8 @@ pub fn default_key(command: &[OsString]) -> Result<String, Error> {
     let is_pipe = |argument: &&OsString| std::fs::metadata(argument).is_ok_and(|file| file.file_type().is_fifo());
     if let Some(pipe) = command.iter().find(is_pipe) {
         return Err(Error::Usage(format!(
-            "{} is a pipe, so its content cannot be in the key: choose a key with --key (see \"Keys of `cache run`\" in \
-             CHANGELOG.md)",
+            "{} is a pipe, so its content cannot be in the key: choose a key with --key (see \"Keys of `cache run`\" \
+             in CHANGELOG.md)",
             pipe.display()
         )));
     }

@@ -37,8 +37,8 @@ pub enum KeysError {
     WouldMiss(Vec<String>),
     /// The rotation would lock members out, and the caller has not accepted that. The text names them.
     #[error(
-        "{0}. Nothing was changed. To go ahead, set `force`, or use `Rotate::Forced` in Rust (see \"Commands that ask\" in \
-         CHANGELOG.md)"
+        "{0}. Nothing was changed. To go ahead, set `force`, or use `Rotate::Forced` in Rust (see \"Commands that ask\" \
+         in CHANGELOG.md)"
     )]
     NeedsForce(String),
     /// These voters would not get the new key, and the others are no majority. So the key stays.

@@ -44,8 +44,8 @@ impl Checkpoints {
     /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
     /// `wait`. The result names the members that did not answer.
     ///
-    /// The checkpoint stays until somebody [deletes](Self::forget) it. Unless it is `full`, it may build on the last one
-    /// that this method has written.
+    /// The checkpoint stays until somebody [deletes](Self::forget) it. Unless it is `full`, it may build on the last
+    /// one that this method has written.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView, Error> {
         let node = self.node.clone();
         let writer = self.writer()?.clone();
