@@ -31,9 +31,9 @@ Examples:
   FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot/folkmoot.toml
   folkmoot run --restore /mnt/backup/folkmoot  # bring back a cluster whose hosts were all lost
 
-Each setting is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of the TOML file that
---config names (data_dir = \"…\"). Flags override variables, and variables override the file. To see
-the result, run `folkmoot config show --origin`.
+Each setting is also a variable (FOLKMOOT_DATA_DIR, lists with commas) and a key of the TOML file
+that --config names (data_dir = \"…\"). Flags override variables, and variables override the file. To
+see the result, run `folkmoot config show --origin`.
 
 When the node is ready, it prints one line. With --json it is
   {\"event\":\"ready\",\"node\":\"…\",\"replica\":\"…\",\"api\":\"http://…\",\"listen\":[\"…/p2p/…\"]}

@@ -128,7 +128,7 @@ impl Builder {
     }
 
     /// Keeps the key and the store in this directory. Without a data directory, everything is lost when the process
-    /// ends.
+    /// ends. A leading `~` is the home directory, and [`Builder::start`] refuses a slip such as `/srv/$NAME`.
     pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.data_dir = Some(dir.into());
         self
