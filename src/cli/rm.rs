@@ -28,8 +28,8 @@ Examples:
   folkmoot rm 'notes/*' --force        # does not ask, as a script needs it
   folkmoot rm \"=notes/$id\"             # in a script: one document, whatever $id is
 
-With --force, a name must not end with a slash, because \"notes/$id\" would delete the whole collection
-if $id is empty. In Folkmoot's own collections, `rm` takes only one document at a time.
+With --force, a name must not end with a slash, because \"notes/$id\" would delete the whole
+collection if $id is empty. In Folkmoot's own collections, `rm` takes only one document at a time.
 
 The command first lists the names, and then deletes them one by one. It deletes a listed document
 even if somebody has changed it or created it again since. Documents with other names stay.")]
