@@ -36,7 +36,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
-        .needs(Role::Read, Subject::Cluster)
+        .needs(Role::Read, Subject::Nothing)
         .without_data()
         .description("Returns metrics in the text format of Prometheus.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
@@ -67,13 +67,30 @@ fn readiness(reasons: Vec<String>) -> Result<(), Problem> {
 }
 
 async fn metrics(req: ApiRequest) -> HandlerResult {
+    // The totals count all documents. So the token of an application gets none, but that of a monitor can be limited.
+    if !MONITORED.iter().all(|collection| req.caller.has_collection(collection)) {
+        let detail = "this access token cannot read the metrics. Create one for that, with `folkmoot token create \
+                      prometheus --role read --collections services,workers --bearer`";
+        return Err(Problem::new(Kind::Forbidden, detail));
+    }
     req.node.workers().fetch_measurements().await;
     let text = req.api.metrics.render();
     let text =
         text.map_err(|_| Problem::new(Kind::Internal, "the metrics cannot be written as text: this is a bug"))?;
-    let mut response = Response::new(Body::from(text));
+    let mut response = Response::new(Body::from(visible(text, &req.caller)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Metrics::MEDIA_TYPE));
     Ok(Raw(response))
+}
+
+/// A limited token gets the metrics if it covers these collections, whose names are in the labels of many series.
+const MONITORED: [&str; 2] = ["services", "workers"];
+
+/// Leaves out the series that name a policy, unless the caller may list the policies.
+fn visible(text: String, caller: &Caller) -> String {
+    if caller.has_collection("policies") {
+        return text;
+    }
+    text.split_inclusive('\n').filter(|line| !line.contains("policy=\"")).collect()
 }
 
 #[cfg(test)]

@@ -402,8 +402,8 @@ async fn a_rule_checks_each_worker_separately() {
     }
     let alerts = firing(node, &["hot c", "hot d\",x="], 95).await;
     assert_eq!((&alerts[0]["value"], &alerts[0]["advice"]), (&json!(90.0), &json!("Cool it")));
-    for (limit, is_shown) in [("", true), (" --collections workers", false)] {
-        let secret = run(node, &format!("token create t --role read --bearer{limit}")).await;
+    for (collection, is_shown) in [("services,workers", true), ("workers", false), ("things", false)] {
+        let secret = run(node, &format!("token create t --role read --collections {collection} --bearer")).await;
         let bearer = format!("Bearer {}", secret.trim());
         let metrics = node.http.open("/metrics", &[("authorization", &bearer)]).await.text().await.unwrap();
         assert_eq!((metrics.contains("\"heat\""), metrics.contains("process_")), (is_shown, is_shown));

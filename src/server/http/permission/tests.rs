@@ -21,7 +21,7 @@ const READ: &str = "readOwnWorker listVmStandbys \
     issueTicket withdrawWait listServices readService listServiceEvents \
     listInstances listInstanceEvents listServiceTargets \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
-    describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
+    metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest reviewMemory openSocket mcp \
@@ -40,11 +40,11 @@ const WRITE: &str = "addService removeService registerInstance removeInstance he
 /// These operations need the role `read`, and a token that is not limited to collections.
 const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listAlerts listAlertRules \
     listPartitions readPartition listReplicas readReplica listCheckpoints readCheckpoint readAudit auditPatterns \
-    listRollbackPoints listMemberTargets metrics";
+    listRollbackPoints listMemberTargets";
 
 /// These operations use no documents, or their handlers check the documents.
 const ANY_SCOPE: &str = "readOwnWorker \
-    issueTicket describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
+    issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
     awaitTasks readHorizon withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
     listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance shareWrites \
