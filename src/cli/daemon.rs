@@ -1,6 +1,6 @@
 //! Runs a node and its API server.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use folkmoot_node::store::{DataDirError, ownership};
 use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
 use folkmoot_server::DnsListeners;
 use folkmoot_terminal::local::{SERVICE_CONFIG_FILE, socket_path};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -91,6 +91,9 @@ async fn run_once(
         Some(at) => Some(TcpListener::bind(at).await.map_err(|it| refused("Consul's API", "consul_api", at, it))?),
         None => None,
     };
+    let hold = |what, key, at| hold_ipv6_twin(at).map_err(|(twin, error)| refused(what, key, twin, error));
+    let _api_twin = hold("the API", "api", settings.api)?;
+    let _consul_twin = settings.consul_api.map(|at| hold("Consul's API", "consul_api", at)).transpose()?;
     if let Some(at) = settings.dns.filter(|at| !at.ip().is_loopback()) {
         tracing::warn!("DNS has no tokens: everybody who reaches {at} can look up services. Keep it off the internet");
     }
@@ -178,6 +181,22 @@ async fn run_once(
 }
 
 /// `key` is the setting with the address, and `origin` says where it was set.
+/// Keeps other programs from listening on this port of `[::1]`. Most clients try that address first for `localhost`, so
+/// another user of the host could get their requests and tokens. The socket accepts nothing, and they go on to IPv4.
+fn hold_ipv6_twin(address: SocketAddr) -> Result<Option<TcpSocket>, (SocketAddr, std::io::Error)> {
+    let serves_localhost = address.ip() == Ipv4Addr::LOCALHOST || address.ip() == Ipv4Addr::UNSPECIFIED;
+    if !serves_localhost || address.port() == 0 {
+        return Ok(None);
+    }
+    let twin = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
+    match TcpSocket::new_v6().and_then(|socket| socket.bind(twin).map(|()| socket)) {
+        Ok(socket) => Ok(Some(socket)),
+        Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => Err((twin, error)),
+        // This host has no IPv6.
+        Err(_) => Ok(None),
+    }
+}
+
 fn cannot_bind(what: &str, key: &str, origin: &str, address: SocketAddr, error: &std::io::Error) -> RunError {
     let failure = format!("cannot serve {what} on {address} ({origin})");
     if error.kind() == std::io::ErrorKind::AddrNotAvailable {

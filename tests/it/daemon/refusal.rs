@@ -29,6 +29,21 @@ async fn a_second_process_on_one_data_dir_is_refused_and_the_first_goes_on() {
 }
 
 #[tokio::test]
+async fn no_other_program_gets_the_requests_for_localhost() {
+    let mut cluster = Cluster::start(1).await;
+    let port = cluster[0].launch.api.rsplit(':').next().unwrap().to_owned();
+    let twin = format!("[::1]:{port}");
+    assert!(std::net::TcpListener::bind(&twin).is_err());
+    assert!(std::net::TcpStream::connect(format!("localhost:{port}")).unwrap().peer_addr().unwrap().is_ipv4());
+
+    cluster[0].stop().await;
+    // On a host without IPv6, nobody can listen there.
+    if let Ok(_other) = std::net::TcpListener::bind(&twin) {
+        assert_mentions(cluster[0].launch.refused().await.failed(USAGE), &[&twin]);
+    }
+}
+
+#[tokio::test]
 async fn a_key_that_others_can_read_is_refused() {
     let mut cluster = Cluster::start(1).await;
     cluster[0].stop().await;
