@@ -180,7 +180,6 @@ async fn run_once(
     outcome.and(stopped)
 }
 
-/// `key` is the setting with the address, and `origin` says where it was set.
 /// Keeps other programs from listening on this port of `[::1]`. Most clients try that address first for `localhost`, so
 /// another user of the host could get their requests and tokens. The socket accepts nothing, and they go on to IPv4.
 fn hold_ipv6_twin(address: SocketAddr) -> Result<Option<TcpSocket>, (SocketAddr, std::io::Error)> {
@@ -197,6 +196,7 @@ fn hold_ipv6_twin(address: SocketAddr) -> Result<Option<TcpSocket>, (SocketAddr,
     }
 }
 
+/// `key` is the setting with the address, and `origin` says where it was set.
 fn cannot_bind(what: &str, key: &str, origin: &str, address: SocketAddr, error: &std::io::Error) -> RunError {
     let failure = format!("cannot serve {what} on {address} ({origin})");
     if error.kind() == std::io::ErrorKind::AddrNotAvailable {
