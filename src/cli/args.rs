@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use folkmoot_guards::guard;
 use folkmoot_lab::{chaos, cluster, demo, sim};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::api::ApiArg;
-use folkmoot_terminal::children::guard;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
 use folkmoot_terminal::output::{Block, Output};

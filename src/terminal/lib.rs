@@ -4,7 +4,6 @@
 //! through [`exit`], whose codes scripts rely on.
 
 pub mod api;
-pub mod children;
 mod escape;
 pub mod exit;
 mod json_log;

@@ -1,6 +1,6 @@
 //! The user's command. One copy runs for each node.
 //!
-//! Each copy has a guard (`terminal/children/guard.rs`). The guard ends all processes of the copy when this process
+//! Each copy has a guard (`guards/guard.rs`). The guard ends all processes of the copy when this process
 //! ends, even after `kill -9`.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::clock::Millis;
+use folkmoot_guards::guard;
+use folkmoot_guards::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_sim::node_name;
 use folkmoot_sim::trace::{Entry, What};
 use folkmoot_system::descendants::with_variables;
-use folkmoot_terminal::children::guard;
-use folkmoot_terminal::children::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use parking_lot::Mutex;

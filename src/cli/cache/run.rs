@@ -263,7 +263,7 @@ async fn execute(command: &[OsString], shows: bool, output: Output) -> Result<Op
     spawning.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
     spawning.env_clear().envs(visible_variables());
     let mut child = spawning.spawn().map_err(|error| {
-        let (code, why) = folkmoot_terminal::children::cannot_run(program, &error);
+        let (code, why) = folkmoot_guards::cannot_run(program, &error);
         output.say(why);
         Error::Exited(code)
     })?;

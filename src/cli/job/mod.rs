@@ -2,7 +2,7 @@
 //! `vm run` (`vm`, `standby`, `reload`).
 //!
 //! Three processes take part. The *holder* is the `folkmoot` process that the user has started. It renews the lease
-//! (`holder`). Its child is the *guard* (`terminal/children/guard.rs`), and the child of the guard is the user's
+//! (`holder`). Its child is the *guard* (`guards/guard.rs`), and the child of the guard is the user's
 //! command. The holder tells the guard how long the command may run. So the command stops in time even if the holder is
 //! killed or paused.
 //!

@@ -10,8 +10,8 @@ use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
+use folkmoot_guards::protocol::{Ending, Order};
 use folkmoot_terminal::api::ApiArg;
-use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
 use folkmoot_terminal::signals::Relay;

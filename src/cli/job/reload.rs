@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use folkmoot_fleet::vms::FailoverMode;
+use folkmoot_guards::protocol::{receive_files, send_files};
 use folkmoot_system::signals::hold_back;
-use folkmoot_terminal::children::protocol::{receive_files, send_files};
 use serde::{Deserialize, Serialize};
 
 const FLAG: &str = "--resume=";

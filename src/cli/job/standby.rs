@@ -11,10 +11,10 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{SupervisedVm, Vm, VmHeartbeat, VmRunRequest, VmStopRequest};
 use folkmoot_core::engine::paxos::LeaseState;
 use folkmoot_fleet::vms::{Stray, VmError};
+use folkmoot_guards::guard::FENCING_TOKEN;
+use folkmoot_guards::libvirt::{Domain, Presence};
 use folkmoot_system::descendants::with_variables;
 use folkmoot_system::machine;
-use folkmoot_terminal::children::guard::FENCING_TOKEN;
-use folkmoot_terminal::children::libvirt::{Domain, Presence};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 

@@ -15,13 +15,13 @@ use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_system::descendants::{Descendants, adopt_orphans};
 use folkmoot_system::process::{program, rename};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::signals::Relay;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::protocol::{Assignment, Channel, Ending, Order, Report, VmAssignment};
 use super::{cannot_run, domain_guard};
-use crate::exit::Error;
-use crate::signals::Relay;
 
 /// The variable that gives a command the token of its lease.
 pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";

@@ -1,4 +1,6 @@
-//! Starts the commands of users.
+//! The guards, which stop a user's command or a libvirt domain in time, even if the holder of its lease is killed.
+//!
+//! A guard is a process of its own. Start reading in [`guard`]. The holder talks to it through [`protocol`].
 
 mod domain_guard;
 pub mod guard;
