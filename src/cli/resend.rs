@@ -47,7 +47,11 @@ pub async fn resend(args: ResendArgs, client: &Client, output: Output) -> Result
     })
 }
 
-fn warn(ResendReport { conflicts, uncertain, .. }: &ResendReport, output: Output) {
+fn warn(ResendReport { documents, changes, conflicts, uncertain }: &ResendReport, output: Output) {
+    if let unlisted @ 1.. = documents.saturating_sub(changes.len() as u64) {
+        let unlisted = many(unlisted, "document");
+        output.say(format!("not listed: {unlisted} in which readers see no change, or for which the list has no room"));
+    }
     if !conflicts.is_empty() {
         let documents = count_with_examples(conflicts);
         output.say(format!("the writes conflict with others in {documents}: see `folkmoot conflicts --help`"));

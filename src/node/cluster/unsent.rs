@@ -67,7 +67,8 @@ struct Finding {
 /// Looks for unsent writes in each old store, once after the start.
 pub(crate) async fn examine_old_stores(members: MembershipHandle) {
     let node = &members.node;
-    let stores = stores_of(node).unwrap_or_default();
+    let stores = stores_of(node).inspect_err(|error| tracing::warn!(%error, "cannot look for unsent writes"));
+    let stores = stores.unwrap_or_default();
     let mut ticks = tokio::time::interval(Duration::from_millis(250));
     while !stores.is_empty() && node.lacks_data().is_some() {
         if !node.tick(&mut ticks).await {
@@ -187,8 +188,9 @@ async fn resend_store(
     }
     if let Some(counter) = uncertain_counters(&writes).next().filter(|_| !request.force) {
         return Err(refusal(format!(
-            "the history no longer tells which of this host's increments the cluster has, as in the counter {counter}. \
-             Nothing from {} was sent. List these counters with --dry-run, and add --force to go on without them",
+            "no history tells which of this host's increments the cluster has, as in the counter {counter}. Nothing \
+             from {} was sent. If a permanent member is off, start it and try again. Otherwise list these counters \
+             with --dry-run, and add --force to go on without them",
             store.display()
         )));
     }
@@ -302,7 +304,7 @@ fn has_writes_of_users(UnsentDocument { name, live, joined, .. }: &UnsentDocumen
 }
 
 fn stores_of(node: &DataNode) -> Result<Vec<PathBuf>, Error> {
-    node.check_intact()?;
+    node.supervisor().check_intact()?;
     let Some(dir) = node.state.dir.upgrade() else { return Ok(Vec::new()) };
     let listed = block_in_place(|| old_stores(dir.path()));
     listed.map_err(|error| Error::new(ErrorKind::Storage, format!("cannot list {}: {error}", dir.path().display())))

@@ -114,7 +114,6 @@ impl RawQueue {
     /// Deletes up to 256 failed tasks, in pages like those of [`RawQueue::retry_failed`]. The last page also forgets
     /// the failed tasks that the retention has deleted, which ends the alert `task_failed`.
     pub async fn discard_failed(&self, after: Option<&str>) -> Result<QueueDiscarded, TaskError> {
-        self.0.host.check_has_data().map_err(WriteError::from)?;
         self.0.host.check_intact().map_err(WriteError::from)?;
         let tasks = Tasks::of(&self.0.host);
         let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), ..TaskFilter::default() };

@@ -38,8 +38,11 @@ async fn forget_and_heal(cluster: &Cluster) {
         eventually("it is forgotten", async || voter.get(&member).await.status, |status| *status == 404).await;
     }
     eventually("the fold", etag, |etag| *etag != unfolded).await;
-    cluster.heal().await;
-    for host in &cluster.nodes[1..] {
+    // Hosts that returned together would exchange their writes before they learn that they are forgotten.
+    let all = Vec::from_iter(0..cluster.nodes.len());
+    for (index, host) in cluster.nodes.iter().enumerate().skip(1) {
+        let (back, away) = all.split_at(index + 1);
+        cluster.partition(&Vec::from_iter([back].into_iter().chain(away.chunks(1)))).await;
         host.logs("joins as a new member").await;
         let write = async || cli(host, "put notes/back {}").await;
         eventually("it takes writes again", write, |ended| ended.code == Some(0)).await;
