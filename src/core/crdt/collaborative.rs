@@ -118,6 +118,14 @@ pub struct JsonVersion {
     pub lost: Vec<Overruled>,
 }
 
+/// The rules in which `text` and `json` differ.
+#[derive(Debug)]
+pub struct CollaborativeRules {
+    pub(crate) read: fn(&AutomergeCells<'_>) -> Option<Json>,
+    /// Reads the edits that lost against a removal of the value.
+    pub(super) read_overruled: fn(&AutomergeCells<'_>) -> Option<Json>,
+}
+
 /// The stored state of one `text` or `json` field, which is the input of a read or an edit: the cell with the Automerge
 /// snapshots, the cell with the changes since then, and two options for an edit.
 #[derive(Clone, Debug, Default)]

@@ -54,14 +54,32 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::fold::{Fold, FoldMarks};
 use super::cell::{CellKey, CellLookup, CellRef, PlannedOp, REMOVED_SHARES};
+use super::extreme::Extremum;
 use super::field::{TypedCell, continues_from, is_missing, live_kinds, live_state_of, state_of};
 use super::kind::FieldKind;
 use super::live::{CellOp, CellState, LiveEntry};
 use super::named::named;
 use super::plan::{CrdtRefusal, OpCollector, WriteAuthor};
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::{Value, integer_to_json};
 use super::{ancestry, map};
 use crate::clock::{Dot, NodeId, ReplicaId, ReplicaTable};
+
+pub(super) const GCOUNTER: KindRules = KindRules {
+    family: Family::Counter,
+    fits: Json::is_u64,
+    expected: "an integer from 0 upwards (64 bits)",
+    overruling: Overruling::Nothing,
+    restore: Restore::Nearest(|past, live| Extremum::Largest.nearest(past, live)),
+};
+
+pub(super) const PNCOUNTER: KindRules = KindRules {
+    family: Family::Counter,
+    fits: Json::is_i64,
+    expected: "an integer (signed, 64 bits)",
+    overruling: Overruling::Nothing,
+    restore: Restore::Exactly,
+};
 
 named! {
     /// The behaviour of a counter at its bound. A `gcounter` has the range of `u64`, and a `pncounter` has the range of

@@ -20,7 +20,16 @@ use smallvec::SmallVec;
 
 use super::cell::{CellKey, CellRef, EntryRef};
 use super::kind::FieldKind;
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::Value;
+
+pub(super) const EXISTENCE: KindRules = KindRules {
+    family: Family::Existence,
+    fits: |_| false,
+    expected: "any JSON",
+    overruling: Overruling::Unreported,
+    restore: Restore::Exactly,
+};
 
 /// Identifies one creation of a document, to tell it from earlier and later documents with the same name. The id is a
 /// hash of 22 bits, so two creations have the same id once in four million times. Their edits then merge.
@@ -54,12 +63,20 @@ pub fn split_creation_ids<'a>(key: &[u8], value: &'a [u8]) -> (&'a [CreationId],
     if !may_have_ids(value) {
         return (&[], value);
     }
-    // Decisions and elements of sets can begin with any byte. Decisions have no ids, and the value of an element is a
-    // multiple of 8 bytes long, which tells how many ids precede it.
-    let len = match CellKey::tag_of(key).and_then(FieldKind::from_tag) {
-        Some(FieldKind::Quorum) => 0,
-        Some(kind) if kind.is_set() => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
-        _ => value.len() - strip_creation_ids(value).len(),
+    let len = match CellKey::tag_of(key).and_then(FieldKind::from_tag).map(FieldKind::family) {
+        // A decision can begin with any byte, and has no ids.
+        Some(Family::Quorum) => 0,
+        // So can the value of an element. Its length is a multiple of 8, which tells how many ids precede it.
+        Some(Family::Set) => (0..=value.len()).step_by(3).find(|len| len % 8 == value.len() % 8).unwrap_or(0),
+        Some(
+            Family::Existence
+            | Family::Counter
+            | Family::Register(_)
+            | Family::Map
+            | Family::Collaborative(_)
+            | Family::Object,
+        )
+        | None => value.len() - strip_creation_ids(value).len(),
     };
     let ids = value[..len].as_chunks().0;
     (ids.strip_suffix(&[NEWER]).unwrap_or(ids), &value[len..])

@@ -13,6 +13,7 @@ use super::kind::FieldKind;
 use super::live::{CellState, LiveEntry};
 use super::value::Value;
 use super::{counter, set};
+use crate::clock::{HybridTime, ReplicaId};
 
 /// One cell of a field, unpacked for a read or a write, with the field type (`kind`) that its key names. `sub` is the
 /// rest of the key, whose meaning depends on the kind: for example, the element of a set or the key of a map.
@@ -95,8 +96,13 @@ pub fn can_continue_from_entry(kind: FieldKind, entry: &LiveEntry<'_>) -> bool {
         || kind.is_set() && set::can_continue_from_entry(entry)
 }
 
-/// The winning entry of the contested register, which is normally the latest. The stored default of a counter has the
-/// form of a share, and loses even against an earlier value.
+/// The winning entry of the contested register, which is normally the latest.
 pub fn last_written<'s, 'a>(register: &'s CellState<'a>) -> Option<&'s LiveEntry<'a>> {
-    register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()))
+    register.live.iter().max_by_key(|entry| write_order(entry))
+}
+
+/// Sorts the entries of a register by the time of their writes. The stored default of a counter has the form of a
+/// share, and comes even before an earlier value.
+pub(super) fn write_order(entry: &LiveEntry<'_>) -> (bool, (HybridTime, ReplicaId, u64)) {
+    (!Value::is_count(entry.value), entry.rank())
 }

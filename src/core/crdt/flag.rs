@@ -2,8 +2,27 @@
 //! missing one. If a flag is enabled and disabled concurrently, the schema determines which value wins. A flag is
 //! written like any [register](super::register).
 
+use serde_json::Value as Json;
+
 use super::live::LiveEntry;
+use super::register::RegisterRules;
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::Value;
+
+pub(super) const FLAG: KindRules = KindRules {
+    family: Family::Register(&RegisterRules {
+        read: |live, options| read(live, options.disable_wins).map(Json::from),
+        winner: None,
+        takes_any_value: false,
+        shows_all_values: false,
+        has_write_conflicts: true,
+        keeps_first_entry: false,
+    }),
+    fits: Json::is_boolean,
+    expected: "true or false",
+    overruling: Overruling::Value,
+    restore: Restore::Exactly,
+};
 
 /// `None` when nothing was written yet.
 pub fn read(live: &[LiveEntry<'_>], disable_wins: bool) -> Option<bool> {

@@ -14,9 +14,20 @@ use serde_json::Value as Json;
 
 use self::part::JsonNode;
 use super::alignment::{ElementSource, IDENTIFYING, align};
-use super::collaborative::{self, AutomergeCells, AutomergeContent, EditDraft, EditError, JsonVersion, KEY};
+use super::collaborative::{
+    self, AutomergeCells, AutomergeContent, CollaborativeRules, EditDraft, EditError, JsonVersion, KEY,
+};
 use super::live::LiveEntry;
+use super::rules::{Family, KindRules, Overruling, Restore};
 use crate::clock::ReplicaId;
+
+pub(super) const JSON: KindRules = KindRules {
+    family: Family::Collaborative(&CollaborativeRules { read, read_overruled: read }),
+    fits: |_| true,
+    expected: "any JSON",
+    overruling: Overruling::Changes,
+    restore: Restore::Exactly,
+};
 
 /// One operation of a JSON Patch. A `move` is a removal and an insertion.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,8 +1,11 @@
-//! The field types, with their numbers, their names, and the values that they accept.
+//! The field types, with their numbers, their names, and where their [rules](super::rules) are.
 
 use std::str::FromStr;
 
+use super::cell::REMOVED_SHARES;
 use super::named::{UnknownName, find, named};
+use super::rules::{Family, KindRules};
+use super::{counter, creation, extreme, flag, json, map, object, quorum, register, set, text};
 
 named! {
     /// The CRDT type of a field, which decides how its concurrent writes merge. The number is part of every cell's key,
@@ -52,8 +55,7 @@ use FieldKind::*;
 
 impl FieldKind {
     /// All kinds that a schema can declare, sorted by number.
-    pub const DECLARABLE: [FieldKind; 15] =
-        [GCounter, PnCounter, GSet, OrSet, Flag, Max, Min, Lww, Fww, Mv, Map, Text, Json, Contested, Quorum];
+    pub const DECLARABLE: [FieldKind; declarable_count()] = declarable();
 
     /// The everyday names that a schema may use. A stored schema has the proper names, which every version knows.
     pub const ALIASES: [(&str, FieldKind); 2] = [("counter", PnCounter), ("set", OrSet)];
@@ -65,65 +67,28 @@ impl FieldKind {
 
     /// `None` for a number that this version does not know. Such cells are replicated, but not read.
     pub fn from_tag(tag: u8) -> Option<Self> {
-        match tag {
-            // The number before it belongs to the removed shares of counters, which are no kind.
-            _ if tag == Object.tag() => Some(Object),
-            _ => Self::ALL.get(usize::from(tag).checked_sub(1)?).copied().filter(|kind| kind.tag() == tag),
-        }
+        BY_TAG[usize::from(tag)]
     }
 
-    /// True for `gcounter` and `pncounter`.
-    pub fn is_counter(self) -> bool {
-        matches!(self, GCounter | PnCounter)
-    }
-
-    /// True for the kinds whose entries are whole values. They differ only in which entry readers see.
-    pub fn is_register(self) -> bool {
-        matches!(self, Flag | Max | Min | Lww | Fww | Mv | Contested)
-    }
-
-    /// True for the two kinds of sets.
-    pub fn is_set(self) -> bool {
-        matches!(self, GSet | OrSet)
-    }
-
-    /// Returns true if the values of a map can have this kind. Such a value must fit into one small cell.
-    pub fn fits_map(self) -> bool {
-        !matches!(self, Existence | GSet | OrSet | Map | Text | Json | Quorum)
-    }
-
-    /// True for `text` and `json`, whose values are Automerge documents.
-    pub fn is_collaborative(self) -> bool {
-        matches!(self, Text | Json)
-    }
-
-    /// Returns true if `json` suits this kind. An object does not suit `contested`, because it is inferred as a map.
-    pub fn fits(self, json: &serde_json::Value) -> bool {
+    pub(super) const fn rules(self) -> &'static KindRules {
         match self {
-            Existence | Object => false,
-            PnCounter => json.is_i64(),
-            GCounter => json.is_u64(),
-            GSet | OrSet => json.is_array(),
-            Flag => json.is_boolean(),
-            Max | Min => json.is_number() || json.is_string() || json.is_boolean(),
-            Map => json.is_object(),
-            Text => json.is_string(),
-            Lww | Fww | Mv | Json | Quorum => true,
-            Contested => !json.is_object(),
-        }
-    }
-
-    /// Describes the values that this kind accepts.
-    pub fn expected(self) -> &'static str {
-        match self {
-            PnCounter => "an integer (signed, 64 bits)",
-            GCounter => "an integer from 0 upwards (64 bits)",
-            GSet | OrSet => "an array",
-            Flag => "true or false",
-            Max | Min => "a number, a string or a boolean",
-            Map | Object => "an object",
-            Text => "a string",
-            Existence | Lww | Fww | Mv | Json | Contested | Quorum => "any JSON",
+            Existence => &creation::EXISTENCE,
+            GCounter => &counter::GCOUNTER,
+            PnCounter => &counter::PNCOUNTER,
+            GSet => &set::GSET,
+            OrSet => &set::ORSET,
+            Flag => &flag::FLAG,
+            Max => &extreme::MAX,
+            Min => &extreme::MIN,
+            Lww => &register::LWW,
+            Fww => &register::FWW,
+            Mv => &register::MV,
+            Map => &map::MAP,
+            Text => &text::TEXT,
+            Json => &json::JSON,
+            Contested => &register::CONTESTED,
+            Quorum => &quorum::QUORUM,
+            Object => &object::OBJECT,
         }
     }
 }
@@ -137,6 +102,61 @@ impl FromStr for FieldKind {
             None => find("field type", name, &Self::DECLARABLE, Self::name),
         }
     }
+}
+
+static BY_TAG: [Option<FieldKind>; 256] = {
+    let mut by_tag = [None; 256];
+    let mut kinds = FieldKind::ALL.as_slice();
+    while let [kind, rest @ ..] = kinds {
+        check(*kind, rest.first());
+        by_tag[*kind as usize] = Some(*kind);
+        kinds = rest;
+    }
+    by_tag
+};
+
+/// Fails the build if a kind breaks an assumption that no match can express. `next` follows it in the enum.
+const fn check(kind: FieldKind, next: Option<&FieldKind>) {
+    assert!(kind as u8 != REMOVED_SHARES, "this number belongs to the removed shares of counters");
+    if let Some(next) = next {
+        assert!((kind as u8) < *next as u8, "the kinds must be sorted by number, as the cells of a field are");
+    }
+    // Only the code of registers is generic. That of the other families tells their members apart by name.
+    let is_known_to_family = match kind.family() {
+        Family::Register(_) => true,
+        Family::Existence => matches!(kind, Existence),
+        Family::Counter => matches!(kind, GCounter | PnCounter),
+        Family::Set => matches!(kind, GSet | OrSet),
+        Family::Map => matches!(kind, Map),
+        Family::Collaborative(_) => matches!(kind, Text | Json),
+        Family::Quorum => matches!(kind, Quorum),
+        Family::Object => matches!(kind, Object),
+    };
+    assert!(is_known_to_family, "check each place that names another member of this family, then list the kind here");
+}
+
+const fn declarable_count() -> usize {
+    let mut count = 0;
+    let mut kinds = FieldKind::ALL.as_slice();
+    while let [kind, rest @ ..] = kinds {
+        count += kind.is_declarable() as usize;
+        kinds = rest;
+    }
+    count
+}
+
+const fn declarable() -> [FieldKind; declarable_count()] {
+    let mut declarable = [Existence; declarable_count()];
+    let mut count = 0;
+    let mut kinds = FieldKind::ALL.as_slice();
+    while let [kind, rest @ ..] = kinds {
+        if kind.is_declarable() {
+            declarable[count] = *kind;
+            count += 1;
+        }
+        kinds = rest;
+    }
+    declarable
 }
 
 #[cfg(test)]

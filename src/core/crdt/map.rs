@@ -13,8 +13,18 @@ use super::field::{TypedCell, state_of};
 use super::kind::FieldKind;
 use super::live::CellState;
 use super::plan::{CrdtRefusal, OpCollector, check_len};
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::{counter, object, set};
 use crate::clock::ReplicaTable;
+
+pub(super) const MAP: KindRules = KindRules {
+    family: Family::Map,
+    fits: Json::is_object,
+    expected: "an object",
+    overruling: Overruling::Value,
+    // Its keys may restrict their writes: see `nearest`.
+    restore: Restore::Exactly,
+};
 
 /// The object with all keys for which `read_key` finds a value.
 pub(crate) fn read(seen: &[TypedCell<'_>], read_key: impl Fn(&[TypedCell<'_>]) -> Option<Json>) -> Json {
@@ -49,6 +59,19 @@ pub(crate) fn write<E>(
     Ok(())
 }
 
+/// Restores a map whose keys have the type `inner`. Each key goes back as far as that type allows.
+pub(crate) fn nearest(inner: FieldKind, past: serde_json::Map<String, Json>, live: &Json) -> Json {
+    let mut restored = serde_json::Map::new();
+    for (key, past) in past {
+        let value = match live.get(&key) {
+            Some(live) => inner.nearest(Some(past), live),
+            None => Some(past),
+        };
+        restored.extend(value.map(|value| (key, value)));
+    }
+    Json::Object(restored)
+}
+
 /// The plan for one key of the map that `plan` writes.
 pub(crate) fn plan_of_key<'k>(plan: &'k mut OpCollector<'_>, key: &'k str) -> Result<OpCollector<'k>, CrdtRefusal> {
     check_len("a map's key", 1 + key.len(), SUB_BYTES_MAX)?;
@@ -65,8 +88,11 @@ pub(crate) fn keys<'a>(seen: &[TypedCell<'a>]) -> BTreeMap<&'a str, Vec<TypedCel
             keys.entry(key).or_default().push(TypedCell { kind, sub: path, ..cell.clone() });
         }
     }
-    let has_parts = |cells: &&mut Vec<TypedCell<'a>>| cells.last().is_some_and(|cell| cell.kind == FieldKind::Object);
-    keys.values_mut().filter(has_parts).for_each(|cells| object::hide_idle_removals(cells));
+    for cells in keys.values_mut() {
+        if cells.iter().any(|cell| cell.kind == FieldKind::Object) {
+            object::hide_idle_removals(cells);
+        }
+    }
     keys
 }
 

@@ -6,7 +6,8 @@
 //! *plan* turns a request (`increment by 3`) into ops: each has a value, and the dots that it supersedes. A node can
 //! supersede only dots that it has seen.
 //!
-//! Each type has one file, which says what it stores, how it is read, and what a write changes.
+//! Each type has one file, which says what it stores, how it is read, and what a write changes. The file also answers
+//! the questions in [`rules`]: which value wins, what counts as overruled, and how a past value is restored.
 //!
 //! | types | file |
 //! |---|---|
@@ -42,6 +43,7 @@ pub(crate) mod object;
 pub(crate) mod plan;
 pub(crate) mod quorum;
 pub(crate) mod register;
+mod rules;
 pub(crate) mod set;
 pub(crate) mod text;
 pub(crate) mod text_diff;
@@ -54,4 +56,5 @@ pub use kind::FieldKind;
 pub use live::{CellOp, CellState, LiveEntry};
 pub use named::UnknownName;
 pub use register::Resolver;
+pub use rules::Family;
 pub use value::{Value, ValueError};

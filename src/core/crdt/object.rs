@@ -30,8 +30,17 @@ use super::field::{TypedCell, live_state_of};
 use super::kind::FieldKind;
 use super::live::LiveEntry;
 use super::plan::DEPTH_MAX;
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::{EMPTY_OBJECT, PART, Value};
 use crate::clock::{HybridTime, ReplicaId};
+
+pub(super) const OBJECT: KindRules = KindRules {
+    family: Family::Object,
+    fits: |_| false,
+    expected: "an object",
+    overruling: Overruling::Value,
+    restore: Restore::Exactly,
+};
 
 /// The byte after each name of an encoded path.
 pub(crate) const NAME_END: u8 = 0xff;

@@ -10,7 +10,16 @@ use serde_json::Value as Json;
 use super::field::{TypedCell, live_state_of};
 use super::kind::FieldKind;
 use super::live::{CellOp, CellState, LiveEntry};
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::Value;
+
+pub(super) const QUORUM: KindRules = KindRules {
+    family: Family::Quorum,
+    fits: |_| true,
+    expected: "any JSON",
+    overruling: Overruling::Unreported,
+    restore: Restore::Exactly,
+};
 
 const VERSION: usize = 8;
 

@@ -13,21 +13,128 @@ use serde_json::Value as Json;
 use smallvec::SmallVec;
 
 use super::ancestry;
-use super::field::{TypedCell, continues_from, is_missing, live_kinds, state_of};
+use super::extreme::Extremum;
+use super::field::{TypedCell, continues_from, is_missing, live_kinds, state_of, write_order};
 use super::kind::FieldKind;
 use super::live::{CellOp, LiveEntry};
 use super::plan::{CrdtRefusal, OpCollector, check_depth};
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::Value;
 
-/// The value of a register. Only a contested one follows `resolver`.
-pub fn read(seen: &[TypedCell<'_>], kind: FieldKind, resolver: Resolver) -> Option<Json> {
-    let resolver = match kind {
-        FieldKind::Lww => Resolver::LastWriter,
-        FieldKind::Fww => Resolver::FirstWriter,
-        FieldKind::Mv => Resolver::KeepAll,
-        _ => resolver,
-    };
-    resolve_siblings(&values(seen, kind), resolver).map(RegisterValue::into_json)
+pub(super) const LWW: KindRules = KindRules {
+    family: Family::Register(&RegisterRules {
+        read: |live, _| resolve_to_json(live, Resolver::LastWriter),
+        winner: Some(Winner::Latest),
+        takes_any_value: true,
+        shows_all_values: false,
+        has_write_conflicts: true,
+        keeps_first_entry: false,
+    }),
+    fits: |_| true,
+    expected: "any JSON",
+    overruling: Overruling::Value,
+    restore: Restore::Exactly,
+};
+
+pub(super) const FWW: KindRules = KindRules {
+    family: Family::Register(&RegisterRules {
+        read: |live, _| resolve_to_json(live, Resolver::FirstWriter),
+        winner: Some(Winner::Earliest),
+        takes_any_value: true,
+        shows_all_values: false,
+        has_write_conflicts: true,
+        keeps_first_entry: true,
+    }),
+    fits: |_| true,
+    expected: "any JSON",
+    overruling: Overruling::Value,
+    // The value can be removed, but not replaced.
+    restore: Restore::Nearest(|past, live| past.map(|_| live.clone())),
+};
+
+pub(super) const MV: KindRules = KindRules {
+    family: Family::Register(&RegisterRules {
+        read: |live, _| resolve_to_json(live, Resolver::KeepAll),
+        winner: Some(Winner::Latest),
+        takes_any_value: true,
+        shows_all_values: true,
+        has_write_conflicts: true,
+        keeps_first_entry: false,
+    }),
+    fits: |_| true,
+    expected: "any JSON",
+    overruling: Overruling::Value,
+    restore: Restore::Exactly,
+};
+
+pub(super) const CONTESTED: KindRules = KindRules {
+    family: Family::Register(&RegisterRules {
+        read: |live, options| resolve_to_json(live, options.resolver),
+        // Unless a resolver chooses another value.
+        winner: Some(Winner::Latest),
+        takes_any_value: true,
+        shows_all_values: false,
+        has_write_conflicts: true,
+        keeps_first_entry: false,
+    }),
+    fits: |json| !json.is_object(),
+    expected: "any JSON",
+    overruling: Overruling::Value,
+    restore: Restore::Exactly,
+};
+
+/// The rules in which the types of registers differ.
+#[derive(Debug)]
+pub struct RegisterRules {
+    /// Turns the concurrent entries into the value that readers see.
+    pub(super) read: fn(&[LiveEntry<'_>], ReadOptions) -> Option<Json>,
+    /// The entry that the ledger of overruled values names as the winner. With `None`, the ledger records nothing.
+    pub(super) winner: Option<Winner>,
+    /// If false, the register refuses the values that do not fit it, and ignores them in other registers.
+    pub(super) takes_any_value: bool,
+    /// See [`FieldKind::shows_all_values`].
+    pub(super) shows_all_values: bool,
+    /// See [`FieldKind::has_write_conflicts`].
+    pub(super) has_write_conflicts: bool,
+    /// True if a write that repeats the value leaves the first entry, although it has seen that entry.
+    pub(crate) keeps_first_entry: bool,
+}
+
+/// What the schema says about reading a register.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOptions {
+    pub resolver: Resolver,
+    pub disable_wins: bool,
+}
+
+/// The rule by which one of the concurrent entries of a register wins.
+#[derive(Clone, Copy, Debug)]
+pub enum Winner {
+    Latest,
+    Earliest,
+    Extreme(Extremum),
+}
+
+impl Winner {
+    pub fn among<'a>(self, entries: impl Iterator<Item = LiveEntry<'a>>) -> Option<LiveEntry<'a>> {
+        match self {
+            Self::Latest => entries.max_by_key(write_order),
+            Self::Earliest => entries.min_by_key(LiveEntry::rank),
+            Self::Extreme(end) => {
+                let candidates = entries.map(|entry| (Value::decode(entry.value).unwrap_or(Value::Null), entry));
+                end.best(candidates).map(|(_, entry)| entry)
+            }
+        }
+    }
+}
+
+/// The value of a register of any type.
+pub fn read(seen: &[TypedCell<'_>], kind: FieldKind, options: ReadOptions) -> Option<Json> {
+    (kind.as_register()?.read)(&values(seen, kind), options)
+}
+
+fn resolve_to_json(live: &[LiveEntry<'_>], resolver: Resolver) -> Option<Json> {
+    resolve_siblings(live, resolver).map(RegisterValue::into_json)
 }
 
 /// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
@@ -40,7 +147,7 @@ pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[LiveEntr
     };
     let mut values = SmallVec::new();
     for cell in seen.iter().filter(|cell| cell.kind.is_register() && !is_old(cell)) {
-        let takes_all = cell.kind == kind || !matches!(kind, FieldKind::Flag | FieldKind::Max | FieldKind::Min);
+        let takes_all = cell.kind == kind || kind.takes_any_value();
         let fits =
             |entry: &&LiveEntry<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| kind.fits(&it.into_json()));
         values.extend(cell.state.live.iter().filter(fits).copied());

@@ -19,7 +19,24 @@ use super::field::{FieldKinds, TypedCell, is_missing, live_state_of, state_of};
 use super::kind::FieldKind;
 use super::live::{CellOp, CellState, LiveEntry};
 use super::plan::{CrdtRefusal, OpCollector, check_depth, check_len};
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::value::Value;
+
+pub(super) const GSET: KindRules = KindRules {
+    family: Family::Set,
+    fits: Json::is_array,
+    expected: "an array",
+    overruling: Overruling::Nothing,
+    restore: Restore::Nearest(nearest_superset),
+};
+
+pub(super) const ORSET: KindRules = KindRules {
+    family: Family::Set,
+    fits: Json::is_array,
+    expected: "an array",
+    overruling: Overruling::Nothing,
+    restore: Restore::Exactly,
+};
 
 /// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
 /// give the same array on every node.
@@ -53,6 +70,23 @@ pub fn can_continue_from_entry(entry: &LiveEntry<'_>) -> bool {
 /// True if a field has only one list. It keeps its order until somebody edits it, even if it is declared as a set.
 pub fn is_plain_list(kinds: &[FieldKind], register: Option<&CellState<'_>>) -> bool {
     kinds == [FieldKind::Contested] && register.is_some_and(|register| register.live.len() == 1)
+}
+
+/// Restores a `gset`. It gets its past elements back, and keeps those that were added since.
+fn nearest_superset(past: Option<Json>, live: &Json) -> Option<Json> {
+    let past = match past {
+        Some(Json::Array(past)) => past,
+        Some(misfit) => return Some(misfit),
+        None => return Some(live.clone()),
+    };
+    let mut all = live.as_array().cloned().unwrap_or_default();
+    let present: BTreeSet<String> = all.iter().map(Json::to_string).collect();
+    let still_present = past.iter().filter(|element| present.contains(&element.to_string())).count();
+    if still_present == all.len() {
+        return Some(past.into());
+    }
+    all.extend(past.into_iter().filter(|element| !present.contains(&element.to_string())));
+    Some(all.into())
 }
 
 /// Plans the addition or the removal of one element of a set field. It holds only the field's type, the types that have

@@ -6,10 +6,19 @@ use automerge::transaction::Transactable;
 use automerge::{AutoCommit, ObjId, ObjType, ROOT, ReadDoc};
 use serde_json::Value as Json;
 
-use super::collaborative::{self, AutomergeCells, AutomergeContent, EditDraft, EditError, KEY};
+use super::collaborative::{self, AutomergeCells, AutomergeContent, CollaborativeRules, EditDraft, EditError, KEY};
 use super::register;
+use super::rules::{Family, KindRules, Overruling, Restore};
 use super::text_diff::diff_splices;
 use crate::clock::ReplicaId;
+
+pub(super) const TEXT: KindRules = KindRules {
+    family: Family::Collaborative(&CollaborativeRules { read, read_overruled }),
+    fits: Json::is_string,
+    expected: "a string",
+    overruling: Overruling::Nothing,
+    restore: Restore::Exactly,
+};
 
 /// One step in an edit of a `text` field: a replacement of the whole text, or a splice. The steps of an edit are
 /// applied together. Positions count Unicode code points.
@@ -64,8 +73,13 @@ pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
     collaborative::read::<TextContent>(cells)
 }
 
+/// The edits of a large text cannot be read without the removed snapshot, so only their inserted parts are left.
+fn read_overruled(cells: &AutomergeCells<'_>) -> Option<Json> {
+    read(cells).or_else(|| Some(inserted_text(cells).into()))
+}
+
 /// The text that the changes insert. This is all that is left of them if the text that they edit was removed.
-pub fn inserted_text(cells: &AutomergeCells<'_>) -> String {
+fn inserted_text(cells: &AutomergeCells<'_>) -> String {
     let changes = register::siblings(&cells.changes.live).into_iter().rev();
     let changes = changes.filter_map(|entry| automerge::Change::try_from(entry.value).ok());
     let values = changes.flat_map(|change| change.decode().operations).filter_map(|op| op.primitive_value());

@@ -7,9 +7,9 @@
 use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
+use crate::crdt::FieldKind;
 use crate::crdt::cell::CellKey;
 use crate::crdt::collaborative::{AutomergeCells, WHOLE_BYTES_MAX};
-use crate::crdt::{FieldKind, json, text};
 
 /// Returns true if the document has a text or JSON value that must be loaded before it can be read.
 pub fn is_cold(document: &Document, replica_table: &ReplicaTable) -> bool {
@@ -20,9 +20,8 @@ pub fn is_cold(document: &Document, replica_table: &ReplicaTable) -> bool {
 /// Loads all texts and JSON values of the document, so that the next read is fast.
 pub fn warm_cache(document: &Document, replica_table: &ReplicaTable) {
     for (kind, cells) in fields(document, replica_table) {
-        match kind {
-            FieldKind::Text => drop(text::read(&cells)),
-            _ => drop(json::read(&cells)),
+        if let Some(rules) = kind.as_collaborative() {
+            (rules.read)(&cells);
         }
     }
 }
@@ -34,14 +33,11 @@ fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(Fiel
     loop {
         let next = document.cells_from(&bound).next();
         let Some(key) = next.and_then(|cell| CellKey::decode(cell.key)) else { return found };
-        let tag = match FieldKind::from_tag(key.tag) {
-            Some(kind @ (FieldKind::Text | FieldKind::Json)) => {
-                found.push((kind, AutomergeCells::of(&reading::cells(document, key.field, replica_table), kind)));
-                key.tag + 1
-            }
-            _ if key.tag < FieldKind::Text.tag() => FieldKind::Text.tag(),
-            _ => u8::MAX,
-        };
+        if let Some(kind) = FieldKind::from_tag(key.tag).filter(|kind| kind.is_collaborative()) {
+            found.push((kind, AutomergeCells::of(&reading::cells(document, key.field, replica_table), kind)));
+        }
+        let next_kind = FieldKind::ALL.into_iter().find(|kind| kind.tag() > key.tag && kind.is_collaborative());
+        let tag = next_kind.map_or(u8::MAX, FieldKind::tag);
         let next = CellKey { tag, sub: b"", ..key }.encode();
         if next <= bound {
             return found;

@@ -271,8 +271,8 @@ impl Schema {
     pub fn overrule(&self, field: String, key: Option<String>, value: Json) -> Vec<Edit> {
         let declared = self.field(&field);
         let kind = declared.and_then(|declared| if key.is_some() { declared.inner } else { Some(declared.kind) });
-        let keeps_its_own =
-            matches!(kind, Some(FieldKind::Fww | FieldKind::Max | FieldKind::Min | FieldKind::GCounter));
+        // A `gset` refuses to be unset, too.
+        let keeps_its_own = kind.is_some_and(|kind| kind.restricts_writes() && !kind.is_set());
         let (unset, set) = match key {
             None => (Edit::Unset { field: field.clone() }, Edit::Set { field, value }),
             Some(key) => {

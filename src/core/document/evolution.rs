@@ -6,9 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value as Json;
 
 use super::schema::{FIELDS_MAX, Field, Schema};
-use crate::crdt::FieldKind::{
-    self, Contested, Flag, Fww, GCounter, GSet, Lww, Map, Max, Min, Mv, OrSet, PnCounter, Quorum,
-};
+use crate::crdt::FieldKind::{Map, Quorum};
 
 /// The maximum number of former names of a field. Each read looks for cells under each name.
 pub const FORMER_NAMES_MAX: usize = 16;
@@ -172,12 +170,12 @@ impl Schema {
 impl Field {
     fn can_become(&self, new: &Self) -> bool {
         let keys = self.inner.zip(new.inner);
-        is_compatible(self.kind, new.kind) && keys.is_none_or(|(old, new)| is_compatible(old, new))
+        self.kind.can_become(new.kind) && keys.is_none_or(|(old, new)| old.can_become(new))
     }
 
     pub(super) fn check_default(&self, default: &Json) -> Result<(), String> {
         let kind = self.kind;
-        Err(if kind != Contested && !kind.fits(default) {
+        Err(if !kind.accepts(default) {
             format!("the `default` of a field of type {kind} must be {}", kind.expected())
         } else if kind.is_counter() && !default.is_i64() {
             "the `default` of a counter must be less than 2^63".to_owned()
@@ -192,14 +190,6 @@ impl Field {
             return Ok(());
         })
     }
-}
-
-/// True if `new` takes every value of `old`, and a late write of `old` still means the same. An increment or the edit
-/// of one element means nothing once a register has replaced the rest of the value.
-fn is_compatible(old: FieldKind, new: FieldKind) -> bool {
-    let writes_whole_values = matches!(old, Lww | Fww | Mv | Contested | Flag | Max | Min);
-    let was_grow_only = matches!((old, new), (GCounter, PnCounter) | (GSet, OrSet));
-    old == new || was_grow_only || writes_whole_values && matches!(new, Lww | Mv | Contested)
 }
 
 fn move_entry<T>(map: &mut BTreeMap<String, T>, from: &str, to: &str) {

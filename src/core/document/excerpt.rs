@@ -46,8 +46,10 @@ pub fn unit_of_reading<'r>(document: &Document, register: &'r str) -> &'r str {
 
 /// False for a field that has only a set, a counter or a text. They merge without siblings, and can be large.
 pub fn can_have_siblings(document: &Document, register: &str) -> bool {
-    let merges = |kind: FieldKind| kind.is_set() || kind.is_counter() || kind == FieldKind::Text;
-    !matches!(kinds_of(document, &path::field(register))[..], [kind] if merges(kind))
+    match kinds_of(document, &path::field(register))[..] {
+        [only] => only.can_have_siblings(),
+        _ => true,
+    }
 }
 
 /// The cells of a register, also those that have only tombstones.

@@ -14,6 +14,7 @@ use super::schema::{Field, Schema};
 use crate::crdt::cell::{PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::CollaborativeWrite;
 use crate::crdt::counter::{self, Counter};
+use crate::crdt::extreme::{self, Extremum};
 use crate::crdt::field::{FieldKinds, is_missing, live_kinds};
 use crate::crdt::field::{TypedCell, can_continue_from_entry, continues_from, continuing_kind, live_state_of};
 use crate::crdt::object::PathSet;
@@ -21,7 +22,7 @@ use crate::crdt::object::edit::{self as object_edit, ObjectEdit};
 use crate::crdt::plan::{CrdtRefusal, OpCollector, WriteAuthor, check_depth};
 use crate::crdt::set::{self, SetEditor};
 use crate::crdt::text::TextEdit;
-use crate::crdt::{CellState, FieldKind, Resolver, extreme, map, quorum, register};
+use crate::crdt::{CellState, FieldKind, Resolver, map, quorum, register};
 
 /// Says how much of a field's new value a write stores: all parts, or only those that have changed. This matters in a
 /// merge, because only a part that was written survives a concurrent removal. `docs/data/merges.md` has the rules.
@@ -120,23 +121,32 @@ impl<'p> FieldPlan<'p> {
     /// Writes an entry of the field again, with the same value. Does nothing if an op from `out[before..]` removes that
     /// entry, because the whole field is then removed.
     fn renew(&mut self, seen: &[TypedCell<'_>], before: usize) -> Result<(), PlanError> {
-        let Some(used) = effective_field(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum)
-        else {
-            return Ok(());
-        };
+        let Some(used) = effective_field(seen, self.declared.as_ref()) else { return Ok(()) };
         let cells = seen.iter().filter(|cell| !cell.state.live.is_empty());
         let Some(cell) = cells.min_by_key(|cell| (cell.kind != used.kind, cell.sub.len())) else { return Ok(()) };
         if self.plan.out[before..].iter().any(|op| op.key == cell.key) {
             return Ok(());
         }
         match used.kind {
-            kind if kind.is_counter() => counter::renew(&mut self.plan, seen, kind),
+            FieldKind::GCounter | FieldKind::PnCounter => counter::renew(&mut self.plan, seen, used.kind),
             FieldKind::Text => self.write_collaborative(seen, used.kind, EditRequest::Text(&[]), true)?,
             FieldKind::Json => {
                 let unchanged = EditRequest::JsonEdits { whole: None, edits: &[], rewrites: false };
                 self.write_collaborative(seen, used.kind, unchanged, true)?;
             }
-            _ => register::renew(&mut self.plan, cell, used.keeps_base),
+            FieldKind::GSet
+            | FieldKind::OrSet
+            | FieldKind::Flag
+            | FieldKind::Max
+            | FieldKind::Min
+            | FieldKind::Lww
+            | FieldKind::Fww
+            | FieldKind::Mv
+            | FieldKind::Map
+            | FieldKind::Contested
+            | FieldKind::Object => register::renew(&mut self.plan, cell, used.keeps_base),
+            // Only the voters write a decision, and no field has an existence cell.
+            FieldKind::Quorum | FieldKind::Existence => {}
         }
         Ok(())
     }
@@ -164,7 +174,7 @@ impl<'p> FieldPlan<'p> {
         }
         let is_restore = self.context.source == Some(RevisionSource::Restore);
         let field = match (self.declared, used) {
-            (Some(declared), _) if declared.kind.fits(value) || declared.kind == FieldKind::Contested => declared,
+            (Some(declared), _) if declared.kind.accepts(value) => declared,
             // A document that was read can be written back, also with a value from before the schema.
             (Some(_), _) if is_restore || is_shown() => self.inferred(None, value),
             (Some(declared), _) => declared,
@@ -187,7 +197,8 @@ impl<'p> FieldPlan<'p> {
                 });
                 set::write(plan, seen, kind, shown(), value, mentioned)
             }
-            FieldKind::Max | FieldKind::Min => extreme::write(plan, seen, kind, shown(), value, is_put),
+            FieldKind::Max => extreme::write(plan, seen, Extremum::Largest, shown(), value, is_put),
+            FieldKind::Min => extreme::write(plan, seen, Extremum::Smallest, shown(), value, is_put),
             FieldKind::Fww => register::write_fww(plan, seen, shown(), value),
             FieldKind::Contested if field.keeps_base => {
                 register::write_with_base(plan, seen, shown, value, self.context.creates)
@@ -212,7 +223,11 @@ impl<'p> FieldPlan<'p> {
                 };
                 return self.write_collaborative(seen, kind, new_value, is_put);
             }
-            _ => register::write(plan, seen, kind, value),
+            FieldKind::Flag | FieldKind::Lww | FieldKind::Mv | FieldKind::Contested => {
+                register::write(plan, seen, kind, value)
+            }
+            FieldKind::Quorum => return Err(self.needs_quorum_error()),
+            FieldKind::Existence | FieldKind::Object => return Err(self.type_error(kind, value)),
         };
         planned.map_err(|why| self.refused(why))
     }
@@ -492,7 +507,7 @@ impl<'p> FieldPlan<'p> {
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
         let fresh = || if self.plan.key.is_some() { infer_key() } else { infer(value) };
         let keeps = |used: &Field| {
-            used.kind.fits(value) && !used.kind.is_set() && !restricts_writes(used.kind)
+            used.kind.fits(value) && !used.kind.is_set() && !used.kind.restricts_writes()
                 || (self.plan.key.is_some() && used.kind == infer_key())
         };
         let kind = used.filter(keeps).map_or_else(fresh, |used| used.kind);
@@ -530,14 +545,18 @@ impl<'p> FieldPlan<'p> {
     }
 
     fn check_value(&self, field: &Field, value: &Json) -> Result<(), PlanError> {
-        if !field.kind.fits(value) && field.kind != FieldKind::Contested {
-            return Err(PlanError::Type { field: self.path(), kind: field.kind, got: describe(value) });
+        if !field.kind.accepts(value) {
+            return Err(self.type_error(field.kind, value));
         }
         check_depth(value).map_err(|why| self.refused(why))
     }
 
     fn refused(&self, why: CrdtRefusal) -> PlanError {
         PlanError::refused(self.path(), why)
+    }
+
+    fn type_error(&self, kind: FieldKind, value: &Json) -> PlanError {
+        PlanError::Type { field: self.path(), kind, got: describe(value) }
     }
 
     fn needs_quorum_error(&self) -> PlanError {
@@ -574,18 +593,15 @@ fn counter_of(field: &Field) -> Counter {
     Counter { kind: field.kind, overflow: field.overflow }
 }
 
-/// True if this type refuses or ignores some values that fit it.
-fn restricts_writes(kind: FieldKind) -> bool {
-    matches!(kind, FieldKind::GCounter | FieldKind::GSet | FieldKind::Max | FieldKind::Min | FieldKind::Fww)
-}
-
 /// True if writing the shown value would end no conflict. The keys of a map decide this one by one.
 fn has_no_conflict(seen: &[TypedCell<'_>], used: &Field) -> bool {
-    match used.kind {
-        FieldKind::Map => false,
-        FieldKind::Lww | FieldKind::Contested => register::values(seen, used.kind).len() < 2 && seen.len() == 1,
-        _ => reading::siblings(seen, used).is_empty(),
+    if used.kind == FieldKind::Map {
+        return false;
     }
+    if used.kind.is_plain_register() {
+        return register::values(seen, used.kind).len() < 2 && seen.len() == 1;
+    }
+    reading::siblings(seen, used).is_empty()
 }
 
 fn describe(value: &Json) -> String {

@@ -24,7 +24,7 @@ use crate::clock::{ReplicaTable, Slot};
 use crate::crdt::cell::{CellKey, CellRef, EntryRef, PlannedOp, is_removed_shares};
 use crate::crdt::collaborative::CHANGES;
 use crate::crdt::creation::{self, Creations};
-use crate::crdt::{FieldKind, Value, counter, map};
+use crate::crdt::{Family, FieldKind, Value, counter, map};
 
 /// True if no creation of the document is left. An expired document still has its creation.
 pub fn is_deleted(document: &Document) -> bool {
@@ -194,15 +194,24 @@ fn edited<'a>(
     document: &'a Document,
     schema: &'a Schema,
 ) -> impl Iterator<Item = (CellKey<'a>, CellRef<'a>)> {
-    let is_edit = move |key: &CellKey<'_>| {
-        let is_value = match FieldKind::from_tag(key.tag) {
-            None | Some(FieldKind::Existence | FieldKind::Quorum) => false,
-            Some(_) => !is_collaborative(key) || key.sub.is_empty() || key.sub == CHANGES,
-        };
-        is_value && schema.field(key.field).is_none_or(|field| field.ttl_ms.is_none())
-    };
-    let of_users = of(document).filter(move |cell| tracks_lost_edits(collection) && !is_of_host(collection, cell.key));
-    of_users.filter_map(move |cell| Some((CellKey::decode(cell.key).filter(is_edit)?, cell)))
+    of(document).filter_map(move |cell| {
+        if !tracks_lost_edits(collection) || is_of_host(collection, cell.key) {
+            return None;
+        }
+        let key = CellKey::decode(cell.key).filter(holds_written_value)?;
+        let is_heartbeat = schema.field(key.field).is_some_and(|field| field.ttl_ms.is_some());
+        (!is_heartbeat).then_some((key, cell))
+    })
+}
+
+/// False for the cells with decisions or bookkeeping.
+fn holds_written_value(key: &CellKey<'_>) -> bool {
+    let Some(kind) = FieldKind::from_tag(key.tag) else { return false };
+    match kind.family() {
+        Family::Existence | Family::Quorum => false,
+        Family::Collaborative(_) => key.sub.is_empty() || key.sub == CHANGES,
+        Family::Counter | Family::Set | Family::Register(_) | Family::Map | Family::Object => true,
+    }
 }
 
 fn is_collaborative(key: &CellKey<'_>) -> bool {

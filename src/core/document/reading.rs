@@ -5,7 +5,7 @@
 //! [continues from](crate::crdt::field) them. The edits inside a nested [`object`] apply over the values of all other
 //! kinds.
 
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use super::packed::Document;
 use super::schema::Field;
@@ -13,13 +13,13 @@ use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
 use crate::crdt::collaborative::{AutomergeCells, generations};
 use crate::crdt::counter::{self, Counter};
-use crate::crdt::extreme::{self, Extremum};
 use crate::crdt::field::{
     FieldKinds, TypedCell, can_continue_from_entry, continues_from, continuing_kind, last_written, live_kinds,
     live_state_of,
 };
 use crate::crdt::object::{self, WholeValue};
-use crate::crdt::{CellState, FieldKind, LiveEntry, Value, flag, json, map, quorum, register, set, text};
+use crate::crdt::register::{self, ReadOptions};
+use crate::crdt::{CellState, Family, FieldKind, LiveEntry, Value, json, map, quorum, set};
 
 /// Returns the cells of one field that have a value, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<TypedCell<'a>> {
@@ -36,6 +36,7 @@ pub fn unpack_cells<'a>(
 ) {
     let mut removed = Vec::new();
     let mut tied = FieldKinds::new();
+    let mut has_parts = false;
     for cell in cells {
         match unpack_cell(cell, replica_table) {
             Some(cell) if cell.kind == FieldKind::Existence => {}
@@ -43,6 +44,7 @@ pub fn unpack_cells<'a>(
                 if generations::has_ties(&cell) {
                     tied.push(cell.kind);
                 }
+                has_parts |= cell.kind == FieldKind::Object;
                 seen.push(cell);
             }
             None => removed.push(cell),
@@ -51,8 +53,10 @@ pub fn unpack_cells<'a>(
     if !removed.is_empty() {
         counter::attach_copies(seen, &removed);
     }
-    tied.into_iter().for_each(|kind| generations::hide_overruled(seen, kind));
-    if seen.last().is_some_and(|cell| cell.kind == FieldKind::Object) {
+    for kind in tied {
+        generations::hide_overruled(seen, kind);
+    }
+    if has_parts {
         object::hide_idle_removals(seen);
     }
 }
@@ -75,7 +79,7 @@ pub fn effective_field(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Opti
         ([], _) => return None,
         ([only], None) => return Some(Field::of(*only)),
         ([only], Some(declared)) if *only == declared.kind => return Some(*declared),
-        ([.., FieldKind::Object], _) => return effective_field_of_edited(seen, declared),
+        (kinds, _) if kinds.contains(&FieldKind::Object) => return effective_field_of_edited(seen, declared),
         _ => {}
     }
     let register = live_state_of(seen, FieldKind::Contested);
@@ -108,9 +112,7 @@ fn effective_field_of_edited(seen: &[TypedCell<'_>], declared: Option<&Field>) -
         return object;
     }
     let unedited = effective_field(&without_parts(seen), declared);
-    let takes_edits = |kind: FieldKind| kind.fits(&Json::Object(Map::new())) && kind != FieldKind::Json;
-    let refuses_edits =
-        |used: Field| Some(&used) == declared && used.kind != FieldKind::Contested && !takes_edits(used.kind);
+    let refuses_edits = |used: Field| Some(&used) == declared && !used.kind.takes_object_edits();
     let shows_object = || object_versions(seen).first().is_some_and(|(_, value)| value.is_object());
     if !unedited.is_some_and(refuses_edits) && shows_object() { object } else { unedited }
 }
@@ -150,26 +152,24 @@ fn overruling_whole<'a>(seen: &[TypedCell<'a>]) -> Option<LiveEntry<'a>> {
 /// The value of a field. `None` if it has no readable live entry.
 pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
     let kind = field.kind;
-    match kind {
-        FieldKind::Existence => None,
-        FieldKind::GCounter | FieldKind::PnCounter => Some(Counter { kind, overflow: field.overflow }.read(seen)),
-        FieldKind::GSet | FieldKind::OrSet => Some(set::read(seen)),
-        FieldKind::Flag => flag::read(&register::values(seen, kind), field.disable_wins).map(Json::from),
-        FieldKind::Max | FieldKind::Min => {
-            extreme::read(&register::values(seen, kind), Extremum::of(kind)).map(Value::into_json)
+    match kind.family() {
+        Family::Existence => None,
+        Family::Counter => Some(Counter { kind, overflow: field.overflow }.read(seen)),
+        Family::Set => Some(set::read(seen)),
+        Family::Register(_) => {
+            register::read(seen, kind, ReadOptions { resolver: field.resolver, disable_wins: field.disable_wins })
         }
-        FieldKind::Lww | FieldKind::Fww | FieldKind::Mv | FieldKind::Contested => {
-            register::read(seen, kind, field.resolver)
-        }
-        FieldKind::Map => {
-            let declared = field.of_key();
-            Some(map::read(seen, |seen| read(seen, &field.with_kind(effective_field(seen, declared.as_ref())?.kind))))
-        }
-        FieldKind::Text => text::read(&AutomergeCells::of(seen, kind)),
-        FieldKind::Json => json::read(&AutomergeCells::of(seen, kind)),
-        FieldKind::Quorum => quorum::read(seen),
-        FieldKind::Object => object_versions(seen).into_iter().next().map(|(_, value)| value),
+        Family::Map => Some(map::read(seen, |seen| read_key(seen, field))),
+        Family::Collaborative(rules) => (rules.read)(&AutomergeCells::of(seen, kind)),
+        Family::Quorum => quorum::read(seen),
+        Family::Object => object_versions(seen).into_iter().next().map(|(_, value)| value),
     }
+}
+
+/// The value of one key of `map`. Even a key of an undeclared type inherits the other settings of the map.
+fn read_key(seen: &[TypedCell<'_>], map: &Field) -> Option<Json> {
+    let used = effective_field(seen, map.of_key().as_ref())?;
+    read(seen, &map.with_kind(used.kind))
 }
 
 /// Returns the concurrent values of a field, each with its newest entry. The newest value is first, unless it is only
@@ -178,7 +178,7 @@ pub fn read(seen: &[TypedCell<'_>], field: &Field) -> Option<Json> {
 /// be equal.
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     let kinds = live_kinds(seen);
-    if kinds.last() == Some(&FieldKind::Object) {
+    if kinds.contains(&FieldKind::Object) {
         let versions = (!object::is_undisputed(seen)).then(|| object_versions(seen));
         return versions.filter(|versions| versions.len() > 1).unwrap_or_default();
     }

@@ -38,7 +38,7 @@ use super::settings::{Criterion, Settings};
 use super::toml::from_toml;
 use super::view::present;
 use crate::crdt::cell::FIELD_BYTES_MAX;
-use crate::crdt::{FieldKind, Overflow, Resolver};
+use crate::crdt::{FieldKind, Overflow, Resolver, map};
 
 pub use folkmoot_base::named::Named;
 
@@ -345,14 +345,24 @@ impl Field {
     /// Returns true if code that expects the type `needed` can read and write this field. `contested` and `lww` both
     /// hold one value and can replace each other. All other types must match exactly.
     pub fn serves_as(&self, needed: &Field) -> bool {
-        let holds_one = |kind: FieldKind| matches!(kind, FieldKind::Contested | FieldKind::Lww);
-        let alike = |own: FieldKind, needed: FieldKind| own == needed || holds_one(own) && holds_one(needed);
+        let alike =
+            |own: FieldKind, needed: FieldKind| own == needed || own.is_plain_register() && needed.is_plain_register();
         let keys_alike = match (self.inner, needed.inner) {
             (Some(own), Some(needed)) => alike(own, needed),
-            (own, None) => own.is_none_or(holds_one),
+            (own, None) => own.is_none_or(FieldKind::is_plain_register),
             (None, Some(_)) => false,
         };
         alike(self.kind, needed.kind) && keys_alike
+    }
+
+    /// The value closest to `past` that a write can give this field, which now has the value `live`. `None` stands for
+    /// a missing field.
+    #[doc(hidden)]
+    pub fn nearest_value(&self, past: Option<Json>, live: &Json) -> Option<Json> {
+        match (self.inner, past) {
+            (Some(inner), Some(Json::Object(past))) => Some(map::nearest(inner, past, live)),
+            (_, past) => self.kind.nearest(past, live),
+        }
     }
 
     /// The type of the field, and of its keys.

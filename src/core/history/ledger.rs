@@ -71,12 +71,17 @@ named! {
 }
 
 impl LedgerEntry {
+    /// True if the rule is a field type whose readers see all concurrent values.
+    fn is_kept_by_type(&self) -> bool {
+        FieldKind::ALL.iter().any(|kind| kind.shows_all_values() && kind.name() == self.rule)
+    }
+
     /// Returns the outcome for the value, and a description of the outcome. Other entries are not considered.
     fn outcome(&self) -> (LedgerOutcome, String) {
         let (outcome, explanation) = match (&self.winner, self.rule.parse()) {
             (Some(winner), _) if *winner == self.dot => (LedgerOutcome::Stood, "stood"),
             // A multi-value register also has a last writer, but readers see all its values.
-            _ if self.rule == FieldKind::Mv.name() => (LedgerOutcome::Kept, "kept with the other values"),
+            _ if self.is_kept_by_type() => (LedgerOutcome::Kept, "kept with the other values"),
             (_, Ok(Resolver::KeepAll)) => (LedgerOutcome::Kept, "kept with the other values"),
             // A union always counts as a merge, even if the result equals one of the concurrent values.
             (_, Ok(Resolver::Union))

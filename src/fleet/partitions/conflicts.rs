@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaTable, Slot};
-use folkmoot_core::crdt::{FieldKind, Value, map};
+use folkmoot_core::crdt::{Family, FieldKind, Value, map};
 use folkmoot_core::document::view::{EXISTENCE_KEY, format_dot};
 use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema, leftovers, path};
 use serde_json::Value as Json;
@@ -155,10 +155,16 @@ impl<'a> WriteConflictFinder<'a> {
             let edits: Vec<_> = cell.entries().filter(is_applied).collect();
             let Some((_, kind)) = ConflictSite::of(&cell).filter(|_| !edits.is_empty()) else { continue };
             // An edit of a text or a counter adds to the old entries. Any other edit replaces them.
-            let stays = |old: &EntryRef<'_>| match kind {
+            let stays = |old: &EntryRef<'_>| match kind.family() {
                 _ if edits.iter().all(|edit| edit.value.is_none()) => false,
-                FieldKind::Text | FieldKind::Json => edits.iter().all(|edit| edit.dot != old.dot),
-                _ => kind.is_counter() && edits.iter().all(|edit| edit.dot.slot() != old.dot.slot()),
+                Family::Collaborative(_) => edits.iter().all(|edit| edit.dot != old.dot),
+                Family::Counter => edits.iter().all(|edit| edit.dot.slot() != old.dot.slot()),
+                Family::Existence
+                | Family::Set
+                | Family::Register(_)
+                | Family::Map
+                | Family::Quorum
+                | Family::Object => false,
             };
             let old = before.cell(cell.key).into_iter().flat_map(|cell| cell.live_entries());
             let mut entries: Vec<_> = old.filter(stays).chain(edits.iter().copied()).collect();
@@ -171,7 +177,6 @@ impl<'a> WriteConflictFinder<'a> {
     }
 
     fn registers(&self, document: &Document, schema: &Schema) -> Vec<WriteConflict> {
-        use FieldKind::{Contested, Flag, Fww, Lww, Mv};
         let Some(view) = DocumentView::of(document, schema, self.replica_table) else { return Vec::new() };
         let mut registers: BTreeMap<ConflictSite, Vec<SideWrite>> = BTreeMap::new();
         for cell in leftovers::strip(document).cells() {
@@ -179,15 +184,14 @@ impl<'a> WriteConflictFinder<'a> {
             let register = register.with_current_name(schema);
             let siblings =
                 view.siblings.get(&register.name()).filter(|_| !view.overruled.contains_key(&register.name()));
-            let write = |entry: EntryRef<'_>| match (kind, entry.value) {
-                (Contested | Flag | Fww | Lww | Mv, value) => {
-                    self.write(&entry, value.map(Value::decode).transpose().ok()?.map(Value::into_json))
+            let write = |entry: EntryRef<'_>| {
+                if kind.has_write_conflicts() {
+                    let value = entry.value.map(Value::decode).transpose().ok()?;
+                    return self.write(&entry, value.map(Value::into_json));
                 }
                 // The other types merge, unless the sides gave the field different types.
-                _ => {
-                    let sibling = siblings?.iter().find(|it| it.dot == format_dot(entry.dot, self.replica_table))?;
-                    self.write(&entry, Some(sibling.value.clone()))
-                }
+                let sibling = siblings?.iter().find(|it| it.dot == format_dot(entry.dot, self.replica_table))?;
+                self.write(&entry, Some(sibling.value.clone()))
             };
             registers.entry(register).or_default().extend(cell.entries().filter_map(write));
         }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::crdt::{Family, FieldKind};
 use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
@@ -152,9 +152,17 @@ impl MultipartWriter<'_> {
 
 /// The type in which a field stores each entry of `value` separately. `None` if it stores `value` as a whole.
 fn container(schema: &Schema, field: &str, value: &Json) -> Option<FieldKind> {
-    match schema.field(field).map(|field| field.kind).filter(|kind| kind.fits(value)) {
-        Some(kind) => Some(kind).filter(|kind| kind.is_set() || *kind == FieldKind::Map),
-        None => value.is_object().then_some(FieldKind::Map),
+    let Some(kind) = schema.field(field).map(|field| field.kind).filter(|kind| kind.fits(value)) else {
+        return value.is_object().then_some(FieldKind::Map);
+    };
+    match kind.family() {
+        Family::Set | Family::Map => Some(kind),
+        Family::Existence
+        | Family::Counter
+        | Family::Register(_)
+        | Family::Collaborative(_)
+        | Family::Quorum
+        | Family::Object => None,
     }
 }
 

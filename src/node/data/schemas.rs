@@ -6,7 +6,6 @@ use folkmoot_contract::SchemaEffect;
 use folkmoot_core::conflict::detect::conflicts_within;
 use folkmoot_core::conflict::variables::StepBudget;
 use folkmoot_core::conflict::{Conflict, ConflictDetector};
-use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::CollectionProperty;
 use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
@@ -208,7 +207,7 @@ impl SchemaDryRun {
 }
 
 fn misfit(path: &str, field: &Field, value: &Json) -> Option<String> {
-    if field.kind == FieldKind::Contested || field.kind.fits(value) {
+    if field.kind.accepts(value) {
         return None;
     }
     let shown: String = value.to_string().chars().take(60).collect();

@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{AutomergeCells, CHANGES, SuffixedCellOp};
 use crate::crdt::field::{TypedCell, state_of};
 use crate::crdt::plan::OpCollector;
-use crate::crdt::{CellOp, CellState, FieldKind, LiveEntry, Value, json, text};
+use crate::crdt::{CellOp, CellState, FieldKind, LiveEntry, Value};
 
 /// The `sub` of the cell with the generations.
 pub const GENERATIONS: &[u8] = b"@";
@@ -137,10 +137,7 @@ pub fn overruled_edits<'a>(
             continue;
         };
         let cells = AutomergeCells { snapshots: hidden(b""), changes: hidden(CHANGES), ..AutomergeCells::default() };
-        let value = match ties.kind {
-            FieldKind::Text => text::read(&cells).or_else(|| Some(text::inserted_text(&cells).into())),
-            _ => json::read(&cells),
-        };
+        let value = ties.kind.as_collaborative().and_then(|rules| (rules.read_overruled)(&cells));
         edits.push((*newest, value.unwrap_or_default()));
     }
     edits

@@ -22,7 +22,7 @@ use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::excerpt::RegisterPaths;
 use crate::document::kinds::has_parts;
 use crate::document::view::format_dot;
-use crate::document::{CellKey, Document, EntryRef, Sibling, leftovers, path, reading};
+use crate::document::{CellKey, Document, Sibling, leftovers, path, reading};
 use crate::engine::state::{NewSibling, State};
 use crate::engine::{Mutant, Now};
 use crate::history::ledger::LedgerEntry;
@@ -301,9 +301,10 @@ impl<'a> DocumentReader<'a> {
         if self.is_recorded(&sibling.document, &dot, &field) {
             return None;
         }
-        let value = match kind {
-            FieldKind::Json => self.overruled_json(&sibling.document, document?, &field, &dot)?,
-            _ => Value::decode(&sibling.value).map_or(Json::Null, Value::into_json),
+        let value = if kind.can_lose_changes() {
+            self.overruled_json(&sibling.document, document?, &field, &dot)?
+        } else {
+            Value::decode(&sibling.value).map_or(Json::Null, Value::into_json)
         };
         let listed = || self.conflicts.of_register(&sibling.document, &field).map(Arc::new);
         let conflict = (kind == FieldKind::Contested).then(|| in_register(found, &field).cloned().or_else(listed));
@@ -338,28 +339,20 @@ impl<'a> DocumentReader<'a> {
         (!view.has_merged(field, version)).then(|| version.value.clone())
     }
 
-    /// The entry that a register of this kind shows.
+    /// The entry that a register of this kind shows. `None` if readers see a merge of the entries.
     fn winner(&self, sibling: &NewSibling, document: &Document, kind: FieldKind) -> Option<Dot> {
+        let rule = kind.winner()?;
         let key = CellKey::decode(&sibling.key)?;
         let names = self.schemas.of(collection_of(&sibling.document)).0.names(key.field);
         let cells = names.filter_map(|field| document.cell(&CellKey { field, ..key }.encode()));
-        let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table().id(entry.dot.slot()), entry.dot.seq());
-        let value =
-            |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);
-        let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));
         let creations = &leftovers::creations(document);
         let entries =
             cells.flat_map(|cell| cell.live_entries().filter(move |entry| !creations.is_lost(cell.key, entry)));
-        let shown = match kind {
-            // Readers see a merge of the versions, and the ledger has only those that the merge lacks.
-            FieldKind::Json => None,
-            FieldKind::Fww => entries.min_by_key(rank),
-            FieldKind::Max => entries.max_by(by_value),
-            FieldKind::Min => entries.min_by(by_value),
-            // The stored default of a counter loses against any written value.
-            _ => entries.max_by_key(|entry| (!entry.value.is_some_and(Value::is_count), rank(entry))),
-        };
-        shown.map(|entry| entry.dot)
+        let live = entries.filter_map(|entry| {
+            let replica = *self.state.replica_table().id(entry.dot.slot());
+            Some(LiveEntry { dot: entry.dot, replica, at: entry.at, value: entry.value? })
+        });
+        rule.among(live).map(|entry| entry.dot)
     }
 }
 

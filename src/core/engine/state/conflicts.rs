@@ -94,7 +94,7 @@ impl State {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already. JSON values are the exception: a version is listed
             // only if the merged value lacks a part of it, and each new version can change that.
-            let had = had && competes(old) && kind != FieldKind::Json;
+            let had = had && competes(old) && !kind.can_lose_changes();
             let is_noted = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
             let siblings = new.entries().filter(|entry| !is_noted(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
@@ -337,11 +337,10 @@ fn competes(cell: CellRef<'_>) -> bool {
 /// Returns the kind of the cell if one of its values can overrule the others. Such a cell is a register, one key of a
 /// map, or a whole JSON value.
 fn register_kind(key: &CellKey<'_>) -> Option<FieldKind> {
-    let kind = match FieldKind::from_tag(key.tag)? {
-        FieldKind::Map => map::decode_key(key.sub)?.0,
-        FieldKind::Json if key.sub.is_empty() => return Some(FieldKind::Json),
-        kind => kind,
-    };
-    let overrules = matches!(kind, FieldKind::Lww | FieldKind::Fww | FieldKind::Max | FieldKind::Min);
-    (overrules || matches!(kind, FieldKind::Contested | FieldKind::Mv)).then_some(kind)
+    let mut kind = FieldKind::from_tag(key.tag)?;
+    if kind == FieldKind::Map {
+        kind = map::decode_key(key.sub)?.0;
+    }
+    let has_whole_versions = kind.can_lose_changes() && key.sub.is_empty();
+    (kind.winner().is_some() || has_whole_versions).then_some(kind)
 }

@@ -42,12 +42,15 @@ impl ArchiveView {
 
 /// True if this entry of the cell `key` is a whole value or its removal, so that a concurrent one can overrule it.
 pub fn competes(key: &[u8], value: Option<&[u8]>) -> bool {
-    let has_whole_values = |kind: FieldKind| kind.is_register() || matches!(kind, FieldKind::Map | FieldKind::Object);
-    kind_of(key).is_some_and(has_whole_values) && !value.is_some_and(Value::is_count)
+    kind_of(key).is_some_and(FieldKind::can_lose_value) && !value.is_some_and(Value::is_count)
 }
 
 fn kind_of(key: &[u8]) -> Option<FieldKind> {
     CellKey::tag_of(key).and_then(FieldKind::from_tag)
+}
+
+fn keeps_first_entry(key: &[u8]) -> bool {
+    kind_of(key).and_then(FieldKind::as_register).is_some_and(|rules| rules.keeps_first_entry)
 }
 
 /// The ops of one cell, linked by the dots that they replaced.
@@ -107,9 +110,7 @@ fn was_unseen(earlier: &PastOp<'_>, later: &PastOp<'_>) -> bool {
         // The writer may have seen and then collected the tombstone, unless it still saw the removed value.
         (None, Some(_)) => earlier.supersedes.iter().any(|dot| later.supersedes.contains(dot)),
         // To repeat the value of an `fww` field leaves the first entry. Only the ids before the values can differ.
-        (Some(first), Some(next)) if kind_of(later.key) == Some(FieldKind::Fww) => {
-            !first.ends_with(next) && !next.ends_with(first)
-        }
+        (Some(first), Some(next)) if keeps_first_entry(later.key) => !first.ends_with(next) && !next.ends_with(first),
         (Some(_), _) => true,
     }
 }

@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
-use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::AllowedWrites;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::Selection;
@@ -364,7 +363,7 @@ fn take(
 /// True if a changed field has a type in which two equal changes add up when they merge.
 fn is_non_idempotent(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
     let registers = both.iter().flat_map(Document::cells).filter_map(|cell| ConflictSite::of(&cell));
-    let mut adding = registers.filter(|(_, kind)| matches!(kind, FieldKind::Text | FieldKind::Json));
+    let mut adding = registers.filter(|(_, kind)| kind.is_collaborative());
     diff.change != DiffKind::Deleted
         && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
 }

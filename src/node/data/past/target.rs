@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::crdt::{FieldKind, Value};
+use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::{Address, DocumentView, Field, Schema};
 use folkmoot_fleet::{tasks, vms, workers};
 use serde_json::{Map, Value as Json};
@@ -112,26 +112,5 @@ impl PastAndLive<'_> {
 /// The value closest to `past` that a write can give a field that now has the value `live`.
 fn nearest(field: Option<&Field>, past: Option<Json>, live: Option<&Json>) -> Option<Json> {
     let (Some(field), Some(live)) = (field, live) else { return past };
-    let order = |past: &Json| Value::compare(&Value::from_json(past), &Value::from_json(live));
-    match (field.kind, past) {
-        (FieldKind::GCounter | FieldKind::Max, Some(past)) if order(&past).is_lt() => Some(live.clone()),
-        (FieldKind::Min, Some(past)) if order(&past).is_gt() => Some(live.clone()),
-        (FieldKind::Fww, Some(_)) | (FieldKind::GSet, None) => Some(live.clone()),
-        (FieldKind::GSet, Some(Json::Array(past))) => {
-            let mut all = live.as_array().cloned().unwrap_or_default();
-            let present: BTreeSet<String> = all.iter().map(Json::to_string).collect();
-            if past.iter().filter(|element| present.contains(&element.to_string())).count() == all.len() {
-                return Some(past.into());
-            }
-            all.extend(past.into_iter().filter(|element| !present.contains(&element.to_string())));
-            Some(all.into())
-        }
-        (FieldKind::Map, Some(Json::Object(past))) => {
-            let of_key = |(key, past): (String, Json)| {
-                nearest(field.of_key().as_ref(), Some(past), live.get(&key)).map(|value| (key, value))
-            };
-            Some(Json::Object(past.into_iter().filter_map(of_key).collect()))
-        }
-        (_, past) => past,
-    }
+    field.nearest_value(past, live)
 }

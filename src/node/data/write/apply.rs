@@ -316,10 +316,8 @@ impl DataNode {
     fn stored_size_and_texts(&self, writes: &[DocumentWrite]) -> (usize, bool) {
         let replica = self.inner.replica.read();
         let bytes = |write: &DocumentWrite| replica.state().document(write.address.as_str()).map_or(0, Document::bytes);
-        let is_text = |field: &Field| {
-            let is_slow = |kind| matches!(kind, FieldKind::Text | FieldKind::Json);
-            is_slow(field.kind) || field.inner.is_some_and(is_slow)
-        };
+        let is_text =
+            |field: &Field| field.kind.is_collaborative() || field.inner.is_some_and(FieldKind::is_collaborative);
         let has_text =
             |write: &DocumentWrite| replica.schemas().of(write.address.collection()).0.fields.values().any(is_text);
         (writes.iter().map(bytes).sum(), writes.iter().any(has_text))
