@@ -169,30 +169,38 @@ impl Counter {
         shown: Option<Json>,
         value: &Json,
     ) -> Result<(), CrdtRefusal> {
-        let integer = |json: &Json| json.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0);
         let wanted = integer(value);
-        let old = shown.filter(|old| self.kind == FieldKind::GCounter && self.kind.fits(old));
-        if let Some(by) = old.map(|old| wanted - integer(&old)).filter(|by| *by < 0) {
-            return Err(CrdtRefusal::Count(CountError::Shrinks(by)));
+        if self.kind == FieldKind::GCounter
+            && let Some(old) = shown.filter(|old| self.kind.fits(old))
+            && wanted < integer(&old)
+        {
+            return Err(CrdtRefusal::Count(CountError::Shrinks(wanted - integer(&old))));
         }
         let mut copied = Vec::from_iter(shares(seen));
         let oldest = split_off_oldest(&mut copied);
         let copies = Vec::from_iter(copied.iter().map(|(kind, entry)| Share::copy(*kind, entry, plan.writer)));
         let assignment =
-            (!copies.is_empty()).then(|| CounterAssignment { value: wanted, seen: copies }.encode()).flatten();
-        let stays = |kind: FieldKind| kind == FieldKind::Contested || kind.is_counter() && assignment.is_some();
-        plan.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
-        for kind in KINDS.into_iter().filter(|kind| stays(*kind)) {
-            let supersedes = Vec::from_iter(oldest.iter().filter(|(of, _)| *of == kind).map(|(_, entry)| entry.dot));
-            plan.push(kind, (!supersedes.is_empty()).then_some(CellOp { value: None, supersedes }));
-        }
-        let mut change =
-            state_of(seen, FieldKind::Contested, b"").replace(assignment.unwrap_or_else(|| Value::encode_json(value)));
+            if copies.is_empty() { None } else { CounterAssignment { value: wanted, seen: copies }.encode() };
+
+        let others = seen.iter().filter(|cell| cell.kind != FieldKind::Contested);
+        let encoded = match assignment {
+            // The shares stay, because the assignment has copies of them. Only those without a copy must go.
+            Some(assignment) => {
+                plan.remove_cells(others.filter(|cell| !cell.kind.is_counter()));
+                remove_shares(plan, &oldest);
+                assignment
+            }
+            // A plain integer has seen no share, so none may be left.
+            None => {
+                plan.remove_cells(others);
+                Value::encode_json(value)
+            }
+        };
+        let mut change = state_of(seen, FieldKind::Contested, b"").replace(encoded);
         // These dots are in other cells, so they stay. But no node applies the assignment before them (rule R1).
         change.supersedes.extend(copied.iter().map(|(_, entry)| entry.dot));
-        change
-            .supersedes
-            .extend(cell_at(plan.document, &removal_key(plan.name, plan.key)).live_entries().map(|it| it.dot));
+        let removal_key = removal_key(plan.name, plan.key);
+        change.supersedes.extend(cell_at(plan.document, &removal_key).live_entries().map(|entry| entry.dot));
         plan.push_checked(FieldKind::Contested, change)
     }
 
@@ -274,17 +282,21 @@ pub(crate) fn count_if_won(seen: &[TypedCell<'_>], entry: &LiveEntry<'_>) -> Opt
 
 /// The count without its bounds.
 fn count(seen: &[TypedCell<'_>], kind: FieldKind) -> i128 {
-    let rank = |entry: &LiveEntry<'_>| assignment_rank(seen, kind, entry);
-    let winner =
-        live_state_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
-    winner.map_or_else(|| count_from(seen, &CounterAssignment::default()), |(_, count)| count)
+    let entries = live_state_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+    match entries.filter_map(|entry| assignment_rank(seen, kind, entry)).max() {
+        Some((_, count)) => count,
+        None => count_from(seen, &CounterAssignment::default()),
+    }
 }
 
 /// The rank of an assignment, and the count if it wins. The latest one wins, or in a gcounter the one with the highest
 /// count.
 fn assignment_rank(seen: &[TypedCell<'_>], kind: FieldKind, entry: &LiveEntry<'_>) -> Option<(impl Ord + use<>, i128)> {
     let count = count_if_won(seen, entry)?;
-    Some(((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank()), count))
+    // A stored default loses against every assignment.
+    let is_written = !Value::is_count(entry.value);
+    let height = if kind == FieldKind::GCounter { count } else { 0 };
+    Some(((is_written, height, entry.rank()), count))
 }
 
 fn count_from(seen: &[TypedCell<'_>], assignment: &CounterAssignment) -> i128 {
@@ -446,6 +458,20 @@ impl ShareOrigin {
 }
 
 // Assignments
+
+fn integer(json: &Json) -> i128 {
+    json.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0)
+}
+
+/// Removes these shares without leaving copies.
+fn remove_shares(plan: &mut OpCollector<'_>, shares: &[(FieldKind, &LiveEntry<'_>)]) {
+    for kind in KINDS {
+        let supersedes = Vec::from_iter(shares.iter().filter(|(of, _)| *of == kind).map(|(_, entry)| entry.dot));
+        if !supersedes.is_empty() {
+            plan.push(kind, Some(CellOp { value: None, supersedes }));
+        }
+    }
+}
 
 /// An assignment leaves only shares below this size. So they can grow over the whole range of the counter.
 const NET_MAX: i128 = 1 << 62;

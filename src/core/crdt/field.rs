@@ -71,23 +71,24 @@ pub fn state_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, sub: &[u8]) -> Cell
 /// Returns the counter or set that continues from all other kinds, or `None` if the kinds conflict. `kinds` must be
 /// sorted by tag. `register` is the contested cell, if it is live.
 pub fn continuing_kind(kinds: &[FieldKind], register: Option<&CellState<'_>>) -> Option<FieldKind> {
-    let (kind, rest) = match kinds {
-        [rest @ .., kind, FieldKind::Contested] => (*kind, rest),
-        [rest @ .., kind] => (*kind, rest),
+    // Both kinds of counters and of sets sort before the contested register, the grow-only one first.
+    let heir = match kinds {
+        [.., kind, FieldKind::Contested] | [.., kind] => *kind,
         [] => return None,
     };
-    let alike = |other: &FieldKind| continues_from(kind, *other, register);
-    (rest.iter().all(alike) && kinds.last().is_some_and(alike)).then_some(kind)
+    kinds.iter().all(|other| continues_from(heir, *other, register)).then_some(heir)
 }
 
 /// Returns true if a field of type `kind` includes the live entries of type `other` in its value. `register` is the
 /// contested cell, if it is live.
 pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&CellState<'_>>) -> bool {
-    match other {
-        _ if other == kind => true,
-        FieldKind::Contested => register.and_then(last_written).is_some_and(|last| can_continue_from_entry(kind, last)),
-        _ => kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set(),
+    if other == kind {
+        return true;
     }
+    if other == FieldKind::Contested {
+        return register.and_then(last_written).is_some_and(|last| can_continue_from_entry(kind, last));
+    }
+    kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set()
 }
 
 /// True if a field of this kind can continue from this entry of the contested register.

@@ -26,9 +26,18 @@ pub(super) const FLAG: KindRules = KindRules {
 
 /// `None` when nothing was written yet.
 pub fn read(live: &[LiveEntry<'_>], disable_wins: bool) -> Option<bool> {
-    let winner = Value::Bool(!disable_wins).encode();
-    let known = live.iter().filter(|entry| matches!(Value::decode(entry.value), Ok(Value::Bool(_))));
-    known.map(|entry| (entry.value == winner) != disable_wins).reduce(|a, b| if disable_wins { a && b } else { a || b })
+    let winner = !disable_wins;
+    let encoded_winner = Value::Bool(winner).encode();
+    let mut shown = None;
+    for entry in live {
+        if entry.value == encoded_winner {
+            return Some(winner);
+        }
+        if let Ok(Value::Bool(_)) = Value::decode(entry.value) {
+            shown = Some(!winner);
+        }
+    }
+    shown
 }
 
 #[cfg(test)]

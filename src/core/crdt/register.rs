@@ -139,20 +139,28 @@ fn resolve_to_json(live: &[LiveEntry<'_>], resolver: Resolver) -> Option<Json> {
 
 /// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
 pub fn values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> SmallVec<[LiveEntry<'a>; 2]> {
-    // If a counter or a set continues from the contested register, then that register has only an old value.
-    let is_old = |register: &TypedCell<'_>| {
-        let continues =
-            |kind| kind != FieldKind::Contested && continues_from(kind, register.kind, Some(&register.state));
-        register.kind == FieldKind::Contested && seen.len() > 1 && live_kinds(seen).into_iter().any(continues)
-    };
     let mut values = SmallVec::new();
-    for cell in seen.iter().filter(|cell| cell.kind.is_register() && !is_old(cell)) {
+    for cell in seen {
+        if !cell.kind.is_register() || is_continued(seen, cell) {
+            continue;
+        }
         let takes_all = cell.kind == kind || kind.takes_any_value();
-        let fits =
-            |entry: &&LiveEntry<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| kind.fits(&it.into_json()));
-        values.extend(cell.state.live.iter().filter(fits).copied());
+        for entry in &cell.state.live {
+            if takes_all || Value::decode(entry.value).is_ok_and(|value| kind.fits(&value.into_json())) {
+                values.push(*entry);
+            }
+        }
     }
     values
+}
+
+/// True if a counter or a set continues from this register, which then has only an old value.
+fn is_continued(seen: &[TypedCell<'_>], register: &TypedCell<'_>) -> bool {
+    if register.kind != FieldKind::Contested || seen.len() < 2 {
+        return false;
+    }
+    let mut others = live_kinds(seen).into_iter().filter(|kind| *kind != FieldKind::Contested);
+    others.any(|kind| continues_from(kind, FieldKind::Contested, Some(&register.state)))
 }
 
 /// Replaces all values of the field.
@@ -311,25 +319,34 @@ impl RegisterValue {
 /// Resolves the siblings. Ignores entries that do not decode, such as entries from a newer version. Returns `None` if
 /// no entry is left.
 pub fn resolve_siblings(live: &[LiveEntry<'_>], resolver: Resolver) -> Option<RegisterValue> {
-    let decoded = |entry: &LiveEntry<'_>| Value::decode(entry.value).ok();
-    let one = |entry: Option<&LiveEntry<'_>>| entry.and_then(decoded).map(RegisterValue::One);
+    // Most registers have one entry, which need not be decoded twice.
     if let [only] = live {
-        return one(Some(only));
+        return Value::decode(only.value).ok().map(RegisterValue::One);
     }
-    let readable = || live.iter().filter(|entry| decoded(entry).is_some());
-    match resolver {
-        Resolver::FirstWriter => one(readable().min_by_key(|entry| entry.rank())),
-        Resolver::KeepAll => {
-            let mut known = BTreeSet::new();
-            let values = siblings(live).into_iter().filter(|entry| known.insert(ancestry::strip_ancestry(entry.value)));
-            let mut values: Vec<_> = values.filter_map(|entry| decoded(&entry)).collect();
-            match values.len() {
-                0 | 1 => values.pop().map(RegisterValue::One),
-                _ => Some(RegisterValue::Many(values)),
-            }
+    let readable = live.iter().filter(|entry| Value::decode(entry.value).is_ok());
+    let winner = match resolver {
+        Resolver::KeepAll => return distinct_values(live),
+        Resolver::FirstWriter => readable.min_by_key(|entry| entry.rank())?,
+        // `conflict` applies the other resolvers. If they find no result, readers see the last writer's value.
+        _ => readable.max_by_key(|entry| entry.rank())?,
+    };
+    Value::decode(winner.value).ok().map(RegisterValue::One)
+}
+
+/// The different values of the siblings, the newest first.
+fn distinct_values(live: &[LiveEntry<'_>]) -> Option<RegisterValue> {
+    let mut known = BTreeSet::new();
+    let mut values = Vec::new();
+    for entry in siblings(live) {
+        let is_new = known.insert(ancestry::strip_ancestry(entry.value));
+        if is_new && let Ok(value) = Value::decode(entry.value) {
+            values.push(value);
         }
-        _ => one(readable().max_by_key(|entry| entry.rank())),
     }
+    if values.len() > 1 {
+        return Some(RegisterValue::Many(values));
+    }
+    values.pop().map(RegisterValue::One)
 }
 
 #[cfg(test)]

@@ -41,25 +41,42 @@ pub(super) const ORSET: KindRules = KindRules {
 /// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
 /// give the same array on every node.
 pub fn read(seen: &[TypedCell<'_>]) -> Json {
-    let cells = || seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty());
-    let mut values: Vec<_> =
-        cells().filter(|cell| has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
-    let lists = live_state_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
-    if !lists.is_empty() {
-        let mut own: BTreeMap<&[u8], SmallVec<[&CellState<'_>; 2]>> = BTreeMap::new();
-        cells().for_each(|cell| own.entry(cell.sub).or_default().push(&cell.state));
-        let mut more = BTreeSet::new();
-        for (list, items) in &lists {
-            let ids = [ListId::of_entry(list), ListId::of_value(list.value)];
-            let hides = |state: &&CellState<'_>| ids.iter().any(|id| is_hidden(state, *id));
-            let is_shown = |item: &Vec<u8>| !own.get(&item[..]).is_some_and(|states| states.iter().any(hides));
-            more.extend(items.iter().map(Value::encode_json).filter(is_shown));
-        }
-        values.extend(more.iter().filter_map(|item| Value::decode(item).ok()));
-    }
+    let added = element_cells(seen).filter(|cell| has(&cell.state));
+    let mut values: Vec<_> = added.filter_map(|cell| Value::decode(cell.sub).ok()).collect();
+    values.extend(inherited_elements(seen).iter().filter_map(|element| Value::decode(element).ok()));
     values.sort_by(Value::compare);
     values.dedup();
     values.into_iter().map(Value::into_json).collect()
+}
+
+/// The cells of both kinds of sets, without their markers.
+fn element_cells<'s, 'a>(seen: &'s [TypedCell<'a>]) -> impl Iterator<Item = &'s TypedCell<'a>> {
+    seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty())
+}
+
+/// The encoded elements of the lists that the set continues from, except those that were removed.
+fn inherited_elements(seen: &[TypedCell<'_>]) -> BTreeSet<Vec<u8>> {
+    let mut inherited = BTreeSet::new();
+    let lists = live_state_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
+    if lists.is_empty() {
+        return inherited;
+    }
+    // An element can have a cell in each kind of set.
+    let mut states: BTreeMap<&[u8], SmallVec<[&CellState<'_>; 2]>> = BTreeMap::new();
+    for cell in element_cells(seen) {
+        states.entry(cell.sub).or_default().push(&cell.state);
+    }
+    for (list, items) in &lists {
+        let ids = [ListId::of_entry(list), ListId::of_value(list.value)];
+        for element in items.iter().map(Value::encode_json) {
+            let mut own = states.get(&element[..]).into_iter().flatten();
+            let is_removed = own.any(|state| ids.iter().any(|id| is_hidden(state, *id)));
+            if !is_removed {
+                inherited.insert(element);
+            }
+        }
+    }
+    inherited
 }
 
 /// True if a set can continue from this entry of a register.
@@ -153,36 +170,77 @@ pub fn write(
     named: Option<Vec<&Json>>,
 ) -> Result<(), CrdtRefusal> {
     let wanted = encoded(value);
-    wanted.iter().try_for_each(|element| check_element(element))?;
-    let mut shown = shown.as_ref().map(encoded).unwrap_or_default();
+    for element in &wanted {
+        check_element(element)?;
+    }
+    let shown = shown.as_ref().map(encoded).unwrap_or_default();
     if kind == FieldKind::GSet && !shown.is_subset(&wanted) {
         return Err(CrdtRefusal::GrowOnly);
     }
-    let continues = named.is_some();
-    let named: BTreeSet<_> = named.into_iter().flatten().map(Value::encode_json).collect();
-    if continues {
-        plan.remove_incompatible_values(seen, kind);
-        shown.extend(plan.shown_default(is_missing(seen)).map(encoded).unwrap_or_default());
-        start(plan, kind, is_missing(seen));
-    } else {
-        plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
-        plan.push(kind, Some(add(&state_of(seen, kind, b""))));
-    }
-    let lists = older_lists(plan, live_state_of(seen, FieldKind::Contested).filter(|_| continues));
-    let has_other_kind = continues && seen.iter().any(|cell| cell.kind.is_set() && cell.kind != kind);
-    let stored = seen.iter().filter(|cell| cell.kind == kind || has_other_kind && cell.kind.is_set());
-    let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
-    let old: BTreeSet<&[u8]> = stored.map(|cell| cell.sub).chain(listed).collect();
-    let goes = |element: &&[u8]| !wanted.contains(*element) && (!continues || shown.contains(*element));
-    for element in old.into_iter().filter(|element| !element.is_empty()).filter(goes) {
-        drop_element(plan, kind, element, &lists, has_other_kind, !continues);
-    }
-    for element in wanted.iter().filter(|it| !continues || !shown.contains(*it) || named.contains(*it)) {
-        let cell_key = plan.part_key(kind, element);
-        let change = add(&plan.state_at(&cell_key));
-        plan.push_at(cell_key, Some(change));
+    match named {
+        Some(named) => write_differences(plan, seen, kind, shown, &wanted, &named),
+        None => write_all(plan, seen, kind, &wanted),
     }
     Ok(())
+}
+
+/// Replaces the values of all other types, and adds each element again, so that it survives a concurrent removal.
+fn write_all(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], kind: FieldKind, wanted: &BTreeSet<Vec<u8>>) {
+    plan.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
+    plan.push(kind, Some(add(&state_of(seen, kind, b""))));
+    let default = older_lists(plan, None);
+    for element in known_elements(element_cells(seen).filter(|cell| cell.kind == kind), &default) {
+        if !wanted.contains(element) {
+            drop_element(plan, kind, element, &default, false, true);
+        }
+    }
+    for element in wanted {
+        add_element(plan, kind, element);
+    }
+}
+
+/// Turns the elements `shown` into `wanted`, and adds those in `named` again.
+fn write_differences(
+    plan: &mut OpCollector<'_>,
+    seen: &[TypedCell<'_>],
+    kind: FieldKind,
+    mut shown: BTreeSet<Vec<u8>>,
+    wanted: &BTreeSet<Vec<u8>>,
+    named: &[&Json],
+) {
+    plan.remove_incompatible_values(seen, kind);
+    if let Some(default) = plan.shown_default(is_missing(seen)) {
+        shown.extend(encoded(default));
+    }
+    start(plan, kind, is_missing(seen));
+    let lists = older_lists(plan, live_state_of(seen, FieldKind::Contested));
+    let has_other_kind = seen.iter().any(|cell| cell.kind.is_set() && cell.kind != kind);
+    for element in known_elements(element_cells(seen), &lists) {
+        if shown.contains(element) && !wanted.contains(element) {
+            drop_element(plan, kind, element, &lists, has_other_kind, false);
+        }
+    }
+    let named: BTreeSet<_> = named.iter().copied().map(Value::encode_json).collect();
+    for element in wanted {
+        if !shown.contains(element) || named.contains(element) {
+            add_element(plan, kind, element);
+        }
+    }
+}
+
+/// The encoded elements that have one of these cells, or are in one of the lists.
+fn known_elements<'s, 'a: 's>(
+    cells: impl Iterator<Item = &'s TypedCell<'a>>,
+    lists: &'s [InheritedList],
+) -> BTreeSet<&'s [u8]> {
+    let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
+    cells.map(|cell| -> &'s [u8] { cell.sub }).chain(listed).collect()
+}
+
+fn add_element(plan: &mut OpCollector<'_>, kind: FieldKind, element: &[u8]) {
+    let cell_key = plan.part_key(kind, element);
+    let change = add(&plan.state_at(&cell_key));
+    plan.push_at(cell_key, Some(change));
 }
 
 /// Removes an element from the cells of the set, and hides it in the lists that have it. See [`remove`].

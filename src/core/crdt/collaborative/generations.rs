@@ -76,14 +76,23 @@ pub fn hide_overruled(seen: &mut [TypedCell<'_>], kind: FieldKind) {
     let is_contained = ties.iter().flat_map(ids).any(|id| Some(id) == older);
     // If a node without the schema has changed the older value, the edits stay, and its value is their sibling.
     let is_changed = older.is_some() && !is_contained;
-    let holds = |id: u64| generations.contains(&id) || Some(id) == older || is_changed && is_of_older_value(id);
-    let loose: Vec<_> = ties.iter().filter(|tie| !ids(tie).any(holds)).map(|tie| tie.replica).collect();
-    for cell in
-        seen.iter_mut().filter(|cell| cell.kind == kind && cell.sub != GENERATIONS || cell.kind != kind && is_contained)
-    {
-        let hides = |entry: &LiveEntry<'_>| cell.kind != kind || loose.contains(&entry.replica);
-        cell.hidden.extend(cell.state.live.iter().filter(|entry| hides(entry)));
-        cell.state.live.retain(|entry| !hides(entry));
+    let mut overruled = Vec::new();
+    for tie in &ties {
+        let holds =
+            ids(tie).any(|id| generations.contains(&id) || Some(id) == older || is_changed && is_of_older_value(id));
+        if !holds {
+            overruled.push(tie.replica);
+        }
+    }
+    for cell in seen {
+        if cell.kind != kind {
+            if is_contained {
+                cell.hidden.extend(cell.state.live.drain(..));
+            }
+        } else if cell.sub != GENERATIONS {
+            cell.hidden.extend(cell.state.live.iter().filter(|entry| overruled.contains(&entry.replica)));
+            cell.state.live.retain(|entry| !overruled.contains(&entry.replica));
+        }
     }
 }
 
@@ -126,19 +135,23 @@ pub fn overruled_edits<'a>(
 ) -> Vec<(LiveEntry<'a>, Json)> {
     let mut edits = Vec::new();
     for ties in seen.iter().filter(|cell| has_ties(cell)) {
-        let hidden = |sub: &[u8]| {
-            let cell = seen.iter().find(|cell| cell.kind == ties.kind && cell.sub == sub);
-            CellState {
-                live: cell.iter().flat_map(|cell| cell.hidden.iter().copied()).collect(),
-                ..CellState::default()
-            }
-        };
-        let Some(newest) = ties.hidden.iter().max_by_key(|tie| tie.rank()).filter(|tie| is_wanted(tie)) else {
+        let Some(newest) = ties.hidden.iter().max_by_key(|tie| tie.rank()) else { continue };
+        if !is_wanted(newest) {
             continue;
+        }
+        let cells = AutomergeCells {
+            snapshots: hidden_state_of(seen, ties.kind, b""),
+            changes: hidden_state_of(seen, ties.kind, CHANGES),
+            ..AutomergeCells::default()
         };
-        let cells = AutomergeCells { snapshots: hidden(b""), changes: hidden(CHANGES), ..AutomergeCells::default() };
         let value = ties.kind.as_collaborative().and_then(|rules| (rules.read_overruled)(&cells));
         edits.push((*newest, value.unwrap_or_default()));
     }
     edits
+}
+
+/// The hidden entries of one cell, as if they were its live ones.
+fn hidden_state_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, sub: &[u8]) -> CellState<'a> {
+    let Some(cell) = seen.iter().find(|cell| cell.kind == kind && cell.sub == sub) else { return CellState::default() };
+    CellState { live: cell.hidden.iter().copied().collect(), ..CellState::default() }
 }

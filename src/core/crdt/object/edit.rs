@@ -43,14 +43,15 @@ pub fn write(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], edit: ObjectEdi
         path: Vec::new(),
         values: BTreeMap::new(),
     };
-    // Parts can mask only what is in the contested register. A counter is no object, so the edit just replaces it.
-    let may_hold_object =
-        |kind: &FieldKind| !kind.is_counter() && !matches!(kind, FieldKind::Contested | FieldKind::Object);
-    let has_other_kinds = live_kinds(seen).iter().any(may_hold_object);
+    if prefix.len() > SUB_BYTES_MAX || writer.is_leaf(old, edit.new) {
+        return Ok(false);
+    }
+    // Parts can mask only what is in the contested register.
+    if old.is_some() && live_kinds(seen).into_iter().any(may_hold_unmaskable_object) {
+        return Ok(false);
+    }
     // A value of this transaction has no id yet. Nobody else has seen it, so replacing it loses nothing.
-    let can_mask =
-        objects.len() <= usize::from(u8::MAX) && !objects.iter().any(|entry| plan.writer.is_provisional(entry));
-    if prefix.len() > SUB_BYTES_MAX || writer.is_leaf(old, edit.new) || old.is_some() && has_other_kinds || !can_mask {
+    if objects.len() > usize::from(u8::MAX) || objects.iter().any(|entry| plan.writer.is_provisional(entry)) {
         return Ok(false);
     }
     match check_size(edit) {
@@ -88,11 +89,17 @@ pub fn write(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], edit: ObjectEdi
     Ok(true)
 }
 
+/// A counter is no object, so an edit just replaces it.
+fn may_hold_unmaskable_object(kind: FieldKind) -> bool {
+    !kind.is_counter() && kind != FieldKind::Contested && kind != FieldKind::Object
+}
+
 /// The object must stay small enough to be written whole. Concurrent edits can exceed that, and then it may shrink.
 fn check_size(edit: ObjectEdit<'_>) -> Result<(), CrdtRefusal> {
     let len = Value::encode_json(edit.new).len();
-    let shrinks = || edit.old.is_some_and(|old| Value::encode_json(old).len() > len);
-    check_len("a value", len, VALUE_BYTES_MAX).or_else(|refusal| if shrinks() { Ok(()) } else { Err(refusal) })
+    let Err(refusal) = check_len("a value", len, VALUE_BYTES_MAX) else { return Ok(()) };
+    let shrinks = edit.old.is_some_and(|old| Value::encode_json(old).len() > len);
+    if shrinks { Ok(()) } else { Err(refusal) }
 }
 
 /// Walks through the old and the new object, and collects what each path's cell must hold afterwards.
