@@ -111,8 +111,7 @@ impl<'p> FieldPlan<'p> {
         let before = self.plan.out.len();
         plan(self)?;
         // The age of a field comes from its values. So the removal of an element alone would make it older.
-        let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
-        if has_ttl && self.plan.out[before..].iter().all(|op| op.value.is_none() || is_removed_shares(&op.key)) {
+        if self.has_ttl() && self.plan.out[before..].iter().all(|op| op.value.is_none() || is_removed_shares(&op.key)) {
             self.renew(seen, before)?;
         }
         Ok(())
@@ -153,49 +152,81 @@ impl<'p> FieldPlan<'p> {
 
     pub fn set(&mut self, seen: &[TypedCell<'_>], value: &Json, intent: WriteMode<'_>) -> Result<(), PlanError> {
         let used = effective_field(seen, self.declared.as_ref());
-        if self.declared.or(used).is_some_and(|used| used.kind == FieldKind::Quorum) {
+        let kind = self.declared.or(used).map(|field| field.kind);
+        if kind == Some(FieldKind::Quorum) {
             return Err(self.needs_quorum_error());
         }
-        let is_shown = || used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
-        if intent == WriteMode::Update && used.is_some_and(|used| has_no_conflict(seen, &used)) && is_shown() {
+        if intent == WriteMode::Update && self.is_unchanged(seen, used, value) {
             return Ok(());
         }
-        // Readers see a default like a value. But only a write starts a time to live.
-        let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
-        if intent == WriteMode::Update && used.is_none() && self.plan.default == Some(value) && !has_ttl {
-            return Ok(());
-        }
-        let is_update = self.context.source == Some(RevisionSource::Update);
-        if is_update && self.declared.or(used).is_some_and(|used| used.kind.is_counter()) {
+        if self.context.source == Some(RevisionSource::Update) && kind.is_some_and(FieldKind::is_counter) {
             return Err(PlanError::CounterInUpdate { field: self.path() });
         }
         if value.is_object() && self.write_object(seen, used, value, intent).map_err(|why| self.refused(why))? {
             return Ok(());
         }
-        let is_restore = self.context.source == Some(RevisionSource::Restore);
-        let field = match (self.declared, used) {
-            (Some(declared), _) if declared.kind.accepts(value) => declared,
-            // A document that was read can be written back, also with a value from before the schema.
-            (Some(_), _) if is_restore || is_shown() => self.inferred(None, value),
-            (Some(declared), _) => declared,
-            (None, Some(used)) if used.kind.is_set() && intent == WriteMode::Put && is_shown() => used,
-            (None, _) => self.inferred(used, value),
-        };
+        let field = self.field_to_write(seen, used, value, intent);
         self.check_value(&field, value)?;
+        self.write_value(seen, used, &field, value, intent)
+    }
+
+    /// True if readers already see `value`, and writing it would have no other effect.
+    fn is_unchanged(&self, seen: &[TypedCell<'_>], used: Option<Field>, value: &Json) -> bool {
+        match used {
+            Some(field) => has_no_conflict(seen, &field) && shows(seen, used, value),
+            // Readers see a default like a value. But only a write starts a time to live.
+            None => self.plan.default == Some(value) && !self.has_ttl(),
+        }
+    }
+
+    /// Chooses the type in which `value` is stored. `used` is the type that readers see now.
+    fn field_to_write(
+        &self,
+        seen: &[TypedCell<'_>],
+        used: Option<Field>,
+        value: &Json,
+        intent: WriteMode<'_>,
+    ) -> Field {
+        if let Some(declared) = self.declared {
+            if declared.kind.accepts(value) {
+                return declared;
+            }
+            // A document that was read can be written back, also with a value from before the schema.
+            if self.context.source == Some(RevisionSource::Restore) || shows(seen, used, value) {
+                return self.inferred(None, value);
+            }
+            return declared;
+        }
+        // An array is inferred as a plain list. But a set that is only written back stays a set.
+        if let Some(set) = used
+            && set.kind.is_set()
+            && intent == WriteMode::Put
+            && shows(seen, used, value)
+        {
+            return set;
+        }
+        self.inferred(used, value)
+    }
+
+    /// Calls the type of `field` to write a value that it accepts.
+    fn write_value(
+        &mut self,
+        seen: &[TypedCell<'_>],
+        used: Option<Field>,
+        field: &Field,
+        value: &Json,
+        intent: WriteMode<'_>,
+    ) -> Result<(), PlanError> {
         let kind = field.kind;
         let is_put = intent == WriteMode::Put;
         let plan = &mut self.plan;
+        // Only some types need the old value, so it is read on demand.
         let shown = || reading::read(seen, &used?);
         let planned = match kind {
-            FieldKind::GCounter | FieldKind::PnCounter => counter_of(&field).assign(plan, seen, shown(), value),
+            FieldKind::GCounter | FieldKind::PnCounter => counter_of(field).assign(plan, seen, shown(), value),
             FieldKind::GSet | FieldKind::OrSet => {
-                let continues =
-                    |used: Field| continues_from(kind, used.kind, live_state_of(seen, FieldKind::Contested));
-                let mentioned = (!intent.writes_all_parts() && used.is_none_or(continues)).then(|| match intent {
-                    WriteMode::Revise(revised) => revised.mentioned_elements().collect(),
-                    _ => Vec::new(),
-                });
-                set::write(plan, seen, kind, shown(), value, mentioned)
+                let named = named_elements(seen, used, kind, intent);
+                set::write(plan, seen, kind, shown(), value, named)
             }
             FieldKind::Max => extreme::write(plan, seen, Extremum::Largest, shown(), value, is_put),
             FieldKind::Min => extreme::write(plan, seen, Extremum::Smallest, shown(), value, is_put),
@@ -203,29 +234,19 @@ impl<'p> FieldPlan<'p> {
             FieldKind::Contested if field.keeps_base => {
                 register::write_with_base(plan, seen, shown, value, self.context.creates)
             }
+            FieldKind::Flag | FieldKind::Lww | FieldKind::Mv | FieldKind::Contested => {
+                register::write(plan, seen, kind, value)
+            }
             // The stored keys are not those that the patch was applied to, so each key must be compared again.
             FieldKind::Map if matches!(intent, WriteMode::Revise(_)) && used.is_some_and(|used| used.kind != kind) => {
-                return self.set_keys(seen, &field, value, WriteMode::Update);
+                return self.set_keys(seen, field, value, WriteMode::Update);
             }
-            FieldKind::Map => return self.set_keys(seen, &field, value, intent),
+            FieldKind::Map => return self.set_keys(seen, field, value, intent),
             FieldKind::Text => {
                 let steps = [TextEdit::Set(value.as_str().unwrap_or_default())];
                 return self.write_collaborative(seen, kind, EditRequest::Text(&steps), is_put);
             }
-            FieldKind::Json => {
-                let new_value = match intent {
-                    WriteMode::Revise(RevisedField { steps, mentioned, .. }) => EditRequest::JsonEdits {
-                        whole: steps.is_empty().then_some(value),
-                        edits: if steps.is_empty() { &mentioned.unchanged } else { steps },
-                        rewrites: !mentioned.parts.is_empty(),
-                    },
-                    _ => EditRequest::Json(value),
-                };
-                return self.write_collaborative(seen, kind, new_value, is_put);
-            }
-            FieldKind::Flag | FieldKind::Lww | FieldKind::Mv | FieldKind::Contested => {
-                register::write(plan, seen, kind, value)
-            }
+            FieldKind::Json => return self.write_collaborative(seen, kind, json_request(value, intent), is_put),
             FieldKind::Quorum => return Err(self.needs_quorum_error()),
             FieldKind::Existence | FieldKind::Object => return Err(self.type_error(kind, value)),
         };
@@ -305,8 +326,11 @@ impl<'p> FieldPlan<'p> {
 
     /// Sets one key of the object in this field, or removes it.
     pub fn write_key(&mut self, key: &str, value: Option<&Json>, intent: WriteMode<'_>) -> Result<(), PlanError> {
+        let is_written = self.write_members([(key, value)].into_iter(), intent)?;
+        if is_written {
+            return Ok(());
+        }
         match value {
-            _ if self.write_members([(key, value)].into_iter(), intent)? => Ok(()),
             Some(value) => self.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
             None => self.unset_key(key),
         }
@@ -354,14 +378,18 @@ impl<'p> FieldPlan<'p> {
     pub fn increment(&mut self, seen: &[TypedCell<'_>], by: i64) -> Result<(), PlanError> {
         let used = effective_field(seen, self.declared.as_ref());
         let register = live_state_of(seen, FieldKind::Contested);
-        let keeps = |kind: &FieldKind| kind.is_counter() || !continues_from(FieldKind::PnCounter, *kind, register);
-        let inferred = || self.field_of(used.map(|used| used.kind).filter(keeps).unwrap_or(FieldKind::PnCounter));
-        let field = self.declared.unwrap_or_else(inferred);
+        let field = match self.declared {
+            Some(declared) => declared,
+            None => self.field_of(kind_to_increment(used, register)),
+        };
         if !field.kind.is_counter() {
             let wanted = if self.declared.is_some() { "a gcounter or a pncounter" } else { "an integer" };
             return Err(self.wrong_edit(field.kind, "incr", wanted));
         }
-        if let Some(used) = used.filter(|used| !continues_from(field.kind, used.kind, register)) {
+        // A declared counter may still have a value from before the schema, from which it cannot count on.
+        if let Some(used) = used
+            && !continues_from(field.kind, used.kind, register)
+        {
             return Err(self.misfit_error(field.kind, &reading::read(seen, &used).unwrap_or_default()));
         }
         counter_of(&field).increment(&mut self.plan, seen, by).map_err(|why| self.refused(why))
@@ -505,13 +533,18 @@ impl<'p> FieldPlan<'p> {
     /// cases: the value does not fit the current type, that type could refuse or ignore the write (such as `max`), or
     /// the field is a set. Otherwise, the field keeps its type.
     fn inferred(&self, used: Option<Field>, value: &Json) -> Field {
-        let fresh = || if self.plan.key.is_some() { infer_key() } else { infer(value) };
-        let keeps = |used: &Field| {
-            used.kind.fits(value) && !used.kind.is_set() && !used.kind.restricts_writes()
-                || (self.plan.key.is_some() && used.kind == infer_key())
-        };
-        let kind = used.filter(keeps).map_or_else(fresh, |used| used.kind);
-        self.field_of(kind)
+        if let Some(Field { kind, .. }) = used
+            && kind.fits(value)
+            && !kind.is_set()
+            && !kind.restricts_writes()
+        {
+            return self.field_of(kind);
+        }
+        self.field_of(if self.plan.key.is_some() { infer_key() } else { infer(value) })
+    }
+
+    pub fn has_ttl(&self) -> bool {
+        self.declared.is_some_and(|declared| declared.ttl_ms.is_some())
     }
 
     fn field_of(&self, kind: FieldKind) -> Field {
@@ -587,6 +620,52 @@ impl PlanContext<'_> {
 /// The declared kind, or the current kind of an undeclared field.
 fn kind_to_edit(seen: &[TypedCell<'_>], declared: Option<Field>) -> Option<FieldKind> {
     declared.or_else(|| effective_field(seen, None)).map(|used| used.kind)
+}
+
+/// True if readers see `value` in a field that they read as `used`.
+fn shows(seen: &[TypedCell<'_>], used: Option<Field>, value: &Json) -> bool {
+    used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value)
+}
+
+/// The elements that a write of a set stores even if they are unchanged. `None` if it must write the whole set.
+fn named_elements<'r>(
+    seen: &[TypedCell<'_>],
+    used: Option<Field>,
+    kind: FieldKind,
+    intent: WriteMode<'r>,
+) -> Option<Vec<&'r Json>> {
+    if intent.writes_all_parts() {
+        return None;
+    }
+    // Differences need an old value that the set continues from.
+    if let Some(used) = used
+        && !continues_from(kind, used.kind, live_state_of(seen, FieldKind::Contested))
+    {
+        return None;
+    }
+    match intent {
+        WriteMode::Revise(revised) => Some(revised.mentioned_elements().collect()),
+        _ => Some(Vec::new()),
+    }
+}
+
+/// The edit that gives a `json` field this value.
+fn json_request<'r>(value: &'r Json, intent: WriteMode<'r>) -> EditRequest<'r> {
+    let WriteMode::Revise(RevisedField { steps, mentioned, .. }) = intent else { return EditRequest::Json(value) };
+    let rewrites = !mentioned.parts.is_empty();
+    if steps.is_empty() {
+        return EditRequest::JsonEdits { whole: Some(value), edits: &mentioned.unchanged, rewrites };
+    }
+    EditRequest::JsonEdits { whole: None, edits: steps, rewrites }
+}
+
+/// The kind that an undeclared field has after an increment. A missing field and a plain integer become a `pncounter`.
+fn kind_to_increment(used: Option<Field>, register: Option<&CellState<'_>>) -> FieldKind {
+    let Some(used) = used else { return FieldKind::PnCounter };
+    if !used.kind.is_counter() && continues_from(FieldKind::PnCounter, used.kind, register) {
+        return FieldKind::PnCounter;
+    }
+    used.kind
 }
 
 fn counter_of(field: &Field) -> Counter {

@@ -40,19 +40,19 @@ pub fn kind_relation(
         None => kinds_of(document, field),
         Some(key) => kinds_of_key(document, field, key),
     };
-    match kinds.as_slice() {
-        [] | [_] => KindRelation::None,
-        kinds if continuing_kind(kinds, contested_cell(document, field, key, replica_table).as_ref()).is_some() => {
-            KindRelation::Continues
-        }
-        // A text contains the value that it started from.
-        [.., FieldKind::Text | FieldKind::Json, _] | [.., FieldKind::Text | FieldKind::Json]
-            if reading::cells(document, field, replica_table).iter().any(is_older_value) =>
-        {
-            KindRelation::Continues
-        }
-        _ => KindRelation::Conflict,
+    if kinds.len() < 2 {
+        return KindRelation::None;
     }
+    let register = contested_cell(document, field, key, replica_table);
+    if continuing_kind(&kinds, register.as_ref()).is_some() {
+        return KindRelation::Continues;
+    }
+    // A text contains the value that it started from.
+    let has_text = kinds.iter().rev().take(2).any(|kind| kind.is_collaborative());
+    if has_text && reading::cells(document, field, replica_table).iter().any(is_older_value) {
+        return KindRelation::Continues;
+    }
+    KindRelation::Conflict
 }
 
 fn is_older_value(cell: &TypedCell<'_>) -> bool {

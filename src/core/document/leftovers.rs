@@ -90,13 +90,21 @@ pub(super) fn tie_to_creations(collection: &str, document: &Document, ops: &mut 
     }
     let creations = creations(document);
     for PlannedOp { key, value, .. } in ops {
-        // The value of an element can begin with any byte.
-        let is_element = || CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_set);
-        let is_increment = |value: &[u8]| Value::is_count(value) && !is_element() || is_removed_shares(key);
-        if let Some(value) = value.as_mut().filter(|value| !is_increment(value) && !is_of_host(collection, key)) {
-            value.splice(..0, creations.ids_for_edit().as_flattened().iter().copied());
+        let Some(value) = value else { continue };
+        if counts_in_any_creation(key, value) || is_of_host(collection, key) {
+            continue;
         }
+        value.splice(..0, creations.ids_for_edit().as_flattened().iter().copied());
     }
+}
+
+/// True for the share of a counter, and for the copies of removed shares.
+fn counts_in_any_creation(key: &[u8], value: &[u8]) -> bool {
+    if is_removed_shares(key) {
+        return true;
+    }
+    // The value of an element can begin with any byte, so it may look like a share.
+    Value::is_count(value) && !CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_set)
 }
 
 /// False for the collections that Folkmoot maintains itself. Their lost edits are no conflicts. They also count in a

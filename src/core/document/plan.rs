@@ -20,7 +20,7 @@ use super::field::{FieldPlan, NO_PATHS, PlanContext, WriteMode};
 use super::kinds::{contested_cell, kinds_of};
 use super::leftovers;
 use super::packed::Document;
-use super::revision::{Revision, RevisionSource};
+use super::revision::{RevisedField, Revision, RevisionSource};
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaTable, Slot};
@@ -333,10 +333,7 @@ impl DocumentPlan<'_> {
             check_field_name(&revised.name)?;
             let mut field = self.field(document, &revised.name);
             let seen = field.cells();
-            let is_new_map = |old: &Json| !old.is_object() && revised.new.as_ref().is_some_and(Json::is_object);
-            let is_whole =
-                revised.mentioned.is_whole || revised.old.as_ref().is_none_or(is_new_map) && revised.steps.is_empty();
-            let intent = if is_whole { WriteMode::Set } else { WriteMode::Revise(revised) };
+            let intent = if is_written_whole(revised) { WriteMode::Set } else { WriteMode::Revise(revised) };
             match &revised.new {
                 Some(new) => field.write(&seen, |field| field.set(&seen, new, intent))?,
                 None => field.unset(&seen)?,
@@ -442,38 +439,39 @@ impl DocumentPlan<'_> {
     /// If `edits` starts with several edits of a text, a JSON field or an object that is stored as one value, combines
     /// them into one change, which costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
-        let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
-        let steps = is_run(|edit| as_text_edit(edit).is_some());
-        let sets = is_run(is_set);
-        let intent = self.mode;
-        if is_run(|edit| as_member_edit(edit).is_some()) {
+        let [first, second, ..] = edits else { return Ok(0) };
+        if as_member_edit(first).is_some() && as_member_edit(second).is_some() {
+            let intent = self.mode;
             let members = edits.iter().map_while(|edit| as_member_edit(edit));
             let is_written = self.field(document, name).write_members(members.clone(), intent)?;
             return Ok(if is_written { members.count() } else { 0 });
         }
-        if !steps && !sets {
+        let are_text_edits = as_text_edit(first).is_some() && as_text_edit(second).is_some();
+        let are_sets = is_set(first) && is_set(second);
+        if !are_text_edits && !are_sets {
             return Ok(0);
         }
         check_field_name(name)?;
         let mut field = self.field(document, name);
         let seen = field.cells();
-        match field.kind(&seen) {
-            Some(FieldKind::Text) if steps => {
-                let steps: Vec<_> = edits.iter().map_while(|edit| as_text_edit(edit)).collect();
-                field.edit_text(&seen, &steps)?;
-                Ok(steps.len())
-            }
-            // The last `set` determines the value.
-            Some(FieldKind::Json) if sets => Ok(edits.iter().take_while(|edit| is_set(edit)).count() - 1),
-            _ => Ok(0),
+        let kind = field.kind(&seen);
+        if are_text_edits && kind == Some(FieldKind::Text) {
+            let steps: Vec<_> = edits.iter().map_while(|edit| as_text_edit(edit)).collect();
+            field.edit_text(&seen, &steps)?;
+            return Ok(steps.len());
         }
+        // The last `set` determines the value, so the caller needs to plan only that one.
+        if are_sets && kind == Some(FieldKind::Json) {
+            return Ok(edits.iter().take_while(|edit| is_set(edit)).count() - 1);
+        }
+        Ok(0)
     }
 
     fn edit(&mut self, document: &Document, edit: &Edit) -> Result<(), PlanError> {
         check_field_name(edit.field())?;
         let intent = self.mode;
         let mut field = self.field(document, edit.field());
-        if field.declared.is_some_and(|declared| declared.ttl_ms.is_some()) {
+        if field.has_ttl() {
             return field.write(&field.cells(), |field| edit_field(field, edit, intent));
         }
         edit_field(&mut field, edit, intent)
@@ -482,6 +480,19 @@ impl DocumentPlan<'_> {
     fn field<'f>(&'f mut self, document: &'f Document, name: &'f str) -> FieldPlan<'f> {
         FieldPlan::new(document, name, &self.context, self.out)
     }
+}
+
+/// True if a patch replaces the whole value of this field, rather than some of its parts.
+fn is_written_whole(revised: &RevisedField) -> bool {
+    if revised.mentioned.is_whole {
+        return true;
+    }
+    if !revised.steps.is_empty() {
+        return false;
+    }
+    // A new field, and a value that becomes an object, have no old parts to compare with.
+    let Some(old) = &revised.old else { return true };
+    !old.is_object() && revised.new.as_ref().is_some_and(Json::is_object)
 }
 
 fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: WriteMode<'_>) -> Result<(), PlanError> {

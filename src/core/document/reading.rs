@@ -83,38 +83,73 @@ pub fn effective_field(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Opti
         _ => {}
     }
     let register = live_state_of(seen, FieldKind::Contested);
-    let applies = |declared: &&Field| match declared.kind {
-        kind if kind.is_register() => !register::values(seen, kind).is_empty(),
-        kind if kinds.contains(&kind) => true,
-        kind if kind.is_set() && set::is_plain_list(&kinds, register) => false,
-        kind if register
-            .is_some_and(|register| register.live.iter().any(|entry| can_continue_from_entry(kind, entry))) =>
-        {
-            true
-        }
-        kind => kinds.iter().all(|other| continues_from(kind, *other, register)),
-    };
-    let newest = || {
-        if overruling_whole(seen).is_some() {
-            return Some(FieldKind::Contested);
-        }
-        let (_, newest) = seen.iter().flat_map(|cell| cell.state.live.iter().map(|it| (it.rank(), cell.kind))).max()?;
-        let heir = |kind: &FieldKind| newest == FieldKind::Contested && continues_from(*kind, newest, register);
-        kinds.iter().copied().find(heir).or(Some(newest))
-    };
-    declared.filter(applies).copied().or_else(|| continuing_kind(&kinds, register).or_else(newest).map(Field::of))
+    // A schema wins, unless it would hide every value that the field has.
+    if let Some(declared) = declared
+        && can_read(declared.kind, seen, &kinds, register)
+    {
+        return Some(*declared);
+    }
+    // `incr` and `add` continue from a plain value, so their type covers it.
+    if let Some(kind) = continuing_kind(&kinds, register) {
+        return Some(Field::of(kind));
+    }
+    newest_kind(seen, &kinds, register).map(Field::of)
+}
+
+/// True if a field of type `kind` shows some of the entries in `seen`, whose live kinds are `kinds`.
+fn can_read(kind: FieldKind, seen: &[TypedCell<'_>], kinds: &[FieldKind], register: Option<&CellState<'_>>) -> bool {
+    if kind.is_register() {
+        return !register::values(seen, kind).is_empty();
+    }
+    if kinds.contains(&kind) {
+        return true;
+    }
+    // Reading it as a set would sort a list that nobody has edited.
+    if kind.is_set() && set::is_plain_list(kinds, register) {
+        return false;
+    }
+    if let Some(register) = register
+        && register.live.iter().any(|entry| can_continue_from_entry(kind, entry))
+    {
+        return true;
+    }
+    kinds.iter().all(|other| continues_from(kind, *other, register))
+}
+
+/// The kind that wins if the kinds of a field conflict.
+fn newest_kind(seen: &[TypedCell<'_>], kinds: &[FieldKind], register: Option<&CellState<'_>>) -> Option<FieldKind> {
+    if overruling_whole(seen).is_some() {
+        return Some(FieldKind::Contested);
+    }
+    let writes = seen.iter().flat_map(|cell| cell.state.live.iter().map(|entry| (entry.rank(), cell.kind)));
+    let (_, newest) = writes.max()?;
+    if newest != FieldKind::Contested {
+        return Some(newest);
+    }
+    // A plain value belongs to the counter or the set that continues from it.
+    let heir = kinds.iter().copied().find(|kind| continues_from(*kind, newest, register));
+    Some(heir.unwrap_or(newest))
 }
 
 /// Like [`effective_field`], for a field that has edits inside an object.
 fn effective_field_of_edited(seen: &[TypedCell<'_>], declared: Option<&Field>) -> Option<Field> {
-    let object = Some(Field::of(FieldKind::Object));
+    let object = Field::of(FieldKind::Object);
     if object::is_undisputed(seen) {
-        return object;
+        return Some(object);
     }
     let unedited = effective_field(&without_parts(seen), declared);
-    let refuses_edits = |used: Field| Some(&used) == declared && !used.kind.takes_object_edits();
-    let shows_object = || object_versions(seen).first().is_some_and(|(_, value)| value.is_object());
-    if !unedited.is_some_and(refuses_edits) && shows_object() { object } else { unedited }
+    // A value of the declared type wins against edits that this type cannot take.
+    if let Some(declared) = declared
+        && unedited == Some(*declared)
+        && !declared.kind.takes_object_edits()
+    {
+        return unedited;
+    }
+    // A later write may have replaced the object by another sort of value.
+    match object_versions(seen).first() {
+        Some((_, shown)) if shown.is_object() => Some(object),
+        _ => unedited,
+    }
 }
 
 fn without_parts<'a>(seen: &[TypedCell<'a>]) -> Vec<TypedCell<'a>> {
@@ -124,21 +159,31 @@ fn without_parts<'a>(seen: &[TypedCell<'a>]) -> Vec<TypedCell<'a>> {
 /// The values of a field that has edits inside an object, with these edits applied. Readers see the first.
 fn object_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
     let others = without_parts(seen);
-    let values = effective_field(&others, None).map(|used| match siblings(&others, &used) {
-        several if !several.is_empty() => several,
-        _ if used.kind.is_register() => values_of(&others, used.kind, &used),
-        // The latest write of a counter or a set can be in the register that it continues from.
-        _ => {
-            let newest = others.iter().flat_map(|cell| &cell.state.live).max_by_key(|entry| entry.rank());
-            newest.copied().zip(read(&others, &used)).into_iter().collect()
-        }
-    });
     let register = live_state_of(&others, FieldKind::Contested);
-    let whole = |(entry, value): (LiveEntry<'a>, Json)| {
+    let mut wholes = Vec::new();
+    for (entry, value) in whole_values(&others) {
         let is_indivisible = Value::is_indivisible(entry.value) && register.is_some_and(|it| it.live.contains(&entry));
-        WholeValue { entry, value, is_indivisible }
-    };
-    object::versions(seen, values.into_iter().flatten().map(whole).collect())
+        wholes.push(WholeValue { entry, value, is_indivisible });
+    }
+    object::versions(seen, wholes)
+}
+
+/// The values of a field without a schema, each with its newest entry: its siblings, or else its only value.
+fn whole_values<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
+    let Some(used) = effective_field(seen, None) else { return Vec::new() };
+    let siblings = siblings(seen, &used);
+    if !siblings.is_empty() {
+        return siblings;
+    }
+    if used.kind.is_register() {
+        return values_of(seen, used.kind, &used);
+    }
+    // The latest write of a counter or a set can be in the register that it continues from.
+    Vec::from_iter(newest_entry(seen.iter()).zip(read(seen, &used)))
+}
+
+fn newest_entry<'s, 'a: 's>(cells: impl Iterator<Item = &'s TypedCell<'a>>) -> Option<LiveEntry<'a>> {
+    cells.flat_map(|cell| &cell.state.live).max_by_key(|entry| entry.rank()).copied()
 }
 
 /// The indivisible object that shows in place of a map, because it has replaced that map. Only the keys that others
@@ -179,35 +224,13 @@ fn read_key(seen: &[TypedCell<'_>], map: &Field) -> Option<Json> {
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     let kinds = live_kinds(seen);
     if kinds.contains(&FieldKind::Object) {
-        let versions = (!object::is_undisputed(seen)).then(|| object_versions(seen));
-        return versions.filter(|versions| versions.len() > 1).unwrap_or_default();
+        return siblings_of_edited(seen);
     }
     let register = live_state_of(seen, FieldKind::Contested);
-    let has_set = kinds.iter().any(|kind| kind.is_set());
-    let has_sibling =
-        || register.is_some_and(|register| register.live.iter().any(|it| !set::can_continue_from_entry(it)));
-    let mut siblings: Vec<_> = if kinds.len() > 1
-        && (continuing_kind(&kinds, register).is_none() || has_set && has_sibling())
-    {
-        // A set contains the lists, and a counter its last assignment. So these are no siblings of their own.
-        let last = register.and_then(last_written);
-        let contains = |kind: FieldKind, entry: &LiveEntry<'_>| {
-            can_continue_from_entry(kind, entry) && (kind.is_set() || last == Some(entry))
-        };
-        let mut siblings = Vec::new();
-        for kind in &kinds {
-            for (entry, value) in values_of(seen, *kind, used) {
-                let parts = register.into_iter().flat_map(|it| &it.live).filter(|it| contains(*kind, it));
-                if *kind != FieldKind::Contested || !kinds.iter().any(|kind| contains(*kind, &entry)) {
-                    siblings.push((parts.copied().chain([entry]).max_by_key(LiveEntry::rank).unwrap_or(entry), value));
-                }
-            }
-        }
-        siblings
-    } else if used.kind == FieldKind::Contested || register.is_some() && (!used.kind.is_set() || has_sibling()) {
-        let kinds = kinds.into_iter().filter(|kind| kind.is_register());
-        let is_contested = |kind: &FieldKind| live_state_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
-        kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()
+    let mut siblings = if kinds_conflict(&kinds, register) {
+        values_of_each_kind(seen, &kinds, used)
+    } else if may_be_contested(used.kind, register) {
+        contested_values(seen, &kinds, used)
     } else if used.kind == FieldKind::Json {
         json_versions(seen)
     } else {
@@ -219,6 +242,78 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>,
     let overruling = overruling_whole(seen);
     siblings.sort_by_key(|(entry, _)| std::cmp::Reverse((Some(*entry) == overruling, entry.rank())));
     siblings
+}
+
+/// Like [`siblings`], for a field that has edits inside an object.
+fn siblings_of_edited<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
+    if object::is_undisputed(seen) {
+        return Vec::new();
+    }
+    let versions = object_versions(seen);
+    if versions.len() > 1 { versions } else { Vec::new() }
+}
+
+/// True if no single kind includes the values of all `kinds`.
+fn kinds_conflict(kinds: &[FieldKind], register: Option<&CellState<'_>>) -> bool {
+    if kinds.len() < 2 {
+        return false;
+    }
+    if continuing_kind(kinds, register).is_none() {
+        return true;
+    }
+    // `continuing_kind` looks only at the register's last value. A set lacks the others, unless they are lists too.
+    kinds.iter().any(|kind| kind.is_set()) && register.is_some_and(has_other_than_lists)
+}
+
+/// True if concurrent values within one register count as siblings for a field that readers see as `used`.
+fn may_be_contested(used: FieldKind, register: Option<&CellState<'_>>) -> bool {
+    if used == FieldKind::Contested {
+        return true;
+    }
+    let Some(register) = register else { return false };
+    // A set is the union of all lists.
+    !used.is_set() || has_other_than_lists(register)
+}
+
+fn has_other_than_lists(register: &CellState<'_>) -> bool {
+    register.live.iter().any(|entry| !set::can_continue_from_entry(entry))
+}
+
+/// The values of those registers that have several entries.
+fn contested_values<'a>(seen: &[TypedCell<'a>], kinds: &[FieldKind], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
+    let mut values = Vec::new();
+    for &kind in kinds {
+        if kind.is_register() && live_state_of(seen, kind).is_some_and(|cell| cell.live.len() > 1) {
+            values.extend(values_of(seen, kind, used));
+        }
+    }
+    values
+}
+
+/// The siblings of a field whose kinds conflict.
+fn values_of_each_kind<'a>(seen: &[TypedCell<'a>], kinds: &[FieldKind], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
+    let register = live_state_of(seen, FieldKind::Contested);
+    let last = register.and_then(last_written);
+    let mut values = Vec::new();
+    for &kind in kinds {
+        for (entry, value) in values_of(seen, kind, used) {
+            // A plain value that another kind includes is no sibling of its own.
+            if kind == FieldKind::Contested && kinds.iter().any(|other| includes(*other, &entry, last)) {
+                continue;
+            }
+            // But it can be the newest write of that kind.
+            let included = register.into_iter().flat_map(|it| &it.live).filter(|it| includes(kind, it, last));
+            let newest = included.copied().chain([entry]).max_by_key(LiveEntry::rank);
+            values.push((newest.unwrap_or(entry), value));
+        }
+    }
+    values
+}
+
+/// True if the value of `kind` includes this entry of the contested register, whose winner is `last`. A set includes
+/// all lists, and a counter only its last assignment.
+fn includes(kind: FieldKind, entry: &LiveEntry<'_>, last: Option<&LiveEntry<'_>>) -> bool {
+    can_continue_from_entry(kind, entry) && (kind.is_set() || last == Some(entry))
 }
 
 fn json_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
@@ -235,11 +330,13 @@ fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(
         let written = entries.filter(|entry| !Value::is_count(entry.value));
         return written.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
     }
-    if let Some(versions) = (kind == FieldKind::Json).then(|| json_versions(seen)).filter(|all| !all.is_empty()) {
-        return versions;
+    if kind == FieldKind::Json {
+        let versions = json_versions(seen);
+        if !versions.is_empty() {
+            return versions;
+        }
     }
     let field = if kind == used.kind { *used } else { Field::of(kind) };
-    let newest =
-        seen.iter().filter(|cell| cell.kind == kind).flat_map(|cell| &cell.state.live).max_by_key(|entry| entry.rank());
-    newest.copied().zip(read(seen, &field)).into_iter().collect()
+    let newest = newest_entry(seen.iter().filter(|cell| cell.kind == kind));
+    Vec::from_iter(newest.zip(read(seen, &field)))
 }

@@ -168,7 +168,6 @@ impl DocumentView {
     }
 
     fn add_siblings(&mut self, name: &str, seen: &[TypedCell<'_>], used: &Field, replica_table: &ReplicaTable) {
-        let mut values = reading::siblings(seen, used);
         if used.kind == FieldKind::Map {
             for (key, seen) in map::keys(seen) {
                 if let Some(used) = effective_field(&seen, used.of_key().as_ref()) {
@@ -176,45 +175,84 @@ impl DocumentView {
                 }
             }
         }
-        // Each assignment of a counter shows its count. So whoever chooses one keeps the increments since then.
-        if values.len() > 1 && (used.kind.is_counter() || live_kinds(seen).iter().any(|kind| kind.is_counter())) {
-            let register = live_state_of(seen, FieldKind::Contested);
-            for (entry, value) in
-                values.iter_mut().filter(|(entry, _)| register.is_some_and(|it| it.live.contains(entry)))
-            {
-                *value = counter::count_if_won(seen, entry).map_or(value.take(), integer_to_json);
-            }
+        let mut values = reading::siblings(seen, used);
+        if values.is_empty() {
+            return;
         }
-        let Some((_, newest)) = values.first() else { return };
-        let entries: Vec<LiveEntry<'_>> = values.iter().map(|(entry, _)| *entry).collect();
-        let is_register = seen.iter().all(|cell| cell.kind.is_register());
-        let decode = |base| Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded);
-        let base = (is_register && entries.iter().any(|entry| ancestry::has_ancestry(entry.value)))
-            .then(|| ancestry::merge_base(&entries).and_then(decode));
-        // Equal values compete only if a resolver may add up their changes.
-        let may_add_up =
-            base.as_ref().is_some_and(|base| base.as_ref().map_or_else(|why| why.is_unknown(), |it| it != newest));
-        if !may_add_up && values.iter().all(|(_, value)| value == newest) {
+        if used.kind.is_counter() || live_kinds(seen).iter().any(|kind| kind.is_counter()) {
+            show_counts(seen, &mut values);
+        }
+        let base = common_base(seen, &values);
+        if !compete(&values, base.as_ref()) {
             return;
         }
         if counter::is_assigned(seen, used.kind) {
             self.assigned.insert(name.to_owned());
         }
         if live_kinds(seen)[..] == [FieldKind::Json] {
-            let lost = json::siblings(&AutomergeCells::of(seen, used.kind)).into_iter().flat_map(|(entry, version)| {
-                version
-                    .lost
-                    .into_iter()
-                    .map(move |lost| Overruled { dots: vec![format_dot(entry.dot, replica_table)], ..lost })
-            });
-            self.overruled.insert(name.to_owned(), lost.collect());
+            self.overruled.insert(name.to_owned(), lost_changes(seen, used.kind, replica_table));
         }
-        let no_base = base.clone().and_then(Result::err);
-        let base = base.and_then(Result::ok);
-        let describe =
-            |(entry, value)| Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) };
-        self.siblings.insert(name.to_owned(), values.into_iter().map(describe).collect());
+        let (base, no_base) = match base {
+            Some(Ok(base)) => (Some(base), None),
+            Some(Err(why)) => (None, Some(why)),
+            None => (None, None),
+        };
+        let mut siblings = Vec::with_capacity(values.len());
+        for (entry, value) in values {
+            siblings.push(Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) });
+        }
+        self.siblings.insert(name.to_owned(), siblings);
     }
+}
+
+/// Replaces each assignment of a counter by its count. So whoever chooses one keeps the increments since then.
+fn show_counts(seen: &[TypedCell<'_>], siblings: &mut [(LiveEntry<'_>, Json)]) {
+    let Some(register) = live_state_of(seen, FieldKind::Contested) else { return };
+    for (entry, value) in siblings {
+        if register.live.contains(entry)
+            && let Some(count) = counter::count_if_won(seen, entry)
+        {
+            *value = integer_to_json(count);
+        }
+    }
+}
+
+/// The value that the siblings have replaced, or why it is missing. `None` if the field keeps no bases.
+fn common_base(seen: &[TypedCell<'_>], siblings: &[(LiveEntry<'_>, Json)]) -> Option<Result<Json, NoBase>> {
+    let is_register = seen.iter().all(|cell| cell.kind.is_register());
+    if !is_register || !siblings.iter().any(|(entry, _)| ancestry::has_ancestry(entry.value)) {
+        return None;
+    }
+    let entries = Vec::from_iter(siblings.iter().map(|(entry, _)| *entry));
+    Some(match ancestry::merge_base(&entries) {
+        Ok(base) => Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded),
+        Err(why) => Err(why),
+    })
+}
+
+/// True if a resolver has something to decide between these siblings.
+fn compete(siblings: &[(LiveEntry<'_>, Json)], base: Option<&Result<Json, NoBase>>) -> bool {
+    let Some((_, newest)) = siblings.first() else { return false };
+    if siblings.iter().any(|(_, value)| value != newest) {
+        return true;
+    }
+    // Equal values compete only if a resolver may add up their changes.
+    match base {
+        Some(Ok(base)) => base != newest,
+        Some(Err(why)) => why.is_unknown(),
+        None => false,
+    }
+}
+
+/// The changes of a `json` field that its merge has lost.
+fn lost_changes(seen: &[TypedCell<'_>], kind: FieldKind, replica_table: &ReplicaTable) -> Vec<Overruled> {
+    let mut changes = Vec::new();
+    for (entry, version) in json::siblings(&AutomergeCells::of(seen, kind)) {
+        for lost in version.lost {
+            changes.push(Overruled { dots: vec![format_dot(entry.dot, replica_table)], ..lost });
+        }
+    }
+    changes
 }
 
 /// The result of reading a single field from its own cells, without building the view of the whole document. If the
