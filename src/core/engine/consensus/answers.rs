@@ -81,16 +81,15 @@ impl Consensus {
             }
         }
         let message = ConsensusMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
-        if is_kept {
-            let wait_us =
-                renewed_lease_ms(before.as_ref(), question).map(|ms| ms.saturating_mul(1_000) / RENEWAL_WAIT_PART);
-            let at_us = wait_us.map(|wait_us| cx.now.mono_us + wait_us.min(RENEWAL_WAIT_US_MAX));
-            self.actions.push(at_us.map_or(Action::Persist, |at_us| Action::PersistBy { at_us }));
+        if !is_kept {
+            return self.send(peer, message, cx);
         }
-        match is_kept && !cx.planted(Mutant::PromiseNotSynced) {
-            true => self.answer_when_durable(peer, message),
-            false => self.send(peer, message, cx),
+        self.actions.push(persist_action(before.as_ref(), question, cx.now));
+        if cx.planted(Mutant::PromiseNotSynced) {
+            return self.send(peer, message, cx);
         }
+        // The proposer relies on a promise or a vote, so a crash must not make this voter forget it.
+        self.answer_when_durable(peer, message);
     }
 
     /// Sends the answers whose rows are on the disk now.
@@ -181,6 +180,13 @@ impl Consensus {
             self.publish_checks.remove(name);
         }
     }
+}
+
+/// Asks for the commit of an answer. Only the renewal of a lease may wait: see [`RENEWAL_WAIT_PART`].
+fn persist_action(before: Option<&RegisterRecord>, question: &Question, now: Now) -> Action {
+    let Some(lease_ms) = renewed_lease_ms(before, question) else { return Action::Persist };
+    let wait_us = lease_ms.saturating_mul(1_000) / RENEWAL_WAIT_PART;
+    Action::PersistBy { at_us: now.mono_us + wait_us.min(RENEWAL_WAIT_US_MAX) }
 }
 
 /// The length of the lease, if the question only renews it.

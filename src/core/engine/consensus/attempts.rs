@@ -416,12 +416,8 @@ impl Consensus {
         for register in self.running_where(|running| running.due_us <= cx.now.mono_us) {
             let Some(running) = self.running.get_mut(&register) else { continue };
             if cx.now.mono_us >= running.current.begun_us + REQUEST_TIMEOUT_US {
-                let full = running.current.met_full_voter.then_some(QuorumError::Full);
-                let behind = self.is_behind(cx).then_some(QuorumError::Behind);
-                let unreached = self.electorate().check_quorum(cx.peers).err();
-                let can_write = self.electorate().reaches_writable_quorum(cx.peers, !cx.cannot_write);
-                let unwritable = (!can_write).then_some(QuorumError::VotersCannotWrite);
-                let error = unreached.or(full).or(behind).or(unwritable).unwrap_or(QuorumError::Unknown);
+                let met_full_voter = running.current.met_full_voter;
+                let error = self.cause_of_timeout(met_full_voter, cx);
                 self.end_undecided(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);
@@ -430,6 +426,24 @@ impl Consensus {
             }
         }
         self.handle_peer_down(cx);
+    }
+
+    /// The best explanation for a request that has run out of time.
+    fn cause_of_timeout(&self, met_full_voter: bool, cx: &ConsensusContext<'_>) -> QuorumError {
+        if let Err(error) = self.electorate().check_quorum(cx.peers) {
+            return error;
+        }
+        if met_full_voter {
+            return QuorumError::Full;
+        }
+        if self.is_behind(cx) {
+            return QuorumError::Behind;
+        }
+        // This is only a guess, because a voter that refuses writes may still have room for its votes.
+        if !self.electorate().reaches_writable_quorum(cx.peers, !cx.cannot_write) {
+            return QuorumError::VotersCannotWrite;
+        }
+        QuorumError::Unknown
     }
 
     /// Ends requests that can no longer reach a quorum, so that their callers need not wait.

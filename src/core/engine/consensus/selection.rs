@@ -104,37 +104,54 @@ impl VoterSelection<'_> {
         Some(set)
     }
 
-    /// The set of voters in which a member replaces one voter that is down. A member with the same host name replaces
-    /// the voter at once. Any other member waits for `replace_voters_after_ms`, because the voter may come back.
+    /// The next set, if a voter that is down can be replaced or removed.
     fn voters_without_down(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
-        let name = |node: &NodeId| self.cx.members.get(node).map(|member| member.name.as_str());
-        let is_over = |node: &NodeId| {
-            let since_ms = self.consensus.down_voters.get(node);
-            since_ms.is_some_and(|since_ms| {
-                self.consensus.down_checked_ms >= since_ms.saturating_add(self.cx.config.replace_voters_after_ms)
-            })
-        };
-        let replace = |gone: &Voter| {
+        for gone in &self.voters.set {
+            if !self.consensus.down_voters.contains_key(&gone.node) {
+                continue;
+            }
             let mut set = without(self.voters, gone);
-            let namesake = candidates.iter().find(|candidate| name(&candidate.node) == name(&gone.node));
-            set.push(namesake.copied().or_else(|| self.best(candidates, &set).filter(|_| is_over(&gone.node)))?);
-            Some(set)
-        };
-        let replaced = self
-            .voters
-            .set
-            .iter()
-            .filter(|voter| self.consensus.down_voters.contains_key(&voter.node))
-            .find_map(replace);
+            if let Some(successor) = self.successor_of_down(gone, candidates, &set) {
+                set.push(successor);
+                return Some(set);
+            }
+        }
+        if self.voters.set.len() <= VOTERS_MIN {
+            return None;
+        }
         // Remove a lost voter even without a replacement. The others then need fewer votes for a decision, and they
         // free registers only while all voters are reachable.
-        let is_lost = |gone: &&Voter| {
+        for gone in &self.voters.set {
             let is_away = self.cx.overview.away.contains(&gone.node) && !self.cx.planted(Mutant::LostVoterKept);
-            self.voters.set.len() > VOTERS_MIN
-                && is_over(&gone.node)
-                && (is_away || self.consensus.has_many_registers(self.cx))
-        };
-        replaced.or_else(|| self.voters.set.iter().find(is_lost).map(|gone| without(self.voters, gone)))
+            if self.is_down_too_long(&gone.node) && (is_away || self.consensus.has_many_registers(self.cx)) {
+                return Some(without(self.voters, gone));
+            }
+        }
+        None
+    }
+
+    /// The candidate that should now join the `others` in the place of a voter that is down.
+    fn successor_of_down(&self, gone: &Voter, candidates: &[Voter], others: &[Voter]) -> Option<Voter> {
+        // A member with the same host name replaces the voter at once.
+        let name = self.host_name(gone);
+        if let Some(namesake) = candidates.iter().find(|candidate| self.host_name(candidate) == name) {
+            return Some(*namesake);
+        }
+        // Any other member waits, because the voter may come back.
+        if !self.is_down_too_long(&gone.node) {
+            return None;
+        }
+        self.best(candidates, others)
+    }
+
+    /// True if the voter had been down for `replace_voters_after_ms` at the last check.
+    fn is_down_too_long(&self, node: &NodeId) -> bool {
+        let Some(since_ms) = self.consensus.down_voters.get(node) else { return false };
+        self.consensus.down_checked_ms >= since_ms.saturating_add(self.cx.config.replace_voters_after_ms)
+    }
+
+    fn host_name(&self, voter: &Voter) -> Option<&str> {
+        self.cx.members.get(&voter.node).map(|member| member.name.as_str())
     }
 
     /// True if the node can become a voter, or return as a voter with a new store. It must have reported the current
@@ -166,28 +183,33 @@ impl VoterSelection<'_> {
 
     /// The members that can become voters, in order of ids.
     fn candidates(&self) -> Vec<Voter> {
-        let as_voter = |node: NodeId| {
-            let store = self.cx.members.get(&node)?.acceptor?;
-            let is_voter = self.voters.with_node(&node).next().is_some();
-            Some(Voter { node, store }).filter(|voter| !is_voter && self.is_ready(&node) && self.can_answer(voter))
-        };
-        let stands = |voter: &Voter| {
-            let attributes = self.attributes(voter);
-            !attributes.abstains && attributes.reachability != Reachability::Unknown && !self.is_stopping(&voter.node)
-        };
+        self.cx.members.present().filter_map(|node| self.candidate(node)).collect()
+    }
+
+    /// The voter that this member would be, if it can become one.
+    fn candidate(&self, node: NodeId) -> Option<Voter> {
+        let is_voter = self.voters.with_node(&node).next().is_some();
+        if is_voter || self.cx.members.is_barred_by_gate(&node) {
+            return None;
+        }
+        let store = self.cx.members.get(&node)?.acceptor?;
+        let voter = Voter { node, store };
+        if !self.is_ready(&node) || !self.can_answer(&voter) {
+            return None;
+        }
+        let attributes = self.attributes(&voter);
+        if attributes.abstains || self.is_stopping(&node) {
+            return None;
+        }
+        // A member cannot be ranked until it is known whether it is behind NAT.
+        if attributes.reachability == Reachability::Unknown {
+            return None;
+        }
         // Hosts often stop together. So a node that is stopping trusts only what it has heard since then.
-        let is_confirmed = |voter: &Voter| {
-            self.cx.stopping_since_ms.is_none()
-                || has_heard_of_stop(&voter.node, self.cx) && self.has_caught_up(&voter.node)
-        };
-        self.cx
-            .members
-            .present()
-            .filter(|node| !self.cx.members.is_barred_by_gate(node))
-            .filter_map(as_voter)
-            .filter(stands)
-            .filter(is_confirmed)
-            .collect()
+        if self.cx.stopping_since_ms.is_some() && !(has_heard_of_stop(&node, self.cx) && self.has_caught_up(&node)) {
+            return None;
+        }
+        Some(voter)
     }
 
     /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even size has no benefit:

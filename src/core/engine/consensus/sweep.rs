@@ -34,7 +34,7 @@ use super::freed::has_document;
 use super::owners::are_of_predecessor;
 use super::state::Action;
 use super::{Consensus, ConsensusContext};
-use crate::clock::{Clock, Dot, NodeId, ReplicaId};
+use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::crdt::{Value, quorum};
 use crate::document::address::collection_of;
 use crate::document::decided::{decided_cells, latest_decision, plan_decided};
@@ -42,7 +42,6 @@ use crate::document::view::{EXISTENCE_KEY, exists};
 use crate::document::{CellRef, Document, collections};
 use crate::engine::hooks::Mutant;
 use crate::engine::paxos::fields::RegisterField;
-use crate::engine::paxos::lock::Holding;
 use crate::engine::paxos::message::{IdleRegister, LISTED_MAX};
 use crate::engine::paxos::request::{DOCUMENT_REGISTER_PREFIX, VotersChange};
 use crate::engine::paxos::{
@@ -225,28 +224,56 @@ impl Consensus {
         settled: &Clock,
         cx: &ConsensusContext<'_>,
     ) -> Option<IdleRegister> {
-        let floor = self.voters.as_ref().filter(|_| register.starts_with(DOCUMENT_REGISTER_PREFIX))?.floor();
-        let early = cx.planted(Mutant::FreedEarly);
-        let held = self.acceptor.get(register);
-        if held.is_some_and(|held| held.promised.round > floor) && !early {
+        if !register.starts_with(DOCUMENT_REGISTER_PREFIX) {
             return None;
         }
-        let accepted = held.and_then(|held| held.accepted.as_ref());
-        let guard = DocumentRegister::decode(accepted.map(|accepted| accepted.value.as_slice())).ok()?;
-        let DocumentRegister { lock, fields, .. } = &guard;
-        // This voter accepted the last renewal before this epoch began. So count the lease from the start of the epoch.
-        // If a document has decided fields, its lock stays even after its lease has ended. The reason is that voters
-        // find the tasks and VMs of lost workers by their expired locks.
-        let is_decided = is_decided || !fields.is_empty();
+        let floor = self.voters.as_ref()?.floor();
+        let frees_early = cx.planted(Mutant::FreedEarly);
+        let record = self.acceptor.get(register);
+        let is_used_in_epoch = record.is_some_and(|record| record.promised.round > floor);
+        if is_used_in_epoch && !frees_early {
+            return None;
+        }
+        let value = record.and_then(|record| record.accepted.as_ref()).map(|accepted| accepted.value.as_slice());
+        let guard = DocumentRegister::decode(value).ok()?;
+        let is_decided = is_decided || !guard.fields.is_empty();
+        if !frees_early && !self.may_forget(register, &guard, is_decided, floor, settled, cx) {
+            return None;
+        }
+        Some(IdleRegister { register: register.to_owned(), is_decided, value: value.map(xxh3_128) })
+    }
+
+    /// True if nobody needs the lock or the decided fields in `guard`, the value of a register, any more.
+    fn may_forget(
+        &self,
+        register: &str,
+        guard: &DocumentRegister,
+        is_decided: bool,
+        floor: u64,
+        settled: &Clock,
+        cx: &ConsensusContext<'_>,
+    ) -> bool {
+        let DocumentRegister { lock, fields, .. } = guard;
         let is_watched = is_decided && has_document(register, cx);
-        let is_over = |held: &Holding| !is_watched && cx.now.mono_us >= self.sweep.epoch_us + held.takeover_wait_us();
-        let is_free = lock.held.as_ref().is_none_or(is_over);
-        let is_below = lock.token <= floor && fields.version <= floor;
-        let is_settled = || !is_decided || self.is_settled(register, &guard, settled, cx);
-        let is_handed_over = || self.is_handed_over(lock, is_decided, is_watched, settled, cx);
-        let is_idle = early || is_free && is_below && is_settled() && is_handed_over();
-        let value = accepted.map(|accepted| xxh3_128(&accepted.value));
-        is_idle.then(|| IdleRegister { register: register.to_owned(), is_decided, value })
+        if let Some(held) = &lock.held {
+            // If a document has decided fields, its lock stays even after its lease has ended, because voters find the
+            // tasks and VMs of lost workers by their expired locks.
+            if is_watched {
+                return false;
+            }
+            // This voter accepted the last renewal before this epoch began, so count the lease from the epoch's start.
+            if cx.now.mono_us < self.sweep.epoch_us + held.takeover_wait_us() {
+                return false;
+            }
+        }
+        // The tokens and versions of a freed register start again just above the floor, and must never shrink.
+        if lock.token > floor || fields.version > floor {
+            return false;
+        }
+        if is_decided && !self.is_settled(register, guard, settled, cx) {
+            return false;
+        }
+        self.is_handed_over(lock, is_decided, is_watched, settled, cx)
     }
 
     /// True if `settled` can take the place of the lock's handover. `has_document` is true if the register has decided
@@ -259,33 +286,43 @@ impl Consensus {
         settled: &Clock,
         cx: &ConsensusContext<'_>,
     ) -> bool {
-        let Handover { writes, is_incomplete, warning, .. } = &lock.handover;
-        let replica_table = cx.state.replica_table();
-        let dots = writes.entries.iter().map(|entry| (entry.is_own, replica_table.dot_of_session_entry(entry)));
-        let open: Vec<_> = dots.filter(|(_, dot)| !dot.is_some_and(|dot| settled.covers(dot))).collect();
-        if open.is_empty() && lock.held.is_none() && !is_incomplete && warning.is_none() {
+        let Handover { is_incomplete, warning, .. } = &lock.handover;
+        let unsettled = unsettled_writes(&lock.handover, settled, cx);
+        if unsettled.is_empty() && lock.held.is_none() && !is_incomplete && warning.is_none() {
             return true;
         }
-        let node_of = |dot: &Dot| replica_table.id(dot.slot()).node;
-        let is_missed = |(is_own, dot): &(bool, Option<Dot>)| {
-            *is_own && dot.is_none_or(|dot| !cx.members.is_gone_for_good(&node_of(&dot)))
-        };
+
+        // While there is room, keep a lock whose next holder may have to be warned of missing writes. The lock of a
+        // deleted task gets no further holder.
+        let may_get_holder = !is_decided || has_document;
+        let must_warn = may_get_holder && (warning.is_some() || unsettled.iter().any(|write| write.may_arrive(cx)));
         let is_any_absent = !cx.overview.away.is_empty() || cx.members.expired().next().is_some();
-        // The lock of a deleted task gets no further holder.
-        let warns = (warning.is_some() || open.iter().any(is_missed)) && (!is_decided || has_document);
-        let most = WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
-        // A burst of finished tasks or released locks must not push out the lock of a dead holder.
-        let is_of_dead_holder = lock.held.is_some() || warning.is_some();
-        let has_room =
-            self.acceptor.len() <= most || is_of_dead_holder && self.held.len() + self.warnings.count() < most;
-        if (warns || is_any_absent && !is_decided) && has_room && !self.has_many_registers(cx) {
+        let should_stay = must_warn || is_any_absent && !is_decided;
+        if should_stay && self.has_room_to_keep(lock, cx) {
             return false;
         }
-        // Any member may have writes of a dead holder. A write that none of them has reported is lost.
-        self.sweep.before_epoch.as_ref().is_some_and(|OpsBeforeEpoch { clock, away }| {
-            settled.covers_all(clock)
-                && open.iter().filter_map(|(_, dot)| *dot).all(|dot| !away.contains(&node_of(&dot)))
-        })
+
+        // Any member may have writes of a dead holder. A write that none of them has reported is lost, unless its node
+        // was away and could not report it.
+        let Some(OpsBeforeEpoch { clock, away }) = &self.sweep.before_epoch else { return false };
+        if !settled.covers_all(clock) {
+            return false;
+        }
+        !unsettled.iter().filter_map(|write| write.node).any(|node| away.contains(&node))
+    }
+
+    /// True if this voter can afford to keep a lock only to warn its next holder. See [`WARNINGS_FACTOR`].
+    fn has_room_to_keep(&self, lock: &Lock, cx: &ConsensusContext<'_>) -> bool {
+        if self.has_many_registers(cx) {
+            return false;
+        }
+        let most = WARNINGS_FACTOR.saturating_mul(cx.config.limits.registers);
+        if self.acceptor.len() <= most {
+            return true;
+        }
+        // A burst of finished tasks or released locks must not push out the lock of a dead holder.
+        let is_of_dead_holder = lock.held.is_some() || lock.handover.warning.is_some();
+        is_of_dead_holder && self.held.len() + self.warnings.count() < most
     }
 
     /// The ops that all voters have on their disks, and all members that are not away.
@@ -315,35 +352,35 @@ impl Consensus {
     /// True if the ops in `settled` have written the decided fields into the document, or have deleted the document.
     fn is_settled(&self, register: &str, guard: &DocumentRegister, settled: &Clock, cx: &ConsensusContext<'_>) -> bool {
         let Some(name) = register.strip_prefix(DOCUMENT_REGISTER_PREFIX) else { return false };
-        let is_covered = |cell: CellRef<'_>| cell.entries().all(|entry| settled.covers(entry.dot));
-        let has_ops_of_writer = self.sweep.before_epoch.as_ref().is_some_and(|earlier| {
-            settled.covers_all(&earlier.clock) && guard.writer.is_none_or(|node| !earlier.away.contains(&node))
-        });
-        match cx.state.document(name) {
-            Some(document) if document.live_bytes() > CHECKED_BYTES => false,
-            Some(document) if could_revive_old_decision(name, document, guard, cx) => false,
-            Some(document) if are_of_predecessor(name, &guard.fields, cx.state) => {
+        let document = cx.state.document(name);
+        if let Some(document) = document {
+            if document.live_bytes() > CHECKED_BYTES || could_revive_old_decision(name, document, guard, cx) {
+                return false;
+            }
+            if are_of_predecessor(name, &guard.fields, cx.state) {
                 // Without the register, nothing would clear an old decision that reaches the document later.
-                has_ops_of_writer
-                    && document.cell(EXISTENCE_KEY).is_some_and(is_covered)
-                    && decided_cells(document).all(|(_, cell)| is_covered(cell))
+                return self.has_ops_of_writer(guard, settled)
+                    && document.cell(EXISTENCE_KEY).is_some_and(|cell| covers_cell(settled, cell))
+                    && covers_decisions(settled, document);
             }
-            Some(document) if exists(document) => {
-                let is_published = |(field, decided): (&str, &RegisterField)| {
-                    let decided = quorum::DecidedEntry { version: decided.version, value: decided.value.as_deref() };
-                    plan_decided(document, cx.state.replica_table(), field, &decided).is_none()
-                };
-                decided_cells(document).all(|(_, cell)| is_covered(cell)) && guard.fields.iter().all(is_published)
-            }
-            document => {
-                // A document that has not arrived yet looks like a deleted one. The tombstones of a deleted one may be
-                // gone already, but the collection floor covers all that were dropped.
-                has_ops_of_writer
-                    && settled.covers_all(cx.state.floor())
-                    && document.into_iter().flat_map(Document::cells).all(is_covered)
-                    && !is_kept(name, guard, cx)
+            if exists(document) {
+                return covers_decisions(settled, document) && is_published(guard, document, cx);
             }
         }
+        // A document that has not arrived yet looks like a deleted one.
+        if !self.has_ops_of_writer(guard, settled) {
+            return false;
+        }
+        // The tombstones of a deleted one may be gone already, but the collection floor covers all that were dropped.
+        let is_deletion_settled = settled.covers_all(cx.state.floor())
+            && document.is_none_or(|document| document.cells().all(|cell| covers_cell(settled, cell)));
+        is_deletion_settled && !is_kept(name, guard, cx)
+    }
+
+    /// True if `settled` covers all ops that the register's writer had before this epoch.
+    fn has_ops_of_writer(&self, guard: &DocumentRegister, settled: &Clock) -> bool {
+        let Some(OpsBeforeEpoch { clock, away }) = &self.sweep.before_epoch else { return false };
+        settled.covers_all(clock) && guard.writer.is_none_or(|node| !away.contains(&node))
     }
 
     /// Answers which of these registers are idle at this voter, too.
@@ -463,6 +500,51 @@ impl Consensus {
     pub(super) fn has_many_registers(&self, cx: &ConsensusContext<'_>) -> bool {
         self.acceptor.len() > cx.config.limits.registers_max / 2
     }
+}
+
+/// A write that a lock's handover names, and that the settled clock does not cover.
+struct UnsettledWrite {
+    /// True if a holder has made the write, and has not just read it.
+    is_own: bool,
+    /// The node of the replica that took the write. `None` if this voter does not know that replica.
+    node: Option<NodeId>,
+}
+
+impl UnsettledWrite {
+    /// True if this is a holder's write, and its node may still deliver it.
+    fn may_arrive(&self, cx: &ConsensusContext<'_>) -> bool {
+        self.is_own && self.node.is_none_or(|node| !cx.members.is_gone_for_good(&node))
+    }
+}
+
+fn unsettled_writes(handover: &Handover, settled: &Clock, cx: &ConsensusContext<'_>) -> Vec<UnsettledWrite> {
+    let replica_table = cx.state.replica_table();
+    let mut unsettled = Vec::new();
+    for entry in &handover.writes.entries {
+        let dot = replica_table.dot_of_session_entry(entry);
+        if dot.is_some_and(|dot| settled.covers(dot)) {
+            continue;
+        }
+        let node = dot.map(|dot| replica_table.id(dot.slot()).node);
+        unsettled.push(UnsettledWrite { is_own: entry.is_own, node });
+    }
+    unsettled
+}
+
+fn covers_cell(clock: &Clock, cell: CellRef<'_>) -> bool {
+    cell.entries().all(|entry| clock.covers(entry.dot))
+}
+
+fn covers_decisions(clock: &Clock, document: &Document) -> bool {
+    decided_cells(document).all(|(_, cell)| covers_cell(clock, cell))
+}
+
+/// True if no decided field of the register remains to be written into the document.
+fn is_published(guard: &DocumentRegister, document: &Document, cx: &ConsensusContext<'_>) -> bool {
+    guard.fields.iter().all(|(field, decided)| {
+        let decided = quorum::DecidedEntry { version: decided.version, value: decided.value.as_deref() };
+        plan_decided(document, cx.state.replica_table(), field, &decided).is_none()
+    })
 }
 
 /// True if a user's document has an older decision than its register. A deletion may have missed that entry, and a

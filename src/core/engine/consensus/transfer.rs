@@ -145,15 +145,18 @@ impl Consensus {
     /// voters decide between their proposals. Members that the gate bars do not count.
     fn leads_changes(&self, voters: &Voters, cx: &ConsensusContext<'_>) -> bool {
         let own = self.id.node;
-        let peer = |node: &NodeId| cx.peers.get(node).filter(|_| !cx.members.is_barred_by_gate(node));
-        let liveness = |node: &NodeId| peer(node).map_or(Liveness::Down, |peer| peer.liveness);
-        let can_lead =
-            |node: &NodeId| cx.members.is_present(node) && (*node == own || liveness(node) == Liveness::Alive);
-        voters
-            .nodes()
-            .into_iter()
-            .find(can_lead)
-            .map_or_else(|| cx.members.is_leader(&own, liveness), |first| first == own)
+        for node in voters.nodes() {
+            if !cx.members.is_present(&node) {
+                continue;
+            }
+            if node == own {
+                return true;
+            }
+            if liveness_as_leader(&node, cx) == Liveness::Alive {
+                return false;
+            }
+        }
+        cx.members.is_leader(&own, |node| liveness_as_leader(node, cx))
     }
 
     /// Asks the voters to change the set of voters. Does nothing while another change is pending.
@@ -286,5 +289,13 @@ impl Consensus {
         for node in down {
             self.down_voters.entry(node).or_insert(cx.now.mono_ms());
         }
+    }
+}
+
+/// The status of a peer in the choice of a leader, where one that the gate bars counts as down.
+fn liveness_as_leader(node: &NodeId, cx: &ConsensusContext<'_>) -> Liveness {
+    match cx.peers.get(node) {
+        Some(peer) if !cx.members.is_barred_by_gate(node) => peer.liveness,
+        _ => Liveness::Down,
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::lock::{LockChange, LockVerdict, RequestId};
+use super::lock::{Lock, LockChange, LockVerdict, RequestId};
 use super::{DocumentRegister, HandoverChange};
 use crate::clock::ReplicaTable;
 use crate::document::Document;
@@ -179,8 +179,27 @@ impl FieldsChange {
         }
     }
 
+    /// Says why the document's lock forbids this change, if it does. `token` is the one that the writer has.
+    fn refusal_by_lock(&self, token: Option<u64>, lock: &Lock) -> Option<FieldsOutcome> {
+        if !self.fenced {
+            return None;
+        }
+        if let Some(token) = token {
+            // A released lock keeps its token, so the token alone does not prove that the writer holds the lock.
+            let is_holder = lock.held.is_some() && token == lock.token;
+            return if is_holder { None } else { Some(FieldsOutcome::NotHolder) };
+        }
+        // While somebody holds the lock, others may read the fields, but neither set nor test them.
+        let names_fields = !self.set.is_empty() || !self.tests.is_empty();
+        if lock.held.is_some() && names_fields {
+            return Some(FieldsOutcome::Held);
+        }
+        None
+    }
+
     /// Applies the whole change or nothing. Discard `guard` unless the result is `Done`.
     pub(in crate::engine) fn apply(&self, guard: &mut DocumentRegister) -> FieldsOutcome {
+        // A client that got no answer repeats its request, which must not be applied twice.
         if guard.fields.recent.iter().any(|(request, _)| *request == self.request) {
             return self.done_again(guard);
         }
@@ -188,6 +207,7 @@ impl FieldsChange {
         if !is_read && self.proposed.is_some_and(|proposed| self.may_be_forgotten(proposed, guard)) {
             return FieldsOutcome::Unknown;
         }
+
         let before = guard.clone();
         let token = match &self.take {
             None => self.token,
@@ -196,26 +216,27 @@ impl FieldsChange {
                 _ => return FieldsOutcome::Held,
             },
         };
-        let held = guard.lock.held.is_some();
-        match token {
-            _ if !self.fenced => {}
-            Some(token) if token != guard.lock.token || !held => return FieldsOutcome::NotHolder,
-            None if held && !(self.set.is_empty() && self.tests.is_empty()) => return FieldsOutcome::Held,
-            _ => {}
+        if let Some(refusal) = self.refusal_by_lock(token, &guard.lock) {
+            return refusal;
         }
         let differs = self.tests.iter().find(|(field, value)| guard.fields.get(field) != value.as_deref());
         if let Some((field, _)) = differs {
             return FieldsOutcome::Differs(field.clone());
         }
+
+        // The voters may have freed an earlier register of this document, whose versions reached up to the floor.
         let version = guard.fields.version.max(guard.lock.floor) + 1;
         for (field, value) in &self.set {
             if guard.fields.get(field) != value.as_deref() {
                 guard.fields.values.insert(field.clone(), RegisterField { version, value: value.clone() });
             }
         }
-        if let Some(token) = token.filter(|_| self.release) {
+        if self.release
+            && let Some(token) = token
+        {
             self.change_lock(&LockChange::Release { token }, guard);
         }
+        // Only a request that has changed something takes a version, and one of the few places in `recent`.
         if *guard != before {
             guard.fields.version = version;
             guard.fields.recent.push_back((self.request, version));
