@@ -235,25 +235,28 @@ fn try_apply(arrived: &ArrivedBatch<'_>, cx: &mut DataContext<'_>) -> Result<(),
         return Err(NotApplied::Duplicate);
     }
     let is_fenced = check_author(batch, cx)?;
-    let missing_dependency = first_missing(dependencies.iter().copied(), cx).map(NotApplied::Missing);
     if is_fenced {
         // The quarantine does not store dependencies, so a batch enters it only when they are here.
-        let quarantine =
-            || NotApplied::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out));
-        return Err(missing_dependency.unwrap_or_else(quarantine));
+        require_covered(dependencies.iter().copied(), cx)?;
+        let is_new = cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out);
+        return Err(NotApplied::Quarantined(is_new));
     }
+
+    // The clock has one number for each replica, so it cannot record a batch that follows a gap.
     if batch.first > applied + 1 {
         return Err(NotApplied::Missing(Dot::new(batch.replica, batch.first - 1)));
     }
+    // No batch is applied in part, and none during a join. With its own last dot, it waits for the end of a catch-up.
     if batch.first <= applied || cx.state.join_stage().is_some() {
         return Err(NotApplied::Missing(last));
     }
+    require_covered(dependencies.iter().copied(), cx)?;
+    // An op removes only the entries that are here. One that came later would stay, although it was replaced.
     let dots = (batch.first..).map(|seq| Dot::new(batch.replica, seq));
     let superseded = ops.iter().zip(dots.clone()).flat_map(|(op, dot)| superseded_by(dot, op));
-    if let Some(missing) = missing_dependency.or_else(|| first_missing(superseded, cx).map(NotApplied::Missing)) {
-        return Err(missing);
-    }
+    require_covered(superseded, cx)?;
     check_signature(from, batch, ops, cx)?;
+
     for (op, dot) in ops.iter().zip(dots) {
         apply(dot, op, cx);
     }
@@ -307,11 +310,18 @@ fn superseded_by(own: Dot, op: &OpRef<'_>) -> impl Iterator<Item = Dot> {
     op.supersedes.iter().copied().filter(move |dot| dot.slot() != own.slot() || dot.seq() >= own.seq())
 }
 
-/// The first of these dots that the clock does not cover.
-fn first_missing(mut dots: impl Iterator<Item = Dot>, cx: &DataContext<'_>) -> Option<Dot> {
+/// Fails with the first of these dots that the clock does not cover.
+fn require_covered(dots: impl Iterator<Item = Dot>, cx: &DataContext<'_>) -> Result<(), NotApplied> {
+    if cx.config.planted(Mutant::NoCausalWait) {
+        return Ok(());
+    }
     let slack = u64::from(cx.config.planted(Mutant::CoversOneMore));
-    let missing = dots.find(|dot| dot.seq() > cx.state.clock().get(dot.slot()) + slack);
-    missing.filter(|_| !cx.config.planted(Mutant::NoCausalWait))
+    for dot in dots {
+        if dot.seq() > cx.state.clock().get(dot.slot()) + slack {
+            return Err(NotApplied::Missing(dot));
+        }
+    }
+    Ok(())
 }
 
 fn apply(dot: Dot, op: &OpRef<'_>, cx: &mut DataContext<'_>) {

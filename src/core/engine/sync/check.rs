@@ -67,6 +67,20 @@ struct SelfCheckRound {
     answers: BTreeMap<NodeId, ShardComparison>,
 }
 
+impl SelfCheckRound {
+    /// The peers' digests of a shard that can be compared with `own`, which is the digest that this node has now.
+    fn votes_on(&self, shard: usize, own: u32) -> Vec<(NodeId, u32)> {
+        let mut votes = Vec::new();
+        for (peer, answer) in &self.answers {
+            // Ignore a peer's digest if the shard has changed on this node since the digest arrived.
+            if answer.comparable.contains(shard) && answer.ours[shard] == own {
+                votes.push((*peer, answer.theirs[shard]));
+            }
+        }
+        votes
+    }
+}
+
 /// One peer's shard digests in a round of the self-check, together with this node's digests at the moment of the
 /// answer, and the shards for which the two can be compared.
 #[derive(Debug)]
@@ -214,37 +228,40 @@ impl SelfChecker {
     /// The peer to take entries from, and the shards to repair. `None` if this node agrees with the majority
     /// everywhere.
     fn verdict(&self, round: &SelfCheckRound, cx: &LinkContext<'_>) -> Option<(NodeId, ShardSet, RepairMode)> {
-        let now = cx.state.shard_digests();
-        let mut wrong: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
-        let mut unknown: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        let own_digests = cx.state.shard_digests();
         let mut shards: Vec<usize> = round.answers.values().flat_map(ShardComparison::differs).collect();
         shards.sort_unstable();
         shards.dedup();
+
+        // The shards to repair, by the peer that has the entries.
+        let mut outvoted: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        let mut undecided: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for shard in shards {
-            // Ignore a peer's digest if the shard has changed on this node since the digest arrived.
-            let counts =
-                |answer: &ShardComparison| answer.comparable.contains(shard) && answer.ours[shard] == now[shard];
-            let votes: Vec<(NodeId, u32)> = round
-                .answers
-                .iter()
-                .filter(|(_, answer)| counts(answer))
-                .map(|(peer, answer)| (*peer, answer.theirs[shard]))
-                .collect();
-            let share = |sum: u32| votes.iter().filter(|vote| vote.1 == sum).count() + usize::from(now[shard] == sum);
-            let majority = |sum: u32| 2 * share(sum) > votes.len() + 1;
-            if majority(now[shard]) {
+            let own = own_digests[shard];
+            let votes = round.votes_on(shard, own);
+            if has_majority(own, own, &votes) {
                 continue;
             }
-            if let Some((peer, _)) = votes.iter().find(|(_, sum)| majority(*sum)) {
-                wrong.entry(*peer).or_default().push(shard);
-            } else if let Some((peer, _)) = votes.iter().find(|(_, sum)| *sum != now[shard]) {
-                unknown.entry(*peer).or_default().push(shard);
+            if let Some((peer, _)) = votes.iter().find(|(_, digest)| has_majority(*digest, own, &votes)) {
+                outvoted.entry(*peer).or_default().push(shard);
+            } else if let Some((peer, _)) = votes.iter().find(|(_, digest)| *digest != own) {
+                undecided.entry(*peer).or_default().push(shard);
             }
         }
-        let most = |of: BTreeMap<NodeId, Vec<usize>>| of.into_iter().max_by_key(|(_, shards)| shards.len());
-        let plan = |how| move |(peer, shards): (NodeId, Vec<usize>)| (peer, shards.into_iter().collect(), how);
-        most(wrong).map(plan(RepairMode::Take)).or_else(|| most(unknown).map(plan(RepairMode::Union)))
+
+        // A repair has one peer and one mode. The union comes last, because it may restore removed values.
+        let (by_peer, mode) =
+            if outvoted.is_empty() { (undecided, RepairMode::Union) } else { (outvoted, RepairMode::Take) };
+        let (peer, shards) = by_peer.into_iter().max_by_key(|(_, shards)| shards.len())?;
+        Some((peer, shards.into_iter().collect(), mode))
     }
+}
+
+/// True if more than half of the nodes have this digest of a shard. This node votes for `own`, and its peers as in
+/// `votes`.
+fn has_majority(digest: u32, own: u32, votes: &[(NodeId, u32)]) -> bool {
+    let agreeing = votes.iter().filter(|(_, theirs)| *theirs == digest).count() + usize::from(own == digest);
+    2 * agreeing > votes.len() + 1
 }
 
 pub(super) fn on_check(peer: NodeId, session: u64, clock: &RequestClock, cx: &mut LinkContext<'_>) {

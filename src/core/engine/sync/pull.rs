@@ -151,36 +151,45 @@ impl Puller {
         if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
             return;
         }
-        while let Some((peer, aim)) = self.take_next_session(cx) {
-            let established = cx.peers.get(&peer).and_then(|peer| Some((peer.established()?.id, peer.replica)));
-            let Some((link, replica)) = established else { continue };
-            cx.flush_open_batch();
-            let is_same = |pull: &Pull| pull.peer == peer && pull.replica == replica && pull.resumable();
-            let (goal, pull) = match self.current.take_if(|pull| aim == PullPurpose::CatchUp && is_same(pull)) {
-                Some(pull) => (
-                    SyncGoal::Resume { chunk: pull.chunks },
-                    Pull {
-                        link: Some(link),
-                        touched_ms: cx.now.mono_ms(),
-                        phase: PullPhase::receiving(cx.now),
-                        ..pull
-                    },
-                ),
-                None => {
-                    self.abandon_pull(cx);
-                    let catch_up = SyncGoal::CatchUp { kept_until: self.kept.cells.last().cloned() };
-                    (
-                        aim.shards().cloned().map_or(catch_up, SyncGoal::Repair),
-                        self.new_pull(peer, aim, replica, link, cx),
-                    )
-                }
-            };
-            let message = Message::SyncRequest { session: pull.session, goal, clock: clock_for_request(false, cx) };
-            self.current = Some(pull);
-            cx.out.statistics.pulls += 1;
-            cx.send(peer, &message);
-            return;
+        while let Some((peer, purpose)) = self.take_next_session(cx) {
+            let Some(known) = cx.peers.get(&peer) else { continue };
+            let Some(link) = known.established() else { continue };
+            return self.request_session(peer, purpose, known.replica, link.id, cx);
         }
+    }
+
+    /// Asks a peer to continue the interrupted catch-up, or else to begin a new session.
+    fn request_session(
+        &mut self,
+        peer: NodeId,
+        purpose: PullPurpose,
+        replica: Option<ReplicaId>,
+        link: LinkId,
+        cx: &mut LinkContext<'_>,
+    ) {
+        cx.flush_open_batch();
+        // Only the process that began a session has its snapshot.
+        let interrupted = self.current.take_if(|pull| {
+            purpose == PullPurpose::CatchUp && pull.peer == peer && pull.replica == replica && pull.resumable()
+        });
+        let (goal, pull) = if let Some(mut pull) = interrupted {
+            pull.link = Some(link);
+            pull.touched_ms = cx.now.mono_ms();
+            pull.phase = PullPhase::receiving(cx.now);
+            (SyncGoal::Resume { chunk: pull.chunks }, pull)
+        } else {
+            // This comes first, because it can add to the kept cells, which the new request names.
+            self.abandon_pull(cx);
+            let goal = match purpose.shards() {
+                Some(shards) => SyncGoal::Repair(shards.clone()),
+                None => SyncGoal::CatchUp { kept_until: self.kept.cells.last().cloned() },
+            };
+            (goal, self.new_pull(peer, purpose, replica, link, cx))
+        };
+        let message = Message::SyncRequest { session: pull.session, goal, clock: clock_for_request(false, cx) };
+        self.current = Some(pull);
+        cx.out.statistics.pulls += 1;
+        cx.send(peer, &message);
     }
 
     fn new_pull(

@@ -358,21 +358,35 @@ impl SyncServer {
         if is_half_joined || cx.fences.would_leak_to(theirs, &cx.state) {
             return None;
         }
-        // Rule R3: tombstones below the floor may be gone, so the states must be compared.
-        let below = !theirs.covers_all(cx.state.floor()) && !cx.config.planted(Mutant::FloorIgnored);
-        let serves_max = cx.config.limits.serves;
-        let is_free = |server: &SyncServer| server.sessions.keys().filter(|other| **other != peer).count() < serves_max;
-        if !is_repair && (!below || theirs.is_empty()) {
-            // A newcomer has nothing to compare.
-            let mode = if below { SyncMode::Complete } else { SyncMode::Incremental };
-            return is_free(self).then_some(mode);
+        // Rule R3: tombstones below the floor may be gone, so the states must be compared. A newcomer has nothing to
+        // compare, and gets every cell instead.
+        let is_below_floor = !theirs.covers_all(cx.state.floor()) && !cx.config.planted(Mutant::FloorIgnored);
+        if is_repair || is_below_floor && !theirs.is_empty() {
+            return self.admit_comparison(peer, cx).then_some(SyncMode::Compare);
         }
+        if !self.has_room_for(peer, cx) {
+            return None;
+        }
+        Some(if is_below_floor { SyncMode::Complete } else { SyncMode::Incremental })
+    }
+
+    /// True if this node can serve one more session. The peer's own does not count, because the new one replaces it.
+    fn has_room_for(&self, peer: NodeId, cx: &LinkContext<'_>) -> bool {
+        self.sessions.keys().filter(|other| **other != peer).count() < cx.config.limits.serves
+    }
+
+    /// Returns true if the peer may begin a comparison now.
+    fn admit_comparison(&mut self, peer: NodeId, cx: &LinkContext<'_>) -> bool {
         self.drop_lost_comparisons();
-        let compares = |(other, serve): &(&NodeId, &ServeSession)| **other != peer && serve.comparing.is_some();
-        let granted = is_free(self)
-            && self.sessions.iter().filter(compares).count() < COMPARISONS_MAX
-            && self.grants_comparison(peer, cx.now.mono_ms());
-        granted.then_some(SyncMode::Compare)
+        if !self.has_room_for(peer, cx) {
+            return false;
+        }
+        let running = self.sessions.iter().filter(|(other, serve)| **other != peer && serve.comparing.is_some());
+        if running.count() >= COMPARISONS_MAX {
+            return false;
+        }
+        // Ask this last, because it counts the request against the peer's quota.
+        self.grants_comparison(peer, cx.now.mono_ms())
     }
 
     fn serve_mut(&mut self, peer: NodeId, session: u64, now: Now) -> Option<&mut ServeSession> {
