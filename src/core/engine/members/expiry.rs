@@ -16,11 +16,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::member::{self, ABSENT_MS, DepartureKind};
+use super::member::{self, ABSENT_MS, DepartureKind, Member};
 use super::membership::MembershipContext;
 use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::document::{Address, Edit, Write};
+use crate::engine::paxos::Voters;
 use crate::engine::schemas::Schemas;
 use crate::engine::vms::VmIndex;
 use crate::engine::{Mutant, Now};
@@ -28,7 +29,7 @@ use crate::engine::{Mutant, Now};
 /// A voter records its count at this interval, or four times until the expiry if that is more often.
 const RECORD_MS_MAX: u64 = 3_600_000;
 /// Each voter waits this much longer than the one before it. So usually only one writes.
-pub(super) const STAGGER_MS: u64 = 1_000;
+const STAGGER_MS: u64 = 1_000;
 /// A longer pause between two counts means that this process was frozen.
 const STEP_MS_MAX: u64 = 2_000;
 /// The pause after a member could not expire, because each attempt reads all workers with VMs.
@@ -87,25 +88,48 @@ impl Membership {
 /// The absences that this node must record now.
 pub(in crate::engine) fn updates_due(view: MembershipView<'_>, now: Now) -> Vec<(NodeId, AbsenceUpdate)> {
     let AbsenceTimers { counted, recorded, not_before_ms, .. } = &view.membership.absences;
-    let is_idle = counted.is_empty() && recorded.is_empty() || now.mono_ms() < *not_before_ms;
-    if is_idle || !may_record_absences(view, now) {
+    if counted.is_empty() && recorded.is_empty() {
         return Vec::new();
     }
-    let voters = view.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-    let turn_ms = STAGGER_MS * voters.range(..view.own.id.node).count() as u64;
-    let is_back = |node: &NodeId| view.voters_reach(node) == Some(true);
-    let due = |(node, ms): (&NodeId, &u64)| {
-        let member = view.members().get(node).filter(|member| !member.left && !is_back(node))?;
-        let after_ms = member.expiry.after_ms;
-        let waited_ms = ms.saturating_sub(turn_ms);
-        let next_ms = member.absent_ms.saturating_add((after_ms / 4).min(RECORD_MS_MAX)).min(after_ms);
-        match waited_ms >= after_ms && !voters.contains(node) {
-            true => Some((*node, AbsenceUpdate::Expired)),
-            false => (member.absent_ms < next_ms && waited_ms >= next_ms).then_some((*node, AbsenceUpdate::Lasts(*ms))),
+    if now.mono_ms() < *not_before_ms || !may_record_absences(view, now) {
+        return Vec::new();
+    }
+    let mut due = Vec::new();
+    for node in recorded {
+        if view.voters_reach(node) == Some(true) {
+            due.push((*node, AbsenceUpdate::Ended));
         }
-    };
-    let back = recorded.iter().filter(|node| is_back(node)).map(|node| (*node, AbsenceUpdate::Ended));
-    back.chain(counted.iter().filter_map(due)).collect()
+    }
+    let voters = view.electorate.voters.map(Voters::nodes).unwrap_or_default();
+    let turn_ms = turn_ms(&voters, view.own.id.node);
+    for (node, counted_ms) in counted {
+        let Some(member) = view.members().get(node) else { continue };
+        if member.left || view.voters_reach(node) == Some(true) {
+            continue;
+        }
+        let waited_ms = counted_ms.saturating_sub(turn_ms);
+        // A voter does not expire until it has lost its vote.
+        if waited_ms >= member.expiry.after_ms && !voters.contains(node) {
+            due.push((*node, AbsenceUpdate::Expired));
+        } else if is_record_due(member, waited_ms) {
+            due.push((*node, AbsenceUpdate::Lasts(*counted_ms)));
+        }
+    }
+    due
+}
+
+/// True if the count in the document of a member that has been absent for `waited_ms` must be raised.
+fn is_record_due(member: &Member, waited_ms: u64) -> bool {
+    let after_ms = member.expiry.after_ms;
+    let interval_ms = (after_ms / 4).min(RECORD_MS_MAX);
+    // The record that reaches the timeout is the last one, so a member that cannot expire causes no further writes.
+    let next_ms = member.absent_ms.saturating_add(interval_ms).min(after_ms);
+    member.absent_ms < next_ms && waited_ms >= next_ms
+}
+
+/// How much longer than the first voter this one waits before it writes. See [`STAGGER_MS`].
+pub(super) fn turn_ms(voters: &BTreeSet<NodeId>, own: NodeId) -> u64 {
+    STAGGER_MS * voters.range(..own).count() as u64
 }
 
 pub(super) fn may_record_absences(view: MembershipView<'_>, now: Now) -> bool {

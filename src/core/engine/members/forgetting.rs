@@ -18,7 +18,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::MembershipView;
-use super::expiry::{STAGGER_MS, WRITTEN_AT_ONCE, may_record_absences};
+use super::expiry::{WRITTEN_AT_ONCE, may_record_absences, turn_ms};
 use super::member::{self, GONE_MS, Member};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::crdt::Value;
@@ -173,16 +173,22 @@ pub(in crate::engine) fn updates_due(view: MembershipView<'_>, now: Now) -> Vec<
         return Vec::new();
     }
     let voters = view.electorate.voters.map(|voters| voters.nodes()).unwrap_or_default();
-    let turn_ms = STAGGER_MS * voters.range(..view.own.id.node).count() as u64;
-    let due = by_time.iter().take_while(|(due_ms, _)| due_ms + turn_ms <= *counted_ms).map(|(_, node)| *node);
-    // A member that has just returned must catch up before it can say so.
-    let gone = due.filter(|node| !voters.contains(node) && !view.has_link_to_voter(node));
-    let record = |node| {
-        let member = view.members().get(&node)?;
-        let (_, gone_ms) = *by_node.get(&node)?;
-        Some((node, if gone_ms >= member.expiry.forget_ms { GoneUpdate::ForGood } else { GoneUpdate::For(gone_ms) }))
-    };
-    gone.filter_map(record).take(WRITTEN_AT_ONCE).collect()
+    let turn_ms = turn_ms(&voters, view.own.id.node);
+    let mut due = Vec::new();
+    for (due_ms, node) in by_time {
+        if due.len() == WRITTEN_AT_ONCE || due_ms + turn_ms > *counted_ms {
+            break;
+        }
+        // A member that has just returned must catch up before it can say so.
+        if voters.contains(node) || view.has_link_to_voter(node) {
+            continue;
+        }
+        let Some(member) = view.members().get(node) else { continue };
+        let Some(&(_, gone_ms)) = by_node.get(node) else { continue };
+        let update = if gone_ms >= member.expiry.forget_ms { GoneUpdate::ForGood } else { GoneUpdate::For(gone_ms) };
+        due.push((*node, update));
+    }
+    due
 }
 
 /// The writes for these records.

@@ -163,6 +163,21 @@ impl<'a> MembershipView<'a> {
         self.has_quorum() && self.is_up_to_date(now)
     }
 
+    /// True if this node, which started or woke at `woke_ms`, has synced with every peer that is worth waiting for.
+    fn has_synced_since_waking(&self, woke_ms: u64, now: Now) -> bool {
+        if self.peers_in_contact(now).any(|peer| peer.synced_ms < woke_ms) {
+            return false;
+        }
+        // The other members may be down, so wait only a limited time for their links.
+        let is_alone = self.peers_in_contact(now).next().is_none();
+        let wait_ms = if is_alone { ALONE_MS } else { DIAL_MS };
+        if now.mono_ms() >= woke_ms + wait_ms {
+            return true;
+        }
+        // There is no need to wait if no link is missing.
+        self.wanted_links().iter().all(|node| self.peers.get(node).is_some_and(|peer| peer.synced_ms >= woke_ms))
+    }
+
     /// True if the peer has sent something lately. After a link breaks, its peer counts while its ops are missing here.
     fn is_in_contact(&self, peer: &Peer, now: Now) -> bool {
         now.mono_ms() < peer.last_message_ms + SILENT_MS
@@ -227,13 +242,11 @@ impl Membership {
     /// peers are not enough here: they may have been frozen too.
     pub fn finish_waking(&mut self, cx: &mut MembershipContext<'_>) {
         // The ops that a quiet peer has reported can arrive long before its next heartbeat.
-        cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(cx.state.clock()));
+        for (_, peer) in cx.peers.iter_mut() {
+            peer.finish_syncing(cx.state.clock());
+        }
         let Some(woke_ms) = self.wake_detector.woke_ms else { return };
-        let is_synced = |peer: &Peer| peer.synced_ms >= woke_ms;
-        let wait_ms = if self.view(cx).peers_in_contact(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };
-        let has_all = || self.view(cx).wanted_links().iter().all(|node| cx.peers.get(node).is_some_and(is_synced));
-        if self.view(cx).peers_in_contact(cx.now).all(is_synced) && (cx.now.mono_ms() >= woke_ms + wait_ms || has_all())
-        {
+        if self.view(cx).has_synced_since_waking(woke_ms, cx.now) {
             self.wake_detector.woke_ms = None;
         }
     }

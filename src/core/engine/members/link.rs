@@ -191,28 +191,39 @@ impl Membership {
     /// contains the other hosts in the list. It is `None` while one of them is not connected. This function also
     /// informs the peers when this node's readiness changes.
     pub fn should_found_cluster(&mut self, listed: Option<&[NodeId]>, cx: &mut MembershipContext<'_>) -> bool {
-        let of = |peer: &NodeId| {
-            let link = cx.peers.get(peer).and_then(|peer| peer.link.as_ref());
-            link.map_or(FoundingReadiness::Never, |link| link.founding)
-        };
         let linked = cx.peers.linked();
-        let waits = |peer: &NodeId| of(peer) != FoundingReadiness::Never;
-        // If the list names no other host, this node is not ready: no peer could reveal an existing cluster.
-        let ready =
-            listed.is_some_and(|listed| !listed.is_empty() && listed.iter().all(waits)) && linked.iter().all(waits);
-        let founding = match (self.cluster.is_some() || cx.config.rebuilt, ready) {
-            (true, _) => FoundingReadiness::Never,
-            (false, true) => FoundingReadiness::Ready,
-            (false, false) => FoundingReadiness::Waits,
-        };
+        let readiness = self.founding_readiness(listed, &linked, cx);
         // Do not wait for peers that are not ready. A peer may never become ready, for example if its list names no
         // other host.
-        let is_first =
-            linked.iter().filter(|peer| of(peer) == FoundingReadiness::Ready).all(|peer| cx.own.id.node < *peer);
-        if std::mem::replace(&mut self.founding, founding) != founding {
+        let mut rivals = linked.iter().filter(|peer| readiness_of(peer, cx) == FoundingReadiness::Ready);
+        let is_first = rivals.all(|peer| cx.own.id.node < *peer);
+        if self.founding != readiness {
+            self.founding = readiness;
             self.greet_all(cx);
         }
-        founding == FoundingReadiness::Ready && is_first
+        readiness == FoundingReadiness::Ready && is_first
+    }
+
+    fn founding_readiness(
+        &self,
+        listed: Option<&[NodeId]>,
+        linked: &[NodeId],
+        cx: &MembershipContext<'_>,
+    ) -> FoundingReadiness {
+        // A node whose store was rebuilt may have had a cluster before.
+        if self.cluster.is_some() || cx.config.rebuilt {
+            return FoundingReadiness::Never;
+        }
+        let Some(listed) = listed else { return FoundingReadiness::Waits };
+        // If the list names no other host, no peer could reveal an existing cluster.
+        if listed.is_empty() {
+            return FoundingReadiness::Waits;
+        }
+        // A peer that will never create a cluster may already have one.
+        if listed.iter().chain(linked).any(|peer| readiness_of(peer, cx) == FoundingReadiness::Never) {
+            return FoundingReadiness::Waits;
+        }
+        FoundingReadiness::Ready
     }
 
     /// Updates the links that this node needs. Call this before each round of heartbeats. `has_session` tells
@@ -293,4 +304,10 @@ pub(in crate::engine) fn report_durable(cx: &mut MembershipContext<'_>) {
             link.send(*peer, &report, cx.state.replica_table(), cx.out);
         }
     }
+}
+
+/// What a peer has said about creating a cluster. Without a link, this node must assume that the peer has one.
+fn readiness_of(peer: &NodeId, cx: &MembershipContext<'_>) -> FoundingReadiness {
+    let link = cx.peers.get(peer).and_then(|peer| peer.link.as_ref());
+    link.map_or(FoundingReadiness::Never, |link| link.founding)
 }

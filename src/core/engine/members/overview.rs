@@ -26,7 +26,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::membership::MembershipContext;
-use super::peer::Peer;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::engine::message::{IncarnationKeys, Message, Overview, PROTOCOL_OF_0_4, ReachReport};
@@ -130,14 +129,14 @@ impl<'a> MembershipView<'a> {
 
     /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
     pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
-        self.membership
-            .members
-            .get(node)
-            .filter(|member| !member.left && !self.config.planted(Mutant::UnlinkedIsDown))?;
-        let own = self.electorate.is_local_voter().then(|| self.link_liveness(node) != Liveness::Down);
-        let received = &self.membership.overviews.received;
-        let is_reached = own == Some(true) || received.values().any(|overview| overview.reached.contains(node));
-        (own.is_some() || !received.is_empty()).then_some(is_reached)
+        let member = self.membership.members.get(node)?;
+        if member.left || self.config.planted(Mutant::UnlinkedIsDown) || !self.has_voter_overview() {
+            return None;
+        }
+        if self.electorate.is_local_voter() && self.link_liveness(node) != Liveness::Down {
+            return Some(true);
+        }
+        Some(self.membership.overviews.received.values().any(|overview| overview.reached.contains(node)))
     }
 
     /// True if the voters or the neighbours reach the node of this incarnation, but none of them reaches this
@@ -234,36 +233,55 @@ impl Membership {
     pub fn send_overview(&mut self, cx: &mut MembershipContext<'_>) {
         if !cx.electorate.is_local_voter() {
             self.overviews.own.reached = Arc::default();
-            return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
+            // If this node becomes a voter, all its peers need an overview.
+            for link in cx.peers.iter_mut().filter_map(|(_, peer)| peer.link.as_mut()) {
+                link.has_overview = false;
+            }
+            return;
         }
-        let peers = || cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down);
+        self.update_own_reach(cx);
+
+        let has_changed = self.overviews.own != self.overviews.sent;
+        let mut receivers = Vec::new();
+        for (node, peer) in cx.peers.iter_mut() {
+            let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
+            if has_changed || !link.has_overview {
+                link.has_overview = true;
+                receivers.push((*node, link.protocol));
+            }
+        }
+        if receivers.is_empty() {
+            return;
+        }
+        self.overviews.sent = self.overviews.own.clone();
+        let message = Message::Overview(self.overviews.own.clone());
+        let for_0_4 = Message::Overview(Overview { incarnations: Arc::default(), ..self.overviews.own.clone() });
+        for (peer, protocol) in receivers {
+            cx.send(peer, if protocol > PROTOCOL_OF_0_4 { &message } else { &for_0_4 });
+        }
+    }
+
+    /// Notes in this voter's overview which nodes it reaches, which incarnations they run, and which refuse writes.
+    fn update_own_reach(&mut self, cx: &MembershipContext<'_>) {
         let own = cx.own.id.node;
+        let peers = cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down);
         let Overview { reached, unwritable, incarnations, .. } = &mut self.overviews.own;
-        // The links share this set, and compare its address first.
-        if !reached.contains(&own) || !peers().map(|(node, _)| node).eq(reached.iter().filter(|node| **node != own)) {
-            *reached = Arc::new(peers().map(|(node, _)| *node).chain([own]).collect());
+
+        // The links share this set, and compare its address first. So replace it only if it has changed.
+        let nodes = peers.clone().map(|(node, _)| node);
+        let is_current = reached.contains(&own) && nodes.clone().eq(reached.iter().filter(|node| **node != own));
+        if !is_current {
+            *reached = Arc::new(nodes.copied().chain([own]).collect());
         }
-        let replicas = peers().filter_map(|(_, peer)| peer.replica).chain([cx.own.id]);
+
+        let replicas = peers.clone().filter_map(|(_, peer)| peer.replica).chain([cx.own.id]);
         let keys: IncarnationKeys = replicas.map(|replica| replica.key()).collect();
         if **incarnations != keys {
             *incarnations = Arc::new(keys);
         }
-        let refusing = peers().filter(|(_, peer)| peer.cannot_write).map(|(node, _)| *node);
+
+        let refusing = peers.filter(|(_, peer)| peer.cannot_write).map(|(node, _)| *node);
         *unwritable = refusing.chain(self.cannot_write.then_some(own)).collect();
-        let is_new = self.overviews.own != self.overviews.sent;
-        let lacks = |(node, peer): (&NodeId, &mut Peer)| {
-            let link = peer.link.as_mut().filter(|link| link.established)?;
-            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some((*node, link.protocol))
-        };
-        let receivers: Vec<_> = cx.peers.iter_mut().filter_map(lacks).collect();
-        if !receivers.is_empty() {
-            self.overviews.sent = self.overviews.own.clone();
-            let message = Message::Overview(self.overviews.own.clone());
-            let for_0_4 = Message::Overview(Overview { incarnations: Arc::default(), ..self.overviews.own.clone() });
-            for (peer, protocol) in receivers {
-                cx.send(peer, if protocol > PROTOCOL_OF_0_4 { &message } else { &for_0_4 });
-            }
-        }
     }
 
     /// Selects the overviews that count: those of the current voters that are not down.

@@ -164,6 +164,25 @@ impl Peer {
         self.established().is_some_and(|link| link.probing.is_quiet)
     }
 
+    /// True if this quiet peer needs a probe now. `woke_ms` is set while this node syncs after a start or a freeze.
+    fn needs_probe(&self, woke_ms: Option<u64>, now_ms: u64) -> bool {
+        let Some(Link { probing, syncing, .. }) = &self.link else { return false };
+        if !probing.has_rested(now_ms) {
+            return false;
+        }
+        if probing.is_due {
+            return true;
+        }
+        // Only a probe can tell whether a quiet peer is down.
+        let is_unanswered = probing.unanswered_since_ms.is_some() || probing.waited_rounds > Some(1);
+        if is_unanswered || self.liveness != Liveness::Alive || now_ms >= self.last_message_ms + SILENCE_MS {
+            return true;
+        }
+        // A node that wakes needs a report from the peer. But while the ops of the last report are missing, a new one
+        // would not help.
+        syncing.is_none() && woke_ms.is_some_and(|woke_ms| self.synced_ms < woke_ms)
+    }
+
     /// The time since which this node waits in vain for the peer, in ms.
     fn silent_since_ms(&self) -> u64 {
         let asked_ms = self.established().and_then(|link| link.probing.unanswered_since_ms);
@@ -201,29 +220,24 @@ impl Membership {
         let is_all_steady = self.is_all_steady(cx);
         let is_voter = cx.electorate.is_local_voter();
         let is_steady = |id: &NodeId| is_all_steady || is_voter && all_voters.contains(id);
-        let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
-        let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
-        self.prober.home = homes.min_by_key(|(link, _)| link.probing.position).map(|it| it.1);
+        self.prober.home = if is_voter { None } else { choose_home(&all_voters, cx) };
         let next = self.next_probe_target(is_steady, cx);
+
         let mut due = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
             let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
-            // While the ops of its last report are missing, a new report would not help.
-            let is_waking = link.syncing.is_none() && self.wake_detector.woke_ms.is_some_and(|ms| peer.synced_ms < ms);
-            // The last heartbeat of a steady link tells the peer that no more will come.
-            let is_regular = is_steady(id) || link.probing.was_steady;
             let probing = &mut link.probing;
             probing.usual_ms = usual_ms;
             probing.waited_rounds = probing.waited_rounds.map(|rounds| rounds.saturating_add(1));
-            let is_unanswered = probing.unanswered_since_ms.is_some() || probing.waited_rounds > Some(1);
-            let has_turn = next == Some(*id) || self.prober.home == Some(*id) && now_ms >= probing.probed_ms + HOME_MS;
+            // A link that rests now keeps its turn for a later round.
+            let is_home_due = self.prober.home == Some(*id) && now_ms >= probing.probed_ms + HOME_MS;
+            probing.is_due |= is_sweep || next == Some(*id) || is_home_due;
+
+            // The last heartbeat of a steady link tells the peer that no more will come.
+            let is_regular = is_steady(id) || probing.was_steady;
             // The probes of a peer that fills its link may wait behind its data. So it must hear from this node.
             let is_busy = now_ms < link.backlog_until_ms;
-            let is_in_doubt =
-                is_unanswered || peer.liveness != Liveness::Alive || now_ms >= peer.last_message_ms + SILENCE_MS;
-            probing.is_due |= is_sweep || has_turn;
-            let has_rested = probing.has_rested(now_ms);
-            if is_regular || has_news || is_busy || has_rested && (probing.is_due || is_in_doubt || is_waking) {
+            if is_regular || has_news || is_busy || peer.needs_probe(self.wake_detector.woke_ms, now_ms) {
                 due.push(*id);
             }
         }
@@ -351,4 +365,14 @@ impl Membership {
             link.probing.unanswered_since_ms = link.probing.unanswered_since_ms.map(|_| cx.now.mono_ms());
         }
     }
+}
+
+/// The live voter that comes first in this node's own order of its links, so that the members spread over the voters.
+fn choose_home(voters: &BTreeSet<NodeId>, cx: &MembershipContext<'_>) -> Option<NodeId> {
+    let live = voters.iter().filter_map(|id| {
+        let peer = cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?;
+        Some((*id, peer.established()?))
+    });
+    let (home, _) = live.min_by_key(|(_, link)| link.probing.position)?;
+    Some(home)
 }
