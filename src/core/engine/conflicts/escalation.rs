@@ -54,14 +54,28 @@ impl<'a> DocumentReader<'a> {
         }
         // A resolution may be on its way to this node.
         let Some(now) = membership.synced_until(now) else { return Vec::new() };
-        let late = |conflict: &Conflict| {
+        let mut due = Vec::new();
+        for listed in self.conflicts.escalating().take(VISITED_AT_ONCE) {
+            let conflict = listed.unpack();
             count_visits(1);
-            let waited_ms = self.waited_ms(conflict, arrivals, now);
-            conflict.escalate.zip(waited_ms).is_some_and(|(escalate, waited_ms)| waited_ms >= escalate.after_ms)
-        };
-        let visited = self.conflicts.escalating().take(VISITED_AT_ONCE).map(|listed| listed.unpack());
-        let mut due = visited.filter(late).take(AT_ONCE).peekable();
-        if due.peek().is_none() || !membership.is_leader() { Vec::new() } else { due.collect() }
+            if !self.is_overdue(&conflict, arrivals, now) {
+                continue;
+            }
+            // Finding the leader can visit all members, so do it only once, and only if there is something to write.
+            if due.is_empty() && !membership.is_leader() {
+                break;
+            }
+            due.push(conflict);
+            if due.len() == AT_ONCE {
+                break;
+            }
+        }
+        due
+    }
+
+    fn is_overdue(&self, conflict: &Conflict, arrivals: &ArrivalTimes, now: Now) -> bool {
+        let Some(waited_ms) = self.waited_ms(conflict, arrivals, now) else { return false };
+        conflict.escalate.is_some_and(|escalate| waited_ms >= escalate.after_ms)
     }
 
     /// The time since this node received the newest value of a conflict, in ms.

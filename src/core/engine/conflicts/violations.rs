@@ -65,13 +65,22 @@ impl Violations {
             self.tables.insert(collection.into(), CollectionViolations { detector, broken: BTreeMap::new(), by_rule });
         }
         let Some(table) = self.tables.get_mut(collection) else { return ListingChanges::default() };
-        let mut rules = table.detector.rules().iter().enumerate();
-        let mut number_of = |rule: &str| rules.find(|(_, ready)| ready.rule.name == rule).map(|(number, _)| number);
-        let numbers = Vec::from_iter(conflicts.iter().map(|conflict| number_of(conflict.rule.as_deref()?)));
-        let moves = table.set(name, numbers.iter().flatten().fold(0, |bits, number| bits | (1 << number)));
+        let numbers = table.rule_numbers(conflicts);
+        let mut bits = 0;
+        for number in numbers.iter().flatten() {
+            bits |= 1 << number;
+        }
+        let moves = table.set(name, bits);
+        if moves.is_some() {
+            self.changed.insert(collection.into());
+        }
+
         let mut numbers = numbers.into_iter();
-        conflicts.retain(|_| numbers.next().flatten().is_none_or(|number| table.by_rule[number].listed.contains(name)));
-        self.changed.extend(moves.is_some().then(|| Box::from(collection)));
+        conflicts.retain(|_| match numbers.next().flatten() {
+            Some(number) => table.by_rule[number].listed.contains(name),
+            // Only the rules have a limited number of places.
+            None => true,
+        });
         moves.unwrap_or_default()
     }
 
@@ -99,6 +108,18 @@ impl Violations {
 }
 
 impl CollectionViolations {
+    /// For each conflict, the number of the rule that it breaks, if any.
+    fn rule_numbers(&self, conflicts: &[Arc<Conflict>]) -> Vec<Option<usize>> {
+        // The conflicts are in the order of the rules, so each search continues where the last one ended.
+        let mut rules = self.detector.rules().iter().enumerate();
+        let mut numbers = Vec::with_capacity(conflicts.len());
+        for conflict in conflicts {
+            let found = conflict.rule.as_deref().and_then(|rule| rules.find(|(_, ready)| ready.rule.name == rule));
+            numbers.push(found.map(|(number, _)| number));
+        }
+        numbers
+    }
+
     /// Returns `None` if the document has broken the same rules before.
     fn set(&mut self, name: &Arc<str>, bits: u128) -> Option<ListingChanges> {
         let before = if bits == 0 { self.broken.remove(name) } else { self.broken.insert(name.clone(), bits) };

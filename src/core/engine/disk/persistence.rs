@@ -220,14 +220,20 @@ impl Persistence {
         if self.reclaim.store && self.can_flush(cx) {
             return true;
         }
+        // Only one commit runs at a time. The changes that come meanwhile share the next one.
         if self.in_flight.iter().any(|running| running.commit.is_some()) {
             return false;
+        }
+        if !is_touched && !self.is_flush_due(cx) {
+            return false;
+        }
+        if self.in_flight.is_empty() {
+            return true;
         }
         // If the store falls behind, commits wait for it. This limits the size of the log. Votes get more room, so
         // that leases do not expire meanwhile.
         let file_bytes_max = cx.config.limits.flush_bytes * if has_answers { 4 } else { 2 };
-        (is_touched || self.is_flush_due(cx))
-            && (self.in_flight.is_empty() || self.bytes_behind_flush() < file_bytes_max)
+        self.bytes_behind_flush() < file_bytes_max
     }
 
     /// The size of the records that have come since the running flush began. A rewrite takes longer than other flushes,

@@ -54,15 +54,24 @@ impl Replica {
         }
         // A stored clock must cover only whole batches.
         lend!(links, self, now).seal_open_batch(None);
-        let mut rows = WriteBatch::default();
-        if !self.disk.can_commit(&lend!(disk, self, now)) {
+        if self.disk.can_commit(&lend!(disk, self, now)) {
+            self.commit_all_changes(now);
+        } else if self.consensus.has_waiting_answers() {
             // The state must wait, but the votes need not.
-            let file = self.disk.log_file_for_votes(&lend!(disk, self, now));
-            let Some(file) = file.filter(|_| self.consensus.has_waiting_answers()) else { return };
-            let answers = self.consensus.take_rows(&mut rows);
-            let waiting = AfterCommit { answers, votes: self.consensus.written_votes(), ..AfterCommit::default() };
-            return self.disk.commit_votes(file, rows, waiting, &mut lend!(disk, self, now));
+            self.commit_only_votes(now);
         }
+    }
+
+    fn commit_only_votes(&mut self, now: Now) {
+        let Some(file) = self.disk.log_file_for_votes(&lend!(disk, self, now)) else { return };
+        let mut rows = WriteBatch::default();
+        let answers = self.consensus.take_rows(&mut rows);
+        let waiting = AfterCommit { answers, votes: self.consensus.written_votes(), ..AfterCommit::default() };
+        self.disk.commit_votes(file, rows, waiting, &mut lend!(disk, self, now));
+    }
+
+    fn commit_all_changes(&mut self, now: Now) {
+        let mut rows = WriteBatch::default();
         self.conflicts.take_rows(&mut rows);
         self.audit.take_rows(&mut rows);
         self.fences.take_rows(&mut rows);
@@ -71,6 +80,8 @@ impl Replica {
         let cluster = self.membership.chosen_cluster().is_some();
         let votes = self.consensus.written_votes();
         let waiting = AfterCommit { cluster, audit: self.audit.head(), answers, votes };
+
+        // Only a flush needs the stable clock, and only a rewrite needs all rows. So the disk asks for them on demand.
         let membership = &self.membership;
         let config = &self.config;
         let own = &self.own;

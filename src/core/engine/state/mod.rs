@@ -210,11 +210,13 @@ impl State {
         &'a self,
         from: Bound<&str>,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> + use<'a> {
-        let [mut others, mut deleted] =
-            [&self.ordered, &self.deleted].map(|names| names.range::<str, _>((from, Bound::Unbounded)).peekable());
-        let names = std::iter::from_fn(move || {
-            let is_first = |(name, _): &(&Arc<str>, &u32)| others.peek().is_none_or(|(other, _)| name < other);
-            deleted.next_if(is_first).or_else(|| others.next())
+        let mut others = self.ordered.range::<str, _>((from, Bound::Unbounded)).peekable();
+        let mut deleted = self.deleted.range::<str, _>((from, Bound::Unbounded)).peekable();
+        // The deleted documents have a map of their own, so merge the two sorted sequences.
+        let names = std::iter::from_fn(move || match (others.peek(), deleted.peek()) {
+            (Some((other, _)), Some((gone, _))) if gone < other => deleted.next(),
+            (Some(_), _) => others.next(),
+            (None, _) => deleted.next(),
         });
         names.filter_map(|(name, at)| Some((name, &shown_document(self, *at)?.document)))
     }

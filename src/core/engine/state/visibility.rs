@@ -6,6 +6,7 @@
 //! searches store these small numbers instead of names. A document keeps its number while it exists. Later, another
 //! document of any collection may get the number.
 
+use std::collections::btree_map::Range;
 use std::hint::black_box;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -65,12 +66,20 @@ impl State {
         prefix: &str,
         after: Option<&str>,
     ) -> impl Iterator<Item = (&'a Arc<str>, u32)> + use<'a> {
-        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
-        let end = end_of(prefix);
-        let is_empty = after.zip(end.as_deref()).is_some_and(|(after, end)| after >= end);
-        let bounds = (start, end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-        let range = (!is_empty).then(|| self.ordered.range::<str, _>(bounds));
-        range.into_iter().flatten().map(|(name, number)| (name, *number))
+        self.names_with_prefix(prefix, after).map(|(name, number)| (name, *number))
+    }
+
+    fn names_with_prefix(&self, prefix: &str, after: Option<&str>) -> Range<'_, Arc<str>, u32> {
+        let start = match after {
+            Some(after) if after >= prefix => Bound::Excluded(after),
+            _ => Bound::Included(prefix),
+        };
+        let Some(end) = end_of(prefix) else { return self.ordered.range::<str, _>((start, Bound::Unbounded)) };
+        // `range` panics unless its start lies before its end.
+        if after.is_some_and(|after| after >= end.as_str()) {
+            return Range::default();
+        }
+        self.ordered.range::<str, _>((start, Bound::Excluded(end.as_str())))
     }
 
     /// Call this after the cell `key` has changed. Returns false if readers see no change. So watches report the
