@@ -124,8 +124,8 @@ impl Node {
         inner.replica.read().sessions().shorten_token(token, &inner.stable.read());
     }
 
-    /// Returns an explanation while a new or rebuilt node does not have the data of its cluster yet. Until it has, reads,
-    /// writes and watches fail with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable), and change nothing.
+    /// Returns an explanation while a new or rebuilt node does not have the data of its cluster yet. Until it has,
+    /// reads, writes and watches fail with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable).
     pub fn lacks_data(&self) -> Option<&'static str> {
         self.data().lacks_data()
     }

@@ -41,8 +41,8 @@ impl Builder {
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
     ///
     /// A node that joins for the first time then waits for the data of its cluster, and fails if the cluster refuses
-    /// it. After [`Builder::join_wait`], it logs a warning and starts without the data. Reads and writes then fail until
-    /// [`Node::ready`] returns. A node whose store has the data starts even while it is cut off.
+    /// it. After [`Builder::join_wait`], it logs a warning and starts without the data. Reads and writes then fail
+    /// until [`Node::ready`] returns. A node whose store has the data starts even while it is cut off.
     pub async fn start(self) -> Result<Node, RunError> {
         match Box::pin(self.clone().start_once()).await {
             Err(RunError::Forgotten) => Box::pin(self.start_once()).await,

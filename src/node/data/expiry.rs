@@ -1,5 +1,5 @@
-//! Hides the documents that `ttl_delete` has expired from requests, before a sweep finds them. A request that meets such
-//! a document writes its mark, so that the document stays away after a restart, and at other nodes.
+//! Hides the documents that `ttl_delete` has expired from requests, before a sweep finds them. A request that meets
+//! such a document writes its mark, so that the document stays away after a restart, and at other nodes.
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::collection_of;

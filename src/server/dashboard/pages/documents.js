@@ -19,7 +19,7 @@ export function Documents({ collection = '', prefix = '', where = '' }) {
   };
   // Do not run the filter of a link. A foreign page could time the filter, and so guess the values of fields.
   const isFromLink = where && !submitted.value.has(link('documents', { collection, prefix, where }));
-  const start = cluster?.lacks_data ? 'This node has not received the data of its cluster yet.' : 'Choose a collection.';
+  const start = cluster?.lacks_data ? 'This node does not have the data of its cluster yet.' : 'Choose a collection.';
   const hint = !collection ? start : isFromLink && 'Press Find to run this filter.';
   return html`<div class="tabs">
       ${counts.slice(0, COLLECTIONS_MAX).map(([name, count]) => html`
