@@ -37,7 +37,7 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
 
 
 async def _completes_a_task(cluster: Cluster) -> None:
-    id = await cluster.command("queue", "push", "images", '--payload={"files":["a.png"]}')
+    id = await cluster.command("task", "create", "--queue", "images", '--payload={"files":["a.png"]}')
 
     async def reports() -> Any:
         task = await cluster.nodes[0].ask("GET", f"/v1/tasks/{id}")

@@ -55,7 +55,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
     for node in cluster.nodes:
         cleanup.push_async_callback(node.stop)
     found, _ = await asyncio.gather(adapters(args, directory), cluster.start())
-    (directory / "ca.pem").write_text(await cluster.command("keys", "ca"))
+    (directory / "ca.pem").write_text(await cluster.command("keys", "show", "--ca"))
     clients = [Driver(name, Network(cluster, random.Random(f"{args.seed} {name}"))) for name in found]
     for client in clients:
         await client.start(*found[client.name])

@@ -45,15 +45,6 @@ pub enum AdvisorCommand {
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// The former spelling of `conflicts advisor show --accuracy`
-    #[command(hide = true)]
-    Eval,
-    /// The former spelling of `conflicts advisor show CONFLICT`
-    #[command(hide = true)]
-    Explain {
-        /// The conflict's id, or its first digits
-        id: String,
-    },
 }
 
 /// The output of `show --accuracy`. A rating is null if there are too few decisions.
@@ -71,7 +62,7 @@ pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, ou
             let trained = client.advisor().train(&By { by: Some(actor_name(by)) }).await?;
             output.either(&trained, || model(&trained.model))
         }
-        AdvisorCommand::Show { id: None, accuracy: true } | AdvisorCommand::Eval => {
+        AdvisorCommand::Show { id: None, accuracy: true } => {
             let Advisor { why, model, evaluation, since, .. } = client.advisor().status().await?;
             if let Some(why) = why {
                 return Err(Error::Failed(format!("nothing to evaluate: {why}")));
@@ -86,7 +77,7 @@ pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, ou
                 Block(format!("{earlier}\n{since}"))
             })
         }
-        AdvisorCommand::Show { id: Some(id), .. } | AdvisorCommand::Explain { id } => {
+        AdvisorCommand::Show { id: Some(id), .. } => {
             let conflict = whole(&client, &id, &[IdSource::Listed]).await?;
             output.answer(client.advisor().explain(&AdvisorQuestion { conflict }).await?, explained)
         }

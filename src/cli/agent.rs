@@ -43,9 +43,6 @@ pub enum AgentCommand {
         #[arg(long, value_name = "JSON", default_value = "{}")]
         data: String,
     },
-    /// The former spelling of `agent set TASK AGENT`
-    #[command(hide = true)]
-    Heartbeat(AgentArgs),
     /// Show an agent
     Show(AgentArgs),
     /// List the agents of a task
@@ -83,10 +80,6 @@ pub async fn agent(RemoteArgs { api, command }: RemoteArgs<AgentCommand>, output
             let is_heartbeat = change.state.is_none() && change.role.is_none() && change.data.is_empty();
             let now = if is_heartbeat { "alive" } else { "updated" };
             output.either(&agents.change(&task, &agent, &change).await?, || format!("{agent} is {now}"))
-        }
-        AgentCommand::Heartbeat(AgentArgs { task, agent }) => {
-            let receipt = agents.change(&task, &agent, &AgentChange::default()).await?;
-            output.either(&receipt, || format!("{agent} is alive"))
         }
         AgentCommand::Show(AgentArgs { task, agent }) => output.pretty(&agents.get(&task, &agent).await?),
         AgentCommand::Ls { task } => {

@@ -111,9 +111,6 @@ enum Command {
     Timeline(Box<super::audit::TimelineArgs>),
     Conflicts(RemoteArgs<groups::Conflicts>),
     Lock(RemoteArgs<lock::LockCommand>),
-    /// The former spelling of `members ls --voters`
-    #[command(hide = true)]
-    Voters(ApiArg),
     Vm(RemoteArgs<vm::VmCommand>),
     Task(RemoteArgs<task::TaskCommand>),
     Queue(RemoteArgs<task::QueueCommand>),
@@ -138,8 +135,8 @@ enum Command {
     Guard(guard::GuardArgs),
     #[command(subcommand)]
     Config(groups::ConfigGroup),
-    /// The former spelling of `folkmoot --version`
-    #[command(hide = true)]
+    /// `folkmoot --version --json`
+    #[command(skip)]
     Version,
 }
 
@@ -262,7 +259,6 @@ fn start(command: Command, output: Output) -> LocalBoxFuture<'static, Result<(),
         Command::Restore(args) => history::restore(args, output).boxed_local(),
         Command::Conflicts(args) => groups::conflicts(args, output).boxed_local(),
         Command::Lock(args) => lock::lock(args, output).boxed_local(),
-        Command::Voters(args) => lock::voters(args, output).boxed_local(),
         Command::Vm(args) => vm::vm(args, output).boxed_local(),
         Command::Task(args) => task::task(args, output).boxed_local(),
         Command::Queue(args) => task::queue(args, output).boxed_local(),
@@ -299,7 +295,7 @@ mod tests {
 
     #[test]
     fn the_json_flag_works_before_and_after_the_command() {
-        for line in [["folkmoot", "--json", "version"], ["folkmoot", "version", "--json"]] {
+        for line in [["folkmoot", "--json", "status"], ["folkmoot", "status", "--json"]] {
             assert!(Cli::try_parse_from(line).unwrap().json);
         }
     }

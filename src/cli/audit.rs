@@ -18,7 +18,6 @@ use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use jiff::Timestamp;
 
 use crate::selection::Documents;
-use crate::shared_args::RemoteArgs;
 use crate::{input, time};
 
 /// Show what has happened in the fleet.
@@ -55,7 +54,7 @@ pub struct TimelineArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct ListArgs {
+struct ListArgs {
     /// Only records about the member or worker with this name
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
@@ -65,9 +64,6 @@ pub struct ListArgs {
     /// Only records of this document (vms/vm-1), collection (vms), prefix (config/app/) or pattern ('vms/eu-*')
     #[arg(long, alias = "documents", value_name = "DOCUMENTS")]
     document: Option<Documents>,
-    /// The spelling of version 0.4 for --document 'PREFIX*'
-    #[arg(long, hide = true)]
-    prefix: Option<String>,
     /// Only records of this field
     #[arg(long)]
     field: Option<String>,
@@ -94,20 +90,7 @@ pub struct ListArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum AuditCommand {
-    /// The same as `folkmoot timeline --follow`
-    #[command(hide = true)]
-    Tail {
-        /// The number of recent records to print
-        #[arg(short = 'n', long, default_value_t = RECENT, value_parser = clap::value_parser!(u64).range(..=PAGE))]
-        lines: u64,
-        /// Print the most recent records and exit
-        #[arg(long)]
-        once: bool,
-    },
-    /// The same as `folkmoot timeline`
-    #[command(hide = true)]
-    Ls(Box<ListArgs>),
+enum AuditCommand {
     /// Look for records that were deleted, edited, reordered or cut off
     Verify {
         /// A file with an exported chain. The check uses the signed heads of both the file and the node [default: check
@@ -152,7 +135,7 @@ pub enum AuditCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct Period {
+struct Period {
     /// Only records from this time on: 14:03, yesterday, -2h or an ISO time
     #[arg(long, value_name = "TIME", value_parser = time::wall_ms, allow_hyphen_values = true)]
     #[arg(alias = "since")]
@@ -177,29 +160,8 @@ const TAIL_EVERY: Duration = Duration::from_secs(1);
 const PAGE: u64 = 1_000;
 
 pub async fn timeline(TimelineArgs { command, list, api }: TimelineArgs, output: Output) -> Result<(), Error> {
-    let command = command.unwrap_or_else(|| AuditCommand::Ls(Box::new(list)));
-    audit(RemoteArgs { api, command }, output).await
-}
-
-pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output: Output) -> Result<(), Error> {
+    let Some(command) = command else { return list_records(&api.client()?, list, output).await };
     match command {
-        AuditCommand::Tail { lines, once } => {
-            tail(&api.client()?, AuditQuery::default(), None, lines, once, output).await
-        }
-        AuditCommand::Ls(list) => {
-            let ListArgs { host, conflict, document, prefix, field, kind, actor, period, newest, limit, node, follow } =
-                *list;
-            let selected = document.as_ref();
-            let document = selected.and_then(Documents::address).map(ToString::to_string);
-            let several = selected.filter(|_| document.is_none());
-            let prefix = prefix.or(several.map(|it| it.start().to_owned())).filter(|start| !start.is_empty());
-            let asked =
-                AuditQuery { host, conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
-            match follow {
-                true => tail(&api.client()?, asked, selected, limit.unwrap_or(RECENT), false, output).await,
-                false => print(&api.client()?, asked, selected, limit.unwrap_or(u64::MAX), output).await,
-            }
-        }
         AuditCommand::Verify { file: Some(file), offline, complete, .. } => {
             let known = if offline { verify::Known::default() } else { verify::known(&api.client()?).await? };
             verify::file(&file, &known, complete, output)
@@ -234,6 +196,20 @@ pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output
     }
 }
 
+async fn list_records(client: &Client, list: ListArgs, output: Output) -> Result<(), Error> {
+    let ListArgs { host, conflict, document, field, kind, actor, period, newest, limit, node, follow } = list;
+    let selected = document.as_ref();
+    let document = selected.and_then(Documents::address).map(ToString::to_string);
+    let several = selected.filter(|_| document.is_none());
+    let prefix = several.map(|it| it.start().to_owned()).filter(|start| !start.is_empty());
+    let asked = AuditQuery { host, conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
+    if follow {
+        tail(client, asked, selected, limit.unwrap_or(RECENT), output).await
+    } else {
+        print(client, asked, selected, limit.unwrap_or(u64::MAX), output).await
+    }
+}
+
 /// The node selects records only by the start of their document's name.
 fn is_selected(record: &RecordLine, selected: Option<&Documents>) -> bool {
     selected.is_none_or(|selected| record.document.as_deref().is_some_and(|name| selected.contains(name)))
@@ -244,7 +220,6 @@ async fn tail(
     asked: AuditQuery,
     selected: Option<&Documents>,
     lines: u64,
-    once: bool,
     output: Output,
 ) -> Result<(), Error> {
     let last = AuditQuery { newest: true, limit: Some(1), ..AuditQuery::default() };
@@ -263,9 +238,6 @@ async fn tail(
     for (record, text) in recent.iter().rev() {
         show(record, text, output)?;
         next = next.max(record.index + 1);
-    }
-    if once {
-        return Ok(());
     }
     loop {
         let page = client.audit().list(&AuditQuery { after: Some(next), limit: Some(PAGE), ..asked.clone() }).await?;
@@ -290,11 +262,9 @@ async fn print(
     output: Output,
 ) -> Result<(), Error> {
     let mut table = Table::new(["INDEX", "TIME", "KIND", "EVENT"]).wrap(&[3]);
-    let mut is_empty = left > 0;
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().list(&asked).await?;
-        is_empty &= page.items.is_empty();
         for (record, text) in page.items.iter().zip(&page.texts).filter(|(record, _)| is_selected(record, selected)) {
             output.row(&mut table, record, cells(record, text))?;
             left -= 1;
@@ -305,9 +275,6 @@ async fn print(
         if asked.after.is_none() {
             break;
         }
-    }
-    if is_empty {
-        input::refuse_star("--prefix", asked.prefix.as_deref())?;
     }
     output.table(table.if_empty("no records"))
 }

@@ -60,14 +60,6 @@ pub enum CapacityCommand {
         #[arg(long, value_name = "ID")]
         replica: Option<String>,
     },
-    /// The former spelling of `worker capacity give-back --replica`
-    #[command(hide = true)]
-    Reclaim {
-        /// The worker
-        worker: String,
-        /// The replica's id, as shown by `folkmoot members replica ls`
-        replica: String,
-    },
     /// Show the limits, the rights and the reservations of a worker
     Show(WorkerArg),
     /// List the workers that have limits
@@ -109,7 +101,7 @@ pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, 
         CapacityCommand::GiveBack { worker, replica: None } => {
             output.answer(capacity.give_back(&worker).await?, |given| format!("gave back {}", list_of(&given.given)))
         }
-        CapacityCommand::GiveBack { worker, replica: Some(replica) } | CapacityCommand::Reclaim { worker, replica } => {
+        CapacityCommand::GiveBack { worker, replica: Some(replica) } => {
             output.answer(capacity.reclaim(&worker, replica).await?, |reclaimed| {
                 let freed = list_of(&reclaimed.freed);
                 let settled = reclaimed.settled.len();

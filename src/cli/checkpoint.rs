@@ -37,7 +37,7 @@ use crate::shared_args::RemoteArgs;
 Examples:
   folkmoot checkpoint create
   folkmoot checkpoint ls /mnt/backup/folkmoot
-  folkmoot checkpoint show --verify s3://backups/folkmoot
+  folkmoot checkpoint verify s3://backups/folkmoot
   folkmoot checkpoint export \"$(folkmoot checkpoint create)\" before-upgrade.checkpoint
   folkmoot checkpoint rm --keep-last 3 --keep-daily 7 --dry-run")]
 pub enum CheckpointCommand {
@@ -59,16 +59,15 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         key: EncryptionKeyArg,
     },
-    /// Describe a checkpoint, or check that it is intact
+    /// Describe a checkpoint
     Show {
         #[command(flatten)]
         named: Named,
-        /// Read the whole checkpoint, and check that it is intact. The exit code is 8 if it is not
+        /// Do the same as `folkmoot checkpoint verify`
         #[arg(long)]
         verify: bool,
     },
-    /// The former spelling of `checkpoint show --verify`
-    #[command(hide = true)]
+    /// Read a whole checkpoint, and check that it is intact. The exit code is 8 if it is not
     Verify(Named),
     /// Show the documents and fields that differ between two checkpoints
     Diff {

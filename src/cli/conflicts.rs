@@ -56,9 +56,6 @@ pub enum ConflictsCommand {
         /// Only conflicts of this severity
         #[arg(long, value_parser = Severity::ALL.map(Severity::name))]
         severity: Option<String>,
-        /// The spelling of version 0.4 for DOCUMENTS
-        #[arg(long, hide = true, conflicts_with = "documents")]
-        collection: Option<Documents>,
         /// Only conflicts whose newest value is at least this old
         #[arg(long, value_name = "DURATION")]
         older_than: Option<Millis>,
@@ -99,15 +96,6 @@ pub enum ConflictsCommand {
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// The former spelling of `conflicts undo --decision`
-    #[command(hide = true)]
-    Reopen {
-        /// The conflict's id, or its first digits
-        id: String,
-        /// The name to record as the author of this change [default: $USER]
-        #[arg(long, value_name = "NAME")]
-        by: Option<String>,
-    },
     /// Restore an overruled value or a deleted document, or take back a decision
     ///
     /// A deleted document comes back with the edit that lost against its deletion.
@@ -140,12 +128,11 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
     let client = api.client()?;
     let conflicts = client.conflicts();
     match command {
-        ConflictsCommand::Ls { documents, status, severity, collection, older_than, check } => {
+        ConflictsCommand::Ls { documents, status, severity, older_than, check } => {
             let is_resolved = status.as_deref() == Some(Conflict::RESOLVED);
             let status = Status::ALL.into_iter().find(|known| Some(known.name()) == status.as_deref());
             let severity = Severity::ALL.into_iter().find(|known| Some(known.name()) == severity.as_deref());
             let older_than_ms = older_than.map(|age| age.0);
-            let documents = documents.or(collection);
             let collection = documents.as_ref().and_then(Documents::collection).map(str::to_owned);
             let filter = ConflictFilter { status, severity, collection, older_than_ms, ..ConflictFilter::default() };
             list(&client, documents.as_ref(), filter, is_resolved, check, output).await
@@ -166,7 +153,7 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             let request = Resolution { choose, value, resolver, criteria, order, by: Some(actor_name(by)) };
             output.answer(conflicts.resolve(&id, &request, dry_run).await?, wrote)
         }
-        ConflictsCommand::Undo { id, by, decision: true, .. } | ConflictsCommand::Reopen { id, by } => {
+        ConflictsCommand::Undo { id, by, decision: true, .. } => {
             let id = whole(&client, &id, &[IdSource::Decided, IdSource::Listed]).await?;
             output.answer(conflicts.reopen(&id, &By { by: Some(actor_name(by)) }).await?, |now| match &now.conflict {
                 Some(id) => format!("opened again, as the new conflict {id}"),
@@ -228,7 +215,7 @@ async fn list(
         waiting += u32::from(!is_resolved && item.status != Status::Settled.name());
         let result = values::result(&item);
         let writes = hosts.writes(&item);
-        let why = values::why(&item);
+        let why = item.why.clone();
         let story = if writes.is_empty() { why } else { format!("{writes}. {why}") };
         let Conflict { id, status, severity, class, document, .. } = &item;
         let id = id.get(..LISTED_ID_LEN).unwrap_or(id);

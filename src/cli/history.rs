@@ -15,8 +15,7 @@ use serde_json::Value;
 
 use crate::restore_plan::{self, RestorePlan};
 use crate::selection::{self, Documents, quoted};
-use crate::shared_args::RemoteArgs;
-use crate::{audit, time};
+use crate::time;
 
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
@@ -53,9 +52,6 @@ pub struct HistoryArgs {
 #[derive(Debug, Subcommand)]
 enum HistoryCommand {
     Diff(DiffArgs),
-    /// The same as `folkmoot timeline`
-    #[command(hide = true)]
-    Audit(Box<RemoteArgs<audit::AuditCommand>>),
 }
 
 fn one_document(text: &str) -> Result<Address, String> {
@@ -68,7 +64,6 @@ fn one_document(text: &str) -> Result<Address, String> {
 pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
     let address = match args.command {
         Some(HistoryCommand::Diff(args)) => return diff(args, output).await,
-        Some(HistoryCommand::Audit(args)) => return audit::audit(*args, output).await,
         None => args.address.as_ref().ok_or_else(|| Error::Usage("name a document, as in vms/vm-1".to_owned()))?,
     };
     let client = args.api.client()?;
@@ -100,7 +95,6 @@ fn describe(version: &DocumentVersion) -> Block {
         event += &format!(", concurrently with {}", concurrent_with.join(", "));
     }
     let doubt = if *complete { "" } else { "\tincomplete" };
-    // A node of 0.4 sends no name.
     let mut text = format!("{at}\t{}\t{}{doubt}", at.version_name(), word(&event));
     for (field, value) in written.iter().flatten() {
         if !overruled.iter().any(|lost| lost.field == *field && lost.value == *value) {

@@ -5,7 +5,6 @@ use std::io::Read;
 use std::path::Path;
 
 use folkmoot_contract::UniqueKeys;
-use folkmoot_contract::base::pattern::unmatched_star;
 use folkmoot_core::document::address::{AddressError, check_collection};
 use folkmoot_core::document::json::{self, JsonError};
 use folkmoot_core::query::type_of;
@@ -48,11 +47,6 @@ pub fn exact_value(text: &str) -> Result<Value, JsonError> {
 pub fn collection(name: &str) -> Result<String, AddressError> {
     let name = name.strip_suffix('/').unwrap_or(name);
     check_collection(name).map(|()| name.to_owned())
-}
-
-/// Call this if the `text` of an option without patterns has selected nothing.
-pub fn refuse_star(option: &str, text: Option<&str>) -> Result<(), Error> {
-    text.and_then(|text| unmatched_star(option, text)).map(Error::Nothing).map_or(Ok(()), Err)
 }
 
 /// Parses an argument as a JSON body. If the argument is `-`, the body is read from stdin.

@@ -72,9 +72,6 @@ Examples:
         #[arg(long, visible_alias = "yes")]
         force: bool,
     },
-    /// The former spelling of `keys show --ca`
-    #[command(hide = true)]
-    Ca,
 }
 
 pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: Output) -> Result<(), Error> {
@@ -86,7 +83,7 @@ pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: 
                 confirm_if_refused(force, output, async |force| client.keys().rotate(ca, force).await).await?;
             output.answer(rotation, |done| Block(rotated(done)))
         }
-        KeysCommand::Show { ca: true } | KeysCommand::Ca => ca::ca(&client, output).await,
+        KeysCommand::Show { ca: true } => ca::ca(&client, output).await,
     }
 }
 

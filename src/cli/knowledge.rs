@@ -76,19 +76,6 @@ pub enum KnowledgeCommand {
         #[arg(long, value_name = "ID", conflicts_with_all = ["kind", "source", "text", "superseded", "similar"])]
         similar_id: Option<String>,
     },
-    /// The former spelling of `agent knowledge ls --similar`
-    #[command(hide = true)]
-    Similar {
-        /// The text to compare
-        #[arg(required_unless_present = "id", conflicts_with = "id")]
-        content: Option<String>,
-        /// Compare this item instead of a text
-        #[arg(long)]
-        id: Option<String>,
-        /// The type of the text
-        #[arg(long = "type", value_name = "TYPE", default_value = "fact", conflicts_with = "id")]
-        kind: String,
-    },
 }
 
 pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>, output: Output) -> Result<(), Error> {
@@ -125,7 +112,6 @@ pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>
             let table = Table::new(["ID", "TYPE", "SOURCE", "STATUS", "CONTENT"]).wrap(&[4]).if_empty("no items");
             output.list(table, page, |_| false, cells).await
         }
-        KnowledgeCommand::Similar { content, id, kind } => list_similar(&client, content, id, kind, output).await,
     }
 }
 

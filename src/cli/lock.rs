@@ -38,12 +38,6 @@ Without a quorum, every change is refused with exit code 7.")]
 #[command(mut_subcommands = describe_id("NAME", "The lock's name"))]
 pub enum LockCommand {
     Run(job::LockRunArgs),
-    /// The former spelling of `lock show --runs`
-    #[command(hide = true)]
-    Runs {
-        /// The lock's name
-        name: String,
-    },
     /// Acquire a lock for a limited time, and print its fencing token
     Acquire {
         /// The lock's name
@@ -95,9 +89,7 @@ pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: 
     let locks = client.locks();
     match command {
         LockCommand::Run(args) => job::run(args, &api, &client, output).await,
-        LockCommand::Show { name, runs: true } | LockCommand::Runs { name } => {
-            job::list_runs(&name, &client, output).await
-        }
+        LockCommand::Show { name, runs: true } => job::list_runs(&name, &client, output).await,
         LockCommand::Acquire { name, holder, lease, wait, request } => {
             let request = LockRequest { holder: actor_name(holder), lease_ms: lease.0, wait_ms: 0, request };
             let acquire = async |wait_ms| locks.acquire(&name, &LockRequest { wait_ms, ..request.clone() }).await;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::history::Warnings;
 use crate::read::{collections, line};
 use crate::selection::{self, Documents};
-use crate::{input, time};
+use crate::time;
 
 /// List the collections, or find documents in one collection.
 #[derive(Debug, Clone, Args)]
@@ -37,9 +37,6 @@ pub struct LsArgs {
     /// lists all collections with their document counts
     #[arg(value_name = "DOCUMENTS")]
     documents: Option<Documents>,
-    /// The spelling of version 0.4 for 'COLLECTION/PREFIX*'
-    #[arg(long, hide = true, requires = "documents")]
-    prefix: Option<String>,
     /// Only documents for which this expression is true
     #[arg(long = "where", value_name = "FILTER", requires = "documents")]
     filter: Option<String>,
@@ -69,7 +66,7 @@ pub struct LsArgs {
 }
 
 pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
-    let LsArgs { documents, prefix, filter, sort, select, count_by, explain, limit, after, at, api } = args;
+    let LsArgs { documents, filter, sort, select, count_by, explain, limit, after, at, api } = args;
     let client = api.client()?;
     let Some(selected) = documents else {
         let mut table = Table::new(["COLLECTION", "DOCUMENTS"]).if_empty("no documents");
@@ -78,7 +75,6 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
         }
         return output.table(table);
     };
-    let selected = selected.with_id_prefix(prefix.as_deref())?;
     let (collection, start) = selected.in_one_collection("ls")?;
     if count_by.is_some() && selected.is_pattern() {
         return Err(Error::Usage(format!("--count-by {}", selection::NEEDS_FINAL_STAR)));
@@ -115,7 +111,7 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
     if let Some(advice) = selected.advice_if_missing().filter(|_| is_empty && !is_searched) {
         return Err(Error::Nothing(advice));
     }
-    input::refuse_star("--prefix", prefix.as_deref().filter(|_| is_empty))
+    Ok(())
 }
 
 /// The value of a group as JSON. A string loses its quotes, unless it would then look like another value.

@@ -87,9 +87,6 @@ pub enum MembersCommand {
         #[arg(long)]
         clients: bool,
     },
-    /// The former spelling of `members peers --clients`
-    #[command(hide = true)]
-    Connections,
     #[command(subcommand)]
     Replica(replica::ReplicaCommand),
 }
@@ -157,9 +154,7 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
             let table = Table::new(["NAME", "NODE", "LINK", "IN", "OUT", "ADDRESSES", "LAST ERROR"]).wrap(&[5, 6]);
             output.rows(table.if_empty("this node has no peers"), &client.members().peers().await?.peers, peer_cells)
         }
-        MembersCommand::Peers { clients: true } | MembersCommand::Connections => {
-            connections::connections(&client, output).await
-        }
+        MembersCommand::Peers { clients: true } => connections::connections(&client, output).await,
         MembersCommand::Replica(command) => replica::replica(command, client, output).await,
     }
 }

@@ -72,18 +72,6 @@ pub enum MessageCommand {
         #[arg(long, requires = "name")]
         watch: bool,
     },
-    /// The former spelling of `message ls --watch`
-    #[command(hide = true)]
-    Watch {
-        /// The receiver. It gets the messages to this name and to all
-        #[arg(value_parser = receiver)]
-        name: String,
-        #[command(flatten)]
-        inbox: InboxArgs,
-        /// Exit after this many messages
-        #[arg(long, value_name = "N")]
-        limit: Option<u64>,
-    },
     /// Acknowledge all messages up to a position
     Ack {
         /// The receiver
@@ -157,8 +145,7 @@ pub async fn message(RemoteArgs { api, command }: RemoteArgs<MessageCommand>, ou
             say_if_dropped(&sent.dropped, output);
             output.answer(sent, |sent| sent.id.clone())
         }
-        MessageCommand::Ls { name: Some(name), inbox, limit, watch: true }
-        | MessageCommand::Watch { name, inbox, limit } => {
+        MessageCommand::Ls { name: Some(name), inbox, limit, watch: true } => {
             watch(&client, &name, &inbox, limit.unwrap_or(u64::MAX), output).await
         }
         MessageCommand::Ls { limit: Some(limit), .. } if limit > PAGE_MAX as u64 => {

@@ -37,9 +37,6 @@ pub struct NearestArgs {
     /// The maximum number of documents, up to 1,000
     #[arg(long, value_name = "N", default_value_t = 10)]
     limit: usize,
-    /// The spelling of version 0.4 for 'COLLECTION/PREFIX*'
-    #[arg(long, hide = true)]
-    prefix: Option<String>,
     /// Only documents for which this expression is true, as in `folkmoot ls`
     #[arg(long = "where", value_name = "FILTER")]
     filter: Option<String>,
@@ -51,8 +48,7 @@ pub struct NearestArgs {
 }
 
 pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
-    let NearestArgs { documents, query, field, limit, prefix, filter, select, api } = args;
-    let documents = documents.with_id_prefix(prefix.as_deref())?;
+    let NearestArgs { documents, query, field, limit, filter, select, api } = args;
     let (collection, start) = documents.in_one_collection("nearest")?;
     if documents.is_pattern() {
         return Err(Error::Usage(format!("`nearest` {}", selection::NEEDS_FINAL_STAR)));
@@ -70,7 +66,7 @@ pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
     if let Some(warning) = found.warning {
         output.say(warning);
     }
-    input::refuse_star("--prefix", prefix.as_deref().filter(|_| found.items.is_empty()))
+    Ok(())
 }
 
 fn parse(text: &str) -> Result<NearestQuery, Error> {

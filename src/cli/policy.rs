@@ -61,12 +61,6 @@ pub enum PolicyCommand {
         /// conflicts]
         cases: Option<PathBuf>,
     },
-    /// The former spelling of `conflicts policy test POLICY`
-    #[command(hide = true)]
-    Preview {
-        /// The policy, as TOML
-        file: PathBuf,
-    },
 }
 
 #[derive(Debug, Args)]
@@ -109,7 +103,7 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
         PolicyCommand::Test { policy, cases: Some(cases) } => {
             api.refuse_flags().and_then(|()| test(&policy, &cases, output))
         }
-        PolicyCommand::Test { policy: file, cases: None } | PolicyCommand::Preview { file } => {
+        PolicyCommand::Test { policy: file, cases: None } => {
             let client = api.client()?;
             let policy = read(&file)?;
             preview(&client, &policy, output).await

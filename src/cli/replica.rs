@@ -23,7 +23,7 @@ Examples:
   folkmoot members replica fence 4f2c --seq 1200
   folkmoot members replica show 4f2c           # show how much is quarantined
   folkmoot members replica release 4f2c
-  folkmoot members replica release 4f2c --discard --yes  # discard its quarantined writes")]
+  folkmoot members replica discard 4f2c --yes  # discard its quarantined writes")]
 pub enum ReplicaCommand {
     /// List the replicas. For each replica, show its fence and its last write that reached this node
     Ls {
@@ -44,19 +44,18 @@ pub enum ReplicaCommand {
         #[arg(long)]
         seq: Option<u64>,
     },
-    /// End a quarantine: apply its writes and let the replica continue, or discard the writes
+    /// End a quarantine: apply its writes, and let the replica continue
     Release {
         #[command(flatten)]
         decision: Decision,
-        /// Discard the quarantined writes permanently, instead of applying them
+        /// Do the same as `folkmoot members replica discard`
         #[arg(long)]
         discard: bool,
         /// Really discard the writes. Without this option, --discard only shows what would happen
         #[arg(long, requires = "discard")]
         yes: bool,
     },
-    /// The former spelling of `members replica release --discard`
-    #[command(hide = true)]
+    /// End a quarantine: discard its writes permanently
     Discard {
         #[command(flatten)]
         decision: Decision,

@@ -63,15 +63,6 @@ pub enum SchemaCommand {
     },
     /// Remove a schema, on all nodes. The documents stay
     Rm(CollectionArg),
-    /// The former spelling of `schema put --dry-run`
-    #[command(hide = true)]
-    Check {
-        #[command(flatten)]
-        schema: SchemaFile,
-        /// Check only the file. Needs no node
-        #[arg(long)]
-        offline: bool,
-    },
 }
 
 #[derive(Debug, Args)]
@@ -117,8 +108,7 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
             };
             output.either(&receipt, || format!("the schema of {collection} is removed"))
         }
-        SchemaCommand::Put { schema: file, dry_run: true, offline, .. }
-        | SchemaCommand::Check { schema: file, offline } => {
+        SchemaCommand::Put { schema: file, dry_run: true, offline, .. } => {
             let schema = file.read()?;
             output.say(format!("the schema is valid: {}", summary(&schema.to_json())));
             if offline { Ok(()) } else { check_documents(&api.client()?, &file.collection, schema, output).await }

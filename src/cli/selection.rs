@@ -150,17 +150,6 @@ impl Documents {
         })
     }
 
-    /// Applies the option `--prefix` of version 0.4, which is the literal start of the ids in a collection.
-    pub fn with_id_prefix(self, prefix: Option<&str>) -> Result<Self, Error> {
-        let Some(prefix) = prefix else { return Ok(self) };
-        match &self.form {
-            Form::Prefix(start) if split_name(start).is_some_and(|(_, id)| id.is_empty()) => {
-                Ok(Self { text: format!("{start}{prefix}*"), form: Form::Prefix(format!("{start}{prefix}")) })
-            }
-            _ => Err(Error::Usage("leave out --prefix, and write the start of the names as in 'vms/eu-*'".to_owned())),
-        }
-    }
-
     /// Narrows the filter of a search, which the node applies to all names with the [start](Self::start), to the one
     /// selected document. Any other selection leaves the filter as it is.
     pub fn narrow(&self, filter: Option<String>) -> Option<String> {

@@ -63,9 +63,6 @@ pub enum ServiceCommand {
         #[arg(long, requires = "events")]
         node: Option<String>,
     },
-    /// The former spelling of `service show --events`
-    #[command(hide = true)]
-    Events(InstanceChoice),
     /// Report the health of this host's instance, if it has a --ttl
     Heartbeat {
         /// The name of the service
@@ -238,7 +235,6 @@ pub async fn service(RemoteArgs { api, command }: RemoteArgs<ServiceCommand>, ou
             false if check => Err(Error::Failed(format!("service {name} is not available"))),
             _ => Ok(()),
         },
-        ServiceCommand::Events(choice) => events(&client, &choice, output).await,
         ServiceCommand::Heartbeat { name, id, failing } => {
             let instance = client.instances().heartbeat(&name, id.as_ref().unwrap_or(&name), !failing).await?;
             output.either(&instance, || format!("instance {instance} is {}", instance.status.health))

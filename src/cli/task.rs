@@ -105,9 +105,6 @@ pub enum TaskCommand {
     },
     /// Renew the lease, and show whether the task has to be cancelled
     Renew(HoldArgs),
-    /// The former spelling of `task progress ID --token TOKEN`
-    #[command(hide = true)]
-    Start(HoldArgs),
     /// Report that the worker has started the task, or how far it has come
     Progress {
         /// The task's id
@@ -219,7 +216,6 @@ pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: 
             let cancel = if renewed.cancel { "; stop, because the task has to be cancelled" } else { "" };
             format!("renewed for {} ms{cancel}", renewed.expires_in_ms)
         }),
-        TaskCommand::Start(HoldArgs { id, token }) => tell(tasks.start(&id, token).await?),
         TaskCommand::Progress { id, progress: None, token } => tell(tasks.start(&id, token.unwrap_or_default()).await?),
         TaskCommand::Progress { id, progress: Some(progress), token } => {
             let inherited = variable(job::TASK_FENCING_TOKEN).filter(|_| variable(job::TASK).as_ref() == Some(&id));
@@ -354,41 +350,13 @@ Examples:
   folkmoot queue set mail --retention 1h --failed-retention 30d
 
 To add, claim and retry the tasks of a queue, see `folkmoot task --help`.")]
-#[command(mut_subcommands = describe_id("QUEUE", "The queue's name"))]
 pub enum QueueCommand {
-    /// The former spelling of `task create --queue QUEUE`
-    #[command(hide = true)]
-    Push {
-        /// The queue's name
-        queue: String,
-        #[command(flatten)]
-        spec: TaskSpecArgs,
-        #[command(flatten)]
-        key: IdempotencyKeyArg,
-    },
-    /// The former spelling of `task claim --queue QUEUE`
-    #[command(hide = true)]
-    Claim {
-        /// The queue's name
-        queue: String,
-        #[command(flatten)]
-        claim: ClaimArgs,
-        /// The maximum time to wait for a task, for a node, and for a quorum
-        #[arg(long, value_name = "DURATION", default_value = "0s")]
-        wait: Millis,
-    },
     Work(job::WorkArgs),
-    /// The former spelling of `queue ls QUEUE`
-    #[command(hide = true)]
-    Show(Id),
     /// List the queues, with their tasks and their retention
     Ls {
         /// Show only how many tasks of this queue are in each state
         queue: Option<String>,
     },
-    /// The former spelling of `task retry --queue QUEUE`
-    #[command(hide = true)]
-    Retry(Id),
     /// Set how long a queue keeps finished tasks
     ///
     /// This also applies to tasks that have already finished.
@@ -411,13 +379,8 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
     let client = api.client()?;
     let queues = client.queues();
     match command {
-        QueueCommand::Push { queue, spec, key } => push(client, queue, spec, key, output).await,
-        QueueCommand::Claim { queue, claim, wait } => claim_next(&client, queue, claim, wait, output).await,
         QueueCommand::Work(args) => job::work(args, &api, &client, output).await,
-        QueueCommand::Ls { queue: Some(id) } | QueueCommand::Show(Id { id }) => {
-            output.answer(queues.get(&id).await?, counts)
-        }
-        QueueCommand::Retry(Id { id }) => retry_failed(queues, &id, output).await,
+        QueueCommand::Ls { queue: Some(id) } => output.answer(queues.get(&id).await?, counts),
         QueueCommand::Set { queue, retention, failed_retention, force } => {
             let [retention_ms, failed_retention_ms] = [retention, failed_retention].map(|time| Some(time?.0));
             let change = RetentionChange { retention_ms, failed_retention_ms };

@@ -94,41 +94,6 @@ pub enum VmCommand {
         to: String,
     },
     Set(SetArgs),
-    /// The former spelling of `vm set --failover`
-    #[command(hide = true)]
-    Failover {
-        /// The new mode. A supervisor follows it within a sixth of its lease
-        mode: Mode,
-        /// The VM's id
-        #[arg(required_unless_present = "all")]
-        id: Option<String>,
-        /// Change all VMs
-        #[arg(long, conflicts_with = "id")]
-        all: bool,
-    },
-    /// The former spelling of `vm set --disk`
-    #[command(hide = true)]
-    Grow {
-        /// The VM's id
-        id: String,
-        /// The disk's id
-        disk: String,
-        /// The new size in MiB
-        size_mb: u64,
-    },
-    /// The former spelling of `vm set --snapshot`
-    #[command(hide = true)]
-    Snapshot {
-        /// The VM's id
-        id: String,
-        /// The snapshot's name
-        name: String,
-        /// Hide the snapshot
-        #[arg(long)]
-        hide: bool,
-        #[command(flatten)]
-        key: IdempotencyKeyArg,
-    },
     /// Show a VM
     Show(Id),
     /// List the VMs
@@ -253,18 +218,16 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
                 }
             })
         }
-        VmCommand::Set(SetArgs { id, failover: Some(mode), .. }) | VmCommand::Failover { mode, id, .. } => match id {
+        VmCommand::Set(SetArgs { id, failover: Some(mode), .. }) => match id {
             Some(id) => set_failover(&client, &id, mode, output).await,
             None => set_failover_of_all(&client, mode, output).await,
         },
-        VmCommand::Set(SetArgs { id: Some(id), disk: Some((disk, size_mb)), .. })
-        | VmCommand::Grow { id, disk, size_mb } => {
+        VmCommand::Set(SetArgs { id: Some(id), disk: Some((disk, size_mb)), .. }) => {
             let request = VmDisk { disk, size_mb };
             let receipt = vms.grow_disk(&id, &request).await?;
             output.either(&receipt, || format!("disk {} of VM {id} has {size_mb} MiB", request.disk))
         }
-        VmCommand::Set(SetArgs { id: Some(id), snapshot: Some(name), hide, key, .. })
-        | VmCommand::Snapshot { id, name, hide, key } => {
+        VmCommand::Set(SetArgs { id: Some(id), snapshot: Some(name), hide, key, .. }) => {
             let request = VmSnapshot { name, hidden: hide };
             let receipt = client.with_idempotency_key(key.idempotency_key).vms().snapshot(&id, &request).await?;
             let state = if hide { "hidden" } else { "recorded" };

@@ -53,15 +53,6 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "TASKS", value_delimiter = ',')]
         running: Option<Vec<String>>,
     },
-    /// The former spelling of `worker update ID METRIC=NUMBER`
-    #[command(hide = true)]
-    Publish {
-        /// The worker's id
-        id: String,
-        /// A metric and its value. `NAME=` removes the metric
-        #[arg(value_name = "NAME=NUMBER", required = true, value_parser = metric)]
-        metrics: Vec<(String, Option<f64>)>,
-    },
     /// Show the sum, the mean and the extremes of each metric, or the value of one metric for each worker
     ///
     /// `worker show` lists all metrics of one worker.
@@ -73,9 +64,6 @@ pub enum WorkerCommand {
         labels: Option<String>,
     },
     Drain(DrainArgs),
-    /// The former spelling of `worker drain --undo`
-    #[command(hide = true)]
-    Undrain(Id),
     /// Report that a worker is gone
     Leave(Id),
     /// Show a worker
@@ -218,10 +206,6 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
             let running_tasks = running.map(|tasks| tasks.into_iter().filter(|task| !task.is_empty()).collect());
             tell(workers.heartbeat(&id, &WorkerHeartbeat { running_tasks }).await?, &id, "is alive")
         }
-        WorkerCommand::Publish { id, metrics } => {
-            let request = PublishedMetrics { metrics: metrics.into_iter().collect() };
-            tell(workers.publish(&id, &request).await?, &id, "has new metrics")
-        }
         WorkerCommand::Metrics { name, labels } => {
             let all = workers.metrics(name.clone(), labels).await?;
             match name {
@@ -234,7 +218,6 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
             }
         }
         WorkerCommand::Drain(args) => drain(args, &client, output).await,
-        WorkerCommand::Undrain(Id { id }) => tell(workers.undrain(&id).await?, &id, "gets work again"),
         WorkerCommand::Leave(Id { id }) => tell(workers.leave(&id).await?, &id, "has left"),
         WorkerCommand::Show(Id { id }) => output.pretty(&workers.get(&id).await?),
         WorkerCommand::Ls { active, status, labels } => {

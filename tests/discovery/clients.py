@@ -176,13 +176,14 @@ def tokens_tls_and_browsers_have_the_rules_of_the_api():
         ("POST", "instances/web/failing/heartbeat", {"healthy": True}),
     ]:
         equal((path, receive(send(ash.api, method, f"/v1/{path}", body, bearer))[0]), (path, 403))
-    ca = write("ca.pem", ash.cli("keys", "ca"))
+    ca = write("ca.pem", ash.cli("keys", "show", "--ca"))
     equal(run("curl", "-sS", "--cacert", ca, f"https://localhost:{ash.http}/v1/catalog/datacenters"), '["dc1"]')
 
 
 def certificates_have_the_advertised_name_and_dns_has_the_advertised_address():
     oak = Node("oak", "--advertise", "oak.example", "--advertise", "203.0.113.7", exposes=["--consul-api"])
-    token, ca = oak.cli(*"token create a --role read --bearer".split()).strip(), write("oak.pem", oak.cli("keys", "ca"))
+    token = oak.cli(*"token create a --role read --bearer".split()).strip()
+    ca = write("oak.pem", oak.cli("keys", "show", "--ca"))
     curl = ["curl", "-sS", "--cacert", ca, "--connect-to", "::127.0.0.1:", "-H", f"X-Consul-Token: {token}"]
     equal(run(*curl, f"https://oak.example:{oak.http}/v1/catalog/datacenters"), '["dc1"]')
     equal(oak.dig("oak.node.folkmoot"), ("NOERROR", ["203.0.113.7"]))

@@ -94,7 +94,7 @@ def use_own_resolver():
 def check_api_names(host):
     secret = host.exec("token create bearer --role read --bearer").strip()
     connect = host.exec("token create client --role read").strip()
-    ca = write("ca.pem", host.exec("keys ca"))
+    ca = write("ca.pem", host.exec("keys show --ca"))
     with (HOME / "hosts").open("a") as file:
         file.writelines(f"{host.address} {name} {name}.\n" for name in API_NAMES)
     curl = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "-H", f"Authorization: Bearer {secret}"]

@@ -61,7 +61,7 @@ Examples:
     /// Wait until all running nodes are equal, and have checked their rules
     Settle {
         /// The maximum time to wait. After it, the exit code is 10
-        #[arg(long = "wait", alias = "within", value_name = "DURATION", default_value = "30s")]
+        #[arg(long = "wait", value_name = "DURATION", default_value = "30s")]
         within: Millis,
     },
 }

@@ -8,7 +8,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes};
 use serde_json::Value;
 
-use super::run::{self, CacheRunArgs, WarmArgs};
+use super::run::{self, CacheRunArgs};
 use crate::input;
 use crate::shared_args::RemoteArgs;
 
@@ -36,9 +36,6 @@ pub enum CacheCommand {
     /// command gets no stdin, and no variables that describe your terminal or login, such as $TERM and $SHLVL. The exit
     /// code is that of the command. If the node does not answer, the command runs without the cache.
     Run(CacheRunArgs),
-    /// The former spelling of `cache run --keys`
-    #[command(hide = true)]
-    Warm(WarmArgs),
     /// Print a cached value as JSON. The exit code is 4 if there is none
     Get {
         /// The name of the tool
@@ -83,9 +80,6 @@ pub enum CacheCommand {
         #[arg(long, value_name = "N", default_value_t = 1_000)]
         limit: u64,
     },
-    /// The former spelling of `cache ls`
-    #[command(hide = true)]
-    Stats,
 }
 
 #[derive(Debug, Args)]
@@ -128,7 +122,6 @@ pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output
     let cache = client.cache();
     match command {
         CacheCommand::Run(args) => run::run(&client, args, output).await,
-        CacheCommand::Warm(args) => run::warm(&client, args, output).await,
         CacheCommand::Get { tool, key } => output.answer(cache.get(&tool, &key).await?, |hit| hit.value.to_string()),
         CacheCommand::Put { tool, key, value, keep } => {
             let value = if value == "-" { input::body(&value)? } else { input::value(&value)? };
@@ -152,7 +145,7 @@ pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output
             let empty = format!("this node has no entry of the tool `{tool}` in its memory");
             output.rows(Table::new(["KEY"]).if_empty(empty), &keys.items, |item| [item.key.clone()])
         }
-        CacheCommand::Ls { tool: None, .. } | CacheCommand::Stats => output.answer(cache.statistics().await?, describe),
+        CacheCommand::Ls { tool: None, .. } => output.answer(cache.statistics().await?, describe),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -52,18 +52,6 @@ pub struct CacheRunArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct WarmArgs {
-    /// A file with one key on each line, or `-` for stdin. The key replaces the argument `{}` of the command
-    #[arg(long, value_name = "FILE")]
-    keys: PathBuf,
-    /// The number of commands that run at once
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
-    jobs: u16,
-    #[command(flatten)]
-    fill: FillArgs,
-}
-
-#[derive(Debug, Args)]
 struct FillArgs {
     /// A name that you choose for this kind of entry, such as `dns`
     tool: String,
@@ -87,7 +75,7 @@ pub async fn run(
     output: Output,
 ) -> Result<(), Error> {
     if let Some(keys) = keys {
-        return warm(client, WarmArgs { keys, jobs, fill }, output).await;
+        return warm(client, &keys, jobs, &fill, output).await;
     }
     let key = key.map_or_else(|| default_key(&fill.command), Ok)?;
     fill.check(&key)?;
@@ -116,8 +104,7 @@ pub async fn run(
     }
 }
 
-pub async fn warm(client: &Client, args: WarmArgs, output: Output) -> Result<(), Error> {
-    let WarmArgs { keys, jobs, fill } = args;
+async fn warm(client: &Client, keys: &Path, jobs: u16, fill: &FillArgs, output: Output) -> Result<(), Error> {
     if !fill.command.iter().any(|argument| argument == PLACEHOLDER) {
         return Err(Error::Usage(
             "the command needs the key: write `{}` as a whole argument. To use the key inside an argument, write \
@@ -125,7 +112,7 @@ pub async fn warm(client: &Client, args: WarmArgs, output: Output) -> Result<(),
                 .to_owned(),
         ));
     }
-    let text = if keys.as_os_str() == "-" { input::stdin()? } else { input::file(&keys)? };
+    let text = if keys.as_os_str() == "-" { input::stdin()? } else { input::file(keys)? };
     let keys: Vec<&str> = text.lines().filter(|line| !line.is_empty()).collect();
     keys.iter().try_for_each(|key| fill.check(key))?;
     let mut results = stream::iter(keys).map(|key| fill.warm(client, key, output)).buffer_unordered(jobs.into());

@@ -129,7 +129,7 @@ async fn a_limited_wait_ends_at_a_frozen_node() {
     let error = timeout(LIMIT, lock.run(&options, |_| async {})).await.unwrap().unwrap_err();
     assert!(error.to_string().contains("it hangs"), "{error}");
     let api = format!("--api=http://{}", frozen.local_addr().unwrap());
-    let ended = run(&["queue", "claim", "q", "--worker=ash", "--wait=1ms", &api], LIMIT).await;
+    let ended = run(&["task", "claim", "--queue", "q", "--worker=ash", "--wait=1ms", &api], LIMIT).await;
     assert!(ended.failed(3).contains("it hangs"));
     for command in ["vm run v --wait=1ms API -- true", "worker drain w --wait=1ms API", "task show t --wait=1ms API"] {
         let ended = run(&Vec::from_iter(command.replace("API", &api).split(' ')), LIMIT).await;

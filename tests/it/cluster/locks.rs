@@ -173,7 +173,7 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     cli(2, &["lock", "renew", "vm/7", "--token", "1"]).await.ok();
     cli(2, &["lock", "release", "vm/7", "--token", "1"]).await.ok();
     assert!(cli(2, &["lock", "show", "vm/7"]).await.rows().contains("nobody\t1\t"));
-    let voters = cli(2, &["voters"]).await;
+    let voters = cli(2, &["members", "ls", "--voters"]).await;
     assert_eq!(voters.rows().lines().count(), 3);
     assert!(voters.rows().contains(&format!("node-1\t{}\t-\n", cluster[1].id())), "{voters:?}");
     cluster.partition(&[&[0], &[1, 2]]).await;
@@ -183,5 +183,5 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     let marks = [(0, "-"), (1, "unreachable"), (2, "unreachable")];
     let marks = marks.map(|(n, mark)| format!("node-{n}  {}  {mark}\n", cluster[n].id()));
     let is_marked = |ended: &crate::harness::Ended| marks.iter().all(|mark| ended.stdout.contains(mark));
-    eventually("two marked voters", async || cli(0, &["voters"]).await, is_marked).await;
+    eventually("two marked voters", async || cli(0, &["members", "ls", "--voters"]).await, is_marked).await;
 }

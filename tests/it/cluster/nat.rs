@@ -96,7 +96,7 @@ async fn join_strings_client_strings_and_certificates_have_the_advertised_host()
     let printed = node.cli(&["token", "create", "reader", "--role", "read"]).await;
     assert_eq!(printed.ok().trim().parse::<ClientString>().unwrap().addresses[0], url);
     let ca = cluster.dir().join("ca.pem");
-    std::fs::write(&ca, node.cli(&["keys", "ca"]).await.ok()).unwrap();
+    std::fs::write(&ca, node.cli(&["keys", "show", "--ca"]).await.ok()).unwrap();
     let mut curl = std::process::Command::new("curl");
     curl.args(["-fsS", "--noproxy", "*", "--connect-to", "::127.0.0.1:", &format!("{url}/healthz"), "--cacert"]);
     let answer = curl.arg(ca).output().unwrap();

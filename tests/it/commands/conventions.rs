@@ -106,10 +106,8 @@ async fn the_connection_flags_work_in_any_position_or_are_refused() {
     for line in ["--api URL members replica ls", "members --api=URL replica ls", "members replica ls --api URL"] {
         assert!(cli(line).await.ok().contains("node-0"), "{line}");
     }
-    cli("--api URL history --json audit ls").await.ok();
-    for line in
-        ["--api URL version", "sim run x --api=URL", "--api URL mcp stop", "conflicts policy test a b --api URL"]
-    {
+    cli("--api URL timeline --json patterns").await.ok();
+    for line in ["--api URL demo", "sim run x --api=URL", "--api URL mcp stop", "conflicts policy test a b --api URL"] {
         assert!(cli(line).await.failed(2).contains("cannot use --api"), "{line}");
     }
 }

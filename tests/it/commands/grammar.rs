@@ -179,7 +179,7 @@ async fn a_watch_begins_at_an_age_and_each_wait_may_be_long() {
         "task create t --queue q",
         "vm create v --cpus 1 --memory-mb 1",
         "lock acquire l --wait 1h",
-        "queue claim q --worker ash --wait 1h",
+        "task claim --queue q --worker ash --wait 1h",
         "vm run v --worker ash --wait 1h",
         "checkpoint create --wait 1h",
     ] {
@@ -205,7 +205,7 @@ async fn a_wait_outlasts_the_limit_of_one_request() {
         let words = Vec::from_iter(line.split(' ').chain(["--wait=1h", &api]));
         run(&words, Duration::from_secs(120)).await.ok();
     };
-    tokio::join!(wait("vm run v --worker oak"), wait("lock acquire l"), wait("queue claim q --worker oak"));
+    tokio::join!(wait("vm run v --worker oak"), wait("lock acquire l"), wait("task claim --queue q --worker oak"));
 }
 
 /// Checks that each number that looks like a recent time is called `NAME_ms`, and that `NAME` is the same time as text.

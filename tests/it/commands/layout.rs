@@ -1,6 +1,8 @@
 //! Which commands there are, where the help shows them, and what a wrong guess is told.
 
-use clap::{Command, CommandFactory};
+use std::collections::BTreeSet;
+
+use clap::{Arg, Command, CommandFactory};
 use folkmoot_cli::Cli;
 use serde_json::json;
 
@@ -56,7 +58,7 @@ async fn completions_offer_only_visible_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = run(&["config", "completions", shell], LIMIT).await;
         assert!(script.ok().contains("give-back") && script.stdout.contains("dry-run"), "{shell}");
-        assert!(!script.stdout.contains("undrain") && !script.stdout.contains("chaos-worker"), "{shell}");
+        assert!(!script.stdout.contains("end-leftovers") && !script.stdout.contains("chaos-worker"), "{shell}");
     }
 }
 
@@ -139,24 +141,130 @@ async fn an_argument_from_another_tool_names_ours() {
 }
 
 #[tokio::test]
-async fn task_does_the_jobs_of_the_former_queue_commands() {
+async fn a_removed_spelling_is_refused_and_names_its_replacement() {
+    let removed = [
+        ("version", "--version"),
+        ("voters", "members ls --voters"),
+        ("members connections", "members peers --clients"),
+        ("keys ca", "keys show --ca"),
+        ("schema check vms vms.toml", "schema put COLLECTION FILE --dry-run"),
+        ("history audit", "timeline"),
+        ("history audit ls --host ash", "timeline"),
+        ("history audit tail", "timeline --follow"),
+        ("history audit verify", "timeline verify"),
+        ("history audit patterns", "timeline patterns"),
+        ("history audit rollback-points", "timeline rollback-points"),
+        ("history audit export", "timeline export"),
+        ("history audit import n1.jsonl", "timeline import"),
+        ("timeline ls", "timeline"),
+        ("timeline tail -n 5", "timeline --follow"),
+        ("conflicts reopen 4f2c", "conflicts undo ID --decision"),
+        ("conflicts policy preview a.toml", "conflicts policy test POLICY"),
+        ("conflicts advisor eval", "conflicts advisor show --accuracy"),
+        ("conflicts advisor explain 4f2c", "conflicts advisor show CONFLICT"),
+        ("lock runs backup", "lock show NAME --runs"),
+        ("vm failover manual 7", "vm set ID --failover MODE"),
+        ("vm grow 7 root 200", "vm set ID --disk DISK=MIB"),
+        ("vm snapshot 7 s1", "vm set ID --snapshot NAME"),
+        ("task start t1 --token 1", "task progress ID --token TOKEN"),
+        ("queue push mail --payload 7", "task create --queue QUEUE"),
+        ("--api 127.0.0.1:1 queue push mail", "task create --queue QUEUE"),
+        ("queue claim mail --worker ash", "task claim --queue QUEUE"),
+        ("queue retry mail", "task retry --queue QUEUE"),
+        ("queue show mail", "queue ls"),
+        ("worker publish ash heat=1", "worker update ID METRIC=NUMBER"),
+        ("worker undrain ash", "worker drain --undo"),
+        ("worker capacity reclaim ash 4f2c", "worker capacity give-back WORKER --replica ID"),
+        ("service events web", "service show NAME --events"),
+        ("message watch ash", "message ls NAME --watch"),
+        ("cache warm dns --keys - -- echo {}", "cache run TOOL --keys FILE -- COMMAND"),
+        ("cache stats", "cache ls"),
+        ("agent heartbeat build ada", "agent set TASK AGENT"),
+        ("agent knowledge similar text", "agent knowledge ls --similar TEXT"),
+        ("ls vms --prefix eu-", "ls 'COLLECTION/PREFIX*'"),
+        ("nearest notes [1] --prefix eu-", "nearest 'COLLECTION/PREFIX*' QUERY"),
+        ("timeline --prefix vms/eu-", "timeline --document 'COLLECTION/PREFIX*'"),
+        ("conflicts ls --collection vms", "conflicts ls COLLECTION"),
+        ("cluster settle --within=5s", "cluster settle --wait DURATION"),
+    ];
+    let mut wrong = Vec::new();
+    for (line, replacement) in removed {
+        let ended = run(&words(line), LIMIT).await;
+        let advice = ended.stderr.split_once("You may mean:\n  folkmoot ").and_then(|(_, rest)| rest.lines().next());
+        if ended.code != Some(2) || advice != Some(replacement) {
+            wrong.push(format!("{line}: {ended:?}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The commands and flags that the help leaves out, and who uses them in place of a person.
+const INTERNAL: [(&str, &str); 12] = [
+    ("chaos-worker", "`chaos` starts it"),
+    ("cluster --exit-with-parent", "the test clusters of the clients end with their tests"),
+    ("config address", "the Python client finds the node of its host"),
+    ("guard", "`lock run`, `vm run` and `queue work` start it"),
+    ("mcp detach", "`mcp` starts a node that outlives it"),
+    ("run --create-key", "Python's `start` needs a key for its invitations"),
+    ("run --exit-with-parent", "`cluster` and Python's `start` leave no node behind"),
+    ("run --rotate-log", "`mcp` starts a node whose log nobody else rotates"),
+    ("run --short-retentions", "the trial must see the retentions end"),
+    ("vm end-leftovers", "the systemd unit runs it after a supervisor has died"),
+    ("vm run --resume", "a supervisor hands its VM over to a new program"),
+    ("vm stop --supervisor", "a guard reports the end of its VM"),
+];
+
+/// Other names of options, which the help leaves out. The grammar asks for those of a period.
+const SYNONYMS: [&str; 6] = ["since", "from", "until", "to", "before", "documents"];
+
+#[test]
+fn only_internal_commands_and_flags_are_hidden() {
+    let program = Cli::command();
+    // Commands such as `doctor` take all settings, but leave it to the help of `run` to list them.
+    let node = program.find_subcommand("run").unwrap();
+    let is_setting = |arg: &Arg| node.get_arguments().any(|it| it.get_id() == arg.get_id() && !it.is_hide_set());
+    let mut hidden = BTreeSet::new();
+    for (path, command) in visible(&program).into_iter().chain([(String::new(), &program)]) {
+        let mut names = Vec::from_iter(command.get_subcommands().filter(|it| it.is_hide_set()).map(Command::to_string));
+        names.extend(command.get_aliases().filter(|it| !["list", "delete", "del"].contains(it)).map(str::to_owned));
+        for arg in command.get_arguments() {
+            if arg.is_hide_set() && !is_setting(arg) {
+                names.push(format!("--{}", arg.get_long().unwrap_or_default()));
+            }
+            let aliases = arg.get_aliases().unwrap_or_default();
+            names.extend(aliases.iter().filter(|it| !SYNONYMS.contains(it)).map(|alias| format!("--{alias}")));
+        }
+        hidden.extend(names.iter().map(|name| format!("{path} {name}").trim().to_owned()));
+    }
+    assert_eq!(hidden, BTreeSet::from(INTERNAL.map(|(name, _reason)| name.to_owned())));
+}
+
+#[test]
+fn verifying_and_discarding_are_commands_and_also_options() {
+    for line in [
+        "folkmoot checkpoint verify ./backup",
+        "folkmoot checkpoint show --verify ./backup",
+        "folkmoot members replica discard 4f2c --yes",
+        "folkmoot members replica release 4f2c --discard --yes",
+    ] {
+        Cli::command().try_get_matches_from(words(line)).expect(line);
+    }
+}
+
+#[tokio::test]
+async fn task_takes_a_queue_in_place_of_an_id() {
     let cluster = Cluster::voting(1).await;
     let api = &cluster[0].ready.api;
     let cli = async |line: &str| run(&words(&format!("--api {api} {line}")), LIMIT).await;
-    for [push, claim, start, retry, show] in [
-        ["task create --queue", "task claim --queue", "task progress", "task retry --queue", "queue list"],
-        ["queue push", "queue claim", "task start", "queue retry", "queue show"],
-    ] {
-        let id = cli(&format!("{push} mail --payload 7")).await.ok().trim().to_owned();
-        let claimed = cli(&format!("{claim} mail --worker ash --lease 10m --wait 10s --json")).await.json();
-        assert_eq!(claimed["task"]["id"], id);
-        let held = format!("{id} --token {}", claimed["token"]);
-        assert!(cli(&format!("{start} {held}")).await.ok().contains("is running"));
-        cli(&format!("task fail {held} --error broken --no-retry")).await.ok();
-        assert!(cli(&format!("{show} mail")).await.ok().contains("1 failed"));
-        assert!(cli(&format!("{retry} mail")).await.ok().contains("retried 1 failed task"));
-        cli(&format!("task cancel {id}")).await.ok();
-    }
+    let id = cli("task create --queue mail --payload 7").await.ok().trim().to_owned();
+    let claimed = cli("task claim --queue mail --worker ash --lease 10m --wait 10s --json").await.json();
+    assert_eq!(claimed["task"]["id"], id);
+    let held = format!("{id} --token {}", claimed["token"]);
+    assert!(cli(&format!("task progress {held}")).await.ok().contains("is running"));
+    cli(&format!("task fail {held} --error broken --no-retry")).await.ok();
+    assert!(cli("queue list mail").await.ok().contains("1 failed"));
+    assert!(cli("task retry --queue mail").await.ok().contains("retried 1 failed task"));
+    cli(&format!("task cancel {id}")).await.ok();
     for ambiguous in ["task claim t1 --queue mail --worker ash", "task retry", "task progress t1"] {
         cli(ambiguous).await.failed(2);
     }

@@ -109,7 +109,7 @@ async fn each_failure_has_its_exit_code_and_leaves_stdout_empty() {
 
 #[tokio::test]
 async fn a_command_warns_of_a_misspelled_variable() {
-    let ended = run_with_input(&["version"], &[("FOLKMOOT_TOKN", "x")], "", LIMIT).await;
+    let ended = run_with_input(&["--version", "--json"], &[("FOLKMOOT_TOKN", "x")], "", LIMIT).await;
     assert!(!ended.ok().is_empty() && ended.stderr.contains("did you mean $FOLKMOOT_TOKEN?"), "{ended:?}");
 }
 
@@ -135,7 +135,7 @@ async fn lists_and_watches_print_one_document_a_line() {
         let name = format!("apps/{}-{n}", if n < 3 { "eu" } else { "us" });
         at(&cluster, &["put", &name, &json!({ "n": n }).to_string()]).await.ok();
     }
-    let listed = at(&cluster, &["ls", "apps", "--prefix", "eu-"]).await;
+    let listed = at(&cluster, &["ls", "apps/eu-*"]).await;
     assert_eq!(listed.ok(), "eu-0\t{\"n\":0}\neu-1\t{\"n\":1}\neu-2\t{\"n\":2}\n");
     let after = at(&cluster, &["ls", "apps", "--after", "eu-1", "--limit", "2", "--json"]).await;
     let ids: Vec<Value> =
@@ -236,7 +236,7 @@ async fn a_usage_error_shows_the_subcommands_or_an_example() {
 
 #[tokio::test]
 async fn version_completions_and_help_need_no_node() {
-    let version = run(&["version", "--json"], LIMIT).await.json();
+    let version = run(&["--version", "--json"], LIMIT).await.json();
     assert_eq!((&version["name"], &version["version"]), (&json!("folkmoot"), &json!(env!("CARGO_PKG_VERSION"))));
     assert!(run(&["config", "completions", "bash"], LIMIT).await.ok().contains("folkmoot"));
     let help = run(&["--help"], LIMIT).await;

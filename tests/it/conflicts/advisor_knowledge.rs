@@ -64,7 +64,7 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
 
     let off = here.cli(&["conflicts", "advisor", "train"]).await;
     assert!(off.failed(1).contains("but has 0"), "{off:?}");
-    here.cli(&["conflicts", "advisor", "eval"]).await.failed(1);
+    here.cli(&["conflicts", "advisor", "show", "--accuracy"]).await.failed(1);
     assert!(here.cli(&["conflicts", "advisor", "show"]).await.ok().starts_with("off: "));
 
     for conflict in &conflicts[..DECIDED] {
@@ -85,11 +85,11 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
         }
     }
     let id = left[0]["id"].as_str().unwrap();
-    let answer = there.cli(&["conflicts", "advisor", "explain", id, "--json"]).await.json();
+    let answer = there.cli(&["conflicts", "advisor", "show", id, "--json"]).await.json();
     assert_eq!((&answer["advice"], &answer["version"]), (&json!("max"), &json!(1)), "{answer}");
     assert_eq!(answer["case"]["habit"], json!({ "max": 1.0 }), "the habit comes with the model: {answer}");
-    assert!(there.cli(&["conflicts", "advisor", "explain", id]).await.ok().starts_with("max, "));
-    there.cli(&["conflicts", "advisor", "explain", "nobody"]).await.failed(4);
+    assert!(there.cli(&["conflicts", "advisor", "show", id]).await.ok().starts_with("max, "));
+    there.cli(&["conflicts", "advisor", "show", "nobody"]).await.failed(4);
 
     declare(there, json!({ "type": "contested", "resolver": "advisor" })).await;
     cluster.agree().await;
@@ -101,7 +101,7 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
             assert_eq!(settled["advice"]["strategy"], "max", "{settled}");
         }
     }
-    let evaluation = there.cli(&["conflicts", "advisor", "eval", "--json"]).await.json();
+    let evaluation = there.cli(&["conflicts", "advisor", "show", "--accuracy", "--json"]).await.json();
     assert!(evaluation["evaluation"]["decisions"].as_u64().unwrap() > 20, "{evaluation}");
     let status = there.http.get("/v1/advisor").await.ok();
     assert_eq!((&status["on"], &status["model"]["by"]), (&json!(true), &json!("ann")), "{status}");
@@ -141,7 +141,7 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
         .await;
     let other = other.json();
     assert_eq!((&other["findings"][0]["class"], &other["findings"][0]["other"]), (&json!("contradiction"), &json!(id)));
-    let answer = async || cluster[0].cli(&["conflicts", "ls", "--collection", "knowledge"]).await.rows();
+    let answer = async || cluster[0].cli(&["conflicts", "ls", "knowledge"]).await.rows();
     until("the first node finds it too", LIMIT, async || is(answer().await.contains("\tcontradiction\t"))).await;
 
     let text = json!({ "type": "fact", "content": "The gateway of rack A is 10.0.0.1" });
@@ -155,9 +155,9 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
 
     cluster[0].stop().await;
     cluster.restart(0).await;
-    let similar = cluster[0].cli(&["agent", "knowledge", "similar", "--id", "k2", "--json"]).await.json();
+    let similar = cluster[0].cli(&["agent", "knowledge", "ls", "--similar-id", "k2", "--json"]).await.json();
     assert_eq!((&similar["class"], &similar["other"]), (&json!("contradiction"), &json!(id)));
     cluster[1].http.delete("knowledge/k2").await.ok();
     cluster[1].http.shows("/v1/conflicts", |page| page["items"] == json!([])).await;
-    cluster[1].cli(&["agent", "knowledge", "similar", "--id", "k2"]).await.failed(4);
+    cluster[1].cli(&["agent", "knowledge", "ls", "--similar-id", "k2"]).await.failed(4);
 }

@@ -127,7 +127,7 @@ async fn each_decision_by_hand_is_audited_and_can_be_undone() {
         (&["--resolver=prioritize", "--criteria=recency"], &[NEW]),
     ];
     for (how, expected) in ways {
-        for (back, kind) in [("reopen", "reopened"), ("undo", "undone")] {
+        for (back, kind) in [(&["undo", "--decision"][..], "reopened"), (&["undo"], "undone")] {
             let [conflict] = conflicts(&cluster).await;
             assert!(items(http, "").await.iter().all(|item| item["disputed"] == json!([id(&conflict)])));
             node.cli(&[&["conflicts", "resolve", id(&conflict), "--by=eve"], how].concat()).await.ok();
@@ -135,8 +135,8 @@ async fn each_decision_by_hand_is_audited_and_can_be_undone() {
             let item = items(http, "").await.remove(0);
             assert!(item["disputed"].is_null() && listed(http, "").await.is_empty(), "{item}");
             assert_eq!(item["sources"] == json!(["ada", "bob"]), [MERGED, THIRD].contains(&expected[0]), "{item}");
-            node.cli(&["conflicts", back, id(&conflict), "--by=eve"]).await.ok();
-            assert_eq!(texts(http).await, [OLD, NEW], "{back} of {how:?}");
+            node.cli(&[&["conflicts"], back, &[id(&conflict), "--by=eve"]].concat()).await.ok();
+            assert_eq!(texts(http).await, [OLD, NEW], "{back:?} of {how:?}");
             http.shows(&format!("/v1/audit?conflict={}", id(&conflict)), |page| {
                 let has = |kind| {
                     page["items"].as_array().unwrap().iter().any(|it| it["kind"] == kind && it["actor"] == "eve")

@@ -86,7 +86,7 @@ async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version
     assert_eq!((&by_schema["value"], &by_schema["policy"]), (&json!("stopped"), &Value::Null));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies.toml");
 
-    let preview = world.cli(&["conflicts", "policy", "preview", file, "--json"]).await.json();
+    let preview = world.cli(&["conflicts", "policy", "test", file, "--json"]).await.json();
     assert_eq!((&preview["now"]["value"], &preview["then"]["value"]), (&json!("stopped"), &json!("running")));
     assert_eq!(world.conflict("vms/1").await, by_schema, "a preview changes nothing");
 

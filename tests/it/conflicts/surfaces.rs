@@ -49,12 +49,12 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
     let file = write("[[rules]]\nname = \"most\"\nresolver = \"max\"\n");
     world.cli(&["conflicts", "policy", "put", "fleet", &file]).await.ok();
     assert_eq!(world.reads("machines/1", "f").await, 9);
-    let same = world.cli(&["conflicts", "policy", "preview", &file]).await;
+    let same = world.cli(&["conflicts", "policy", "test", &file]).await;
     assert_eq!(same.ok(), "");
     assert!(same.stderr.starts_with("0 of 3 conflicts would change"), "{same:?}");
 
     let some = "[[rules]]\nname = \"latest\"\nwhen = \"id != '3'\"\nresolver = \"last_writer\"\n";
-    let answer = world.cli(&["conflicts", "policy", "preview", &write(some)]).await;
+    let answer = world.cli(&["conflicts", "policy", "test", &write(some)]).await;
     assert!(answer.stderr.contains("2 of 3 conflicts would change"), "{answer:?}");
     assert!(
         answer.ok().lines().all(|line| line.contains("9 by max") && line.contains("3 by last_writer")),
@@ -101,7 +101,7 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     let detail =
         world.http(EAST).get(&format!("/v1/conflicts/{}", id(&conflict))).await.refused(404, "no-such-conflict");
     assert!(detail.contains("resolved by \"ada\""), "{detail}");
-    world.cli(&["conflicts", "reopen", short]).await.ok();
+    world.cli(&["conflicts", "undo", "--decision", short]).await.ok();
     let detail = world.http(1).get(&format!("/v1/conflicts/{}", id(&conflict))).await.refused(404, "no-such-conflict");
     assert!(detail.contains("opened again"), "{detail}");
 
@@ -110,7 +110,7 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
         let note = json!({ "status": "resolved", "document": format!("things/{name}"), "field": "f" });
         world.http(1).put(&format!("conflicts/{name}"), note).await.ok();
     }
-    let ambiguous = world.cli(&["conflicts", "reopen", "012345"]).await;
+    let ambiguous = world.cli(&["conflicts", "undo", "--decision", "012345"]).await;
     assert!(ambiguous.failed(2).contains("0123456789ab  things/0123456789ab f"), "{ambiguous:?}");
     assert!(ambiguous.stderr.contains("0123456789cd"), "{ambiguous:?}");
 }
@@ -162,13 +162,13 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
     let long = "x".repeat(200);
     let wrong: &[&[&str]] = &[
         &["conflicts", "ls", "--status", "closed"],
-        &["conflicts", "ls", "--collection", "No Such"],
+        &["conflicts", "ls", "No Such"],
         &["conflicts", "ls", "--older-than", "soon"],
         &["conflicts", "show", ""],
         &["conflicts", "show", "4f"],
         &["conflicts", "resolve", "4f2c"],
         &["conflicts", "resolve", "4f2c", "--value", "1", "--choose", "x:1"],
-        &["conflicts", "reopen", "nobody", "--by", &long],
+        &["conflicts", "undo", "--decision", "nobody", "--by", &long],
         &["conflicts", "ledger", "nodocument"],
         &["conflicts", "ledger", "--limit", "0"],
         &["conflicts", "ledger", "--limit", "5000"],
@@ -183,7 +183,7 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["conflicts", "policy", "put", "a\nb", &good],
         &["conflicts", "policy", "put", "fleet", "/nowhere/policy.toml"],
         &["conflicts", "policy", "put", "fleet", &starred],
-        &["conflicts", "policy", "preview", &starred],
+        &["conflicts", "policy", "test", &starred],
         &["conflicts", "policy", "show", ""],
         &["conflicts", "policy", "rm", "a/.."],
         &["agent", "knowledge", "add", "x", "--confidence", "NaN"],
@@ -195,13 +195,13 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["agent", "knowledge", "add", "x", "--id", "a\nb"],
         &["agent", "knowledge", "add", "x", "--source", &"s".repeat(2_000)],
         &["agent", "knowledge", "ls", "--source", &"s".repeat(2_000)],
-        &["agent", "knowledge", "similar", ""],
-        &["agent", "knowledge", "similar"],
+        &["agent", "knowledge", "ls", "--similar", ""],
+        &["agent", "knowledge", "ls", "--similar"],
         &["conflicts", "advisor", "train", "--by", &long],
-        &["conflicts", "advisor", "explain", ""],
+        &["conflicts", "advisor", "show", ""],
         &["put", "schemas/vms", "{\"definition\":{\"fields\":{\"a\":{\"type\":\"nonsense\"}}}}"],
         &["lock", "acquire", ""],
-        &["queue", "push", "", "--payload", "1"],
+        &["task", "create", "--queue", "", "--payload", "1"],
         &["get", "vms/1", "--consistency", "eventual"],
         &["get", "vms/1", "--clock", "noclock"],
     ];
@@ -255,12 +255,12 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
 
     assert!(world.cli(&["conflicts", "advisor", "show"]).await.ok().starts_with("off: "));
     for (args, code) in
-        [(&["train"][..], 1), (&["eval"], 1), (&["explain", &id], 1), (&["explain", &"0".repeat(32)], 4)]
+        [(&["train"][..], 1), (&["show", "--accuracy"], 1), (&["show", &id], 1), (&["show", &"0".repeat(32)], 4)]
     {
         let ended = world.cli(&[&["conflicts", "advisor"], args].concat()).await;
         assert_eq!(ended.code, Some(code), "{args:?}: {ended:?}");
     }
-    let eval = world.cli(&["conflicts", "advisor", "eval"]).await;
+    let eval = world.cli(&["conflicts", "advisor", "show", "--accuracy"]).await;
     assert!(eval.failed(1).contains("needs 50 decisions to learn from, but has 0"), "{eval:?}");
 }
 

@@ -299,7 +299,7 @@ async fn a_node_has_every_metric_that_the_rules_the_panels_and_the_manual_name()
     let cluster = Cluster::start(1).await;
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
     cluster[0].cli(&["worker", "register", "w"]).await.ok();
-    cluster[0].cli(&["worker", "publish", "w", "heat=1"]).await.ok();
+    cluster[0].cli(&["worker", "update", "w", "heat=1"]).await.ok();
     let metrics = String::from_utf8(cluster[0].http.get("/metrics").await.body).unwrap();
     let series: Vec<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     for file in

@@ -221,15 +221,15 @@ async fn a_late_job_fires_until_it_starts_or_is_retired() {
 async fn a_queue_fires_if_nobody_claims_and_later_if_its_workers_hang() {
     let cluster = start("queue_stuck = { above = 0.5, for = '0s' }", &[]).await;
     let node = &cluster[0];
-    for line in ["queue push delayed --delay 1h", "queue push q", "queue push q"] {
+    for line in ["task create --queue delayed --delay 1h", "task create --queue q", "task create --queue q"] {
         run(node, line).await;
     }
     let alerts = firing(node, &["queue_stuck q"], 93).await;
     message(&alerts[0], "no worker claims");
-    run(node, "queue claim q --worker w --lease 10m").await;
+    run(node, "task claim --queue q --worker w --lease 10m").await;
     all_end(node, 1).await;
     message(&firing(node, &["queue_stuck q"], 93).await[0], "finish nothing");
-    run(node, "queue claim q --worker w --lease 10m").await;
+    run(node, "task claim --queue q --worker w --lease 10m").await;
     all_end(node, 2).await;
 }
 
@@ -398,7 +398,7 @@ async fn a_rule_checks_each_worker_separately() {
     let node = &cluster[0];
     for (worker, heat) in [("a", 70), ("b", 70), ("c", 90), ("d\",x=", 95)] {
         run(node, &format!("worker register {worker}")).await;
-        run(node, &format!("worker publish {worker} heat={heat} other=99")).await;
+        run(node, &format!("worker update {worker} heat={heat} other=99")).await;
     }
     let alerts = firing(node, &["hot c", "hot d\",x="], 95).await;
     assert_eq!((&alerts[0]["value"], &alerts[0]["advice"]), (&json!(90.0), &json!("Cool it")));
@@ -408,7 +408,7 @@ async fn a_rule_checks_each_worker_separately() {
         let metrics = node.http.open("/metrics", &[("authorization", &bearer)]).await.text().await.unwrap();
         assert_eq!((metrics.contains("\"heat\""), metrics.contains("process_")), (is_shown, is_shown));
     }
-    run(node, "worker publish c heat=60").await;
+    run(node, "worker update c heat=60").await;
     run(node, "worker leave d\",x=").await;
     all_end(node, 2).await;
 }
@@ -421,10 +421,10 @@ async fn promtool_accepts_the_metrics_and_the_queries_of_the_panels() {
     for line in [
         "checkpoint create",
         "worker register w\"\\",
-        "worker publish w\"\\ timeMs=1",
+        "worker update w\"\\ timeMs=1",
         "worker capacity set w cpus=2",
         "worker capacity place w thing cpus=1",
-        "queue push q",
+        "task create --queue q",
         "service add s --tcp 127.0.0.1:1",
     ] {
         run(node, line).await;

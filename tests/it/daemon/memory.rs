@@ -27,7 +27,7 @@ pub async fn load(http: &Http, numbers: Range<usize>) {
 #[test]
 #[ignore = "needs the feature production"]
 fn the_allocator_has_our_settings() {
-    let output = program().arg("version").env("_RJEM_MALLOC_CONF", "confirm_conf:true").output().unwrap();
+    let output = program().arg("--version").env("_RJEM_MALLOC_CONF", "confirm_conf:true").output().unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
     for setting in env!("JEMALLOC_SYS_WITH_MALLOC_CONF").split(',') {
         assert!(said.contains(&format!("Set conf value: {setting}\n")), "{setting} is not in {said}");

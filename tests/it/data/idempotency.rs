@@ -139,7 +139,7 @@ async fn commands_take_a_key_and_never_show_its_record() {
     assert!(cli("incr stats/today n --idempotency-key a").await.ok().contains("nothing was written again"));
     assert!(cli("incr stats/today n 2 --idempotency-key a").await.failed(2).contains("different request"));
     assert!(cli("incr stats/today n --idempotency-key ü").await.failed(2).contains("ASCII"));
-    let push = "queue push mail --idempotency-key b";
+    let push = "task create --queue mail --idempotency-key b";
     assert_eq!(cli(push).await.ok(), cli(push).await.ok());
     assert_eq!((counter(node).await, node.http.list("tasks").await.len()), (json!(1), 1));
 

@@ -39,7 +39,7 @@ async fn each_way_to_write_a_schema_refuses_one_that_deletes_documents_or_breaks
         write["op"] = json!("put");
         let imported = http.post("/v1/import", json!({ "documents": [document] })).await.ok();
         for said in [
-            run_with_input(&["schema", "check", "items", "-"], &api, text, LIMIT).await.failed(1).to_owned(),
+            run_with_input(&["schema", "put", "--dry-run", "items", "-"], &api, text, LIMIT).await.failed(1).to_owned(),
             run_with_input(&["schema", "put", "items", "-"], &api, text, LIMIT).await.stderr,
             http.ask("PUT", "/v1/schemas/items", &[], definition.clone()).await.refused(422, "bad-schema"),
             http.put("schemas/items", document["fields"].clone()).await.refused(422, "bad-schema"),

@@ -350,7 +350,7 @@ async fn an_incompatible_change_is_refused_with_the_way_to_do_it() {
         json_patch::merge(&mut schema, &change);
         let text = schema.to_string();
         let api = [("FOLKMOOT_API", http.base.as_str())];
-        let checked = run_with_input(&["schema", "check", "c", "-"], &api, &text, LIMIT).await;
+        let checked = run_with_input(&["schema", "put", "--dry-run", "c", "-"], &api, &text, LIMIT).await;
         let refused = http.ask("PUT", "/v1/schemas/c", &[], schema).await.refused(422, "bad-schema");
         assert!(refused.contains(advice) && checked.stderr.contains(advice), "{refused}\n{checked:?}");
     }

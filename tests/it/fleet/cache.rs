@@ -255,7 +255,7 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
     assert_eq!(runs(), 4);
 
     node.cli(&["cache", "put", "echo", "a", "1"]).await.ok();
-    let warm = ["--json", "cache", "warm", "echo", "--keys", "-", "--api", &node.http.base, "--", "echo", "{}"];
+    let warm = ["--json", "cache", "run", "echo", "--keys", "-", "--api", &node.http.base, "--", "echo", "{}"];
     let warmed = run_with_input(&warm, &[], "a\nb\nc\n", LIMIT).await.json();
     assert_eq!(warmed, json!({ "computed": 2, "present": 1, "failed": 0 }));
     assert_eq!(node.cli(&["cache", "run", "echo", "--key", "b", "--", "false"]).await.ok(), "b\n");
@@ -334,6 +334,6 @@ async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     };
     eventually("stale metrics", fresh, |it| it["left_out"]["stale"] == 2 && it["candidates"][0]["worker"] == "oak")
         .await;
-    a.cli(&["worker", "publish", "elm", "queue=-0.5"]).await.ok();
+    a.cli(&["worker", "update", "elm", "queue=-0.5"]).await.ok();
     assert!(a.cli(&["worker", "assign", "--by", "queue", "--strict"]).await.rows().starts_with("elm\t"));
 }

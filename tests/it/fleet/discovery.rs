@@ -144,7 +144,7 @@ async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing
     cli(&cluster[0], "service add web --port 2 --id b --ttl 100ms").await.ok();
     has(&cluster[0], &["node-0"]).await;
     let events = async |id: &str| {
-        let events = cli(&cluster[0], &format!("service events web --id {id} --json")).await.json_lines();
+        let events = cli(&cluster[0], &format!("service show --events web --id {id} --json")).await.json_lines();
         events.iter().map(|event| event["kind"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
     };
     eventually("a recovery", async || events("a").await, |it| it.starts_with("failing opened half_opened recovery"))

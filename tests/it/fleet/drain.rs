@@ -37,7 +37,7 @@ async fn a_drained_worker_gets_no_work_on_any_path_until_it_is_undrained() {
     let run = cli(node, "vm run b --worker other --lease 10m").await;
     let migrate = format!("vm migrate b --token {} --to w", run.ok().trim());
     let paths = [
-        ("queue claim q --worker w", 4),
+        ("task claim --queue q --worker w", 4),
         ("queue work q --worker w --until-empty -- true", 4),
         ("task claim t2 --worker w", 5),
         ("vm run a --worker w", 5),
@@ -79,7 +79,7 @@ async fn a_drain_reaches_a_waiting_claim_and_a_node_that_was_off() {
     .await;
     assert_eq!(claim(&cluster[0].http, "other", None, 5_000).await["task"]["id"], "first");
     cli(&cluster[0], "task create second --queue q").await.ok();
-    cli(&cluster[0], "worker undrain w").await.ok();
+    cli(&cluster[0], "worker drain --undo w").await.ok();
     assert_eq!(waiting.await.unwrap()["task"]["id"], "second");
 }
 
@@ -96,10 +96,10 @@ async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
     assert!(cli(node, "worker ls").await.rows().contains("h-1\tactive\t1"));
     let run = cli(node, "vm run a --worker h --lease 10m").await;
     assert!(cli(node, "worker drain h --wait 0s").await.failed(10).contains("still has 1 task and 1 VM"));
-    cli(node, "queue push q").await.ok();
+    cli(node, "task create --queue q").await.ok();
     assert_eq!(claim(http, "h-2", Some("h"), 0).await["task"], Value::Null, "the worker has restarted");
     assert_eq!(status(http, "h-2").await, "draining");
-    assert!(cli(node, "worker undrain h-2").await.failed(2).contains("worker drain h --undo`"));
+    assert!(cli(node, "worker drain --undo h-2").await.failed(2).contains("worker drain h --undo`"));
     cli(node, &format!("task renew t --token {}", task["token"])).await.ok();
     cli(node, &format!("task complete t --token {}", task["token"])).await.ok();
     assert!(cli(node, "worker drain h --wait 0s").await.failed(10).contains("0 tasks and 1 VM"));
@@ -114,7 +114,7 @@ async fn a_silent_automatic_worker_is_removed_unless_it_is_busy_drained_or_regis
     let cluster = Cluster::voting(1).await;
     let node = &cluster[0];
     let http = &cluster[0].http;
-    cli(node, "queue push q").await.ok();
+    cli(node, "task create --queue q").await.ok();
     for worker in ["busy", "drained", "registered", "silent"] {
         claim(http, worker, None, 0).await;
     }
@@ -157,7 +157,7 @@ async fn a_drain_of_a_node_covers_the_workers_of_its_host_and_a_vm_without_a_lea
     cluster.launch(launch.with("--host-report=on")).await;
     let node = &cluster[0];
     eventually("the report", async || status(&node.http, "ash").await, |it| it == "active").await;
-    for line in ["queue push q", "vm create a --cpus 1 --memory-mb 1", "vm run a --worker ash --lease 1s"] {
+    for line in ["task create --queue q", "vm create a --cpus 1 --memory-mb 1", "vm run a --worker ash --lease 1s"] {
         cli(node, line).await.ok();
     }
     node.http.shows("/v1/vms/a", |vm| vm["host"].is_null()).await;

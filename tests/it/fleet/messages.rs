@@ -158,7 +158,10 @@ async fn an_expired_message_is_hidden_and_then_removed() {
     cluster[0].cli(&["message", "send", "ash", "goes", "--ttl", "200ms"]).await.ok();
     eventually("the expiry", async || bodies(http, "ash").await, |bodies| *bodies == ["stays"]).await;
     eventually("the removal", async || stored(http, "ash").await, |stored| *stored == 1).await;
-    assert_eq!(cluster[0].cli(&["message", "watch", "ash", "--limit", "1", "--ack"]).await.ok().lines().count(), 1);
+    assert_eq!(
+        cluster[0].cli(&["message", "ls", "--watch", "ash", "--limit", "1", "--ack"]).await.ok().lines().count(),
+        1
+    );
     assert_eq!(bodies(http, "ash").await, [""; 0]);
     assert_eq!(http.cluster().await["collections"]["mailboxes"], Value::Null);
 }

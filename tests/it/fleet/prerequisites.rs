@@ -20,7 +20,7 @@ async fn a_task_waits_through_a_failure_and_a_cancellation_and_gets_the_results(
     cli(node, "task create c --queue q --after a,b").await.ok();
     create_after(http, "d", &["c"]).await.ok();
     assert!(claim(http, "c").await.refused(409, "wrong-state").contains("blocked by a (pending) and 1 more"));
-    cli(node, "queue claim q --worker w").await.failed(4);
+    cli(node, "task claim --queue q --worker w").await.failed(4);
 
     finish(http, "a", Some("no disk")).await;
     cli(node, "task cancel b").await.ok();
@@ -31,7 +31,7 @@ async fn a_task_waits_through_a_failure_and_a_cancellation_and_gets_the_results(
     assert_eq!(http.get("/v1/tasks/c").await.ok()["blocked_by"], reasons);
     let listed = cli(node, "task ls --state blocked").await;
     assert!(listed.ok().contains("blocked by a (failed)") && listed.ok().contains("blocked by c (stuck)"));
-    assert_eq!(cli(node, "queue show q").await.ok().trim(), "2 pending (2 blocked, 2 stuck)");
+    assert_eq!(cli(node, "queue ls q").await.ok().trim(), "2 pending (2 blocked, 2 stuck)");
     assert_eq!(cli(node, "queue work q --until-empty -- true").await.ok(), "");
 
     for id in ["a", "b"] {

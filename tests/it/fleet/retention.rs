@@ -128,9 +128,9 @@ async fn the_failed_tasks_of_a_queue_are_listed_and_retried_together() {
     }
     assert_eq!(cli(node, "task ls --queue q --state failed").await.rows().lines().count(), 268);
     assert!(http.get("/v1/queues/q").await.ok()["waiting_ms"].is_null());
-    assert_eq!(cli(node, "queue retry q").await.ok().trim(), "retried 268 failed tasks of queue q");
+    assert_eq!(cli(node, "task retry --queue q").await.ok().trim(), "retried 268 failed tasks of queue q");
     assert!(http.get("/v1/queues/q").await.ok()["waiting_ms"].is_u64());
-    cli(node, "queue retry typo").await.failed(4);
+    cli(node, "task retry --queue typo").await.failed(4);
     let queues = cli(node, "queue ls").await.rows();
     assert_eq!(queues, "other\t1 failed\t1d, failed 7d\nq\t1 done, 268 pending\t1d, failed 7d\n");
 }

@@ -93,12 +93,12 @@ async fn the_queue_in_the_body_must_match_the_path() {
 async fn the_command_line_works_through_a_queue() {
     let cluster = Cluster::voting(1).await;
     let node = &cluster[0];
-    let id = node.cli(&["queue", "push", "mail", "--payload", "{\"to\":\"ada\"}"]).await.ok().to_owned();
-    let claimed = node.cli(&["queue", "claim", "mail", "--worker", "ash"]).await.ok().to_owned();
+    let id = node.cli(&["task", "create", "--queue", "mail", "--payload", "{\"to\":\"ada\"}"]).await.ok().to_owned();
+    let claimed = node.cli(&["task", "claim", "--queue", "mail", "--worker", "ash"]).await.ok().to_owned();
     let columns: Vec<&str> = claimed.trim().split('\t').collect();
     assert_eq!((columns[0], columns[2]), (id.trim(), "{\"to\":\"ada\"}"));
-    node.cli(&["queue", "claim", "mail", "--worker", "oak"]).await.failed(4);
-    node.cli(&["task", "start", id.trim(), "--token", columns[1]]).await.ok();
+    node.cli(&["task", "claim", "--queue", "mail", "--worker", "oak"]).await.failed(4);
+    node.cli(&["task", "progress", id.trim(), "--token", columns[1]]).await.ok();
     assert!(node.cli(&["queue", "ls"]).await.rows().contains("mail\t1 running"));
     node.cli(&["task", "complete", id.trim(), "--token", "77"]).await.failed(5);
     node.cli(&["task", "complete", id.trim(), "--token", columns[1], "--result", "7"]).await.ok();

@@ -89,8 +89,8 @@ async fn the_command_line_runs_and_stops_a_vm() {
     );
     assert_eq!(at(&["vm", "ls"]).await.rows(), "7\tstopped\t-\t-\nweb\trunning\tash\t-\n");
     assert_eq!(at(&["vm", "stop", "web", "--worker", "ash", "--token", &token]).await.ok(), "VM web is free\n");
-    at(&["vm", "grow", "web", "root", "200"]).await.ok();
-    at(&["vm", "snapshot", "web", "s1"]).await.ok();
+    at(&["vm", "set", "web", "--disk", "root=200"]).await.ok();
+    at(&["vm", "set", "web", "--snapshot", "s1"]).await.ok();
     let shown = at(&["vm", "show", "web", "--json"]).await.json();
     assert_eq!((&shown["disks"], &shown["snapshots"]), (&json!({ "root": 200 }), &json!(["s1"])));
     at(&["vm", "create", "web", "--cpus", "1", "--memory-mb", "1"]).await.failed(5);

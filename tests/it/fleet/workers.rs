@@ -273,7 +273,7 @@ async fn the_command_line_manages_workers_and_agents() {
     at(&["worker", "assign", "--cpus", "2", "--labels", "zone=us"]).await.failed(4);
     at(&["worker", "drain", "w1"]).await.ok();
     assert!(at(&["worker", "assign", "--cpus", "1"]).await.rows().starts_with("w2\t2\t"));
-    at(&["worker", "undrain", "w1"]).await.ok();
+    at(&["worker", "drain", "--undo", "w1"]).await.ok();
     at(&["worker", "update", "w1", "--no-label", "zone", "--label", "rack=a"]).await.ok();
     let shown = at(&["worker", "show", "w1", "--json"]).await.json();
     assert_eq!((&shown["labels"], &shown["tasks_started"]), (&json!({ "rack": "a" }), &json!(2)));
@@ -304,7 +304,7 @@ async fn the_command_line_manages_workers_and_agents() {
     let all = at(&["message", "ls", "--task", "build/7", "--since", &place, "--json"]).await.json_lines();
     assert_eq!(all.last().unwrap()["body"], json!([1, 2]));
     assert_eq!(at(&["agent", "leave", "build/7", "bob"]).await.ok(), "bob has left build/7\n");
-    assert_eq!(at(&["agent", "heartbeat", "build/7", "ada"]).await.ok(), "ada is alive\n");
+    assert_eq!(at(&["agent", "set", "build/7", "ada"]).await.ok(), "ada is alive\n");
     assert_eq!(at(&["agent", "ls", "build/7"]).await.rows(), "ada\tyes\tlead\ttesting\nbob\tno\t-\tleft\n");
     at(&["agent", "leave", "build/7", "bob", "--forget"]).await.ok();
     at(&["agent", "show", "build/7", "bob"]).await.failed(4);

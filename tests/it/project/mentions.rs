@@ -22,9 +22,6 @@ fn problem(mut command: &Command, words: &str, may_be_group: bool) -> Option<&'s
             let takes_only_subcommands = command.has_subcommands() && command.get_positionals().next().is_none();
             return (is_name && takes_only_subcommands).then_some("does not exist");
         };
-        if subcommand.get_about().is_some_and(|about| about.to_string().starts_with("The former spelling")) {
-            return Some("is a former spelling");
-        }
         command = subcommand;
     }
     (command.is_subcommand_required_set() && !may_be_group).then_some("needs a subcommand")
@@ -36,7 +33,6 @@ fn each_command_in_a_message_or_a_page_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     assert_eq!(problem(&program, "config check", false), Some("does not exist"));
     assert_eq!(problem(&program, "members", false), Some("needs a subcommand"));
-    assert_eq!(problem(&program, "queue push", false), Some("is a former spelling"));
     let files = FOLDERS.iter().flat_map(|folder| below(&root.join(folder))).chain([root.join("README.md")]);
     let mut count = 0;
     let mut wrong = Vec::new();

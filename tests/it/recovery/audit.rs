@@ -97,7 +97,7 @@ async fn verifies(cluster: &Cluster) {
     assert!(imported.ok().contains("no errors found") && !imported.stdout.contains("Some("), "{imported:?}");
     let imported = run(&["timeline", "--node", cluster[0].id(), "--actor", "alice", "--api", second], COMMAND).await;
     assert!(imported.ok().contains("resolved"), "{imported:?}");
-    assert!(run(&["timeline", "tail", "--once", "--api", first], COMMAND).await.ok().contains("alice"));
+    assert!(run(&["timeline", "--newest", "--limit", "10", "--api", first], COMMAND).await.ok().contains("alice"));
     assert!(run(&["timeline", "patterns", "--api", first], COMMAND).await.ok().contains("machines/vm-1"));
 }
 

@@ -68,11 +68,11 @@ async fn a_new_voter_is_in_the_timeline() {
 }
 
 #[tokio::test]
-async fn the_old_spellings_print_the_same_sentences() {
+async fn a_new_schema_is_in_the_timeline() {
     let cluster = Cluster::start(1).await;
     cluster[0].http.ask("PUT", "/v1/schemas/apps", &[], json!({ "fields": {} })).await.ok();
-    for line in ["timeline", "history audit ls", "history audit tail --once", "timeline ls --kind policy_changed"] {
+    for line in ["timeline", "timeline --kind policy_changed"] {
         tells(&cluster[0], line, &["node-0 changed the schema of apps"]).await;
     }
-    run(&cluster[0], "history audit verify").await;
+    run(&cluster[0], "timeline verify").await;
 }

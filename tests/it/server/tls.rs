@@ -50,7 +50,7 @@ async fn printed_string(node: &Node) -> String {
 /// Saves the CA of `node` beside its data directory. Returns the path.
 async fn save_ca(node: &Node) -> String {
     let path = node.launch.data_dir.with_extension("pem");
-    fs::write(&path, node.cli(&["keys", "ca"]).await.ok()).unwrap();
+    fs::write(&path, node.cli(&["keys", "show", "--ca"]).await.ok()).unwrap();
     path.display().to_string()
 }
 
@@ -264,7 +264,7 @@ async fn a_node_reloads_the_certificate_of_its_operator() {
     let url = format!("https://localhost:{}", node.ready.api_port());
     let status = async |ca: &Path| cli(&["status", "--api", &url, "--ca-file", ca.to_str().unwrap()], &[]).await;
     assert_eq!(node.http.metric(EXPIRY).await, first);
-    assert!(node.cli(&["keys", "ca"]).await.failed(4).contains("tls_cert"));
+    assert!(node.cli(&["keys", "show", "--ca"]).await.failed(4).contains("tls_cert"));
     // The file in this variable replaces the CAs of the system.
     cli(&["status", "--api", &url], &[("SSL_CERT_FILE", old.to_str().unwrap())]).await.ok();
 

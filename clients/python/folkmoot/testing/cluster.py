@@ -121,7 +121,7 @@ class Cluster:
 
     def settle(self, within: float = 30) -> None:
         """Waits until all running nodes are equal, and have checked their rules. A cut or a pause is an error."""
-        self._process.command("settle", f"--within={_duration(within)}")
+        self._process.command("settle", f"--wait={_duration(within)}")
 
     def put_schema(self, collection: str, schema: Mapping[str, Any] | str | os.PathLike[str]) -> None:
         """Declares a schema, given as a dictionary or as the path of a file. Returns when all running nodes have it."""

@@ -75,7 +75,7 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     fs::write(dir.join("connect"), succeed(first, &["token", "create", "reader", "--role", "read"])).unwrap();
     fs::set_permissions(dir.join("connect"), std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     assert!(succeed(third, &["get", "apps/0", "--connect-file", "connect"]).contains("running"));
-    fs::write(dir.join("ca.pem"), succeed(first, &["keys", "ca"])).unwrap();
+    fs::write(dir.join("ca.pem"), succeed(first, &["keys", "show", "--ca"])).unwrap();
     let words = [PROGRAM, "get", "apps/0", "--api", &url, "--ca-file", "ca.pem"];
     let refused = on(third, dir, &words).output().unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();

@@ -109,7 +109,7 @@ async fn orders(fleet: &mut Fleet) {
     fleet.ask(0, "worker drain h1 --migrate --wait 1m").unwrap();
     assert_ne!(fleet.successor("a drain", old).await.host, 1);
     assert_eq!(fleet.word(Word::CleanShutdown), old.number);
-    fleet.ask(0, "worker undrain h1").unwrap();
+    fleet.ask(0, "worker drain --undo h1").unwrap();
 
     let old = fleet.settled().await;
     fleet.set(Word::IgnoresButton, 1);

@@ -53,18 +53,18 @@ async fn a_period_runs_again_only_on_request_and_only_if_it_is_not_done() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
     lock_run(node, "l --once 01", &["no-such-program"]).await.failed(127);
-    node.cli(&["lock", "runs", "l"]).await.failed(4);
+    node.cli(&["lock", "show", "--runs", "l"]).await.failed(4);
     assert_eq!(lock_run(node, "l --once 01", &["sh", "-c", "exit 3"]).await.code, Some(3));
     lock_run(node, "l --once 01 --again", &["no-such-program"]).await.failed(127);
     assert!(lock_run(node, "l --once 01", &["true"]).await.failed(3).contains("has failed with exit code 3"));
     assert_eq!(lock_run(node, "l --once 01 --again", &["printenv", "FOLKMOOT_PERIOD"]).await.ok(), "01\n");
     assert_eq!(lock_run(node, "l --once 01 --again --quiet", &["false"]).await.ok(), "");
-    assert!(node.cli(&["lock", "runs", "l"]).await.rows().starts_with("01\tdone\t0\t"));
+    assert!(node.cli(&["lock", "show", "--runs", "l"]).await.rows().starts_with("01\tdone\t0\t"));
 
     let mut holder = Background::start(node, cluster.dir(), "lock run l --once 02 --lease 3s", "echo > up; sleep 60");
     line_in(cluster.dir().join("up")).await;
     holder.signal(Signal::KILL);
-    let list = async || node.cli(&["lock", "runs", "l"]).await.rows();
+    let list = async || node.cli(&["lock", "show", "--runs", "l"]).await.rows();
     eventually("an unknown run", list, |list| list.contains("02\tunknown")).await;
     let next = lock_run(node, "l --once 03 --wait 10s", &["true"]).await;
     assert!(next.code == Some(0) && next.stderr.contains("for 02") && next.stderr.contains("unknown"), "{next:?}");
@@ -127,7 +127,7 @@ async fn a_command_outlives_its_lease_at_another_node_if_the_first_node_hangs() 
     line_in(dir.join("up")).await;
     cluster[0].freeze();
     lock_run(&cluster[2], "l --wait 2300ms", &["true"]).await.failed(121);
-    assert!(cluster[2].cli(&["lock", "runs", "l"]).await.rows().starts_with("01\trunning"));
+    assert!(cluster[2].cli(&["lock", "show", "--runs", "l"]).await.rows().starts_with("01\trunning"));
     std::fs::write(dir.join("gate"), "").unwrap();
     holder.ended().await.ok();
 }

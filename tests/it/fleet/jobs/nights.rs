@@ -1,6 +1,6 @@
 //! Three hosts start the same job each night, while processes are killed or paused and the network is cut.
 //!
-//! The job itself writes down each start and each end. The test compares these files with `folkmoot lock runs`.
+//! The job itself writes down each start and each end. The test compares these files with `folkmoot lock show --runs`.
 //! `FOLKMOOT_NIGHTS` sets the number of nights, and `FOLKMOOT_SEED` chooses the faults.
 
 use std::collections::BTreeMap;
@@ -131,7 +131,7 @@ async fn a_nightly_job_runs_exactly_once_or_the_night_is_reported() {
         assert!(starts <= 1, "night {night} started {starts} times");
         assert_eq!(starts, before, "only the late host started night {night}");
 
-        let list = cluster[late].cli(&["lock", "runs", "backup", "--json"]).await;
+        let list = cluster[late].cli(&["lock", "show", "--runs", "backup", "--json"]).await;
         let run: Value = serde_json::from_str(list.ok().lines().last().unwrap()).unwrap();
         let story = format!("night {night}: {starts} starts, {ends} ends, exit codes {codes:?}, {run}, {skipped:?}");
         let (is_true, code) = match run["state"].as_str().unwrap() {

@@ -244,7 +244,7 @@ impl Fleet {
 
     /// Starts `lock run` and `queue work`. Returns each with the file that its command has locked.
     async fn jobs(&self, host: usize, round: usize) -> Vec<(Reaped, PathBuf)> {
-        self.ask(host, &format!("queue push queue{round} --payload 1")).unwrap();
+        self.ask(host, &format!("task create --queue queue{round} --payload 1")).unwrap();
         let mut jobs = Vec::new();
         for (group, verb) in [("lock", "run"), ("queue", "work")] {
             let name = format!("{group}{round}");

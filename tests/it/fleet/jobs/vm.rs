@@ -29,7 +29,7 @@ impl Site {
 
     async fn manual(id: &'static str) -> Self {
         let site = Self::new(id).await;
-        site.cli("vm failover manual ID").await.ok();
+        site.cli("vm set --failover manual ID").await.ok();
         site
     }
 
@@ -326,7 +326,7 @@ async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained()
     text(&oak, "moves to idle").await;
     text(&oak, "is drained").await;
     assert!(!site.has_guest());
-    site.cli("worker undrain oak").await.ok();
+    site.cli("worker drain --undo oak").await.ok();
     site.line("oak.pids").await;
 }
 
@@ -385,20 +385,20 @@ async fn with_manual_failover_a_vm_outlives_the_quorum_and_only_a_person_moves_i
     let oak = site.supervisor("oak --standby", GUEST, "its failover is manual").await;
     [1, 2].into_iter().for_each(|voter| site.cluster[voter].kill());
     stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
-    site.cli("vm failover auto --all").await.failed(7);
+    site.cli("vm set --failover auto --all").await.failed(7);
     site.cluster.restart(1).await;
     site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["lease"] == "held").await;
 
     // A supervisor that cannot confirm the change keeps its VM.
     ash.signal(Signal::STOP);
-    assert!(site.cli("vm failover auto --all").await.ok().contains("when its supervisor has confirmed"));
+    assert!(site.cli("vm set --failover auto --all").await.ok().contains("when its supervisor has confirmed"));
     stays(Duration::from_secs(7), async || assert!(site.has_guest())).await;
     assert!(site.cli("vm run ID --worker elm").await.failed(6).contains("vm stop manual --worker ash --token 1"));
     ash.signal(Signal::CONT);
     site.cluster[0].http.shows("/v1/vms/manual", |vm| vm["failover"] == "auto").await;
     site.runs_on(&["ash"]).await;
 
-    site.cli("vm failover manual ID").await.ok();
+    site.cli("vm set --failover manual ID").await.ok();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(site.cli("vm stop ID --worker ash --token 1").await.failed(6).contains("try again"));
     // The host dies: nothing on it reports the stop.

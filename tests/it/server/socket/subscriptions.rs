@@ -36,7 +36,7 @@ async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() 
         http.delete(name).await.ok();
     }
     assert_eq!(peer.expect(&["leave eu-1"]).await["deleted"], true);
-    let shown = cluster[0].cli(&["members", "connections"]).await;
+    let shown = cluster[0].cli(&["members", "peers", "--clients"]).await;
     assert!(shown.ok().starts_with("connections: 1 of") && shown.ok().contains("subscriptions: 2 of"), "{shown:?}");
     assert_eq!(http.metric("folkmoot_ws_events_total").await, 7.0);
 
@@ -71,14 +71,9 @@ async fn a_star_selects_documents_or_gets_an_error() {
     peer.expect(&["leave 7/state"]).await;
     assert!(node.cli(&["watch", "job*", "--where", "true"]).await.failed(2).contains("one collection"));
 
-    assert!(node.cli(&["ls", "jobs", "--prefix", "*"]).await.ok().starts_with("*/state"));
-    for (command, code) in [
-        ("ls jobs --prefix 7*", 4),
-        ("timeline --prefix jobs/7*", 4),
-        ("token create a --role read --collections jobs/*/state", 2),
-    ] {
-        assert!(node.cli(&Vec::from_iter(command.split(' '))).await.failed(code).contains(" star "), "{command}");
-    }
+    assert!(node.cli(&["ls", "=jobs/*/state"]).await.ok().starts_with("*/state"));
+    let limited = node.cli(&["token", "create", "a", "--role", "read", "--collections", "jobs/*/state"]).await;
+    assert!(limited.failed(2).contains(" star "), "{limited:?}");
 }
 
 #[tokio::test]
@@ -284,7 +279,7 @@ async fn the_summary_names_each_worker_and_its_backlog() {
     shows(json!([["ash", 150], ["oak", 0]])).await;
     peers[1].event().await;
     shows(json!([["ash", 149], ["oak", 0]])).await;
-    let shown = cluster[0].cli(&["members", "connections"]).await;
+    let shown = cluster[0].cli(&["members", "peers", "--clients"]).await;
     assert!(shown.ok().lines().any(|line| line.starts_with("ash") && line.contains(" 149 ")), "{shown:?}");
     peers.pop();
     shows(json!([["oak", 0]])).await;
