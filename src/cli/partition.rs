@@ -196,7 +196,7 @@ fn describe(partition: &Partition) -> Block {
 }
 
 fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String {
-    let PartitionConflict { id, document, field, status, by, value, writes, why, .. } = conflict;
+    let PartitionConflict { id, document, field, status, value, writes, why, .. } = conflict;
     let field = field.as_ref().map(|field| format!(" {field}")).unwrap_or_default();
     let mut lines = vec![format!("{document}{field}: {}  [{id}]", status.replace('_', " "))];
     for write in writes {
@@ -206,8 +206,7 @@ fn conflict_lines(conflict: &PartitionConflict, partition: &Partition) -> String
         ));
     }
     lines.extend(value.iter().map(|value| format!("  result: {value}")));
-    // A node of version 0.4 gives no reason.
-    lines.extend(if why.is_empty() { by.as_ref().map(|by| format!("  by {by}")) } else { Some(format!("  {why}")) });
+    lines.push(format!("  {why}"));
     Vec::from_iter(lines.iter().map(|line| format!("  {}", word(line)))).join("\n")
 }
 

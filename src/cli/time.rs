@@ -8,10 +8,6 @@ use jiff::tz::{AmbiguousOffset, TimeZone};
 
 /// Parses a time, and returns it in a form that the API accepts.
 pub fn parse(text: &str) -> Result<String, String> {
-    // A node of 0.4 does not know the names of versions.
-    if let Some(time) = folkmoot_contract::Time::of_version_name(text) {
-        return Ok(time.to_string());
-    }
     if let Some(time) = age(text).or_else(|| epoch_ms(text)) {
         return Ok(time);
     }

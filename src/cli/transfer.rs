@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_client::{Body, Client, RequestOptions};
-use folkmoot_contract::{Document, Exported, Imported, KeptFields, RefusedDocument};
+use folkmoot_contract::{Exported, Imported, KeptFields, RefusedDocument};
 use folkmoot_core::document::json;
-use folkmoot_fleet::cache::is_copy;
-use folkmoot_node::data::export::{portable_collections, schemas_first};
+use folkmoot_node::data::export::portable_collections;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, many};
@@ -81,10 +80,6 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     match client.documents().export(&collections, |piece| printer.print_piece(piece)).await {
         Ok(()) => {}
         Err(ExportError::Output(error)) => return Err(error),
-        Err(ExportError::Node(error)) if error.status() == Some(404) => {
-            output.say("warning: this node is too old to export one state, so the export can have a part of a batch");
-            export_in_pages(&client, &collections, &mut printer).await?;
-        }
         Err(ExportError::Node(error)) => {
             if printer.documents > 0 {
                 output.say("the export is incomplete. Run it again, and if its reader is slow, write it to a file");
@@ -123,26 +118,6 @@ async fn collections_of(client: &Client, selections: &[Documents]) -> Result<Vec
         }
     }
     Ok(Vec::from_iter(collections))
-}
-
-/// Exports from a node of 0.4, which has only lists.
-async fn export_in_pages(client: &Client, named: &[String], printer: &mut ExportPrinter) -> Result<(), Error> {
-    let collections = match named {
-        [] => portable_collections(super::read::collections(client).await?.into_keys()),
-        named => named.to_vec(),
-    };
-    for collection in schemas_first(collections) {
-        let mut pages = client.documents().list(&collection, None);
-        while let Some(page) = pages.next(client, u64::MAX).await? {
-            for Document { id, fields, expired_fields, .. } in page {
-                let line = Exported { collection: collection.clone(), id, fields, expired_fields };
-                if !is_copy(&name(&line)) {
-                    printer.print_line(serde_json::to_string(&line).unwrap_or_default())?;
-                }
-            }
-        }
-    }
-    Ok(())
 }
 
 /// The reason why the download of an export has ended early.
@@ -457,6 +432,8 @@ fn name(document: &Exported) -> String {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_node::data::export::schemas_first;
+
     use super::*;
 
     #[test]

@@ -2,7 +2,7 @@
 //! [`folkmoot_handles`], which the node uses too.
 
 use std::collections::BTreeMap;
-use std::sync::{Once, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use folkmoot_contract::base::edit::Edit;
@@ -142,11 +142,7 @@ impl Remote {
         let session = self.session();
         if !indivisible.is_empty() {
             let body = Body::typed(&json!({ "fields": fields, "indivisible": indivisible }));
-            match session.patch(address, body, &options.with_upsert(true))?.await {
-                // A node of 0.4 knows no indivisible objects, and no member writes any while it is in the cluster.
-                Err(SessionError::Refused(problem)) if problem.status == 415 => warn_of_mixed_variants(),
-                written => return written,
-            }
+            return session.patch(address, body, &options.with_upsert(true))?.await;
         }
         session.put(address, fields, options)?.await
     }
@@ -163,11 +159,7 @@ impl Remote {
         let ops = json!(Body::ops_of(edits)?);
         if !indivisible.is_empty() {
             let body = Body::typed(&json!({ "ops": ops, "indivisible": indivisible }));
-            match session.patch(address, body, &options)?.receipt().await {
-                // The node runs 0.4, as in `put`.
-                Err(SessionError::Refused(problem)) if problem.status == 415 => warn_of_mixed_variants(),
-                written => return written,
-            }
+            return session.patch(address, body, &options)?.receipt().await;
         }
         session.patch(address, Body::operations(ops), &options)?.receipt().await
     }
@@ -323,17 +315,6 @@ impl Backend for Remote {
     ) -> Reply<'a, NextTask> {
         Box::pin(async move { Ok(self.leases().claim(queue, options, wait, caller).await?) })
     }
-}
-
-/// Call this if a node of 0.4 has refused a write with indivisible objects.
-pub(super) fn warn_of_mixed_variants() {
-    static WARNING: Once = Once::new();
-    WARNING.call_once(|| {
-        tracing::warn!(
-            "the node runs version 0.4, which cannot keep a nested struct or enum whole, so concurrent writes can mix \
-             two variants. Change each such field at one node only, until all members are upgraded"
-        );
-    });
 }
 
 fn write_options(durability: Durability) -> WriteOptions {

@@ -8,7 +8,6 @@ use reqwest::Method;
 use serde_json::{Map, Value, json};
 
 use super::address::{Address, path};
-use super::handles::warn_of_mixed_variants;
 use super::nodes::{Nodes, Request};
 use super::session::parse;
 use super::writes::UpdatePlace;
@@ -70,25 +69,13 @@ async fn write(
     indivisible: Indivisible,
     options: &WriteOptions,
 ) -> Result<Receipt, SessionError> {
-    let request = |body| Request {
-        method: Method::PATCH,
-        path: options.path(address),
-        body: Some(body),
-        options: options.request.clone(),
+    let body = if indivisible.is_empty() {
+        Body { media: MEDIA, ..Body::json_patch(Value::Array(steps)) }
+    } else {
+        Body::typed(&json!({ "steps": steps, "indivisible": indivisible }))
     };
-    let typed = (!indivisible.is_empty()).then(|| Body::typed(&json!({ "steps": steps, "indivisible": indivisible })));
-    let patch = Body::json_patch(Value::Array(steps));
-    let body = typed.unwrap_or_else(|| Body { media: MEDIA, ..patch.clone() });
-    match place.write(request(body)).await {
-        // A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
-        Err(SessionError::Refused(problem)) if problem.status == 415 => {
-            if !indivisible.is_empty() {
-                warn_of_mixed_variants();
-            }
-            place.write(request(patch)).await
-        }
-        written => written,
-    }
+    let path = options.path(address);
+    place.write(Request { method: Method::PATCH, path, body: Some(body), options: options.request.clone() }).await
 }
 
 /// The difference as the steps of a JSON Patch below `pointer`. Only objects are compared key by key.
@@ -118,15 +105,14 @@ mod tests {
     use crate::http::tests::serve;
 
     #[tokio::test]
-    async fn an_older_node_gets_the_changed_leaves_as_a_json_patch() {
+    async fn an_update_sends_only_the_changed_leaves() {
         let (sender, mut received) = mpsc::channel(2);
         let fields = json!({ "price": 20.0, "a/b": { "kept": [1], "~": 1 }, "gone": null });
         let document = json!({ "collection": "notes", "id": "a", "fields": fields, "siblings": {} }).to_string();
         let read = move || async move { ([("etag", "\"1\"")], document) };
         let refuse = move |headers: HeaderMap, body: String| async move {
-            let is_new = headers["content-type"] == MEDIA;
             sender.send((headers, body)).await.unwrap();
-            let status = if is_new { StatusCode::UNSUPPORTED_MEDIA_TYPE } else { StatusCode::UNPROCESSABLE_ENTITY };
+            let status = StatusCode::UNPROCESSABLE_ENTITY;
             (status, json!({ "type": "urn:folkmoot:problem:no", "title": "No", "status": status.as_u16() }).to_string())
         };
         let routes = Router::new().route("/v1/docs/notes/a", get(read).patch(refuse));
@@ -141,11 +127,9 @@ mod tests {
         assert!(matches!(&error, SessionError::Refused(problem) if problem.status == 422), "{error}");
 
         let steps = json!([{ "op": "remove", "path": "/gone" }, { "op": "add", "path": "/a~1b/~0", "value": 2 }]);
-        for media in [MEDIA, "application/json-patch+json"] {
-            let (headers, body) = received.try_recv().unwrap();
-            assert_eq!(headers["content-type"], media);
-            assert_eq!(headers["if-match"], "\"1\"");
-            assert_eq!(serde_json::from_str::<Value>(&body).unwrap(), steps);
-        }
+        let (headers, body) = received.try_recv().unwrap();
+        assert_eq!(headers["content-type"], MEDIA);
+        assert_eq!(headers["if-match"], "\"1\"");
+        assert_eq!(serde_json::from_str::<Value>(&body).unwrap(), steps);
     }
 }

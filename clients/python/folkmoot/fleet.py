@@ -214,13 +214,7 @@ class _VmLock(AsyncLock):
         if len(self._nodes.urls) > 1:
             return None
         timeout = min(self._nodes.timeout, DECISION_TIME)
-        try:
-            answer = await self._nodes.send(node, Request("GET", "/v1/own-worker"), timeout=timeout, is_urgent=True)
-        except Refused as error:
-            # Version 0.4 does not tell.
-            if error.status == 404:
-                return None
-            raise
+        answer = await self._nodes.send(node, Request("GET", "/v1/own-worker"), timeout=timeout, is_urgent=True)
         name: str | None = answer.body["worker"]
         return name
 
@@ -236,7 +230,7 @@ class _VmLock(AsyncLock):
 
 
 class _VmLease(Lease):
-    # A VM brings no writes, and a node of 0.4 would wait for a clock.
+    # A VM brings no writes that its next worker would have to wait for.
     clock = None
 
     async def renew(self) -> bool:

@@ -38,6 +38,6 @@ def advice(stderr: bytes) -> str:
     try:
         message = str(json.loads(text.rpartition("\n")[2])["message"])
     except (ValueError, LookupError, TypeError):
-        # A node ends its log with plain text, and so does each command of 0.4.
+        # A node ends its log with plain text.
         message = f"\n{text}".rpartition("\nfolkmoot: ")[2]
     return message.partition("\nUsage:")[0].strip()[-2_000:]

@@ -53,19 +53,11 @@ class Updater:
             await nodes.driver.wait(seconds=random.uniform(0, min(2**attempts, 200)) / 1000)
 
     async def _write(self, call: QueuedCall, steps: list[Object], etag: str) -> None:
-        async def send(media: str) -> None:
-            headers = {"content-type": f"application/{media}+json", "if-match": etag}
-            request = Request.of("PATCH", self.path, steps, {"durability": self.durability}, headers)
-            await self.writes.add(request, lambda it: it, self.priority)
-
+        headers = {"content-type": "application/vnd.folkmoot.update+json", "if-match": etag}
+        request = Request.of("PATCH", self.path, steps, {"durability": self.durability}, headers)
         call.is_writing = True
         try:
-            await send("vnd.folkmoot.update")
-        except Refused as error:
-            if error.status != 415:
-                raise
-            # A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
-            await send("json-patch")
+            await self.writes.add(request, lambda it: it, self.priority)
         finally:
             call.is_writing = False
 

@@ -118,19 +118,6 @@ def test_an_update_refuses_to_change_a_counter(client: Client) -> None:
     assert fields(client, "posts/a") == {"likes": 1, "text": "kept"}
 
 
-def test_a_node_of_0_4_gets_a_json_patch(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def older(nodes: Nodes, node: int, request: Request, *arguments: Any, **options: Any) -> Answer:
-        if request.headers.get("content-type") == UPDATE:
-            request = request.with_header("content-type", "application/unknown+json")
-        return await send(nodes, node, request, *arguments, **options)
-
-    send = Nodes.send
-    monkeypatch.setattr(Nodes, "send", older)
-    client.put("older/a", {"n": 1, "price": 20.0})
-    client.update("older/a", lambda it: it.update(n=2))
-    assert text(fields(client, "older/a")) == text({"n": 2, "price": 20.0})
-
-
 def test_writes_of_one_document_keep_their_order_around_updates(nodes: list[str]) -> None:
     async def scene(client: AsyncClient) -> None:
         def count(it: Any) -> None:

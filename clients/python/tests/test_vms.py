@@ -58,12 +58,9 @@ def test_a_client_of_several_nodes_takes_the_host_name(cluster: Cluster) -> None
     assert worker_of([cluster.nodes[0].api, "http://127.0.0.1:1"], "several") == "clone"
 
 
-def test_the_node_of_another_host_or_of_version_0_4_means_the_host_name(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    answer_first(monkeypatch, iter([Answer(Body(worker=None), {}), Refused(404, {})]))
+def test_the_node_of_another_host_means_the_host_name(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    answer_first(monkeypatch, iter([Answer(Body(worker=None), {})]))
     assert worker_of([cluster.nodes[0].api], "remote") == "clone"
-    assert worker_of([cluster.nodes[0].api], "old") == "clone"
 
 
 def test_the_client_waits_for_the_name_as_long_as_for_the_grant(

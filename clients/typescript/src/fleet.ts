@@ -1,7 +1,7 @@
 // Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
 
 import type { Client } from "./client.js";
-import { FolkmootError, Refused, TaskFailed } from "./errors.js";
+import { FolkmootError, TaskFailed } from "./errors.js";
 import { WRITES_MAY_BE_MISSING } from "./handover.js";
 import { Lease } from "./leases.js";
 import { type Kind, Lock } from "./locks.js";
@@ -208,13 +208,7 @@ async function nodeName(nodes: Nodes, stop: AbortSignal): Promise<string | null>
   if (nodes.urls.length > 1) return null;
   const call = request("GET", "/v1/own-worker");
   call.lane = "calls";
-  try {
-    return (await nodes.send(0, call, undefined, Math.min(nodes.timeoutMs, DECISION_MS), stop)).body.worker;
-  } catch (error) {
-    // Version 0.4 does not tell.
-    if (error instanceof Refused && error.status === 404) return null;
-    throw error;
-  }
+  return (await nodes.send(0, call, undefined, Math.min(nodes.timeoutMs, DECISION_MS), stop)).body.worker;
 }
 
 const VM: Kind = {

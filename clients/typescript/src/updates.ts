@@ -59,19 +59,10 @@ export class Updater<F extends object> {
 
   private async write(call: QueuedCall, steps: PatchStep[], etag: string): Promise<void> {
     const { durability, priority, signal } = this.options;
-    const send = (media: string) => {
-      const headers = { "content-type": `application/${media}+json`, "if-match": etag };
-      const patch = request("PATCH", this.path, { body: steps, params: { durability }, headers });
-      call.write = this.writes.addNow(patch, priority, signal);
-      return call.write.result;
-    };
-    try {
-      await send("vnd.folkmoot.update");
-    } catch (error) {
-      if (!(error instanceof Refused && error.status === 415)) throw error;
-      // A node of 0.4 takes the same steps as a plain JSON Patch, but does not protect counters.
-      await send("json-patch");
-    }
+    const headers = { "content-type": "application/vnd.folkmoot.update+json", "if-match": etag };
+    const patch = request("PATCH", this.path, { body: steps, params: { durability }, headers });
+    call.write = this.writes.addNow(patch, priority, signal);
+    await call.write.result;
   }
 }
 

@@ -29,13 +29,12 @@ after(async () => {
   rmSync(directory, { recursive: true });
 });
 
-/** Returns a client, and the patches that it has sent. With `isOld`, the node refuses updates, as 0.4 does. */
-function connect(t, { node = 0, isOld = false, ...options } = {}) {
+/** Returns a client, and the patches that it has sent. */
+function connect(t, { node = 0, ...options } = {}) {
   const patches = [];
   function noting(url, init) {
     const media = init.headers["content-type"];
     if (init.method === "PATCH") patches.push({ media, steps: JSON.parse(new TextDecoder().decode(init.body)) });
-    if (isOld && media === UPDATE) init.headers["content-type"] = "application/unknown+json";
     return fetch(url, init);
   }
   const client = new Client({ nodes: urls[node], ...options }, { fetch: noting, unsent: () => undefined });
@@ -115,13 +114,6 @@ test("an update refuses to change a counter", async (t) => {
   await client.incr("posts/a", "likes");
   await assert.rejects(client.update("posts/a", (it) => it.likes++), { code: "does-not-fit", message: /incr/ });
   assert.deepEqual(await client.update("posts/a", (it) => (it.text = "kept")), { likes: 1, text: "kept" });
-});
-
-test("a node of 0.4 gets a JSON Patch", async (t) => {
-  const [client] = connect(t, { isOld: true });
-  await putExactly("/v1/docs/older/a", { n: 1, price: "#20.0" });
-  await client.update("older/a", (it) => it.n++);
-  assert.deepEqual((await getExactly("older/a")).fields, { n: "#2", price: "#20.0" });
 });
 
 test("writes of one document keep their order around updates", async (t) => {

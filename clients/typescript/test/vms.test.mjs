@@ -32,9 +32,8 @@ test("the default worker is the node of this host", async () => {
   assert.deepEqual(await workersOf(() => named("ash"), { holder: "yew" }), ["yew"]);
 });
 
-test("the node of another host, a node of 0.4, and several nodes mean the host name", async () => {
+test("the node of another host, and several nodes mean the host name", async () => {
   assert.deepEqual(await workersOf(() => named(null)), [hostname()]);
-  assert.deepEqual(await workersOf(() => problem(404, "not-found")), [hostname()]);
   assert.deepEqual(await workersOf(() => named("ash"), {}, ["http://127.0.0.1:1", "http://127.0.0.1:2"]), [hostname()]);
 });
 

@@ -79,10 +79,9 @@ impl Hosts {
             ("resolver", conflict.resolver.clone()),
             ("policy", conflict.policy.clone()),
             ("advice", conflict.advice.as_ref().map(|it| format!("{} ({:.0} %)", it.strategy, it.confidence * 100.0))),
-            ("cause", conflict.cause.clone().filter(|_| conflict.why.is_empty())),
             ("base", conflict.siblings.first().and_then(|sibling| sibling.base.as_ref()).map(json)),
             ("readers see", conflict.value.as_ref().map(json)),
-            ("why", Some(conflict.why.clone()).filter(|why| !why.is_empty())),
+            ("why", Some(conflict.why.clone())),
         ];
         let facts = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
         let overruled = conflict.overruled.iter().map(|it| ("overruled", serde_json::json!(it).to_string()));
@@ -120,15 +119,6 @@ pub(super) fn result(conflict: &Conflict) -> String {
         Some(Value::Array(_)) => "both statements".to_owned(),
         Some(value) => brief(value.get("content").unwrap_or(value)),
     }
-}
-
-/// A node of version 0.4 gives no reason, but its resolver, its policy and the cause tell most of it.
-pub(super) fn why(conflict: &Conflict) -> String {
-    if !conflict.why.is_empty() {
-        return conflict.why.clone();
-    }
-    let parts = [&conflict.resolver, &conflict.policy, &conflict.cause];
-    Vec::from_iter(parts.into_iter().flatten().map(String::as_str)).join(", ")
 }
 
 fn next_step(conflict: &Conflict) -> String {

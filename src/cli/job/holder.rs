@@ -82,8 +82,6 @@ pub async fn own_name(nodes: &Failover, until: Deadline, output: Output) -> Resu
     loop {
         match nodes.within(until, |client: Client| async move { client.workers().own().await }).await {
             Ok(own) => return Ok(own.worker.unwrap_or_else(host_name)),
-            // Version 0.4 does not tell.
-            Err(error) if error.status() == Some(404) => return Ok(host_name()),
             Err(error) if !error.is_temporary() || until.has_passed() => return Err(error.into()),
             Err(error) if !has_waited => {
                 output.say(format!("waiting: {}", error.cause()));

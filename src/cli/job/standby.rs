@@ -73,18 +73,8 @@ impl Candidacy<'_> {
 
     /// Sends a heartbeat to one node.
     pub async fn beat(&self, client: Client, heartbeat: &VmHeartbeat) -> Result<SupervisedVm, folkmoot_client::Error> {
-        match client.vms().heartbeat(self.id, heartbeat).await {
-            Err(error) if may_be_unknown_field(&error) => {
-                client.vms().heartbeat(self.id, &VmHeartbeat { machine: None, paused: None, ..heartbeat.clone() }).await
-            }
-            answer => answer,
-        }
+        client.vms().heartbeat(self.id, heartbeat).await
     }
-}
-
-/// True for the answer of version 0.4 to a request with a field of this version.
-pub fn may_be_unknown_field(error: &folkmoot_client::Error) -> bool {
-    matches!(error.status(), Some(400 | 422))
 }
 
 /// All times are boot times.
@@ -165,12 +155,7 @@ impl<'a> Standby<'a> {
         let request = &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms: 0, supervisor: true, machine };
         let run = |client: Client| async move {
             let asked = boot_time();
-            let run = match client.vms().run(id, request).await {
-                Err(error) if may_be_unknown_field(&error) => {
-                    client.vms().run(id, &VmRunRequest { machine: None, ..request.clone() }).await?
-                }
-                answer => answer?,
-            };
+            let run = client.vms().run(id, request).await?;
             Ok(Holding::new(nodes, Leased::Vm, id, run.token, asked, lease).following(run.failover))
         };
         Ok(nodes.within(until, run).await?)
@@ -256,7 +241,7 @@ impl<'a> Standby<'a> {
             let is_early = migration.to != worker && free_for < lease.max(TARGET_TIME_MIN);
             return is_early.then(|| format!("VM {id} moves to {}", migration.to));
         }
-        // Without an answer, as from version 0.4, the fastest standby wins.
+        // Without an answer, the fastest standby wins.
         let listed = nodes.within(until, |client: Client| async move { client.vms().standbys(id).await }).await;
         let standbys = listed.ok()?.standbys;
         let own_mb = standbys.iter().find(|standby| standby.worker == worker)?.room_mb;

@@ -33,7 +33,7 @@ use tokio::time::sleep;
 use super::holder::{Job, JobOutcome, Progress, REPORT_TIME, RunningJob, cannot_start, check_lease, own_name};
 use super::lock::{NOT_STARTED, STOPPED, UNKNOWN, exit_with};
 use super::reload::{self, Files, HandedRun, Handover};
-use super::standby::{Candidacy, LOOK, Standby, marks, may_be_unknown_field};
+use super::standby::{Candidacy, LOOK, Standby, marks};
 use crate::systemd::feed_watchdog;
 
 /// After its VM has ended, a standby pauses, so that the other standbys come first.
@@ -464,15 +464,7 @@ impl Supervisor<'_> {
     async fn report(&self, token: u64, crash: Option<String>, signals: &mut Relay) {
         let Candidacy { nodes, id, worker, .. } = self.candidacy();
         let request = &VmStopRequest { worker: worker.to_owned(), token, supervisor: true, crash };
-        let stop = |client: Client| async move {
-            match client.vms().stop(id, request).await {
-                // Version 0.4 counts no crashes, and refuses the field.
-                Err(error) if request.crash.is_some() && may_be_unknown_field(&error) => {
-                    client.vms().stop(id, &VmStopRequest { crash: None, ..request.clone() }).await
-                }
-                answer => answer,
-            }
-        };
+        let stop = |client: Client| async move { client.vms().stop(id, request).await };
         let end = if self.is_leaving.get() { Duration::ZERO } else { boot_time() + REPORT_TIME };
         let answer = tokio::select! {
             answer = nodes.until(end, DECISION_TIME, stop) => answer,
@@ -491,7 +483,7 @@ impl Supervisor<'_> {
         let Candidacy { nodes, id, worker, .. } = candidacy;
         let heartbeat = &candidacy.heartbeat(Some(Stray::Detached));
         let block = |client: Client| async move {
-            // Version 0.4 refuses the heartbeat, but obeys the order.
+            // Only the order keeps the standbys away, so a failed heartbeat must not hold it back.
             let _ = client.vms().heartbeat(id, heartbeat).await;
             client.vms().keep_stopped(id).await
         };

@@ -447,31 +447,6 @@ async fn concurrent_edits_keep_an_enum_whole_and_merge_a_map() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_cannot_keep_objects_whole_still_gets_the_edits() {
-    use axum::http::{HeaderMap, StatusCode};
-    use axum::routing::{get, patch};
-
-    let (sender, mut received) = tokio::sync::mpsc::channel(1);
-    let answer_as_version_0_4 = move |headers: HeaderMap, body: String| async move {
-        if headers["content-type"] == "application/vnd.folkmoot.typed+json" {
-            let problem = json!({ "type": "urn:folkmoot:problem:no", "title": "No", "status": 415 });
-            return (StatusCode::UNSUPPORTED_MEDIA_TYPE, problem.to_string());
-        }
-        sender.send(body).await.unwrap();
-        (StatusCode::OK, json!({ "dot": null, "clock": "", "durability": "local" }).to_string())
-    };
-    let routes = axum::Router::new()
-        .route("/v1/docs/jobs/j", patch(answer_as_version_0_4))
-        .route("/v1/ticket", get(async || r#"{"ticket":"t"}"#));
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let jobs = Client::new(&listener.local_addr().unwrap().to_string()).unwrap().collection::<Job>("jobs").unwrap();
-    tokio::spawn(async { axum::serve(listener, routes).await });
-    jobs.edit("j", vec![Edit::set("phase", Phase::Done { code: 1 })]).await.unwrap();
-    let ops: Value = serde_json::from_str(&received.try_recv().unwrap()).unwrap();
-    assert_eq!(ops, json!([{ "field": "phase", "set": { "Done": { "code": 1 } } }]));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn more_replicas_than_members_are_refused_in_both_ways() {
     let cluster = TestCluster::start(2).await.unwrap();
     let node = &cluster.nodes()[0];
