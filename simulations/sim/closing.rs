@@ -6,9 +6,9 @@ use std::time::Duration;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_core::engine::{Input, Limits};
+use folkmoot_core::engine::{Input, Limits, Replica};
 use folkmoot_fleet::members::{EvictError, evict};
-use folkmoot_fleet::tasks::Task;
+use folkmoot_fleet::tasks::{Task, TaskState};
 use folkmoot_fleet::{Host, workers};
 
 use super::driver::Driver;
@@ -120,10 +120,9 @@ impl Simulation {
         let Some(home) = self.driver.world.home_with_quorum() else { return };
         delete_data(&mut self.driver, home);
         self.remove_lost_hosts(home);
-        for _ in 0..2 {
-            self.run_until(self.driver.world.now_us + STEP_US);
-            skip_time(&mut self.driver, HALF_YEAR_US);
-        }
+        self.pass_half_a_year();
+        self.dismiss_failed_tasks(home);
+        self.pass_half_a_year();
         self.set_clocks_back_again();
         let check = |driver: &mut Driver, counts_registers: bool| {
             let world = &driver.world;
@@ -163,6 +162,32 @@ impl Simulation {
         }
         self.driver.world.record_verdict(host, verdict);
         self.driver.world.stayers().into_iter().for_each(|host| check_watched(&mut self.driver.world, host, true));
+    }
+
+    fn pass_half_a_year(&mut self) {
+        self.run_until(self.driver.world.now_us + STEP_US);
+        skip_time(&mut self.driver, HALF_YEAR_US);
+    }
+
+    /// The retention notes the failed tasks that it deletes in the documents of their queues, where they wait for an
+    /// operator. If a task stays instead, the check for leftovers reports it.
+    fn dismiss_failed_tasks(&mut self, home: usize) {
+        let is_failed = |replica: &Replica, name: &str| {
+            replica.view(name).is_some_and(|view| Task::of(name, &view.fields, Vec::new()).state == TaskState::Failed)
+        };
+        let has_failed = |it: &Replica| it.state().visible("tasks/", None).any(|(name, _)| is_failed(it, name));
+        let deadline_us = self.driver.world.now_us + CLEAN_US;
+        while self.driver.world.staying_replicas().any(has_failed)
+            && self.driver.world.finding.is_none()
+            && self.driver.world.now_us < deadline_us
+        {
+            self.run_until(self.driver.world.now_us + STEP_US);
+        }
+        let Some(replica) = self.driver.world.hosts[home].replica() else { return };
+        let queues = replica.state().visible("queues/", None);
+        let deletions =
+            Vec::from_iter(queues.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))));
+        deletions.chunks(32).for_each(|deletions| self.driver.write(home, deletions));
     }
 
     /// The skipped time has let each clock that was set back pass its own last timestamp, which ends much of the harm.

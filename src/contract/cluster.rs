@@ -365,8 +365,8 @@ pub struct ResendReport {
     pub changes: Vec<DocumentDiff>,
     /// The documents in which the writes meet concurrent values or a deletion.
     pub conflicts: Vec<String>,
-    /// The counters whose unsent increments cannot be told from the sent ones, as `collection/id field`. The cluster has
-    /// compacted or removed them, and its history no longer has their earlier state.
+    /// The counters whose unsent increments cannot be told from the sent ones, as `collection/id field`. The cluster
+    /// has compacted or removed them, and its history no longer has their earlier state.
     pub uncertain: Vec<String>,
 }
 

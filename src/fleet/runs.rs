@@ -49,8 +49,8 @@ pub struct RunHistory {
     pub every_ms: Option<u64>,
 }
 
-/// Bounds for the periods that a full record has dropped. Each form has its own bound, so that a dropped `manual-7` does
-/// not make all dates count as dropped.
+/// Bounds for the periods that a full record has dropped. Each form has its own bound, so that a dropped `manual-7`
+/// does not make all dates count as dropped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedPeriods {
     /// The highest period of each form, sorted.

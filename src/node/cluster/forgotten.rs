@@ -87,8 +87,8 @@ fn set_aside(dir: &Path, node: NodeId) -> io::Result<()> {
     }
     if aside("store").exists() {
         tracing::warn!(
-            "the cluster has forgotten the node {node}, so this host joins as a new member. Writes that it had not sent \
-             are only in {}. To bring them back, run `folkmoot members resend`",
+            "the cluster has forgotten the node {node}, so this host joins as a new member. Writes that it had not \
+             sent are only in {}. To bring them back, run `folkmoot members resend`",
             aside("store").display()
         );
     }

@@ -1,5 +1,5 @@
-//! Deals with the writes that this host had not sent when the cluster [forgot](super::forgotten) it. It raises the alert
-//! `writes_unsent` while an old store has such writes, and brings them back or discards them when somebody asks.
+//! Deals with the writes that this host had not sent when the cluster [forgot](super::forgotten) it. It raises the
+//! alert `writes_unsent` while an old store has such writes, and brings them back or discards them when somebody asks.
 //!
 //! They never come back by themselves, because they can be weeks old and overrule what others have written since. The
 //! engine [joins](UnsentWrites) them like a catch-up. This file reads the store, looks up in the history what the

@@ -33,7 +33,8 @@ use crate::data::snapshot::Snapshot;
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
 
-/// The number of tasks that one call retries or discards. It takes 8 rounds of decisions, so a few seconds on slow links.
+/// The number of tasks that one call retries or discards. It takes 8 rounds of decisions, so a few seconds on slow
+/// links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 
 /// A handle to the tasks of the cluster. It creates and lists them, and lets workers claim and finish them.

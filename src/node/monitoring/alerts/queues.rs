@@ -91,9 +91,9 @@ impl QueueFailures {
             parts.push(format!("{}, such as {id}", failed_tasks(*count as u64)));
             total += *count as u64;
             advice = format!(
-                "See the errors with `folkmoot task ls --queue {name} --state failed`, and remove their cause. Then run \
-                 `folkmoot task retry --queue {name}`, or give the tasks up with `folkmoot task discard --queue {name} \
-                 --force`"
+                "See the errors with `folkmoot task ls --queue {name} --state failed`, and remove their cause. Then \
+                 run `folkmoot task retry --queue {name}`, or give the tasks up with `folkmoot task discard --queue \
+                 {name} --force`"
             );
         }
         if let Some(DeletedFailures { count, last }) = &self.deleted {
