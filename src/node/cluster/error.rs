@@ -58,6 +58,12 @@ pub enum ClusterError {
          the node keeps running: try again when it can reach such a member, or evict the members that are gone"
     )]
     Unconfirmed,
+    /// This host has the only copy of writes from before the cluster forgot it. The node is still a member.
+    #[error(
+        "{0}. Send them with `folkmoot members resend`, or give them up with `folkmoot members resend --discard`; this \
+         node is still a member"
+    )]
+    Unsent(String),
     /// A majority still answers.
     #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
     MajorityNotLost {

@@ -39,6 +39,7 @@ impl MembershipHandle {
             return Err(if has_begun { ClusterError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }
         if !has_begun {
+            self.check_nothing_unsent().await?;
             check_handover(&self.node.inner.replica.read())?;
         }
         // Do not announce this node again: that would cancel the departure.

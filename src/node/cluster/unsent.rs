@@ -23,6 +23,7 @@ use folkmoot_fleet::leases::HostRenewer;
 use folkmoot_fleet::write::WriteError;
 use parking_lot::Mutex;
 
+use super::error::ClusterError;
 use super::forgotten::{delete_old_store, old_stores};
 use super::handle::MembershipHandle;
 use super::lock::{RawLock, WAIT_MAX, spawn_renewal};
@@ -30,7 +31,7 @@ use crate::data::DataNode;
 use crate::data::past::{PastError, resolve_copy};
 use crate::data::write::wait_clock_durable;
 use crate::runtime::replica_lock::block_in_place;
-use crate::store::StoreCopy;
+use crate::store::{Cipher, LogDir, StoreCopy};
 
 /// Hosts that were cut off together have each other's increments. Without this lock, each could add them.
 const LOCK: &str = "folkmoot-resend";
@@ -125,6 +126,18 @@ impl MembershipHandle {
         findings.iter().map(condition).collect()
     }
 
+    /// Fails if an old store may have unsent writes, because a host that has left may lose its disk.
+    pub(super) async fn check_nothing_unsent(&self) -> Result<(), ClusterError> {
+        let _busy = self.state.old_stores.busy.lock().await;
+        let stores = stores_of(&self.node).map_err(|error| ClusterError::Storage { detail: error.to_string() })?;
+        for store in stores {
+            if let Some(finding) = examine(&self.node, &store).await {
+                return Err(ClusterError::Unsent(finding.text));
+            }
+        }
+        Ok(())
+    }
+
     /// See [`Cluster::resend`](crate::Cluster::resend).
     pub async fn resend(&self, request: ResendRequest) -> Result<ResendReport, Error> {
         let members = self.clone();
@@ -195,6 +208,10 @@ async fn resend_store(
         )));
     }
     block_in_place(|| join(node, writes))?;
+    // A join brings no past ops. The old log still has them, and without them every history would have a gap, across
+    // which no restore goes.
+    let log = LogDir::of(store, cipher_of(node).as_ref());
+    block_in_place(|| node.inner.io.history.recover_from_log(&log));
     // This host is probably ephemeral, so its own disk is not enough.
     let (clock, copies) = node.read_replica(|it| (it.state().clock().clone(), it.membership().copies_max()));
     let durability = if copies > 1 { Durability::Replicas(2) } else { Durability::Local };
@@ -206,7 +223,7 @@ async fn resend_store(
 
 /// Reads a copy of the store, and compares it with the present state.
 async fn find_unsent(node: &DataNode, store: &Path) -> Result<UnsentWrites, Error> {
-    let cipher = node.state.dir.upgrade().and_then(|dir| dir.cipher().cloned());
+    let cipher = cipher_of(node);
     let node = node.clone();
     let store = store.to_owned();
     let find = move || {
@@ -301,6 +318,10 @@ fn has_writes_of_users(UnsentDocument { name, live, joined, .. }: &UnsentDocumen
         Vec::from_iter(cells.flat_map(|cell| cell.live_entries()).map(|entry| entry.dot))
     };
     !BOOKKEEPING.contains(&collection_of(name)) && values(live) != values(joined)
+}
+
+fn cipher_of(node: &DataNode) -> Option<Cipher> {
+    node.state.dir.upgrade()?.cipher().cloned()
 }
 
 fn stores_of(node: &DataNode) -> Result<Vec<PathBuf>, Error> {

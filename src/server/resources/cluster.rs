@@ -71,7 +71,7 @@ pub(crate) fn operations(api: &mut Operations) {
              disk. A voter first hands its vote over. The node stops only after another member has saved all \
              its writes. The last member stops at once.",
         )
-        .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
+        .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::WrongState, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
         .for_admins()
         .without_data()
@@ -159,7 +159,7 @@ impl From<ClusterError> for Problem {
             | ClusterError::StillNeeded
             | ClusterError::CutOff
             | ClusterError::Unconfirmed => Self::new(Kind::NoQuorum, said),
-            ClusterError::NoData => Self::new(Kind::WrongState, said),
+            ClusterError::NoData | ClusterError::Unsent(_) => Self::new(Kind::WrongState, said),
             ClusterError::Keys(error) => error.into(),
             ClusterError::Decide(error) => error.into(),
             ClusterError::Write(error) => error.into(),

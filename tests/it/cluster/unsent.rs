@@ -103,6 +103,7 @@ async fn one_command_merges_the_unsent_writes_as_after_a_partition() {
     cluster[1].restart().await;
     let (voter, host) = (&cluster[0], &cluster[1]);
     let alert = the_alert(host).await;
+    assert!(cli(host, "members leave --yes").await.failed(5).contains("members resend"));
     let before = documents(&host.http).await;
     let plan = cli(host, "members resend --dry-run").await.ok().to_owned();
     assert!(plan.contains("notes/new\tcreated") && plan.contains("n: 1005 -> 1105"), "{plan}");
@@ -119,6 +120,9 @@ async fn one_command_merges_the_unsent_writes_as_after_a_partition() {
     });
     assert_eq!(documents(&voter.http).await, merged, "the voter has the writes when the command ends");
     assert!(cli(voter, "conflicts ls").await.ok().contains("notes/both"));
+    let history = async || voter.http.get("/v1/history/notes/dropped").await.ok();
+    let is_whole = |history: &Value| history["coverage"]["complete"] == true && history.to_string().contains("deleted");
+    eventually("the history of the unsent writes", history, is_whole).await;
     no_alert(host).await;
     assert!(cli(host, advice).await.ok().contains("no unsent writes"));
     // The voter folds again, because it has got new ops of a forgotten writer.
