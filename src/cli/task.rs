@@ -459,7 +459,7 @@ async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> R
 async fn discard_failed(queues: QueueClient<'_>, queue: &str, force: bool, output: Output) -> Result<(), Error> {
     let failed = queues.get(queue).await?.tasks.get(&TaskState::Failed).copied().unwrap_or_default();
     if failed > 1 && !force {
-        let plan = format!("this would delete {failed} failed tasks");
+        let plan = format!("this would delete {failed} failed tasks. Tasks that wait for one of them stay blocked");
         crate::deletion::confirm(&plan, "To delete them, add --force", output)?;
     }
     let mut total = queues.discard_failed(queue, None).await?;

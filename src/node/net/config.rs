@@ -170,7 +170,10 @@ pub enum Error {
         address: String,
     },
     /// A port cannot be opened.
-    #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]
+    #[error(
+        "cannot listen on {address}: {reason}. Check that the port is free and that this host has the address, or \
+         choose another one with --listen"
+    )]
     Listen {
         /// The address in the settings.
         address: String,
