@@ -184,7 +184,7 @@ fn numbers_rise_after_the_counter_falls_or_is_forged() {
     let ahead = net.now.wall_ms + 3_600_000;
     for counter in [count(ahead), Write::Delete, count(position::NUMBER_MAX - 1), count(1)] {
         net.write(0, "mailboxes/order", counter);
-        send(&mut net, 0, draft("ada", "bob", "new"));
+        send(&mut net, 0, draft("ada", "all", "new"));
         let page = read(&net, 0, &bob, &position);
         assert_eq!(bodies(&page), ["new"]);
         position = page.next().to_string().parse().unwrap();

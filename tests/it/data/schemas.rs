@@ -8,7 +8,8 @@ use crate::harness::{Cluster, Ended, Events, LIMIT, Node, eventually, run_with_i
 
 /// Runs `folkmoot schema VERB COLLECTION -`.
 async fn schema(node: &Node, verb: &str, collection: &str, text: &str) -> Ended {
-    run_with_input(&["schema", verb, collection, "-"], &[("FOLKMOOT_API", &node.http.base)], text, LIMIT).await
+    let words = Vec::from_iter(["schema"].into_iter().chain(verb.split(' ')).chain([collection, "-"]));
+    run_with_input(&words, &[("FOLKMOOT_API", &node.http.base)], text, LIMIT).await
 }
 
 const JOBS: &str = r#"
@@ -31,10 +32,10 @@ async fn a_check_covers_new_rules_across_documents_and_its_advice_works() {
         cluster[0].http.put(name, json!({ "ip": 1 })).await.ok();
     }
     let text = json!({ "rules": [{ "name": "ip", "exclusive": "ip" }] }).to_string();
-    let checked = schema(&cluster[0], "check", "hosts", &text).await;
+    let checked = schema(&cluster[0], "put --dry-run", "hosts", &text).await;
     assert!(checked.failed(1).contains("2 of 2 documents would break a rule: hosts/a breaks `ip`"), "{checked:?}");
     schema(&cluster[0], "put", "hosts", &text).await.ok();
-    let checked = schema(&cluster[0], "check", "hosts", &text).await;
+    let checked = schema(&cluster[0], "put --dry-run", "hosts", &text).await;
     assert!(checked.stderr.contains("the rule `ip` spans documents, and is active already"), "{checked:?}");
     let listed = async || cluster[0].cli(&["conflicts", "ls"]).await.stdout;
     crate::harness::eventually("the conflict", listed, |listed| listed.contains("hosts/a")).await;
@@ -51,7 +52,7 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
     {
         node.http.put(&format!("jobs/{id}"), fields).await.ok();
     }
-    let checked = schema(node, "check", "jobs", JOBS).await;
+    let checked = schema(node, "put --dry-run", "jobs", JOBS).await;
     assert!(checked.failed(1).contains("do not fit: 2 of 3"), "{checked:?}");
     assert!(checked.stderr.contains("no document has the indexed field `owner`"), "{checked:?}");
     assert!(
@@ -83,7 +84,7 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
         ("workers", json!({ "a": timed }), "the built-in commands need"),
     ] {
         let text = json!({ "ttl_delete": true, "fields": fields });
-        assert!(schema(node, "check", collection, &text.to_string()).await.failed(2).contains(cause));
+        assert!(schema(node, "put --dry-run", collection, &text.to_string()).await.failed(2).contains(cause));
         let refused = node.http.ask("PUT", &format!("/v1/schemas/{collection}"), &[], text).await;
         assert!(refused.refused(422, "bad-schema").contains(cause));
     }

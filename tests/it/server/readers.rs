@@ -9,7 +9,7 @@ const DENIED: i32 = 6;
 const OF_THE_CLUSTER: [&str; 11] = [
     "status",
     "alerts",
-    "voters",
+    "members ls --voters",
     "members ls",
     "members peers",
     "members replica ls",
