@@ -148,8 +148,9 @@ impl RunHistory {
     /// The period of the last run that has the same form as `period`, if it sorts after `period`. Names that fall in
     /// this way are refused once the record is full.
     pub fn earlier_higher_period(&self, period: &str) -> Option<&str> {
-        let periods = self.in_order().into_iter().map(|run| run.period.as_str());
-        periods.filter(|other| *other != period && have_same_form(other, period)).last().filter(|last| *last > period)
+        let mut periods = self.in_order().into_iter().map(|run| run.period.as_str());
+        let last = periods.rfind(|other| *other != period && have_same_form(other, period))?;
+        (last > period).then_some(last)
     }
 
     /// Records the start of a run. With `again`, it may replace any run that is not done. Returns the replaced run.
