@@ -162,9 +162,12 @@ impl Keys {
     async fn rotate_under_lock(&self, kind: Rotate) -> Result<Rotation, KeysError> {
         let members = self.members(kind);
         let mut unreachable = self.node.read_replica(|replica| replica.membership().unreachable().to_vec());
-        // The key can take a detour to a member that only this node cannot reach.
-        let reached = self.reached(&unreachable);
-        unreachable.retain(|node| !reached.contains(node));
+        // The key can take a detour to a member that only this node cannot reach. An eviction does not count on that,
+        // because it often follows a failure so closely that the reports of the voters are out of date.
+        if kind.excluded().is_none() {
+            let reached = self.reached(&unreachable);
+            unreachable.retain(|node| !reached.contains(node));
+        }
         self.check_may_miss(kind, &unreachable)?;
         let (mut id, mut lacking) = self.offer(kind, &members).await?;
         self.check_may_miss(kind, &lacking)?;
