@@ -303,7 +303,7 @@ impl Fleet {
             fleet.nodes.push(launch.joining(&join).with("--host-report=on").start().await);
         }
         until("three voters", RECOVERY, async || {
-            let view = fleet.ask(0, "voters")?;
+            let view = fleet.ask(0, "members ls --voters")?;
             ensure(view["changing"] == false && view["voters"][HOSTS - 1].is_string(), view)
         })
         .await;

@@ -151,7 +151,7 @@ impl Fleet {
             fleet.nodes.push(launch.joining(&join).with("--host-report=on").start().await);
         }
         until("three voters", RECOVERY, async || {
-            let view = fleet.ask(0, "voters")?;
+            let view = fleet.ask(0, "members ls --voters")?;
             (view["changing"] == false && view["voters"][HOSTS - 1].is_string()).then_some(()).ok_or(view.to_string())
         })
         .await;
