@@ -167,10 +167,15 @@ async def offline(cluster: Cluster, client: Driver) -> None:
     # A caller that blocks waits for room.
     if client.name != "blocking":
         expect((await client.result(large.pop())).get("error"), "queue-full", f"{client.name}: a write without room")
-    closed = await client.fails("unavailable", "close")
-    assert "not sent, 0 with an unknown outcome" in closed["detail"], f"{client.name}: {closed}"
-    for write in large[1:]:
-        expect((await client.result(write)).get("error"), "unavailable", f"{client.name}: an unsent write")
+    closed = await client.result(client.send("close"))
+    # The client may be trying to send the first write when it gives up. `close` must count each as its caller sees it.
+    first, *others = [(await client.result(write)).get("error") for write in large]
+    assert first in ("unavailable", "outcome-unknown"), f"{client.name}: the first write ended with {first}"
+    expect(others, ["unavailable"] * len(others), f"{client.name}: the unsent writes")
+    expect(closed.get("error"), first, f"{client.name}: the error in {closed}")
+    unknown = int(first == "outcome-unknown")
+    counts = f"{len(large) - unknown} not sent, {unknown} with an unknown outcome"
+    assert counts in closed["detail"], f"{client.name}: {closed}"
 
     await client.open(queue_max=3)
     sent = [client.send("put", name=f"{collection}/a", fields={"version": n}) for n in (1, 2, 3)]
