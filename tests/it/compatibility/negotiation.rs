@@ -63,6 +63,7 @@ async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
 
 /// Version 0.4 has the same code for offers, so the transport says what such a node would say.
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn an_open_gate_refuses_version_0_4_and_both_ends_say_which_host_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let seeds = vec![cluster[0].address().to_owned()];
@@ -78,6 +79,7 @@ async fn an_open_gate_refuses_version_0_4_and_both_ends_say_which_host_to_upgrad
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn a_new_node_that_shares_no_version_with_its_cluster_ends_with_the_reason() {
     let cluster = Cluster::empty().await;
     let (future, _events) = transport([1; 32], FUTURE, Vec::new()).await;
@@ -87,6 +89,7 @@ async fn a_new_node_that_shares_no_version_with_its_cluster_ends_with_the_reason
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn a_member_with_an_unknown_version_is_reported_until_it_returns_with_a_known_one() {
     let mut cluster = Cluster::start(2).await;
     cluster[0].stop().await;

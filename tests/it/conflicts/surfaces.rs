@@ -265,6 +265,7 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn an_oversized_request_still_gets_its_error_response() {
     let cluster = Cluster::start(1).await;
     let address = cluster[0].ready.api.trim_start_matches("http://").to_owned();

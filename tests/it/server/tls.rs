@@ -249,6 +249,7 @@ pub fn write_certificate(chain: &Path, key: &Path, year: i32) -> f64 {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn a_node_reloads_the_certificate_of_its_operator() {
     let cluster = Cluster::empty().await;
     let launch = cluster.next("memory");

@@ -92,6 +92,7 @@ async fn a_browser_connects_with_its_cookie_but_not_from_a_foreign_page() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn it_works_over_tls_and_the_unix_socket_and_ends_cleanly() {
     let mut cluster = Cluster::start(1).await;
     let http = cluster[0].http.clone();

@@ -170,6 +170,7 @@ async fn a_wrong_subscription_gets_an_error_and_the_connection_stays() {
 }
 
 #[tokio::test]
+#[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
 async fn a_watch_keeps_its_connection_while_its_caller_is_busy() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
