@@ -28,7 +28,7 @@ _current = ContextVar["QueuedCall | None"]("folkmoot_call", default=None)
 
 
 class QueuedCall:
-    """An update, or a write that waits behind one. `size` is the size of the body that it keeps in memory."""
+    """An update, or a write that waits behind one or for room. `size` is the size of the body that it keeps in memory."""
 
     def __init__(self, documents: set[str], size: int = 0, is_update: bool = False) -> None:
         self.documents = documents
@@ -102,10 +102,12 @@ class DocumentQueues:
         with self._nodes.driver.until(seconds=seconds):
             while not closed and (earlier := self._last_before(call)):
                 await self._nodes.driver.wait(earlier.ended, closed)
-            if closed:
-                raise Unavailable("the client was closed before it sent this write")
-            return
+            return self.check_open()
         raise Unavailable(f"an earlier update of this document still runs after {seconds} s, so nothing was written")
+
+    def check_open(self) -> None:
+        if self._nodes.closed:
+            raise Unavailable("the client was closed before it sent this write")
 
     def pending(self, since: int = 0) -> list[QueuedCall]:
         """The calls after the number `since` that the current code can wait for without a deadlock."""

@@ -262,18 +262,25 @@ class Writes:
         return parse(write.result())
 
     async def _block_in_order(self, write: Write, parse: Callable[[Any], T]) -> T:
-        if not (call := self.queues.call_for(write.request)):
+        call = self.queues.call_for(write.request)
+        if not call and self._has_room(write):
             return await self._block(write, parse)
+        # While the write waits outside the backlog, its call lets `flush` and `close` wait for it, and count it.
+        call = call or QueuedCall(write.documents)
         with self.queues.running(call):
             self.queues.add(call)
             self.take_over()
             await self.queues.await_earlier(call)
+            if not self._has_room(write):
+                await self.flush(calls=[])
+            self.queues.check_open()
             return await self._block(write, parse, call)
+
+    def _has_room(self, write: Write) -> bool:
+        return self._backlog.bytes + len(write.request.body) <= BYTES_MAX
 
     async def _block(self, write: Write, parse: Callable[[Any], T], call: QueuedCall | None = None) -> T:
         """Ends `call` as soon as the write has its place, so that the writes behind it can share a request."""
-        if self._backlog.bytes + len(write.request.body) > BYTES_MAX:
-            await self.flush(calls=[])
         arrival, node, answer = _Arrival(write), self.nodes.current, None
         try:
             self._arrivals.append(arrival)

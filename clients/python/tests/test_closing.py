@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,17 @@ def test_a_blocking_client_counts_the_write_of_another_thread(down: str) -> None
         writer.start()
         until(lambda: client.queued)
     writer.join()
+
+
+def test_a_blocking_client_counts_a_write_that_waits_for_room(down: str) -> None:
+    client = folkmoot.connect(down, timeout=0.2, write_wait=600)
+    large = {"text": "x" * (6 << 20)}
+    with pytest.raises(Unavailable, match="3 not sent"), ThreadPoolExecutor() as threads, client:
+        writes = [threads.submit(client.put, f"a/{n}", large) for n in (1, 2)]
+        until(lambda: len(client._inner()._writes._backlog) == 2)
+        writes.append(threads.submit(client.put, "a/3", large))
+        until(lambda: client.queued == 3)
+    assert all(isinstance(write.exception(), Unavailable) for write in writes)
 
 
 def test_the_node_of_start_gets_the_queued_writes_before_it_stops(tmp_path: Path) -> None:
