@@ -201,17 +201,14 @@ impl Simulation {
         }
     }
 
-    /// An operator restarts the nodes whose writes were discarded, because they cannot write until then. The operator
-    /// also finishes an upgrade, because some upkeep waits until the gate is open.
+    /// An operator restarts the nodes whose writes were discarded, because they cannot write until then.
     fn restart_as_advised(&mut self) {
         let mut has_restarted = false;
         for host in self.driver.world.stayers() {
             let world = &mut self.driver.world;
-            let is_old = std::mem::take(&mut world.hosts[host].is_behind);
             let is_discarded = world.hosts[host].replica().is_some_and(|replica| replica.check_unfenced().is_err());
-            world.probes.exempt_if(Exemption::UpgradeFinished, is_old);
             world.probes.exempt_if(Exemption::RestartAfterDiscard, is_discarded);
-            if is_old || is_discarded {
+            if is_discarded {
                 self.driver.stop(host, false);
                 self.driver.start(host);
                 has_restarted = true;

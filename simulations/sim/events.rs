@@ -43,7 +43,6 @@ fn describe(event: &Event) -> String {
         Event::NeighboursChanged => "needs other links".to_owned(),
         Event::ClusterKnown(_) => "knows its cluster".to_owned(),
         Event::Refused { peer, refusal } => plain(&format!("{peer} refuses this node: {refusal:?}")),
-        Event::ClosedGate { peer } => format!("refuses {peer}, whose gate is closed"),
         Event::CaughtUp { peer, cells, took_ms, .. } => format!("caught up with {peer}: {cells} cells in {took_ms} ms"),
         Event::Incident(incident) => format!("raises the alert {}", incident.kind()),
         Event::ConflictDetected(conflict) => of(conflict, "is detected"),
@@ -202,7 +201,7 @@ impl Driver {
             Event::Refused { refusal: LinkRefusal::Forgotten, .. } => {
                 self.world.due_at(host, self.world.now_us, Due::Forgotten)
             }
-            Event::LiveIncarnationChanged | Event::ClosedGate { .. } => {}
+            Event::LiveIncarnationChanged => {}
             Event::Liveness { .. } | Event::NeighboursChanged | Event::ClusterKnown(_) | Event::Refused { .. } => {}
         }
     }

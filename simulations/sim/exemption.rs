@@ -121,8 +121,6 @@ exemptions! {
         "A replica still runs, although its writes were discarded. Restart its node with a join string.";
     DeletionRepeated, "an operator repeats the deletion of a VM, which had failed half-way", "fleet/vms.md",
         "If `rm` fails after that, the VM stays in the list but cannot start, so repeat the command.";
-    UpgradeFinished, "an operator upgrades a host before the check for leftovers", "cluster/operate.md",
-        "**New features wait behind a gate**, so that old and new nodes understand each other in the meantime.";
     LostHostEvicted, "an operator evicts a lost member before the check for leftovers", "limits.md",
         "While a member is absent, and in a counter with a `ttl_ms`, the shares of all further starts and of \
          forgotten members stay too.";

@@ -358,7 +358,6 @@ fn try_put(address: &Address, schema: Schema, write: Write) -> Result<(), PlanEr
         versioning: Versioning { tips: &ChainTips::default(), next_seq: 1, document: address.as_str() },
         drafts: &EditDrafts::inline(),
         is_size_limited: false,
-        is_gate_open: true,
         may_have_leftovers: true,
     };
     plan(None, planner, &write, &mut Vec::new())

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
 use folkmoot_core::engine::paxos::{
     FieldsChange, Handover, HandoverChange, Lock, QuorumError, QuorumReply, QuorumRequest, Warning, WarningChange,
@@ -75,14 +74,9 @@ fn is_vm(name: &str) -> bool {
     name.split_once('/').is_some_and(|(collection, _)| collection == vms::COLLECTION)
 }
 
-/// Version 0.4 cannot read a register that names nodes or missing writes.
-fn may_name_sources(replica: &Replica) -> bool {
-    replica.members().is_gate_open(LEVEL_OF_0_5)
-}
-
 fn of_new_holder<H: Host>(host: &H) -> HandoverChange {
-    let node = host.read_replica(|replica| may_name_sources(replica).then(|| replica.id().node));
-    let next = Handover { holder_nodes: Vec::from_iter(node), ..Handover::default() };
+    let node = host.read_replica(|replica| replica.id().node);
+    let next = Handover { holder_nodes: vec![node], ..Handover::default() };
     HandoverChange { next, ..HandoverChange::default() }
 }
 
@@ -91,12 +85,10 @@ fn of_holder<H: Host>(host: &H, name: &str) -> HandoverChange {
         let replaces = replica.consensus().last_seen_lock(name).unwrap_or_default().handover.writes;
         let mut next = replica.sessions().hand_over(&replaces, host.session());
         next.warning = host.session().and_then(|session| warning_of_missing(replica, session));
-        if may_name_sources(replica) {
-            // The holder may still be using the node at which it made a write that has not arrived.
-            let table = replica.state().replica_table();
-            let slots = next.warning.iter().flat_map(|it| it.writes.keys()).filter_map(|key| table.slot_of_key(*key));
-            next.holder_nodes = slots.map(|slot| table.id(slot).node).chain([replica.id().node]).collect();
-        }
+        // The holder may still be using the node at which it made a write that has not arrived.
+        let table = replica.state().replica_table();
+        let slots = next.warning.iter().flat_map(|it| it.writes.keys()).filter_map(|key| table.slot_of_key(*key));
+        next.holder_nodes = slots.map(|slot| table.id(slot).node).chain([replica.id().node]).collect();
         HandoverChange { replaces, next, earlier_warning: WarningChange::Keep }
     })
 }
@@ -111,8 +103,7 @@ fn warning_of_missing(replica: &Replica, token: &SessionToken) -> Option<Box<War
     let missing =
         token.entries.iter().filter(|entry| entry.is_own && entry.seq > 0 && !present.entries.contains(entry));
     let warning = Warning { writes: missing.map(|entry| (entry.key, entry.seq)).collect(), ..Warning::default() };
-    (!warning.writes.is_empty())
-        .then(|| if may_name_sources(replica) { Box::new(warning) } else { Warning::anywhere() })
+    (!warning.writes.is_empty()).then(|| Box::new(warning))
 }
 
 /// The writes of the host's session and those in `earlier`, for a field of a task.

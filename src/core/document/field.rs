@@ -55,7 +55,7 @@ pub(super) struct PlanContext<'a> {
     pub creates: bool,
     /// `None` for a plain put, and for operations.
     pub source: Option<RevisionSource>,
-    /// False if a nested object is always one ordinary value, as in version 0.4 and in the built-in collections.
+    /// False if a nested object is always one ordinary value, as in the built-in collections.
     pub writes_parts: bool,
     pub indivisible: &'a PathSet,
 }

@@ -48,9 +48,6 @@ pub struct Planner<'a> {
     /// If true, a put writes only what differs, a nested object is written whole, and the removal of a counter stores no
     /// copies of its shares. This is for writes that are too large otherwise.
     pub is_size_limited: bool,
-    /// False while a member may run version 0.4, which cannot read the edits inside a nested object or an indivisible
-    /// value, and does not write its decisions back after a put.
-    pub is_gate_open: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
 }
@@ -250,8 +247,6 @@ impl<'a> Planner<'a> {
     /// - Not in built-in collections: a stale copy of a VM would name a stopped host as running again. Internal
     ///   documents have no such parts, and the record of a repeated write must survive its expiry.
     /// - Not in a built-in document with decided fields, which would return without them: a finished task as pending.
-    /// - Not in any document with decided fields while a voter may run version 0.4, which would not write its decisions
-    ///   into the document again.
     fn is_put_an_edit(self, document: &Document, fields: &Map<String, Json>) -> bool {
         let is_builtin = collections::find(self.collection()).is_some();
         let has_decided_fields = || {
@@ -260,8 +255,7 @@ impl<'a> Planner<'a> {
         };
         self.is_size_limited
             || fields.len() > FIELDS_MAX
-            || is_builtin && !CollectionProperty::Internal.holds_for(self.collection())
-            || (is_builtin || !self.is_gate_open) && has_decided_fields()
+            || is_builtin && (!CollectionProperty::Internal.holds_for(self.collection()) || has_decided_fields())
     }
 
     fn collection(self) -> &'a str {
@@ -270,7 +264,7 @@ impl<'a> Planner<'a> {
 
     fn plan_context(self, creates: bool, indivisible: &'a PathSet) -> PlanContext<'a> {
         let Self { schema, drafts, .. } = self;
-        let writes_parts = self.is_gate_open && collections::find(self.collection()).is_none();
+        let writes_parts = collections::find(self.collection()).is_none();
         PlanContext { schema, drafts, writer: self.writer(), creates, source: None, writes_parts, indivisible }
     }
 

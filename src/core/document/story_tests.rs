@@ -492,7 +492,6 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         versioning: Versioning { tips: &ChainTips::default(), next_seq: 1, document: "a/1" },
         drafts: &EditDrafts::inline(),
         is_size_limited: false,
-        is_gate_open: true,
         may_have_leftovers: true,
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();

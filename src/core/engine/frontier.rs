@@ -7,7 +7,7 @@
 //! only a few dots.
 //!
 //! A frontier with too many dots is only longer. So where this node does not know what an op depends on, as after a
-//! start or with a peer of version 0.4, it keeps the dots.
+//! start, it keeps the dots.
 
 use super::limits::FRONTIER_DOTS_MAX;
 use super::{Config, Mutant};

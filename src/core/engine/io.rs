@@ -233,11 +233,6 @@ pub enum Event {
         /// The reason that it gave.
         refusal: LinkRefusal,
     },
-    /// This node has begun to refuse a peer, for the reason [`CLOSED`](super::members::inquiry::CLOSED).
-    ClosedGate {
-        /// The other node.
-        peer: NodeId,
-    },
     /// A catch-up from a peer is complete.
     CaughtUp {
         /// The other node.

@@ -31,11 +31,13 @@ pub use self::presence::{
 };
 pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMode};
 
-/// The newest version of the protocol. It adds [`Message::RequiredLevel`], the [frontier](super::frontier), the
-/// [`ProcessPhase`] and the [`IncarnationKeys`] to version 3, and its nodes need no [inquiry](super::members::inquiry).
-pub const PROTOCOL: u16 = 4;
-/// The newest version that Folkmoot 0.4 speaks.
-pub const PROTOCOL_OF_0_4: u16 = 3;
+/// The newest version of the protocol.
+pub const PROTOCOL: u16 = PROTOCOL_OF_0_6;
+/// It has the messages of the version before it. The number tells the nodes of 0.5 apart, so that an open
+/// [gate](super::members::gate) can refuse them.
+pub const PROTOCOL_OF_0_6: u16 = 5;
+/// The newest version that Folkmoot 0.5 speaks, and the oldest that this program does.
+pub const PROTOCOL_OF_0_5: u16 = 4;
 
 /// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
 /// cell is never split across chunks.
@@ -97,8 +99,7 @@ pub enum LinkRefusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LiveBatch<'a> {
     pub batch: Batch<'a>,
-    /// The ops that the receiver must have first, see [`frontier`](super::frontier). They are not signed, and a
-    /// link with version 0.4 does not carry them.
+    /// The ops that the receiver must have first, see [`frontier`](super::frontier). They are not signed.
     pub dependencies: Dots,
     /// True if a client waits until this batch is durable.
     pub prompt: bool,
@@ -145,8 +146,7 @@ pub enum Message<'a> {
     /// Asks for a catch-up or a repair.
     SyncRequest { session: u64, goal: SyncGoal, clock: RequestClock },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
-    /// collection floor. `latest`: the latest stamp of all its ops. `frontier`: `None` if the sender's is too large, and
-    /// on a link with version 0.4.
+    /// collection floor. `latest`: the latest stamp of all its ops. `frontier`: `None` if the sender's is too large.
     SyncStart {
         session: u64,
         mode: SyncMode,

@@ -233,18 +233,16 @@ pub(super) fn send_live(
     out: &mut Outbox,
 ) -> u64 {
     let last = Dot::new(live.batch.replica, live.batch.last());
-    let encode = |dependencies: Dots| {
-        let message = Message::Batch(LiveBatch { batch: live.batch.clone(), dependencies, prompt: live.prompt });
+    let encoded = LazyCell::new(|| {
+        let message = Message::Batch(live.clone());
         (message.slots(), Arc::<[u8]>::from(message.encode()))
-    };
-    let whole = LazyCell::new(|| encode(live.dependencies.clone()));
-    let for_0_4 = LazyCell::new(|| encode(Dots::new()));
+    });
     let mut sent = 0;
     for peer in to {
         let shed = config.hooks.takes_rare_path();
         let link = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !link.is_held_back);
         if !shed && let Some(link) = link {
-            let (named, message) = if link.carries_frontiers() { &*whole } else { &*for_0_4 };
+            let (named, message) = &*encoded;
             link.on_batch_sent(last, message.len());
             if live.prompt {
                 link.probing.expect_answer();

@@ -17,7 +17,6 @@ pub use folkmoot_base::session::{Dropped, SessionToken};
 use super::arrivals::ArrivalTimes;
 use super::limits::TOKEN_REPLICAS_MAX;
 use super::members::MembershipView;
-use super::members::gate::LEVEL_OF_0_5;
 use super::paxos::Handover;
 use super::schemas::Schemas;
 use super::state::State;
@@ -156,12 +155,8 @@ impl Sessions<'_> {
 
     /// Call this only for a token without a mark. In a full token, the mark takes the place of the oldest read.
     fn add_mark(&self, token: &mut SessionToken) {
-        // A node of 0.4 takes a mark for a write that it lacks. Until the gate opens, only a node that could not serve
-        // the next request otherwise adds one.
-        if self.membership.members().is_gate_open(LEVEL_OF_0_5) || !self.membership.has_caught_up() {
-            let written = token.entries.partition_point(|entry| entry.is_own);
-            token.entries.insert(written, self.mark());
-        }
+        let written = token.entries.partition_point(|entry| entry.is_own);
+        token.entries.insert(written, self.mark());
     }
 
     /// True if the token has the mark of an earlier start of this node, and the disk is at least as new as that start.

@@ -11,9 +11,8 @@ use serde_json::{Value as Json, json};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, NodeKeys};
 use super::members::gate::{FEATURE_LEVEL, OUTDATED};
-use super::members::inquiry;
 use super::members::probes::SILENT;
-use super::message::{PROTOCOL, PROTOCOL_OF_0_4};
+use super::message::{PROTOCOL, PROTOCOL_OF_0_5};
 use super::rows::persist::{DiskWrite, StoreTree};
 use super::work::uncounted;
 use super::{
@@ -82,11 +81,11 @@ impl TestCluster {
         Self { limits, old_nodes: (0..n).collect(), ..Self::empty() }.create(n)
     }
 
-    /// A cluster of old nodes that speak the protocol of version 0.4. Their gate is open up to `level`.
-    pub fn of_version_0_4(n: usize, level: u64) -> Self {
+    /// A cluster of old nodes with this feature level. They speak the protocol of 0.5, so an open gate cuts them off.
+    pub fn of_level(n: usize, level: u64) -> Self {
         let old_nodes = (0..n).collect();
         let old_levels_behind = FEATURE_LEVEL - level;
-        Self { old_nodes, old_levels_behind, old_protocol: PROTOCOL_OF_0_4, ..Self::empty() }.create(n)
+        Self { old_nodes, old_levels_behind, old_protocol: PROTOCOL_OF_0_5, ..Self::empty() }.create(n)
     }
 
     fn create(self, n: usize) -> Self {
@@ -311,11 +310,6 @@ impl TestCluster {
                         self.sent_bytes += message.len();
                         self.wires.entry((node, to)).or_default().push_back((link, message.to_vec()));
                     }
-                }
-                Output::Disconnect { peer, reason, .. } if reason == inquiry::ENDED => {
-                    let other = (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap();
-                    self.unlink(node, other);
-                    self.link(node, other);
                 }
                 Output::Disconnect { peer, reason, .. }
                     if reason == OUTDATED || !self.replica(node).membership().wants_link(&peer) =>

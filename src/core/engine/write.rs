@@ -11,7 +11,6 @@ use rustc_hash::FxHashMap;
 use super::context::DataContext;
 use super::members::Membership;
 use super::members::fence::{Fence, FenceState, Fences};
-use super::members::gate::LEVEL_OF_0_5;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Incident, Mutant};
@@ -125,7 +124,6 @@ pub struct WriteSnapshot {
     stable: Clock,
     tips: Arc<ChainTips>,
     next_seq: u64,
-    is_gate_open: bool,
     may_have_leftovers: bool,
     /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
@@ -155,7 +153,6 @@ impl WriteSnapshot {
             stable: &self.stable,
             tips: &self.tips,
             next_seq: self.next_seq,
-            is_gate_open: self.is_gate_open,
             may_have_leftovers: self.may_have_leftovers,
         };
         let ops = basis.plan_all(writes, &drafts)?;
@@ -202,7 +199,6 @@ struct PlanningInputs<'a> {
     stable: &'a Clock,
     tips: &'a ChainTips,
     next_seq: u64,
-    is_gate_open: bool,
     may_have_leftovers: bool,
 }
 
@@ -229,7 +225,7 @@ impl PlanningInputs<'_> {
         drafts: &EditDrafts,
         is_size_limited: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let Self { replica_table, me, is_gate_open, may_have_leftovers, .. } = *self;
+        let Self { replica_table, me, may_have_leftovers, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -239,16 +235,8 @@ impl PlanningInputs<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner = Planner {
-                schema,
-                replica_table,
-                me,
-                versioning,
-                drafts,
-                is_size_limited,
-                is_gate_open,
-                may_have_leftovers,
-            };
+            let planner =
+                Planner { schema, replica_table, me, versioning, drafts, is_size_limited, may_have_leftovers };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -329,7 +317,6 @@ impl LocalWrites {
             stable: membership.overview().stable.clone(),
             tips: self.tips.clone(),
             next_seq: state.clock().get(me) + 1,
-            is_gate_open: membership.members().is_gate_open(LEVEL_OF_0_5),
             rule_changes: schemas.rule_changes(),
         }
     }
@@ -348,8 +335,6 @@ impl LocalWrites {
             stable: &cx.membership.overview().stable,
             tips: &self.tips,
             next_seq: cx.state.clock().get(cx.own.slot) + 1,
-            is_gate_open: cx.membership.members().is_gate_open(LEVEL_OF_0_5)
-                && !cx.config.planted(Mutant::NestedObjectRewritten),
             may_have_leftovers: writes.iter().any(|(address, _)| cx.state.leftovers().may_be_in(address.as_str())),
         };
         let planted = |mutant| cx.config.planted(mutant);
@@ -359,6 +344,9 @@ impl LocalWrites {
             }
             false => basis.plan_all(writes, drafts)?,
         };
+        if planted(Mutant::NestedObjectRewritten) && matches!(writes, [(_, Write::Revision(_))]) {
+            ops = basis.plan_each(writes, drafts, true)?;
+        }
         if planted(Mutant::CounterSetByDifference) {
             ops = ops.into_iter().map(|(n, op)| (n, basis.by_difference(n, &op).unwrap_or(op))).collect();
         }
@@ -515,7 +503,7 @@ fn check_size<'a>(ops: impl Iterator<Item = (&'a Address, &'a PlannedOp)>) -> Re
 /// which is in another cell. Without these dots, a node could apply an increment before the document exists there. If
 /// the document were then created on that node, the increment would be lost.
 ///
-/// The dependencies of a batch imply the creation. But version 0.4 does not get them, and a salvaged batch has none.
+/// The dependencies of a batch imply the creation. But a salvaged batch has none.
 pub(super) fn depend_on_creation(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
     let creation = document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot);
     // Skip stable dots, because every member has them. Skip this replica's own dots, because its ops apply in order.

@@ -203,7 +203,7 @@ fn an_older_member_is_named_once_the_gate_is_open() {
         let conditions = Sampler::default().sample(world.replica(0), &HostFacts::default(), world.now).conditions;
         Vec::from_iter(conditions.into_iter().filter(|it| it.kind == "outdated_member").map(|it| it.subject))
     };
-    let mut world = TestCluster::of_version_0_4(4, gate::ASSUMED_LEVEL);
+    let mut world = TestCluster::of_level(4, gate::LEVEL_OF_0_5);
     world.upgrade(0);
     world.upgrade(1);
     world.settle();

@@ -48,7 +48,7 @@ pub struct Placement {
     /// How much the thing uses of each resource.
     pub amounts: Amounts,
     /// True if the start of a VM has made the placement, which then ends with that run. Any other placement stays until
-    /// somebody releases it. Version 0.4 drops this mark when it changes the settled placements.
+    /// somebody releases it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub for_run: bool,
 }

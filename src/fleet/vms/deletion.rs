@@ -9,7 +9,6 @@ use std::time::Duration;
 use folkmoot_core::document::collections::VM_FAILOVER;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, EntryRef};
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::paxos::{Decision, Take};
 use serde_json::{Map, Value as Json};
 
@@ -26,9 +25,7 @@ const ORDERS: [&str; 5] = ["host", "migration", "keep_stopped", VM_FAILOVER, PIN
 
 /// The decision before the deletion of a VM with these fields. A VM without orders needs none, and so no quorum.
 pub(crate) fn last_decision<H: Host>(host: &H, address: &Address, fields: &Map<String, Json>) -> Option<Decision> {
-    // Version 0.4 would ignore `deleted_creations`.
-    let is_gate_open = host.read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5));
-    if !is_gate_open || !ORDERS.iter().any(|field| fields.contains_key(*field)) {
+    if !ORDERS.iter().any(|field| fields.contains_key(*field)) {
         return None;
     }
     let tests = ORDERS.map(|field| (field.to_owned(), fields.get(field).cloned())).into();

@@ -77,8 +77,6 @@ pub(crate) struct DataState {
     pub is_shutting_down: tokio::sync::watch::Sender<bool>,
     pub(super) open_group: OpenCommitGroup,
     pub(super) update_locks: UpdateLocks,
-    /// Warns that the node cannot keep nested objects whole yet.
-    pub(super) mixed_variants_warning: std::sync::Once,
     pub(super) training: TrainingLock,
     pub(super) idempotency: KeyBudget,
     pub(super) searches: SharedSearchState,
@@ -117,7 +115,6 @@ impl DataState {
             filtered: WatchSessions::default(),
             open_group: OpenCommitGroup::default(),
             update_locks: UpdateLocks::default(),
-            mixed_variants_warning: std::sync::Once::new(),
             training: TrainingLock::default(),
             idempotency,
             searches: SharedSearchState::default(),

@@ -6,7 +6,6 @@
 use folkmoot_core::conflict::advisor::TrainedModel;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
 use folkmoot_core::conflict::{Policy, parse_policy};
-use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::TOKENS;
 use folkmoot_core::document::collections::{AllowedWrites, CollectionProperty};
@@ -95,21 +94,10 @@ fn check_definition(
     };
     let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
     match address.collection() {
-        SCHEMAS if has_type_alias(&text) => {
-            Err(Form(format!("must call its types `pncounter` and `orset`, not `counter` and `set`: use {owner}")))
-        }
         SCHEMAS => Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid),
         POLICIES => check_policy(node, address.id(), &parse_policy(&text).map_err(Invalid)?),
         _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
     }
-}
-
-/// A direct write stores the definition as it is, and a node of 0.4 ignores a whole schema that has an unknown type.
-fn has_type_alias(definition: &str) -> bool {
-    let definition: Json = serde_json::from_str(definition).unwrap_or_default();
-    let fields = definition["fields"].as_object().into_iter().flat_map(|fields| fields.values());
-    let mut types = fields.flat_map(|field| [&field["type"], &field["inner"]]);
-    types.any(|name| FieldKind::ALIASES.iter().any(|(alias, _)| name == alias))
 }
 
 /// Limits the number of rules, because a node may have to check all of them for each conflict.

@@ -3,11 +3,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use folkmoot_core::document::{Address, Schema};
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
-use folkmoot_fleet::Host;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::de::DeserializeOwned;
@@ -131,15 +128,8 @@ fn stored(node: &Node, id: &str) -> Json {
     node.read(&Address::new("c", id).unwrap()).unwrap().document.unwrap().view.fields.into()
 }
 
-async fn until_the_gate_is_open(node: &Node) {
-    while !node.data().read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5)) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 async fn node_with(document: Json) -> Node {
     let node = Node::builder().start().await.unwrap();
-    until_the_gate_is_open(&node).await;
     documents::<Json>(&node).put("1", &document).await.unwrap();
     node
 }
@@ -154,8 +144,6 @@ struct Tagged {
 async fn concurrent_typed_writes_leave_documents_that_decode() {
     let cluster = TestCluster::start(2).await.unwrap();
     let [a, b] = cluster.nodes() else { unreachable!() };
-    until_the_gate_is_open(a).await;
-    until_the_gate_is_open(b).await;
     let shapes = |node: &Node| node.collection::<AllShapes>("shapes").unwrap().durability(Durability::Memory);
     let untyped = a.collection::<Json>("shapes").unwrap().durability(Durability::Memory);
     let mut cases: Vec<(String, [&str; 2], [u32; 2])> = Vec::new();
@@ -366,8 +354,6 @@ async fn an_update_under_a_random_schema_overrules_no_concurrent_change_of_anoth
     ];
     let cluster = TestCluster::start(2).await.unwrap();
     let [a, b] = cluster.nodes() else { unreachable!() };
-    until_the_gate_is_open(a).await;
-    until_the_gate_is_open(b).await;
     let stations = |node: &Node, name: &str| node.collection::<Station>(name).unwrap().durability(Durability::Memory);
     let view = |node: &Node, name: &str| node.read(&Address::new(name, "1").unwrap()).unwrap().document.unwrap().view;
     let mut cases: Vec<(String, Json, Json)> = Vec::new();

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 
 use folkmoot_contract::{ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::inquiry;
 
 use crate::cluster::gate;
 use crate::cluster::lag::catch_up_view;
@@ -53,12 +52,10 @@ impl Cluster {
             }
         });
         let incompatible = self.monitor.node.inner.io.net.iter().flat_map(net::TransportHandle::incompatible_peers);
-        let incompatible = incompatible.map(|(id, mismatch)| (id, mismatch.to_string()));
-        let closed = replica.peers().with_closed_gate().map(|id| (id, inquiry::CLOSED.to_owned()));
-        let incompatible = incompatible.chain(closed).map(|(id, reason)| IncompatiblePeer {
+        let incompatible = incompatible.map(|(id, mismatch)| IncompatiblePeer {
             node: id.to_string(),
             name: member_name(&replica, &id),
-            reason,
+            reason: mismatch.to_string(),
         });
         ClusterView {
             node: self.monitor.node.id().to_string(),

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
+use folkmoot_core::engine::members::member::Members;
 use folkmoot_core::engine::message::{Lane, Reachability};
 use tokio::sync::watch;
 
@@ -159,9 +161,10 @@ impl TransportHandle {
         self.shared.wake.notify_one();
     }
 
-    /// From now on, a new connection needs at least this version of the protocol.
-    pub fn set_oldest_protocol(&self, oldest: u16) {
-        self.shared.oldest_protocol.store(oldest, Relaxed);
+    /// From now on, a new link needs a version of the program that the gate admits.
+    pub fn follow_gate(&self, members: &Members) {
+        self.shared.oldest_protocol.store(members.oldest_protocol(), Relaxed);
+        self.shared.is_gate_open_for_0_5.store(members.is_gate_open(LEVEL_OF_0_5), Relaxed);
     }
 
     /// Drops the addresses and the counters of nodes that can never be members again.

@@ -105,11 +105,11 @@ pub(super) struct GreetingUpgrade {
     pub current: LinkNonce,
 }
 
-/// The outcome of the greeting on a new stream: the peer's valid message with the agreed protocol version, no common
-/// version, or invalid bytes.
+/// The outcome of the greeting on a new stream: the peer's valid message with its offer and the agreed protocol
+/// version, no common version, or invalid bytes.
 #[derive(Debug)]
 pub(super) enum GreetingOutcome {
-    Valid { stream: Stream, hello: Hello, protocol: u16 },
+    Valid { stream: Stream, hello: Hello, protocol: u16, theirs: ProtocolRange },
     Incompatible(ProtocolMismatch),
     Malformed,
 }
@@ -162,19 +162,19 @@ async fn read_greeting(
     stream.flush().await?;
     let mut offer = [0; OFFER_BYTES];
     stream.read_exact(&mut offer).await?;
-    let protocol = match ProtocolRange::parse(offer).map(|theirs| ours.negotiate(theirs)) {
-        Some(Ok(protocol)) => protocol,
-        Some(Err(mismatch)) => {
+    let Some(theirs) = ProtocolRange::parse(offer) else { return Ok(GreetingOutcome::Malformed) };
+    let protocol = match ours.negotiate(theirs) {
+        Ok(protocol) => protocol,
+        Err(mismatch) => {
             // Dropping an open stream resets it, and the peer might not get our offer.
             let _ = stream.close().await;
             return Ok(GreetingOutcome::Incompatible(mismatch));
         }
-        None => return Ok(GreetingOutcome::Malformed),
     };
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes).await?;
     let hello = Hello::parse(&bytes).filter(is_valid);
-    Ok(hello.map_or(GreetingOutcome::Malformed, |hello| GreetingOutcome::Valid { stream, hello, protocol }))
+    Ok(hello.map_or(GreetingOutcome::Malformed, |hello| GreetingOutcome::Valid { stream, hello, protocol, theirs }))
 }
 
 #[cfg(test)]

@@ -198,7 +198,10 @@ impl NetworkBehaviour for Pairing {
     fn on_connection_handler_event(&mut self, _: PeerId, id: ConnectionId, greeted: THandlerOutEvent<Self>) {
         let Some(peer) = self.connections.get(&id).map(|connection| connection.peer) else { return };
         match greeted {
-            Ok(GreetingOutcome::Valid { stream, hello, protocol }) => {
+            Ok(GreetingOutcome::Valid { theirs, .. }) if self.context.shared.refuses_closed_gate(theirs) => {
+                self.on_incompatible(id, peer, ProtocolMismatch::ClosedGate);
+            }
+            Ok(GreetingOutcome::Valid { stream, hello, protocol, .. }) => {
                 self.planner().on_negotiated(peer, Ok(protocol), self.context.shared.now_ms());
                 let stream = (stream, protocol);
                 match hello {
@@ -418,7 +421,7 @@ impl Pairing {
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
     }
 
-    /// Refuses a peer without a common protocol version. The connection stays open for [`LINKLESS_MAX`], so that the
+    /// Refuses a peer whose version does not fit. The connection stays open for [`LINKLESS_MAX`], so that the
     /// peer can read this node's versions, and so that the next attempt waits.
     fn on_incompatible(&mut self, id: ConnectionId, peer: NodeId, mismatch: ProtocolMismatch) {
         self.drop_attempt(id);

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use folkmoot_core::engine::message::{PROTOCOL, PROTOCOL_OF_0_4};
+use folkmoot_core::engine::message::{PROTOCOL, PROTOCOL_OF_0_5};
 
 const MAGIC: [u8; 4] = *b"fkmv";
 pub(super) const OFFER_BYTES: usize = 8;
@@ -23,14 +23,14 @@ pub struct ProtocolRange {
 
 impl ProtocolRange {
     /// The versions that this program speaks.
-    pub const SUPPORTED: Self = Self { oldest: PROTOCOL_OF_0_4, newest: PROTOCOL };
+    pub const SUPPORTED: Self = Self { oldest: PROTOCOL_OF_0_5, newest: PROTOCOL };
 
     /// Returns the highest version in both ranges.
     pub(super) fn negotiate(self, theirs: Self) -> Result<u16, ProtocolMismatch> {
         let highest = self.newest.min(theirs.newest);
         match highest >= self.oldest.max(theirs.oldest) {
             true => Ok(highest),
-            false => Err(ProtocolMismatch { ours: self, theirs }),
+            false => Err(ProtocolMismatch::NoCommonVersion { ours: self, theirs }),
         }
     }
 
@@ -54,20 +54,27 @@ impl fmt::Display for ProtocolRange {
     }
 }
 
-/// This node and a peer have no protocol version in common. They have exchanged no data.
+/// Why this node refuses a peer because of its offer. They have exchanged no data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it speaks {theirs}, but this node speaks {ours}: upgrade Folkmoot on {} host", self.older())]
-pub struct ProtocolMismatch {
-    /// The offer of this node.
-    pub ours: ProtocolRange,
-    /// The offer of the peer.
-    pub theirs: ProtocolRange,
+pub enum ProtocolMismatch {
+    /// The two offers have no version in common.
+    #[error("it speaks {theirs}, but this node speaks {ours}: upgrade Folkmoot on {} host", older(.ours, .theirs))]
+    NoCommonVersion {
+        /// The offer of this node.
+        ours: ProtocolRange,
+        /// The offer of the peer.
+        theirs: ProtocolRange,
+    },
+    /// The peer still admits nodes that cannot read what this node writes.
+    #[error(
+        "it runs version 0.5, and its gate is still closed: upgrade all members of version 0.4, and then run \
+         `folkmoot members open-gate --yes` on that host"
+    )]
+    ClosedGate,
 }
 
-impl ProtocolMismatch {
-    fn older(&self) -> &'static str {
-        if self.ours.newest < self.theirs.newest { "this" } else { "that" }
-    }
+fn older(ours: &ProtocolRange, theirs: &ProtocolRange) -> &'static str {
+    if ours.newest < theirs.newest { "this" } else { "that" }
 }
 
 #[cfg(test)]

@@ -65,6 +65,8 @@ pub(super) struct TransportState {
     pub queued_bytes_bound: Mutex<usize>,
     /// This node no longer offers older versions of the protocol.
     pub oldest_protocol: AtomicU16,
+    /// True once this node knows that its cluster has shut out version 0.4.
+    pub is_gate_open_for_0_5: AtomicBool,
     pub counters: Counters,
     pub faults: FaultInjector,
     pub latest_claim: watch::Sender<LatestClaim>,
@@ -117,6 +119,7 @@ impl TransportState {
             handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
             queued_bytes_bound: Mutex::new(0),
             oldest_protocol: AtomicU16::new(0),
+            is_gate_open_for_0_5: AtomicBool::new(false),
             counters: Counters::default(),
             latest_claim: watch::Sender::default(),
             wake: Notify::new(),
@@ -137,6 +140,12 @@ impl TransportState {
     pub fn protocols(&self) -> ProtocolRange {
         let ProtocolRange { oldest, newest } = self.config.protocols;
         ProtocolRange { oldest: oldest.max(self.oldest_protocol.load(Relaxed)).min(newest), newest }
+    }
+
+    /// True if the writes of this node would make a peer with this offer cut off its members of 0.4, although nobody
+    /// has decided that. A node of 0.5 offers their protocol until its gate opens.
+    pub fn refuses_closed_gate(&self, theirs: ProtocolRange) -> bool {
+        theirs.oldest < ProtocolRange::SUPPORTED.oldest && !self.is_gate_open_for_0_5.load(Relaxed)
     }
 
     pub fn new_link_id(&self) -> LinkId {

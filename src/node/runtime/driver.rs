@@ -13,8 +13,8 @@ use folkmoot_core::conflict::detect::CrossDocumentCheck;
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::UnverifiedSignature;
 use folkmoot_core::engine::keys::NodeKeys;
+use folkmoot_core::engine::members::forgetting;
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
-use folkmoot_core::engine::members::{forgetting, inquiry};
 use folkmoot_core::engine::message::{LinkRefusal, Message};
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
@@ -217,12 +217,12 @@ impl Runtime {
             Output::Disconnect { peer, link, reason } => {
                 // A large cluster closes spare links in normal operation. The log still shows `link down`.
                 let is_spare = !replica.membership().wants_link(&peer) && replica.members().contains_key(&peer);
-                if !is_spare && reason != inquiry::ENDED {
+                if !is_spare {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
                 if let Some(net) = &self.io.net {
                     // If the peer is too old for the data, its next attempt tells it so.
-                    net.set_oldest_protocol(replica.members().oldest_protocol());
+                    net.follow_gate(replica.members());
                     net.close(peer, link, &reason);
                 }
             }
@@ -255,7 +255,7 @@ impl Runtime {
             let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
             self.misses_members.store(misses_members, Ordering::Relaxed);
             if let Some(net) = &self.io.net {
-                net.set_oldest_protocol(replica.members().oldest_protocol());
+                net.follow_gate(replica.members());
             }
             self.on_members_changed();
         }
@@ -310,7 +310,6 @@ impl Runtime {
                 }
                 self.refused.send_replace(Some(refusal));
             }
-            Event::ClosedGate { peer } => tracing::warn!(peer = %peer.short(), "refused a peer: {}", inquiry::CLOSED),
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 // While the link to a busy writer is down, this node catches up several times a second.
                 let notice = "further catch-ups of this minute are not logged: see `folkmoot members peers`";

@@ -270,7 +270,6 @@ async fn task_takes_a_queue_in_place_of_an_id() {
     }
 }
 
-/// A node of 0.4 does not know the everyday names, so they must never be stored.
 #[tokio::test]
 async fn counter_and_set_are_types_and_are_stored_under_their_proper_names() {
     let cluster = Cluster::start(1).await;
@@ -284,6 +283,7 @@ async fn counter_and_set_are_types_and_are_stored_under_their_proper_names() {
     cli(&format!("schema put jobs {}", file.display())).await.ok();
     let stored = cli("get schemas/jobs").await;
     assert!(stored.ok().contains("\"pncounter\"") && stored.stdout.contains("\"orset\""), "{stored:?}");
-    let direct = cli(&format!("put schemas/other {}", json!({ "definition": schema }))).await;
-    assert!(direct.code != Some(0) && direct.stderr.contains("`pncounter` and `orset`"), "{direct:?}");
+    cli(&format!("put schemas/other {}", json!({ "definition": schema }))).await.ok();
+    let shown = cluster[0].http.get("/v1/schemas/other").await.ok().to_string();
+    assert!(shown.contains("\"pncounter\"") && shown.contains("\"orset\""), "{shown}");
 }

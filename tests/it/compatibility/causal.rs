@@ -7,11 +7,11 @@ use crate::clients::conformance::script;
 use crate::harness::Cluster;
 
 #[tokio::test]
-#[ignore = "needs the previous version in FOLKMOOT_PREVIOUS, Python, Node and the packages of .ci/install"]
-async fn the_outside_checker_finds_an_effect_before_its_cause_in_the_previous_version() {
+#[ignore = "needs version 0.4 in FOLKMOOT_OUTDATED, Python, Node and the packages of .ci/install"]
+async fn the_outside_checker_finds_an_effect_before_its_cause_in_version_0_4() {
     let _room = Cluster::busy().await;
-    let previous = PathBuf::from(std::env::var_os("FOLKMOOT_PREVIOUS").expect("set FOLKMOOT_PREVIOUS"));
-    let output = script("causal.py", &previous).output().expect("this test needs `python3`");
+    let outdated = PathBuf::from(std::env::var_os("FOLKMOOT_OUTDATED").expect("set FOLKMOOT_OUTDATED"));
+    let output = script("causal.py", &outdated).output().expect("this test needs `python3`");
     let report = String::from_utf8_lossy(&output.stdout);
     print!("{report}");
     assert!(!output.status.success());

@@ -61,19 +61,6 @@ async fn a_directory_of_version_0_2_gets_the_new_format_at_once_and_an_open_gate
     assert_eq!(gate(&restored).await["open"], true);
 }
 
-#[tokio::test]
-async fn a_node_warns_that_variants_can_mix_only_while_its_gate_is_closed() {
-    let cluster = Cluster::start(1).await;
-    let upgraded = of_version("0.2", cluster.dir()).start().await;
-    let typed = [("content-type", "application/vnd.folkmoot.typed+json")];
-    let job = json!({ "fields": { "phase": { "Done": { "code": 0 } } }, "indivisible": [["phase"]] });
-    for node in [&cluster[0], &upgraded] {
-        node.http.ask("PATCH", "/v1/docs/jobs/j?upsert=true", &typed, job.clone()).await.ok();
-    }
-    upgraded.logs("can mix two variants").await;
-    assert!(!cluster[0].stderr().contains("can mix two variants"));
-}
-
 /// A node of 0.4.0 decided `host` and `rack` of two documents, deleted both, and created them again. Then a node of
 /// 0.3.0 joined, and took the old fields over: it read `machines/read` with a quorum, and decided the `host` of
 /// `machines/moved`. The archive has the directory of the first node.

@@ -6,11 +6,14 @@ use serde_json::json;
 
 use crate::harness::{Cluster, eventually};
 
+/// The offers of version 0.5, before and after its gate opens.
+const CLOSED_0_5: ProtocolRange = ProtocolRange { oldest: 3, newest: 4 };
+const OPEN_0_5: ProtocolRange = ProtocolRange { oldest: 4, newest: 4 };
 const FUTURE: ProtocolRange = ProtocolRange { oldest: 90, newest: 91 };
-const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 3 to 4: upgrade \
+const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 4 to 5: upgrade \
                        Folkmoot on this host";
 /// The same at a member of a new cluster, whose gate is open.
-const TOO_NEW_FOR_MEMBER: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol version 4: \
+const TOO_NEW_FOR_MEMBER: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol version 5: \
                                   upgrade Folkmoot on this host";
 
 async fn transport(
@@ -28,9 +31,9 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
     // The ids decide which side opens the link.
     for [first, second] in [[1, 2], [2, 1]] {
         for (oldest, newest, common) in
-            [(1, 3, Some(3)), (2, 5, Some(3)), (3, 4, Some(3)), (2, 2, Some(2)), (4, 5, None)]
+            [(4, 6, Some(6)), (5, 8, Some(6)), (6, 7, Some(6)), (5, 5, Some(5)), (7, 8, None)]
         {
-            let (old, _events) = transport([first; 32], ProtocolRange { oldest: 1, newest: 3 }, Vec::new()).await;
+            let (old, _events) = transport([first; 32], ProtocolRange { oldest: 4, newest: 6 }, Vec::new()).await;
             let (new, _events) =
                 transport([second; 32], ProtocolRange { oldest, newest }, old.listen_addresses()).await;
             for (side, advice) in [(&old, "on this host"), (&new, "on that host")] {
@@ -46,8 +49,8 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
 }
 
 #[tokio::test]
-async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
-    for (theirs, expected) in [(ProtocolRange { oldest: 2, newest: 3 }, 3), (ProtocolRange::SUPPORTED, 4)] {
+async fn a_link_with_version_0_5_has_protocol_4_and_both_ends_learn_that() {
+    for (theirs, expected) in [(OPEN_0_5, 4), (ProtocolRange::SUPPORTED, 5)] {
         let (ours, our_events) = transport([1; 32], ProtocolRange::SUPPORTED, Vec::new()).await;
         let (_other, their_events) = transport([2; 32], theirs, ours.listen_addresses()).await;
         for events in &mut [our_events, their_events] {
@@ -61,18 +64,25 @@ async fn a_link_with_version_0_4_has_protocol_3_and_both_ends_learn_that() {
     }
 }
 
-/// Version 0.4 has the same code for offers, so the transport says what such a node would say.
+#[tokio::test]
+async fn a_new_node_does_not_join_version_0_5_while_its_gate_is_closed() {
+    let cluster = Cluster::empty().await;
+    let (old, _events) = transport([1; 32], CLOSED_0_5, Vec::new()).await;
+    let ended = cluster.next("sled").joining(&old.listen_addresses()[0]).refused().await;
+    assert!(ended.failed(6).contains("`folkmoot members open-gate --yes`"), "{ended:?}");
+}
+
+/// Version 0.5 has the same code for offers, so the transport says what such a node would say.
 #[tokio::test]
 #[cfg_attr(portable, ignore = "needs Linux: its own connections do not send the secret of the user")]
-async fn an_open_gate_refuses_version_0_4_and_both_ends_say_which_host_to_upgrade() {
+async fn an_open_gate_refuses_version_0_5_and_both_ends_say_which_host_to_upgrade() {
     let cluster = Cluster::start(1).await;
     let seeds = vec![cluster[0].address().to_owned()];
-    let (old, _events) = transport([1; 32], ProtocolRange { oldest: 2, newest: 3 }, seeds).await;
+    let (old, _events) = transport([1; 32], OPEN_0_5, seeds).await;
     eventually("the refusal", async || old.incompatible_peers(), |peers| !peers.is_empty()).await;
     let told = old.incompatible_peers();
     assert!(told[0].1.to_string().ends_with("upgrade Folkmoot on this host"), "{told:?}");
-    let reason = "it speaks protocol versions 2 to 3, but this node speaks protocol version 4: upgrade \
-                  Folkmoot on that host";
+    let reason = "it speaks protocol version 4, but this node speaks protocol version 5: upgrade Folkmoot on that host";
     cluster[0].http.shows("/v1/cluster", |view| view["incompatible"][0]["reason"] == reason).await;
     eventually("the log", async || cluster[0].stderr().matches(reason).count(), |lines| *lines == 1).await;
     assert_eq!(old.statistics().links_up, 0);

@@ -100,7 +100,6 @@ impl Replica {
             versioning,
             drafts,
             is_size_limited: false,
-            is_gate_open: true,
             may_have_leftovers: true,
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };

@@ -125,7 +125,6 @@ impl ReplicatedDocument {
             versioning: Versioning { tips: &ChainTips::default(), next_seq: replica.seq + 1, document: "a/1" },
             drafts: &EditDrafts::inline(),
             is_size_limited: false,
-            is_gate_open: true,
             may_have_leftovers: true,
         };
         let mut ops = Vec::new();

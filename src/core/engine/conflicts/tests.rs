@@ -371,12 +371,3 @@ fn a_policy_chooses_among_complete_objects() {
     patch_db_apart(&mut world, [json!({ "host": "a" }), json!({ "host": "b", "port": 2 })]);
     assert_eq!(world.get(1, "apps/web")["env"]["db"], json!({ "host": "a", "port": 2 }));
 }
-
-#[test]
-fn a_nested_object_is_one_value_while_the_gate_is_closed() {
-    let mut world = TestCluster::of_previous_level(2, Limits::default());
-    world.upgrade(0);
-    patch_db_apart(&mut world, [json!({ "host": "a" }), json!({ "port": 2 })]);
-    assert_eq!(world.get(0, "apps/web")["env"]["db"], json!({ "host": "old", "port": 2 }));
-    assert_eq!(listed(&world, 0).len(), 1);
-}

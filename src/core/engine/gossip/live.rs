@@ -305,7 +305,7 @@ fn check_author(batch: &Batch<'_>, cx: &mut DataContext<'_>) -> Result<bool, Not
 /// The dots that the op with this dot supersedes. Leaves out the earlier ops of the same replica, because they may be
 /// in the same batch.
 ///
-/// The dependencies of a batch imply these dots. But a batch of version 0.4, or one with health results, lists none.
+/// The dependencies of a batch imply these dots. But a salvaged batch, or one with health results, lists none.
 fn superseded_by(own: Dot, op: &OpRef<'_>) -> impl Iterator<Item = Dot> {
     op.supersedes.iter().copied().filter(move |dot| dot.slot() != own.slot() || dot.seq() >= own.seq())
 }

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use crate::engine::members::gate::ASSUMED_LEVEL;
+use crate::engine::hooks::Hooks;
 use crate::engine::test_cluster::TestCluster;
-use crate::engine::{Input, Limits};
+use crate::engine::{Input, Limits, Mutant};
 
 const CAUSE: &str = "notes/cause";
 const EFFECT: &str = "notes/effect";
@@ -175,8 +175,9 @@ fn a_write_after_a_catch_up_is_stamped_after_what_that_has_brought() {
 }
 
 #[test]
-fn version_0_4_gets_no_dependencies_but_still_waits_for_the_creation_of_a_document() {
-    let mut world = TestCluster::of_version_0_4(3, ASSUMED_LEVEL);
+fn a_batch_without_dependencies_still_waits_for_the_creation_of_a_document() {
+    let mut world = TestCluster::new(3);
+    world.nodes[1].replica.config.hooks = Hooks::new(Some(Mutant::FrontierNotSent), 0, 0);
     world.send_to(0, CAUSE, &[1]);
     world.send_to(1, EFFECT, &[2]);
     assert_eq!(world.shows(2), [false, true]);

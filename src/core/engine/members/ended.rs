@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::MembershipView;
 use super::expiry::may_record_absences;
 use super::forgetting::STARTS;
-use super::gate::LEVEL_OF_0_5;
 use crate::clock::{NodeId, ReplicaId};
 use crate::crdt::counter::fold::share_authors;
 use crate::document::{Address, Document, Write};
@@ -25,12 +24,10 @@ use crate::engine::{Mutant, Now};
 const MARKED_AT_ONCE: usize = 16_384;
 
 /// True if this node may mark starts as ended. It must know all earlier marks, because a fold takes the shares of a
-/// mark with a lower number for folded. Version 0.4 does not read these marks, so its folds would leave the shares out.
+/// mark with a lower number for folded.
 pub fn may_mark(view: MembershipView<'_>, now: Now) -> bool {
-    let members = view.members();
-    let is_announced = members.get(&view.own.id.node).is_some_and(|own| own.replica == Some(view.own.id));
-    let are_upgraded = members.is_gate_open(LEVEL_OF_0_5) && members.below_level(LEVEL_OF_0_5).next().is_none();
-    is_announced && are_upgraded && may_record_absences(view, now)
+    let is_announced = view.members().get(&view.own.id.node).is_some_and(|own| own.replica == Some(view.own.id));
+    is_announced && may_record_absences(view, now)
 }
 
 /// Collects the starts that have counter shares and no mark yet, from all documents, and then chooses those that have
@@ -162,18 +159,6 @@ mod tests {
         let cell = world.replica(0).state().document(NAME).unwrap().cells_of("n").next().unwrap();
         assert_eq!(cell.live_entries().count(), 3, "the fold, the last old start and the current one");
         assert!(due_mark(world, voter).is_none());
-    }
-
-    #[test]
-    fn no_start_is_marked_while_a_member_runs_the_previous_version() {
-        let world = &mut TestCluster::of_previous_level(3, limits());
-        [0, 1].into_iter().for_each(|node| world.upgrade(node));
-        count_and_restart(world, 3);
-        world.run(2 * ENDED_MS);
-        assert!((0..3).all(|node| due_mark(world, node).is_none()));
-        world.upgrade(2);
-        world.run(2 * ENDED_MS);
-        assert!(due_mark(world, voter(world)).is_some());
     }
 
     #[test]

@@ -220,9 +220,7 @@ impl Membership {
     /// Adds all rows, for a rewrite of the store.
     pub fn add_all_rows(&self, rows: &mut WriteBatch) {
         rows.put(StoreTree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
-        if let Some(level) = self.members.gate.level_for_store() {
-            rows.put(StoreTree::Quarantine, REQUIRED_LEVEL, encode_serde(&level));
-        }
+        rows.put(StoreTree::Quarantine, REQUIRED_LEVEL, encode_serde(&self.members.required_level()));
     }
 
     /// Call this on every tick, to notice a freeze. If the freeze was so long that the peers have closed their links,

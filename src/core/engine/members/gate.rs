@@ -1,22 +1,23 @@
 //! The feature gate for rolling upgrades. It keeps a cluster from writing what its older members cannot read. It
 //! governs writes, never reads.
 //!
-//! Each member announces its feature level in its member document: version 0.5 has level 3, 0.4 has level 2, 0.3 has
-//! level 1, and 0.2 announced none. The gate is open up to some level, and that level only rises. A voter with a quorum
-//! opens it for this version when every member has the level or is away. An admin can open it earlier, and a new
-//! cluster starts open.
+//! Each member announces its feature level in its member document: version 0.6 has level 4, 0.5 has level 3, and so on
+//! down to 0.2, which announced none. The gate is open up to some level, and that level only rises. A voter with a
+//! quorum opens it for this version when every member of 0.5 is upgraded or away. An admin can open it earlier, and a
+//! new cluster starts open.
 //!
 //! A node records the level in its own member document, and the highest record counts. Clients cannot write these
 //! documents, and exports leave them out. An older member reads a record above its own level as if it had its own
 //! level.
 //!
-//! Once the gate is open for [`LEVEL_OF_0_5`], the nodes refuse version 0.4, which would misread the new entries. These
+//! Once the gate is open for [`LEVEL_OF_0_6`], the nodes refuse version 0.5, which would misread the new entries. These
 //! entries can reach a node before the record does, because another member wrote the record. So each node also tells
 //! its peers the [level that its data requires](Members::required_level), ahead of any data, and stores that level in
 //! the same commit as the data.
 //!
-//! This version writes at [`ASSUMED_LEVEL`] even without a record. [`inquiry`](super::inquiry) keeps these writes out
-//! of a cluster that is not ready for them.
+//! This version writes at [`LEVEL_OF_0_5`] even without a record, so its data always requires that level. A node of 0.5
+//! that is told so cuts off its peers of 0.4 for good. The transport therefore refuses a node that still offers their
+//! protocol, unless the gate is known to be open for 0.5.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,21 +25,21 @@ use super::MembershipView;
 use super::member::{Member, Members};
 use crate::clock::NodeId;
 use crate::document::Edit;
-use crate::engine::message::PROTOCOL_OF_0_4;
+use crate::engine::message::{PROTOCOL_OF_0_5, PROTOCOL_OF_0_6};
 use crate::engine::{Config, Now};
 
 /// The feature level of this version.
-pub const FEATURE_LEVEL: u64 = LEVEL_OF_0_5;
-/// The level of the entries that version 0.4 cannot read, such as the edits inside a nested object.
-pub const LEVEL_OF_0_5: u64 = 3;
+pub const FEATURE_LEVEL: u64 = LEVEL_OF_0_6;
+/// The level of the entries that version 0.5 cannot read.
+pub const LEVEL_OF_0_6: u64 = 4;
 /// The level that this version always uses, because it cannot write in any older way.
-pub const ASSUMED_LEVEL: u64 = 2;
+pub const LEVEL_OF_0_5: u64 = 3;
 /// The field of a member document with the member's feature level.
 pub const LEVEL: &str = "feature_level";
 /// The field of a member document with the level up to which the gate is open.
 pub const OPENED: &str = "gate";
-/// Why this node closes a link with version 0.4, and what helps.
-pub const OUTDATED: &str = "it runs version 0.4, but the gate is open for a newer one: upgrade Folkmoot on that host";
+/// Why this node closes a link with version 0.5, and what helps.
+pub const OUTDATED: &str = "it runs version 0.5, but the gate is open for a newer one: upgrade Folkmoot on that host";
 
 /// This node's view of the feature gate: the feature level up to which the cluster may write, and the members that
 /// still run an older version.
@@ -92,12 +93,7 @@ impl FeatureGate {
     /// The required level, if the next commit must store it.
     pub(super) fn take_unstored(&mut self) -> Option<u64> {
         let stored = std::mem::replace(&mut self.stored, self.required);
-        self.level_for_store().filter(|level| *level > stored)
-    }
-
-    /// The required level, if a store must have a row for it. Version 0.4 does not know that row.
-    pub(super) fn level_for_store(&self) -> Option<u64> {
-        (self.required > ASSUMED_LEVEL).then_some(self.required)
+        (stored < self.required).then_some(self.required)
     }
 }
 
@@ -105,7 +101,7 @@ impl Members {
     /// True if this node may write what only members of this feature level understand. Once true, it stays true.
     ///
     /// A feature must pass a constant with its own level. If it passed [`FEATURE_LEVEL`], the upgrade to the next
-    /// version would switch it off. Features up to [`ASSUMED_LEVEL`] do not ask.
+    /// version would switch it off. Features up to [`LEVEL_OF_0_5`] do not ask.
     pub fn is_gate_open(&self, level: u64) -> bool {
         level <= self.gate.opened
     }
@@ -118,7 +114,7 @@ impl Members {
 
     /// The oldest version of the protocol whose nodes can read this node's data.
     pub fn oldest_protocol(&self) -> u16 {
-        if self.required_level() < LEVEL_OF_0_5 { PROTOCOL_OF_0_4 } else { PROTOCOL_OF_0_4 + 1 }
+        if self.required_level() < LEVEL_OF_0_6 { PROTOCOL_OF_0_5 } else { PROTOCOL_OF_0_6 }
     }
 
     /// The present members that run an older version, in the order of their ids.
@@ -139,12 +135,13 @@ impl Members {
 }
 
 impl<'a> MembershipView<'a> {
-    /// The other members that keep the gate closed for this version.
+    /// The other members that keep the gate closed for this version. Those before 0.5 do not, because they are refused
+    /// in any case.
     pub fn gate_waits_for(self) -> impl Iterator<Item = NodeId> {
-        let blocks = move |node: &NodeId| {
-            !self.members().is_gate_open(FEATURE_LEVEL) && *node != self.own.id.node && !self.is_away(node)
-        };
-        self.members().outdated().filter(blocks)
+        let is_closed = !self.members().is_gate_open(FEATURE_LEVEL);
+        let outdated = self.members().gate.outdated.iter();
+        let admitted = outdated.filter(|(_, level)| **level >= LEVEL_OF_0_5).map(|(node, _)| *node);
+        admitted.filter(move |node| is_closed && *node != self.own.id.node && !self.is_away(node))
     }
 
     /// True if this node is a voter that knows all members, and waits for none of them.
@@ -193,9 +190,9 @@ mod tests {
         world.replica(a).peers().established_ids().any(|id| id == world.id(b))
     }
 
-    /// Three nodes of version 0.4, of which the first two are upgraded.
+    /// Three nodes of version 0.5, of which the first two are upgraded.
     fn partly_upgraded() -> TestCluster {
-        let mut world = TestCluster::of_version_0_4(3, ASSUMED_LEVEL);
+        let mut world = TestCluster::of_level(3, LEVEL_OF_0_5);
         [0, 1].into_iter().for_each(|node| world.upgrade(node));
         world.settle();
         assert!(are_linked(&world, 0, 2) && are_linked(&world, 1, 2));
@@ -204,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_gate_cuts_version_0_4_off_until_it_returns_upgraded_with_its_writes() {
+    fn an_open_gate_cuts_version_0_5_off_until_it_returns_upgraded_with_its_writes() {
         let mut world = partly_upgraded();
         open_early(&mut world, 0);
         world.put(0, "notes/new", json!({ "n": 1 }));
@@ -222,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lacks_the_record_refuses_version_0_4_also_after_a_restart() {
+    fn a_node_that_lacks_the_record_refuses_version_0_5_also_after_a_restart() {
         let mut world = partly_upgraded();
         open_early(&mut world, 0);
         while are_linked(&world, 1, 2) {
@@ -238,8 +235,8 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_leaves_the_gate_of_version_0_4_closed_and_that_version_cannot_join_after_the_upgrade() {
-        let mut world = TestCluster::of_version_0_4(1, ASSUMED_LEVEL);
+    fn a_new_node_leaves_the_gate_of_version_0_5_closed_and_that_version_cannot_join_after_the_upgrade() {
+        let mut world = TestCluster::of_level(1, LEVEL_OF_0_5);
         world.join_as("new");
         world.run(20_000);
         assert!(are_linked(&world, 1, 0));
@@ -251,6 +248,28 @@ mod tests {
         let old = world.join_as("old");
         world.settle();
         assert_eq!(world.replica(old).cluster(), None);
+    }
+
+    #[test]
+    fn the_gate_does_not_wait_for_a_member_before_0_5_which_returns_with_its_writes() {
+        for level in 0..LEVEL_OF_0_5 {
+            let mut world = TestCluster::of_level(3, level);
+            world.run(20_000);
+            world.partition(&[2], &[0, 1]);
+            world.put(2, "notes/old", json!({ "n": 2 }));
+            world.settle();
+            world.upgrade(0);
+            assert_eq!(world.replica(0).members().required_level(), LEVEL_OF_0_5);
+            world.upgrade(1);
+            world.run(20_000);
+            assert_eq!(open(&world), [true, true, false]);
+            world.upgrade(2);
+            world.heal();
+            world.run(20_000);
+            assert_eq!(open(&world), [true; 3]);
+            assert_eq!(world.get(0, "notes/old"), json!({ "n": 2 }));
+            assert_eq!(voters(&world, 2).len(), 3);
+        }
     }
 
     #[test]
@@ -294,8 +313,7 @@ mod tests {
         world.settle();
         let members = world.replica(0).members();
         assert!(members.is_gate_open(FEATURE_LEVEL - 1) && !members.is_gate_open(FEATURE_LEVEL));
-        assert_eq!(Vec::from_iter(members.below_level(FEATURE_LEVEL)), [world.id(1)]);
-        assert_eq!(members.below_level(FEATURE_LEVEL - 1).count(), 0);
+        assert_eq!(Vec::from_iter(members.outdated()), [world.id(1)]);
         assert_eq!(world.get(1, &format!("members/{}", world.id(0)))[OPENED], FEATURE_LEVEL - 1);
     }
 

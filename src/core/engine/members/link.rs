@@ -13,8 +13,8 @@ use crate::engine::Liveness;
 use crate::engine::hooks::Mutant;
 use crate::engine::io::{Event, LinkId, Output};
 use crate::engine::message::{
-    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, MemberAttributes, Message, PROTOCOL_OF_0_4,
-    ProcessPhase, Reachability, Timestamps,
+    FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello, LinkRefusal, MemberAttributes, Message, ProcessPhase,
+    Reachability, Timestamps,
 };
 
 impl Membership {
@@ -245,10 +245,7 @@ impl Membership {
         let has_data = self.has_data();
         let attributes = self.attributes;
         let cannot_write = self.cannot_write;
-        let is_old = link.protocol <= PROTOCOL_OF_0_4;
-        let phase = if is_old { ProcessPhase::Running } else { self.phase() };
-        // Version 0.4 cannot be told of a stop. But it gives no vote to a member that does not know the voters.
-        let voters = if is_old && self.phase() == ProcessPhase::Stopping { 0 } else { voters };
+        let phase = self.phase();
         let status = HeartbeatStatus { kind, phase, cannot_write, votes: cx.electorate.durable_votes };
         link.probing.on_sent(kind, cx.now);
         cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, attributes, status });

@@ -8,7 +8,7 @@ use super::Electorate;
 use super::expiry::AbsenceTimers;
 use super::forgetting::ForgetTimers;
 use super::freshness::{HasDataFlag, WakeDetector};
-use super::gate::{self, FEATURE_LEVEL};
+use super::gate::{self, FEATURE_LEVEL, LEVEL_OF_0_5};
 use super::host_metrics::HostMetricsTable;
 use super::incarnations::LiveIncarnations;
 use super::member::{Member, Members};
@@ -221,10 +221,10 @@ impl Membership {
         self.members.gate.required = self.members.gate.required.max(level.min(gate::own_level(config)));
     }
 
-    /// Starts with the required level that the store has.
+    /// Starts with the required level that the store has, or with the level of this version's own writes.
     pub fn load_required_level(&mut self, level: u64, config: &Config) {
-        self.require_level(level, config);
-        self.members.gate.stored = self.members.gate.required;
+        self.require_level(level.max(LEVEL_OF_0_5), config);
+        self.members.gate.stored = level;
     }
 
     /// True if [`Members::required_level`] has risen since the last call.

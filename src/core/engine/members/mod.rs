@@ -6,7 +6,6 @@
 //! | [`member`] | the documents that describe members |
 //! | `electorate` | the voters, and whether this node reaches a quorum |
 //! | [`gate`] | whether the cluster may use the features of this version |
-//! | [`inquiry`] | whether the gate of a peer of version 0.4 is open |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats, attributes and reports on its link |
 //! | `contact` | when this node was last in contact with a peer |
 //! | [`tree`], `topology` | which node forwards to which; the members that this node keeps links to |
@@ -39,7 +38,6 @@ pub mod gate;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod host_metrics;
 mod incarnations;
-pub mod inquiry;
 pub(crate) mod link;
 pub mod member;
 pub(in crate::engine) mod membership;

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use super::membership::MembershipContext;
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId, ReplicaId};
-use crate::engine::message::{IncarnationKeys, Message, Overview, PROTOCOL_OF_0_4, ReachReport};
+use crate::engine::message::{IncarnationKeys, Message, Overview, ReachReport};
 use crate::engine::paxos::Voters;
 use crate::engine::{Liveness, Mutant};
 
@@ -140,12 +140,12 @@ impl<'a> MembershipView<'a> {
     }
 
     /// True if the voters or the neighbours reach the node of this incarnation, but none of them reaches this
-    /// incarnation. A voter of version 0.4 does not tell which one it reaches.
+    /// incarnation.
     pub(super) fn others_reach_another_incarnation(&self, replica: &ReplicaId) -> bool {
         let Membership { reach, overviews, .. } = self.membership;
         let of_neighbours = reach.members.contains(&replica.node).then_some(&reach.incarnations);
         let reaching = overviews.received.values().filter(|overview| overview.reached.contains(&replica.node));
-        let of_voters = reaching.map(|overview| &*overview.incarnations).filter(|keys| !keys.is_empty());
+        let of_voters = reaching.map(|overview| &*overview.incarnations);
         let mut reports = of_voters.chain(of_neighbours).peekable();
         reports.peek().is_some() && !reports.any(|keys| keys.contains(&replica.key()))
     }
@@ -247,7 +247,7 @@ impl Membership {
             let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
             if has_changed || !link.has_overview {
                 link.has_overview = true;
-                receivers.push((*node, link.protocol));
+                receivers.push(*node);
             }
         }
         if receivers.is_empty() {
@@ -255,9 +255,8 @@ impl Membership {
         }
         self.overviews.sent = self.overviews.own.clone();
         let message = Message::Overview(self.overviews.own.clone());
-        let for_0_4 = Message::Overview(Overview { incarnations: Arc::default(), ..self.overviews.own.clone() });
-        for (peer, protocol) in receivers {
-            cx.send(peer, if protocol > PROTOCOL_OF_0_4 { &message } else { &for_0_4 });
+        for peer in receivers {
+            cx.send(peer, &message);
         }
     }
 
@@ -304,16 +303,6 @@ impl Membership {
         }
     }
 
-    /// The report of a neighbour. If it names no incarnations, as in version 0.4, the member documents stand in.
-    fn with_incarnations(&self, report: &ReachReport) -> ReachReport {
-        let mut report = report.clone();
-        if report.incarnations.is_empty() {
-            let announced = report.nodes.iter().filter_map(|node| self.members.get(node)?.replica);
-            report.incarnations = announced.map(|replica| replica.key()).collect();
-        }
-        report
-    }
-
     /// Collects the reports of the neighbours, and sends the own reports that have changed.
     pub(super) fn exchange_reach(&mut self, cx: &mut MembershipContext<'_>) {
         let has_voters = self.tree.is_some() && cx.electorate.voters.is_some();
@@ -327,13 +316,12 @@ impl Membership {
         let [mut reached, mut within, mut beyond] = <[ReachReport; 3]>::default();
         for (node, peer) in cx.peers.iter().filter(|(_, peer)| tree.is_some() && peer.liveness != Liveness::Down) {
             let Some((link, replica)) = peer.established().zip(peer.replica) else { continue };
-            let report = self.with_incarnations(&link.reach);
-            reached.merge(&report);
+            reached.merge(&link.reach);
             if is_mate(node) {
                 within.add(&replica);
             } else {
                 beyond.add(&replica);
-                beyond.merge(&report);
+                beyond.merge(&link.reach);
             }
         }
         let mut reports = Vec::new();
@@ -341,11 +329,7 @@ impl Membership {
             let report = if is_mate(node) { &beyond } else { &within };
             if let Some(link) = peer.link.as_mut().filter(|link| link.established && link.sent_reach != *report) {
                 link.sent_reach.clone_from(report);
-                let mut report = report.clone();
-                if link.protocol <= PROTOCOL_OF_0_4 {
-                    report.incarnations.clear();
-                }
-                reports.push((*node, Message::Reach(report)));
+                reports.push((*node, Message::Reach(report.clone())));
             }
         }
         let ReachReport { nodes: members, incarnations } = reached;

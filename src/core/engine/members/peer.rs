@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use super::contact::ContactPeriods;
 use super::detector::FailureDetector;
-use super::inquiry::GateInquiry;
 use super::member::Members;
 use super::probes::{PROBE_MS, ProbeState};
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
 use crate::engine::message::{
-    FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, PROTOCOL_OF_0_4, ProcessPhase, ReachReport,
+    FoundingReadiness, MemberAttributes, Message, Overview, PROTOCOL, ProcessPhase, ReachReport,
 };
 use crate::engine::outbox::Outbox;
 use crate::engine::paxos::{DurabilityEvidence, StoreId};
@@ -167,8 +166,6 @@ pub struct Peer {
     pub phase: ProcessPhase,
     /// True if the peer refuses writes, according to its last heartbeat.
     pub cannot_write: bool,
-    /// True if an [`inquiry`](super::inquiry) has found its gate closed, and no link was established since.
-    pub(super) has_closed_gate: bool,
     /// The last own op and the number of commits with votes that the peer has reported since its hello.
     pub(in crate::engine) reported_own: (u64, u64),
     /// The peer's last report of its own ops.
@@ -199,7 +196,6 @@ impl Peer {
             attributes: MemberAttributes::default(),
             phase: ProcessPhase::Starting,
             cannot_write: false,
-            has_closed_gate: false,
             reported_own: (0, 0),
             evidence: None,
             evidence_of_us: None,
@@ -218,7 +214,6 @@ impl Peer {
             link.reported = base.clone();
             link.probing.on_established(now.mono_ms().saturating_sub(link.since_ms));
         }
-        self.has_closed_gate = false;
         self.durable.join(base);
         self.restart_detector(now);
     }
@@ -293,8 +288,6 @@ pub struct Link {
     pub id: LinkId,
     /// The version of the protocol that both ends speak.
     pub protocol: u16,
-    /// Set if this node does not establish the link, because the gate of the peer may be closed.
-    pub(in crate::engine) inquiry: Option<GateInquiry>,
     pub(in crate::engine) probing: ProbeState,
     /// The time at which this host measured the metrics that the peer got last, in ms.
     pub(super) host_metrics_ms: Option<u64>,
@@ -354,7 +347,6 @@ impl Link {
         Self {
             id,
             protocol: PROTOCOL,
-            inquiry: None,
             probing: ProbeState::default(),
             host_metrics_ms: None,
             clock_reported_ms: None,
@@ -397,11 +389,6 @@ impl Link {
         if self.established || matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
             self.wire.send((peer, self.id), message, table, out);
         }
-    }
-
-    /// False if the peer runs version 0.4, which knows no [dependencies](crate::engine::frontier).
-    pub(in crate::engine) fn carries_frontiers(&self) -> bool {
-        self.protocol > PROTOCOL_OF_0_4
     }
 
     /// Records a sent batch that ends at `last`.

@@ -346,8 +346,7 @@ impl Membership {
             let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
             let Some(link) = &mut peer.link else { continue };
             // A peer without a cluster, or with another one, has no reason to speak after its hello.
-            let is_awaited =
-                link.established || !link.greeted || link.wire.is_negotiating_base() || link.inquiry.is_some();
+            let is_awaited = link.established || !link.greeted || link.wire.is_negotiating_base();
             if peer.liveness == Liveness::Down && is_over && is_awaited {
                 cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
             } else if let Some(suspicion) = suspicion.as_ref().filter(|_| peer.liveness != Liveness::Down) {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
-use super::peer::Peer;
 use crate::clock::{Clock, HybridTime};
 use crate::engine::message::Message;
 use crate::engine::partition::observations;
@@ -184,34 +183,6 @@ fn the_neighbours_do_not_bring_the_old_start_of_a_rebooted_host_back() {
     world.run(20_000);
     side.retain(|node| *node != host);
     check_reboot(&mut world, host, &side);
-}
-
-#[test]
-fn the_reports_to_version_0_4_name_no_incarnations_and_are_believed() {
-    let mut world = TestCluster::of_version_0_4(10, 2);
-    for node in &mut world.nodes {
-        node.replica.config.limits.mesh_members = 4;
-        node.replica.config.limits.group_members = 3;
-        node.replica.membership.tree_due = true;
-    }
-    let check = |world: &TestCluster, side: &[usize]| {
-        for reader in side.iter().map(|node| world.replica(*node)) {
-            assert!(side.iter().all(|node| reader.membership().is_live(&world.replica(*node).id())));
-            for link in reader.peers().values().filter_map(Peer::established) {
-                assert!(link.reach.incarnations.is_empty());
-                assert!(link.overview.iter().all(|overview| overview.incarnations.is_empty()));
-            }
-        }
-    };
-    world.run(15_000);
-    check(&world, &Vec::from_iter(0..10));
-
-    let side = members(&world);
-    let voters = Vec::from_iter((0..10).filter(|node| !side.contains(node)));
-    world.partition(&voters, &side);
-    world.run(15_000);
-    assert!(side.iter().any(|node| !world.replica(*node).membership.reach.members.is_empty()));
-    check(&world, &side);
 }
 
 #[test]

@@ -40,7 +40,7 @@ pub enum HeartbeatKind {
 pub enum ProcessPhase {
     /// It has not yet caught up with another member.
     Starting,
-    /// It has caught up. Version 0.4 announces no phase, and always counts as running.
+    /// It has caught up.
     Running,
     /// It has begun an orderly stop.
     Stopping,
@@ -133,7 +133,7 @@ pub struct ReachReport {
 }
 
 /// The [keys](ReplicaId::key) of the incarnations that some nodes run. From them, a node without a link to a member
-/// can tell that the member has restarted. The set is empty on a link with version 0.4.
+/// can tell that the member has restarted.
 pub type IncarnationKeys = BTreeSet<u64>;
 
 /// The size of a [key](ReplicaId::key), in bytes.

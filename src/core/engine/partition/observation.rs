@@ -13,7 +13,7 @@ use crate::clock::NodeId;
 pub const NAMES_MAX: usize = 64;
 /// The maximum number of members in one report. A voter has links to all members, so this is as many as the default
 /// of [`Limits::peers`](crate::engine::Limits::peers), near which a node raises an alert. If all of them were lost,
-/// they take 600 KB, which still fits into one value. Version 0.4 ignores a report with more than 512.
+/// they take 600 KB, which still fits into one value.
 pub const MEMBERS_MAX: usize = 4_096;
 
 /// One node's report of a network partition that has ended: which members it lost and for how long, what each side

@@ -14,7 +14,7 @@ use crate::engine::gossip::parked::ParkedBatches;
 use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
-use crate::engine::members::{MembershipView, gate, inquiry};
+use crate::engine::members::{MembershipView, gate};
 use crate::engine::message::{BaseRound, HeartbeatKind, MemberAttributes, Message};
 use crate::engine::partition::PartitionTracker;
 use crate::engine::sync::Synchronizer;
@@ -175,12 +175,9 @@ impl Replica {
         }
     }
 
-    /// A level that version 0.4 has is not sent, because that version does not know the message.
     fn send_required_level(&mut self, peer: NodeId) {
         let level = self.members().required_level();
-        if level > gate::ASSUMED_LEVEL {
-            self.peers.send(peer, &Message::RequiredLevel(level), self.state.replica_table(), &mut self.out);
-        }
+        self.peers.send(peer, &Message::RequiredLevel(level), self.state.replica_table(), &mut self.out);
     }
 
     pub(super) fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
@@ -218,9 +215,8 @@ impl Replica {
             Message::Announce(ids) => on_announce(&ids, slots, &mut self.state)?,
             Message::Base(round) => self.search_base(peer, Some(round), now),
             Message::Part { .. } => {}
-            _ if self.peers.established(&peer).is_none() => {
-                inquiry::on_early_message(&mut self.membership, peer, &message, &mut lend!(members, self, now))?;
-            }
+            // The peer may have sent this message before it got our refusal.
+            _ if self.peers.established(&peer).is_none() => self.out.statistics.refused += 1,
             Message::Batch(live) => {
                 self.parked.on_batch(peer, &live, slots, &mut self.sync, &mut lend!(data, self, now))?;
                 if self.config.planted(Mutant::DetectedBeyondClock) {
@@ -321,19 +317,14 @@ impl Replica {
     }
 
     /// Starts the search for the base of a new link, or continues it with a round of the peer. The link is established
-    /// once it has a base, unless it needs an inquiry.
+    /// once it has a base.
     pub(super) fn search_base(&mut self, peer: NodeId, theirs: Option<BaseRound>, now: Now) {
-        let link = self.peers.link_mut(&peer).filter(|link| !link.established && link.inquiry.is_none());
-        let Some(link) = link else { return };
+        let Some(link) = self.peers.link_mut(&peer).filter(|link| !link.established) else { return };
         let BaseHandshakeStep { rounds, base } = link.wire.negotiate_base(theirs, &lend!(base, self));
         for round in rounds {
             link.send(peer, &Message::Base(round), self.state.replica_table(), &mut self.out);
         }
         let Some(base) = base else { return };
-        link.inquiry = inquiry::start_if_needed(link.protocol, self.membership.members(), &self.config);
-        if link.inquiry.is_some() {
-            return;
-        }
         let Some(record) = self.peers.get_mut(&peer) else { return };
         record.establish(&base, now);
         let replica = record.replica;

@@ -10,7 +10,6 @@ use super::source::{Chunk, ChunkSource, ComparedItems, SortedDocuments};
 use crate::clock::{Clock, NodeId};
 use crate::document::codec::ByteWriter;
 use crate::engine::context::LinkContext;
-use crate::engine::members::peer::Link;
 use crate::engine::message::chunk::CellName;
 use crate::engine::message::{ComparedSet, Message, RequestClock, SyncGoal, SyncMode};
 use crate::engine::outgoing::send_live;
@@ -317,14 +316,13 @@ impl SyncServer {
         // A comparison decides later which cells of the snapshot are sent.
         let listing = if mode == SyncMode::Incremental { cx.state.list_above(&theirs) } else { cx.state.list_all() };
         let comparing = (mode == SyncMode::Compare).then(|| SenderReconciliation::new(ComparedItems::Entries(scope)));
-        let carries_frontiers = cx.peers.established(&peer).is_some_and(Link::carries_frontiers);
         let start = Message::SyncStart {
             session,
             mode,
             clock: differing_clock_entries(&theirs, cx),
             floor: cx.state.floor().clone(),
             latest: cx.state.latest_stamp(),
-            frontier: cx.open_batch.frontier.dots(cx.config).filter(|_| carries_frontiers),
+            frontier: cx.open_batch.frontier.dots(cx.config),
         };
         cx.send(peer, &start);
         let mut serve = ServeSession {

@@ -66,7 +66,6 @@ async fn a_repeat_changes_nothing_and_gets_the_first_receipt() {
     let repeat = incr(&node, "a", 5).await.unwrap();
     assert_eq!((first.replayed, repeat.replayed), (false, true));
     assert_eq!(repeat.dot, first.dot);
-    // A token has the mark of its issuer only once the gate has opened, which can happen in between.
     assert_eq!(Vec::from_iter(repeat.token.writes()), Vec::from_iter(first.token.writes()));
     assert_eq!(incr(&node, "a", 6).await.unwrap_err(), IdempotencyError::Reused);
     let edits = vec![Edit::Incr { field: "n".into(), by: 5 }];

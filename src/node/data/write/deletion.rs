@@ -138,7 +138,6 @@ fn refusal(index: usize, address: &Address, error: DecideError) -> WriteError {
 mod tests {
     use std::time::Duration;
 
-    use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
     use folkmoot_fleet::vms::{VmError, VmSpec};
 
     use super::*;
@@ -148,9 +147,6 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_still_has_a_deleted_vm_does_not_start_it() {
         let node = Node::builder().start().await.unwrap();
-        while !node.data().read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5)) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
         let spec = VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() };
         node.vms().create("7", &spec).await.unwrap();
         node.vms().keep_stopped("7", true).await.unwrap();

@@ -2,7 +2,6 @@
 //! its durability. Also has the receipt of a write, and helpers such as create-if-absent and read-modify-write.
 
 use folkmoot_core::document::{Address, Indivisible};
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::{Host, deciding};
 use serde_json::{Map, Value as Json};
@@ -95,9 +94,6 @@ impl DataNode {
             // Without the box, the future of every write would be as large as that of a decision.
             let decided = Box::pin(self.decide(&write.address, &write.decision()?)).await?;
             return Ok(decided_receipt(self, &decided));
-        }
-        if writes.iter().any(|write| !write.indivisible.is_empty()) {
-            warn_if_variants_can_mix(self);
         }
         writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(self.wall_ms())));
         let mut transaction = Transaction::new(origin, writes, durability);
@@ -252,17 +248,4 @@ pub fn decided_receipt(node: &DataNode, decided: &Decided) -> Receipt {
     let token = node.written_token();
     let durability = Durability::Quorum;
     Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false, put_as_edit: false }
-}
-
-/// An open gate never closes, so only the first write with indivisible objects has to look at it.
-fn warn_if_variants_can_mix(node: &DataNode) {
-    node.state.mixed_variants_warning.call_once(|| {
-        if !node.read_replica(|replica| replica.members().is_gate_open(LEVEL_OF_0_5)) {
-            tracing::warn!(
-                "this node cannot keep a nested struct or enum whole while a member may run version 0.4, so concurrent \
-                 writes can mix two variants. Change each such field at one node only, until `folkmoot status` no \
-                 longer shows a closed gate"
-            );
-        }
-    });
 }

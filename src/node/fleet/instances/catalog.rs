@@ -81,7 +81,7 @@ impl StoredInstance {
     /// The instance on `host`, without the results of a lost host that `host` has replaced. The new host withdraws them
     /// itself, but only once it has downloaded the data.
     fn on_host(&self, host: &MemberHost) -> Arc<Instance> {
-        if !self.instance.spec.is_checked() || self.checked_by.contains(&host.id) || !host.withdraws_inherited_results {
+        if !self.instance.spec.is_checked() || self.checked_by.contains(&host.id) {
             return self.instance.clone();
         }
         let withdrawn = |it: &InstanceHealth| if it.is_passing() { InstanceHealth::initial(false) } else { *it };

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::{Liveness, Now, Replica};
 
 /// A member is unreachable after it was down at this many checks in a row. A short stall must not reload every proxy.
@@ -33,8 +32,6 @@ pub struct MemberHost {
     pub reachable: bool,
     pub(super) is_lost: bool,
     pub(super) cannot_write: bool,
-    /// False for version 0.4, which keeps the results of the host that it has replaced while its checks agree.
-    pub(super) withdraws_inherited_results: bool,
 }
 
 /// Service discovery's view of the cluster's members, on which service instances run: the address of each, and whether
@@ -107,18 +104,7 @@ impl MemberHosts {
                 let reachable = self.reaches(&id);
                 let is_lost = self.lost.contains(&id);
                 let cannot_write = self.unwritable.contains(&id);
-                let withdraws_inherited_results = member.feature_level >= LEVEL_OF_0_5;
-                let host = MemberHost {
-                    id,
-                    name,
-                    address,
-                    api,
-                    region,
-                    reachable,
-                    is_lost,
-                    cannot_write,
-                    withdraws_inherited_results,
-                };
+                let host = MemberHost { id, name, address, api, region, reachable, is_lost, cannot_write };
                 self.by_name.insert(host.name.clone(), Arc::new(host));
             }
         }

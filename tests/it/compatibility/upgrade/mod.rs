@@ -1,8 +1,10 @@
 //! This version meets real nodes of the previous one. `just deep compatibility` builds that version, and names it in
 //! `FOLKMOOT_PREVIOUS`. `FOLKMOOT_OUTDATED` names the version before it, which is refused.
 //!
-//! This file tests who may join whom. [`rolling`] and [`vms`] upgrade a working cluster host by host.
+//! This file tests who may join whom. [`rolling`] and [`vms`] upgrade a working cluster host by host, and
+//! [`directories`] skips a version.
 
+mod directories;
 mod rolling;
 mod vms;
 mod workload;
@@ -63,6 +65,22 @@ async fn upgraded_beside_previous() -> Cluster {
     cluster
 }
 
+/// Three voters of the version before the previous one.
+async fn outdated_cluster() -> Cluster {
+    let mut cluster = Cluster::empty().await;
+    for _ in 0..3 {
+        cluster.launch(outdated(cluster.next("sled"))).await;
+    }
+    cluster.voters(3).await;
+    cluster
+}
+
+/// Starts a stopped host with this version.
+async fn start_upgraded(cluster: &mut Cluster, host: usize) {
+    cluster[host].launch.program = program_path();
+    cluster.restart(host).await;
+}
+
 /// `host` is `this` or `that`.
 async fn is_told_to_upgrade(node: &Node, host: &str) {
     let advice = format!("upgrade Folkmoot on {host} host");
@@ -79,21 +97,27 @@ async fn exchange_writes(one: &Node, other: &Node) {
 }
 
 #[tokio::test]
-#[ignore = "needs the previous version: run `just deep compatibility`"]
+#[ignore = "needs the two previous versions: run `just deep compatibility`"]
 async fn the_previous_version_is_refused_until_its_gate_is_open() {
-    let cluster = Cluster::empty().await;
-    let old = previous(files::of_version("0.3", cluster.dir())).start().await;
-    let new = joining(&old, cluster.dir(), "oak").await.start().await;
+    let mut cluster = outdated_cluster().await;
+    let middle = previous(cluster[0].launch.clone()).program;
+    restart_with(&mut cluster, 0, middle.clone()).await;
+    cluster[1].stop().await;
+    start_upgraded(&mut cluster, 1).await;
     let advice = "`folkmoot members open-gate --yes`";
-    let has_advice = |view: &Value| view["incompatible"][0]["reason"].as_str().is_some_and(|it| it.contains(advice));
-    new.http.shows("/v1/cluster", has_advice).await;
-    let view = old.http.cluster().await;
-    assert_eq!((&view["gate"]["open"], view["members"].as_array().unwrap().len()), (&json!(false), 1), "{view}");
+    cluster[1].http.shows("/v1/cluster", |view| view["incompatible"].to_string().contains(advice)).await;
+    let refused = joining(&cluster[0], cluster.dir(), "oak").await.refused().await;
+    assert!(refused.failed(6).contains(advice));
+    // The host that was upgraded too early does not disturb the others.
+    cluster[1].http.put("notes/early", json!({ "n": 1 })).await.ok();
+    exchange_writes(&cluster[0], &cluster[2]).await;
+    assert_eq!(cluster[0].http.get("/v1/docs/notes/early").await.status, 404);
 
-    old.cli(&["members", "open-gate", "--yes"]).await.ok();
-    new.http.shows("/v1/cluster", |view| view["gate"].is_object() && view["incompatible"] == json!([])).await;
-    exchange_writes(&old, &new).await;
-    assert_eq!(new.stderr().matches(advice).count(), 1);
+    restart_with(&mut cluster, 2, middle).await;
+    cluster[0].cli(&["members", "open-gate", "--yes"]).await.ok();
+    cluster[1].http.shows("/v1/cluster", |view| view["incompatible"] == json!([])).await;
+    cluster.agree().await;
+    assert_eq!(cluster[2].http.fields("notes/early").await, json!({ "n": 1 }));
 }
 
 #[tokio::test]
@@ -104,10 +128,10 @@ async fn the_previous_version_joins_only_while_the_gate_is_closed() {
     assert!(refused.failed(6).contains("upgrade Folkmoot on this host"));
     is_told_to_upgrade(&cluster[0], "that").await;
 
-    let skipped = files::of_version("0.3", cluster.dir()).start().await;
-    let joined = previous(joining(&skipped, cluster.dir(), "oak").await).start().await;
+    let upgraded = files::of_version("0.5", cluster.dir()).start().await;
+    let joined = previous(joining(&upgraded, cluster.dir(), "oak").await).start().await;
     joined.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
-    exchange_writes(&joined, &skipped).await;
+    exchange_writes(&joined, &upgraded).await;
 }
 
 #[tokio::test]
@@ -126,8 +150,8 @@ async fn an_open_gate_cuts_the_previous_version_off_until_it_is_upgraded() {
     assert_eq!(cluster[0].http.fields("notes/old").await, json!({ "n": 2 }));
     assert_eq!(cluster[1].http.fields("notes/new").await, json!({ "n": 1 }));
     cluster[1].stop().await;
-    let refused = previous(cluster[1].launch.clone()).refused().await;
-    assert!(refused.failed(6).contains("has the format 9"));
+    let gone_back = previous(cluster[1].launch.clone()).start().await;
+    is_told_to_upgrade(&gone_back, "this").await;
 }
 
 #[tokio::test]
@@ -205,17 +229,12 @@ async fn an_outdated_version_cannot_join_and_is_told_to_upgrade() {
 #[tokio::test]
 #[ignore = "needs the version before the previous one: run `just deep compatibility`"]
 async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
-    let mut cluster = Cluster::empty().await;
-    for _ in 0..3 {
-        cluster.launch(outdated(cluster.next("sled"))).await;
-    }
-    cluster.voters(3).await;
+    let mut cluster = outdated_cluster().await;
     cluster[0].http.put("notes/old", json!({ "n": 1 })).await.ok();
     cluster.agree().await;
     for host in 0..3 {
         cluster[host].stop().await;
-        cluster[host].launch.program = program_path();
-        cluster.restart(host).await;
+        start_upgraded(&mut cluster, host).await;
         if host == 0 {
             is_told_to_upgrade(&cluster[1], "this").await;
             cluster[1].http.put("notes/meanwhile", json!({ "n": 2 })).await.ok();

@@ -106,7 +106,7 @@ impl Workload {
             Outcome::NotSent => {}
         }
 
-        // Each host edits only its own object, so no leaf may be overruled, whether the gate is open or not.
+        // Each host edits only its own object, so no leaf may be overruled.
         let nested = format!("nested/{}", round / 100);
         let leaf = json!({ "hosts": { host.to_string(): { round.to_string(): round } } });
         if accepts("PATCH", &format!("/v1/docs/{nested}?upsert=true"), leaf).await {

@@ -1,7 +1,6 @@
 //! Tests: voters that stop in good order, and voters that are lost in a quiet cluster.
 
 use super::settled;
-use crate::engine::members::gate::ASSUMED_LEVEL;
 use crate::engine::message::MemberAttributes;
 use crate::engine::paxos::samples::acquire;
 use crate::engine::test_cluster::TestCluster;
@@ -118,8 +117,8 @@ fn a_voter_waits_for_a_member_that_only_the_other_voters_reach() {
 }
 
 #[test]
-fn version_0_4_takes_a_vote_and_gives_none_to_a_member_that_is_stopping() {
-    let mut world = TestCluster::of_version_0_4(4, ASSUMED_LEVEL);
+fn the_previous_version_takes_a_vote_and_gives_none_to_a_member_that_is_stopping() {
+    let mut world = TestCluster::of_previous_level(4, Default::default());
     let (spare, voters) = world.spare();
     world.upgrade(voters[0]);
     world.settle();

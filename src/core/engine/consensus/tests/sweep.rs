@@ -300,7 +300,7 @@ fn a_late_put_brings_back_no_decision_that_the_voters_have_forgotten() {
 }
 
 #[test]
-fn a_put_beside_quorum_fields_stays_an_edit_and_says_so_until_the_gate_opens() {
+fn a_put_beside_quorum_fields_is_no_edit_before_or_after_the_gate_opens() {
     let is_edit = |world: &mut TestCluster| {
         let fields = serde_json::Map::from_iter([("cores".to_owned(), json!(2))]);
         let put = [(Address::parse(MACHINE).unwrap(), Write::Put(fields))];
@@ -311,7 +311,7 @@ fn a_put_beside_quorum_fields_stays_an_edit_and_says_so_until_the_gate_opens() {
     };
     let mut world = TestCluster::of_previous_level(1, Default::default());
     world.create_machine(0);
-    assert!(is_edit(&mut world));
+    assert!(!is_edit(&mut world));
     world.upgrade(0);
     assert!(!is_edit(&mut world));
     assert_eq!(world.get(0, MACHINE), json!({ "cores": 2, "host": "ash" }));
