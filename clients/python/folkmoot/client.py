@@ -10,7 +10,7 @@ from . import batches, closing, leases
 from .arguments import checked
 from .backlog import Priority
 from .cache import AsyncCache, Waiters
-from .documents import Document, Neighbour, Receipt, path_of
+from .documents import Document, Neighbour, Receipt, check_condition, path_of
 from .drivers import BLOCKING, AsyncioDriver
 from .errors import FolkmootError, OutcomeUnknown, Refused
 from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
@@ -419,6 +419,7 @@ class AsyncClient:
     ) -> Future[Receipt]:
         headers = {} if body is None else {"content-type": "application/" + media}
         if params or if_match is not None:
+            check_condition(if_match)
             request = Request.of(method, path_of(name), body, params, headers | given(**{"if-match": if_match}))
         else:
             request = Request(method, path_of(name), b"" if body is None else encode(body), headers)

@@ -22,8 +22,9 @@ class Document:
     fields: dict[str, Any]
     siblings: dict[str, list[dict[str, Any]]]
     """The concurrent values of each field that has a conflict."""
-    etag: str | None = None
-    """Pass it as `if_match`, to write only if the document has not changed."""
+    etag: str = ""
+    """Pass it as `if_match`, to write only if the document has not changed. It is empty for a past version, and a
+    write then raises `ValueError`."""
     stale: list[str] = field(default_factory=list)
     """The quorum fields that may have newer values."""
     expired_fields: list[str] = field(default_factory=list)
@@ -36,7 +37,8 @@ class Document:
 
     @staticmethod
     def of(body: dict[str, Any], etag: str | None = None) -> "Document":
-        etag = etag or body.get("etag")
+        # As `if_match`, None would mean that the write has no condition.
+        etag = etag or body.get("etag") or ""
         stale, expired = body.get("stale", []), body.get("expired_fields", [])
         return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag, stale, expired)
 
@@ -72,6 +74,14 @@ def pack(vector: Iterable[float]) -> str:
     if not all(map(math.isfinite, numbers)):
         raise ValueError("the vector has NaN or infinity: compute the embedding again")
     return base64.b64encode(struct.pack(f"<{len(numbers)}f", *numbers)).decode()
+
+
+def check_condition(if_match: object) -> None:
+    if if_match == "":
+        raise ValueError(
+            "`if_match` is empty, so nothing was written. A past version has no `etag`, and neither has an event from "
+            "a node of 0.5: read the document with `get`"
+        )
 
 
 def path_of(name: str) -> str:

@@ -255,4 +255,7 @@ def _decode(pieces: list[Frame], texts: dict[str, bytes]) -> dict[str, Any]:
             frame |= json.loads(texts[name])
         for name in delta["forget"]:
             texts.pop(name, None)
+    if "fields" in frame:
+        # A node of 0.5 sends none, and a missing ETag must not pass for no condition.
+        frame.setdefault("etag", "")
     return frame

@@ -3,7 +3,8 @@
 import { Cache, Waiters } from "./cache.js";
 import { limitsOfBrowser } from "./connections.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-import { type BatchWrite, type IncrOptions, type PatchOptions, type PatchStep, pack, pathOf } from "./documents.js";
+import type { BatchWrite, IncrOptions, PatchOptions, PatchStep } from "./documents.js";
+import { checkCondition, pack, pathOf } from "./documents.js";
 import { OutcomeUnknown, Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
@@ -115,7 +116,7 @@ export class Client {
       const read = request("GET", pathOf(name), { params });
       const { body, headers } = await this.#ask(read, signal, params.consistency !== "local");
       checkCoverage(body.coverage, this.#nodes.warn);
-      return { ...body, etag: headers.get("etag") ?? undefined };
+      return { ...body, etag: headers.get("etag") ?? body.etag ?? "" };
     } catch (error) {
       if (error instanceof Refused && error.code === "not-found") return undefined;
       throw error;
@@ -245,6 +246,7 @@ export class Client {
   async batch(writes: readonly BatchWrite[], options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
     checkOptions("batch", options, ["durability", "priority", "signal"]);
     if (!Array.isArray(writes)) throw new TypeError('`batch` takes an array of { op: "put", collection, id, fields }');
+    for (const write of writes) checkCondition("if_match", write?.if_match);
     const { durability, priority, signal } = options;
     return this.write("POST", "/v1/batch", { body: { writes }, params: { durability }, priority, signal });
   }

@@ -9,8 +9,11 @@ export interface Document<F = Fields> {
   fields: F;
   /** The concurrent values of each field that has a conflict. */
   siblings: Record<string, { value: unknown; dot: string; replica: string; at: number }[]>;
-  /** Pass it as `ifMatch`, to write only if the document has not changed. */
-  etag?: string;
+  /**
+   * Pass it as `ifMatch`, to write only if the document has not changed. It is empty for a past version, and a write
+   * then rejects with a `TypeError`.
+   */
+  etag: string;
   /** The quorum fields that may be out of date, because the node reaches no quorum. */
   stale?: string[];
   /** The fields that nobody has written within their `ttl_ms`. They keep their last values. */
@@ -101,6 +104,15 @@ export function pack(vector: Iterable<number>): string {
   const bytes = new DataView(new ArrayBuffer(floats.byteLength));
   floats.forEach((float, at) => bytes.setFloat32(4 * at, float, true));
   return btoa(Array.from(new Uint8Array(bytes.buffer), (byte) => String.fromCharCode(byte)).join(""));
+}
+
+/** Only `undefined` means that a write has no condition. That is why the `etag` of a document is never undefined. */
+export function checkCondition(name: string, etag: unknown): void {
+  if (etag !== "" && etag !== null) return;
+  throw new TypeError(
+    `\`${name}\` is empty, so nothing was written. A past version has no \`etag\`, and neither has an event from a ` +
+      "node of 0.5: read the document with `get`",
+  );
 }
 
 export function pathOf(name: string): string {

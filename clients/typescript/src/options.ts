@@ -1,3 +1,4 @@
+import { checkCondition } from "./documents.js";
 import { isPromise } from "./json.js";
 
 /** An option has the same type in each method. Each row has the names, the type in words, and its test. */
@@ -27,6 +28,7 @@ export function checkOptions(method: string, options: object, names?: string[]):
     if (!names && name !== "signal") continue;
     const wrong = value !== undefined && TYPES.find(([names, , fits]) => names.test(name) && !fits(value));
     if (wrong) throw new TypeError(`\`${name}\` must be ${wrong[1]}`);
+    if (name === "ifMatch") checkCondition(name, value);
   }
 }
 

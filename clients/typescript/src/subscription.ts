@@ -24,14 +24,14 @@ export type Frame = Record<string, any>;
 export async function* changes<F>(source: AsyncIterable<Frame>): AsyncGenerator<Change<F>, void> {
   const texts = new Map<string, string>();
   let unconfirmed = new Set<string>();
-  for await (const { event, collection, id, fields, siblings, expired_fields, stale } of source) {
+  for await (const { event, collection, id, fields, siblings, etag, expired_fields, stale } of source) {
     unconfirmed.delete(id);
     if (event === "gap") {
       unconfirmed = new Set(texts.keys());
     } else if (event === "enter" || event === "update") {
       const [before, now] = [texts.get(id), stringify([fields, siblings, expired_fields])];
       texts.set(id, now);
-      const document = { collection, id, fields, siblings, ...given({ expired_fields, stale }) };
+      const document = { collection, id, fields, siblings, etag, ...given({ expired_fields, stale }) };
       if (before !== now) yield { event: before ? "update" : "enter", id, document };
     } else if (event === "leave" && texts.delete(id)) {
       yield { event, id };
@@ -185,6 +185,8 @@ class Socket {
       Object.assign(frame, parse(new TextDecoder().decode(text)));
     }
     for (const name of delta?.forget ?? []) this.texts.delete(name);
+    // A node of 0.5 sends none, and a missing ETag must not pass for no condition.
+    if (frame.fields) frame.etag ??= "";
     return frame;
   }
 }

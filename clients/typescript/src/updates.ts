@@ -36,7 +36,7 @@ export class Updater<F extends object> {
       call.isChanging = false;
       const { fields, steps } = outcome(before, body.fields, returned, parts);
       try {
-        if (steps.length) await this.write(call, steps, headers.get("etag") ?? "");
+        if (steps.length) await this.write(call, steps, headers.get("etag") ?? body.etag ?? "");
         return fields as F;
       } catch (error) {
         const hasChanged = error instanceof Refused && error.code === "precondition-failed";
