@@ -30,7 +30,7 @@ pub struct Handover {
     /// True if the last holder has not named all its writes. It stays set until the next holder has released the lock,
     /// even if `warning` ends sooner, because the last holder may have used a node that the register does not know.
     pub is_incomplete: bool,
-    /// The nodes that the present holder has used, the latest one last. Empty while the gate is closed.
+    /// The nodes that the present holder has used, the latest one last.
     pub holder_nodes: Vec<NodeId>,
     /// Set while writes of earlier holders may still be on their way.
     pub warning: Option<Box<Warning>>,
@@ -43,7 +43,7 @@ pub struct Warning {
     pub nodes: BTreeSet<NodeId>,
     /// The writes that a holder has named, but that have not arrived: the key of each replica, with its last seq.
     pub writes: BTreeMap<u64, u64>,
-    /// True if any member may have such writes. That is all that a register can say while the gate is closed.
+    /// True if any member may have such writes.
     pub is_anywhere: bool,
 }
 
@@ -265,10 +265,14 @@ mod tests {
     }
 
     #[test]
-    fn a_warning_without_nodes_has_a_format_of_version_0_4() {
+    fn a_warning_without_nodes_suspects_every_member_also_in_the_format_of_version_0_4() {
         let register = after_expiry(Vec::new());
         assert_eq!(register.lock.handover.warning, Some(Warning::anywhere()));
-        assert_eq!(register.encode()[0], 7, "the format 1, with writes, and incomplete");
+        assert_eq!(register.encode()[0], 13, "the format 1, incomplete, and with sources");
+        let mut unknown = SessionToken::default();
+        unknown.add(Some(Entry { key: 0, seq: 1, is_own: true }));
+        let old = [&[7][..], &crate::document::codec::encode_serde(&(&register, unknown.to_string()))].concat();
+        assert_eq!(DocumentRegister::decode(Some(&old)), Ok(register));
     }
 
     #[test]

@@ -49,8 +49,8 @@ pub struct Lock {
     pub waiters: Vec<Waiter>,
     /// All new tokens are above this number. See [`Voters::floor`](super::Voters::floor).
     pub floor: u64,
-    /// What the earlier holders have written. [`DocumentRegister`](super::DocumentRegister) encodes it, because version
-    /// 0.3 has no such field.
+    /// What the earlier holders have written. [`DocumentRegister`](super::DocumentRegister) encodes it, so that it
+    /// takes no room while it is empty.
     #[serde(skip)]
     pub handover: Handover,
 }

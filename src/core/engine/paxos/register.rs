@@ -11,17 +11,15 @@ use super::{ChangeResult, DecidedFields, FieldsChange, FieldsOutcome, Handover, 
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
-/// The first byte names the format. Version 0.3 reads only this one.
+/// The first byte names the format.
 const FORMAT: u8 = 1;
-/// Added to the first byte if the token of the lock's handover follows the rest.
-const HAS_WRITES: u8 = 2;
 /// Added to the first byte if the handover is incomplete. So this fits even into a full register.
 const IS_INCOMPLETE: u8 = 4;
-/// Added to the first byte, in place of [`HAS_WRITES`], if the token, the holder's nodes and the warning follow the
-/// rest. Version 0.4 cannot read this, so nodes name no nodes and no missing writes while the gate is closed.
+/// Added to the first byte if the handover's token, the holder's nodes and the warning follow the rest.
 const HAS_SOURCES: u8 = 8;
-/// In the formats of version 0.4, this write stands for a warning that suspects every member. No node has it, so a node
-/// of that version warns its holder too.
+/// Only read. Versions 0.4 and 0.5 added this to the first byte if nothing but the token followed the rest.
+const HAS_WRITES: u8 = 2;
+/// Only read. In such a token, this write stands for a warning that suspects every member.
 const UNKNOWN_WRITE: Entry = Entry { key: 0, seq: 1, is_own: true };
 
 /// The value of a document's consensus register, as the voters store it: the document's lock, and the fields that only
@@ -46,17 +44,11 @@ impl DocumentRegister {
     pub fn encode(&self) -> RegisterBytes {
         let Handover { writes, is_incomplete, holder_nodes, warning } = &self.lock.handover;
         let format = if *is_incomplete { FORMAT | IS_INCOMPLETE } else { FORMAT };
-        let has_sources = |warning: &Warning| !warning.nodes.is_empty() || !warning.writes.is_empty();
-        if !holder_nodes.is_empty() || warning.as_deref().is_some_and(has_sources) {
-            let rest = encode_serde(&(self, writes.to_string(), holder_nodes, warning));
-            return [&[format | HAS_SOURCES][..], &rest].concat();
+        if writes.is_empty() && holder_nodes.is_empty() && warning.is_none() {
+            return [&[format][..], &encode_serde(self)].concat();
         }
-        let mut writes = writes.clone();
-        writes.add(warning.is_some().then_some(UNKNOWN_WRITE));
-        match writes.is_empty() {
-            true => [&[format][..], &encode_serde(self)].concat(),
-            false => [&[format | HAS_WRITES][..], &encode_serde(&(self, writes.to_string()))].concat(),
-        }
+        let rest = encode_serde(&(self, writes.to_string(), holder_nodes, warning));
+        [&[format | HAS_SOURCES][..], &rest].concat()
     }
 
     /// Reads a register. `None` stands for one that was never written.
