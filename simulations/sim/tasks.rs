@@ -8,8 +8,7 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::paxos::DocumentRegister;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    AFTER, COLLECTION, DUE_MS, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows,
-    fields_of,
+    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of,
 };
 use serde_json::{Value as Json, json};
 
@@ -195,22 +194,10 @@ pub(super) fn check_deletion(host: &SimHost, name: &str) {
     }
 }
 
-/// Checks whether version 0.3, which knows neither `after` nor `due_ms`, would hand out this task too early.
-fn check_previous_version(host: &SimHost, task: usize) {
-    let Some(mut fields) = host.read_replica(|replica| Some(replica.view(&name(task))?.fields)) else { return };
-    fields.retain(|field, _| field != AFTER && field != DUE_MS);
-    let seen = Task::of(&id(task), &fields, Vec::new());
-    let index = host.index();
-    if seen.state == TaskState::Pending && !seen.cancel && seen.not_before_ms <= host.now().wall_ms {
-        host.report(move |it, world| world.record_verdict(index, it.tasks.prerequisites.check_start(&seen.id, None)));
-    }
-}
-
 /// A worker claims a task, does it, and reports how it ended.
 async fn work(host: SimHost, shift: Shift) {
     let tasks = Workflows::on(host.clone());
     let worker = format!("client-{}", shift.client);
-    shift.task.into_iter().for_each(|task| check_previous_version(&host, task));
     let claimed = match shift.task {
         Some(task) => tasks.claim(&id(task), &worker, shift.lease).await.ok(),
         None => {
@@ -227,7 +214,7 @@ async fn work(host: SimHost, shift: Shift) {
         let index = host.index();
         host.report(move |programs, world| {
             world.probes.reached_if(Probe::TaskFollowed, !results.is_empty());
-            world.record_verdict(index, programs.tasks.prerequisites.check_start(&started, Some(&results)));
+            world.record_verdict(index, programs.tasks.prerequisites.check_start(&started, &results));
         });
         host.sleep(shift.naps[0]).await;
         write(&host, &id, token);

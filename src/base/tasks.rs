@@ -72,8 +72,7 @@ pub const AFTER: &str = "after";
 pub const EARLIER_RESULTS: &str = "earlier_results";
 /// The field with the time at which a new task is due.
 pub const FROM_MS: &str = "from_ms";
-/// Replaces [`FROM_MS`] in a task with prerequisites. Such a task has a `from_ms` that never comes, because a node of
-/// 0.4 can pass it on to one of 0.3, which does not know prerequisites.
+/// Only read. It overrides [`FROM_MS`] in the tasks with prerequisites that version 0.5 has created.
 pub const DUE_MS: &str = "due_ms";
 
 /// A prerequisite that is not done.

@@ -53,14 +53,14 @@ pub struct Prerequisites {
 }
 
 impl Prerequisites {
-    /// Checks that a task may start. `results` are those of its claim. Version 0.3 gives none.
-    pub fn check_start(&self, id: &str, results: Option<&BTreeMap<String, Json>>) -> Verdict {
+    /// Checks that a task may start. `results` are those of its claim.
+    pub fn check_start(&self, id: &str, results: &BTreeMap<String, Json>) -> Verdict {
         for other in self.of.get(id).into_iter().flatten() {
             let Some(reported) = self.reported.get(other) else {
                 return wrong("tasks", format!("{id} can start, but no worker has completed its prerequisite {other}"));
             };
-            let given = results.map(|results| results.get(other));
-            if given.is_some_and(|given| given.is_none_or(|given| !reported.contains(given))) {
+            let given = results.get(other);
+            if given.is_none_or(|given| !reported.contains(given)) {
                 return wrong("tasks", format!("{id} got {given:?} as the result of {other}, not one of {reported:?}"));
             }
         }

@@ -28,7 +28,6 @@ use automerge::{ActorId, AutoCommit, AutomergeError, ChangeHash, ObjType, ROOT};
 use folkmoot_base::conflict::Overruled;
 use serde_json::Value as Json;
 
-use super::creation::mark_as_newer;
 use super::field::{TypedCell, is_missing, state_of};
 use super::kind::FieldKind;
 use super::live::{CellOp, CellState, LiveEntry};
@@ -94,11 +93,6 @@ pub(super) trait AutomergeContent {
     /// Differs between versions of [`AutomergeContent::set`] that make different changes, so that their actors differ.
     fn diff_algorithm_version(_document: &AutoCommit) -> &'static str {
         ""
-    }
-
-    /// True if a snapshot of the document needs the [mark](mark_as_newer).
-    fn needs_newer_mark(_document: &AutoCommit) -> bool {
-        false
     }
 
     /// Corrects the merge of several snapshots, by a change that is the same on all nodes. If the merged value lacks a
@@ -419,11 +413,7 @@ pub(super) fn draft_edit<C: AutomergeContent>(
         snapshot = document.save();
     }
     let marks = EntryHashes { snapshots: BTreeSet::from([hash_entry(&snapshot)]), changes: BTreeSet::new() };
-    if C::needs_newer_mark(
-        &insert_into_cache(CachedAutomergeDoc::new::<C>(document, marks, snapshot.len(), true)).document,
-    ) {
-        snapshot = mark_as_newer(&snapshot);
-    }
+    insert_into_cache(CachedAutomergeDoc::new::<C>(document, marks, snapshot.len(), true));
     Ok(EditDraft { made_on, edit: EditPayload::Snapshot(snapshot) })
 }
 

@@ -370,7 +370,8 @@ fn own_share(state: &CellState<'_>, next: ShareOrigin, step: i128) -> CellOp {
 }
 
 /// Plans the write of this replica's share. If the share begins again after a removal, this also stores an empty copy
-/// of it, because version 0.3 does not read origins and needs that copy to see the new beginning.
+/// of it, which replaces the copy of the removed share. The [`ShareOrigin`] alone is not enough: all shares that one
+/// transaction begins have the same origin, and a huge share has none. The clean-up also waits for the empty copy.
 fn push_share(plan: &mut OpCollector<'_>, seen: &[TypedCell<'_>], kind: FieldKind, change: CellOp) {
     let has_own = |state: &CellState<'_>| {
         state.live.iter().any(|entry| entry.dot.slot() == plan.writer.me && Value::is_count(entry.value))
@@ -399,7 +400,7 @@ pub(crate) fn assignment_as_increment(
     Some(own_share(&cell.state, ShareOrigin::new(me, seq), wanted - count(seen, cell.kind)).with_key(cell.key.to_vec()))
 }
 
-/// For the planted bug `ExpiredMemberIgnored`: writes a share as version 0.3 did.
+/// For the planted bug `ExpiredMemberIgnored`: writes a share without its origin.
 pub(crate) fn drop_origin(op: &mut PlannedOp) {
     op.value.iter_mut().filter(|value| Value::is_count(value)).for_each(|value| *value = share(net(value)).encode());
 }

@@ -8,12 +8,12 @@
 //! of counters have none, because an increment counts in any document with the name.
 //!
 //! Versions up to 0.3 wrote no ids. Their edits count in any document, and any edit counts in a document that they have
-//! put. Digests cover only the [plain](value_for_digest) form of a value, as they do in version 0.4.
+//! put. Digests cover only the [plain](value_for_digest) form of a value.
 //!
 //! ```text
 //! entry   id… | mark, if any | value
 //! id      bits: 11 | hash 22       no kind of value, and no Automerge chunk, begins with these two bits
-//! mark    ff ff ff
+//! mark    ff ff ff                 versions 0.4 and 0.5 wrote it before some values. It means nothing
 //! ```
 
 use smallvec::SmallVec;
@@ -90,11 +90,6 @@ pub fn value_for_digest<'a>(key: &[u8], value: &'a [u8]) -> &'a [u8] {
     } else {
         value
     }
-}
-
-/// Marks a value that version 0.3 would misread, so that a node of 0.4 refuses that version instead of passing it on.
-pub fn mark_as_newer(value: &[u8]) -> Vec<u8> {
-    [&NEWER, value].concat()
 }
 
 /// The existence entry of a new document.
@@ -181,6 +176,8 @@ mod tests {
                 );
             }
         }
+        let marked = [0xfe, 0xfe, 0xfe, 0xff, 0xff, 0xff, 2, 7];
+        assert_eq!(split_creation_ids(&key(FieldKind::Lww), &marked), (&[[0xfe; 3]][..], &[2, 7][..]));
         assert_eq!(split_creation_ids(&key(FieldKind::Quorum), &[0xff; 9]).1, [0xff; 9]);
         assert_eq!(split_creation_ids(&key(FieldKind::OrSet), &[0xff; 8]).1, [0xff; 8]);
     }

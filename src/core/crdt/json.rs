@@ -64,10 +64,6 @@ impl AutomergeContent for JsonContent {
         if has_parts { "3" } else { "2" }
     }
 
-    fn needs_newer_mark(document: &AutoCommit) -> bool {
-        list::has_any_moves(document)
-    }
-
     fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<JsonVersion>, AutomergeError> {
         merge::finish_merge(document, snapshots)
     }

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
-//! | `after`, `earlier_results`, `due_ms` | written once; plain writes cannot change them | the tasks that must be done first |
+//! | `after`, `earlier_results`, `from_ms` | written once; plain writes cannot change them | the tasks that must be done first |
 //! | `pushed_clock`, `ended_clock` | written once; decided by a quorum | the writes that the task [brings](crate::handover) |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
@@ -52,8 +52,6 @@ pub const ATTEMPTS_MAX: u32 = 1_000;
 pub const ERROR_MAX: usize = 4_096;
 /// The fields that say what a task with prerequisites waits for. They never change.
 pub const OF_PREREQUISITES: [&str; 4] = [AFTER, EARLIER_RESULTS, FROM_MS, DUE_MS];
-/// The end of the year 9999, in milliseconds since the Unix epoch.
-const NEVER_MS: u64 = 253_402_300_799_000;
 
 /// The number of tasks that a bulk operation puts to the voters at once. They share their writes to the disk.
 pub const DECIDED_AT_ONCE: usize = 32;
@@ -180,7 +178,6 @@ pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, Task
     if !spec.after.is_empty() {
         let mut seen = BTreeSet::new();
         fields[AFTER] = spec.after.iter().filter(|id| seen.insert(*id)).cloned().collect();
-        fields[DUE_MS] = std::mem::replace(&mut fields[FROM_MS], NEVER_MS.into());
     }
     let Json::Object(fields) = fields else { return Ok(Map::new()) };
     Ok(fields)

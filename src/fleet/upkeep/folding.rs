@@ -27,8 +27,6 @@ use super::sweep::{STEP_EVERY, SweepStep, is_first_voter};
 use super::waiting::{until_members, wait_at_most};
 use super::{StateFile, UpkeepHost};
 
-/// The feature level from which members know folds.
-const FOLD_LEVEL: u64 = 2;
 /// The pauses of a wait grow from the first of these times to the second.
 const PAUSE: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(60)];
 /// One look at the replica finds the documents of this many ops.
@@ -78,7 +76,7 @@ pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
     let mut search_at = host.monotonic_now();
     let mut folded = FoldProgress::default();
     loop {
-        until_members(&host, may_fold).await;
+        until_members(&host, is_first_voter).await;
         let changes = host.member_change_count();
         if host.monotonic_now() >= search_at && host.read_replica(|it| ended::may_mark(it.membership(), host.now())) {
             mark_ended_starts(&host).await;
@@ -94,11 +92,6 @@ pub(super) async fn fold_shares<H: UpkeepHost>(host: H) {
         }
         host.sleep(2 * PAUSE[0]).await;
     }
-}
-
-/// A member of version 0.3 does not refuse the forgotten nodes, and can pass their writes on through one of 0.4.
-fn may_fold(replica: &Replica) -> bool {
-    replica.members().below_level(FOLD_LEVEL).next().is_none() && is_first_voter(replica)
 }
 
 /// Reads all documents, and marks the starts that have counter shares and ended long ago.
@@ -187,7 +180,7 @@ async fn wait_for_barrier<H: UpkeepHost>(
     let started = host.monotonic_now();
     let mut reports = BTreeMap::<NodeId, Clock>::new();
     let mut saved_len = 0;
-    while host.read_replica(may_fold) {
+    while host.read_replica(is_first_voter) {
         host.read_replica(|replica| {
             let members = replica.members();
             wait.awaited.retain(|node| {

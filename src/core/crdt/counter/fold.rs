@@ -34,7 +34,6 @@ use super::{
 };
 use crate::clock::{Clock, HybridTime, ReplicaId, ReplicaTable};
 use crate::crdt::cell::{CellLookup, CellRef, PlannedOp};
-use crate::crdt::creation::mark_as_newer;
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::kind::FieldKind;
 use crate::crdt::live::{CellState, LiveEntry};
@@ -165,7 +164,7 @@ impl Fold {
             bytes.extend(key.to_le_bytes());
             bytes.extend(amount.to_le_bytes());
         }
-        mark_as_newer(&Value::Bytes(bytes).encode())
+        Value::Bytes(bytes).encode()
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {

@@ -91,6 +91,16 @@ fn without_the_copies_of_a_removal_an_assignment_subtracts_no_share_that_began_a
 }
 
 #[test]
+fn an_empty_copy_shows_that_a_share_began_again_in_the_transaction_that_removed_it() {
+    let again = [begun(1, 6, 7, false)];
+    let removed = Share { version: 2 * 6, ..copy(1, 6, 100) };
+    let empty = Share { net: 0, ..removed };
+    assert!(again[0].continues(&removed), "the origin cannot tell the two shares apart");
+    assert_eq!(CounterAssignment::default().count(&again, &[removed, empty]), 7);
+    assert!(are_needless(&[removed, empty], &again, &[]) && !are_needless(&[removed], &again, &[]));
+}
+
+#[test]
 fn a_share_of_an_earlier_version_has_no_origin() {
     let replica = entry(1, 1, 1, b"").replica;
     for (up, down) in [(0, 0), (9, 4), (1 << 62, 1 << 62), (u64::MAX, (1 << 62) + 5)] {

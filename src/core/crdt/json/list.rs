@@ -44,11 +44,6 @@ impl ElementPosition {
     }
 }
 
-/// True if any list of the document has had a pointer.
-pub fn has_any_moves(document: &AutoCommit) -> bool {
-    document.length(ROOT) > 1
-}
-
 fn has_moves(document: &AutoCommit, list: &ObjId) -> bool {
     matches!(document.get(ROOT, list.to_string()), Ok(Some(_)))
 }

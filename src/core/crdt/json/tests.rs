@@ -137,7 +137,7 @@ fn a_move_and_a_new_order_both_write_a_pointer() {
     let patched = edit(&cells, replica(1), None, &moving(0, 1, json!({"id": 1})), true);
     for draft in [patched, set(&cells, replica(1), &json!([{"id": 2}, {"id": 1}]))] {
         let document = AutoCommit::load(first.after(1, draft).cells().snapshots.live[0].value).unwrap();
-        assert!(list::has_any_moves(&document));
+        assert!(document.length(ROOT) > 1, "the root names the list with the pointer");
     }
 }
 

@@ -119,12 +119,7 @@ impl Members {
 
     /// The present members that run an older version, in the order of their ids.
     pub fn outdated(&self) -> impl Iterator<Item = NodeId> {
-        self.below_level(FEATURE_LEVEL)
-    }
-
-    /// The present members that lack this feature level, in the order of their ids.
-    pub fn below_level(&self, level: u64) -> impl Iterator<Item = NodeId> {
-        self.gate.outdated.iter().filter(move |(_, own)| **own < level).map(|(node, _)| *node)
+        self.gate.outdated.keys().copied()
     }
 
     /// True if the gate was opened for a level that the node has not announced. Such a node must not become a voter,
