@@ -22,7 +22,6 @@ pub struct Partition {
     pub sides: Vec<Side>,
     /// The nodes whose side is a guess, because no observation proves it, or because it changed during the partition.
     /// Unless this list is empty, the conflicts cannot be resolved by `majority`.
-    #[serde(default)]
     pub uncertain: Vec<String>,
     /// The links that failed in only one direction.
     pub one_way: Vec<OneWay>,
@@ -141,10 +140,8 @@ pub struct PartitionConflict {
     pub value: Option<Json>,
     /// Who wrote what, the newest write first. Empty for a broken rule, and after an ordinary write has ended the
     /// conflict.
-    #[serde(default)]
     pub writes: Vec<ConflictWrite>,
-    /// Sentences that say why the value won, or what the conflict waits for. Empty if the node has version 0.4.
-    #[serde(default)]
+    /// Sentences that say why the value won, or what the conflict waits for.
     pub why: String,
 }
 

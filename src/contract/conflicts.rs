@@ -73,8 +73,7 @@ pub struct Conflict {
     /// is the advice that was applied.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advice: Option<Advice>,
-    /// Sentences that say why the value won, or what the conflict waits for. Empty if the node has version 0.4.
-    #[serde(default)]
+    /// Sentences that say why the value won, or what the conflict waits for.
     pub why: String,
 }
 

@@ -313,7 +313,7 @@ fn take_lock(path: &Path) -> Result<File, DataDirError> {
         .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits() as i32)
         .open(path.join(LOCK))
         .map_err(io("write to"))?;
-    // Everybody who can read the file can lock it, and version 0.3 has left it readable.
+    // Everybody who can read the file can lock it, and an existing file may have any mode.
     lock.set_permissions(Permissions::from_mode(0o600)).map_err(io("write to"))?;
     match lock.try_lock() {
         Ok(()) => {}

@@ -399,12 +399,11 @@ mod tests {
     fn the_majority_is_refused_while_a_side_is_a_guess() {
         let side = |members: &[&str], quorum: bool| json!({ "members": members, "quorum": quorum, "changed": 1 });
         let none = json!({ "count": 0, "names": [] });
-        // A node of version 0.4 answers without `uncertain`.
         let report = json!({
             "id": "p", "from_ms": 0, "until_ms": 9_000, "complete": true, "silent": [], "away": [],
             "sides": [side(&["a", "b"], true), side(&["c"], false)], "one_way": [], "apart_within": [],
             "diverged": none, "work": none, "locks": [], "conflict_count": 0, "conflicts": [], "names": {},
-            "observations": [],
+            "observations": [], "uncertain": [],
         });
         let mut partition: Partition = serde_json::from_value(report).unwrap();
         assert_eq!(kept_side(&partition, "majority").unwrap(), Some(0));

@@ -21,7 +21,7 @@ impl LastPass {
         Self(data_dir.map(|dir| dir.join(FILE)))
     }
 
-    /// The time since the last pass. `None` without a record, as after an upgrade from version 0.4.
+    /// The time since the last pass. `None` without a record.
     pub fn elapsed(&self) -> Option<Duration> {
         let modified = fs::metadata(self.0.as_ref()?).ok()?.modified().ok()?;
         // If the clock was set back, any time may have passed.
