@@ -23,9 +23,7 @@ use super::supervisor::TaskLifetime;
 use super::watchdog::{self, DiskOperation};
 use crate::runtime::archive::{HistoryThread, HistoryThreadRequest};
 use crate::runtime::handle::Runtime;
-use crate::store::{
-    DataDir, FlushStep, LogDir, LogWriter, STEP_BYTES, Store, StoreError, upgrade_format_for_open_gate,
-};
+use crate::store::{DataDir, FlushStep, LogDir, LogWriter, STEP_BYTES, Store, StoreError, raise_format};
 
 /// After a flush, a compaction may read this many times the size of that flush, even if the next one waits. So it ends
 /// before the store has grown by a quarter, however fast the clients write.
@@ -33,29 +31,24 @@ const COMPACTION_FACTOR: u64 = 4;
 /// A larger flush counts as this size. It comes from a catch-up, and the next flush must not wait for long.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
-/// The conversion of a store from its older layout pauses unless the disk has this much to spare. Each of its steps
-/// needs far less.
-const CONVERSION_SPARE_BYTES: i64 = 64 << 20;
-
 /// A disk write that is queued for the thread of the write-ahead log or that of the store, with the id under which its
 /// result is reported. A thread's queue has at most one job, because the replica waits for the result.
 struct DiskJob<T> {
     ticket: DiskWriteId,
     write: Arc<T>,
-    /// True if the write may have entries that version 0.4 would misread.
-    is_gate_open: bool,
+    /// The feature level that a program needs to read the write.
+    required_level: u64,
     /// The runtime of the [`front_thread`] that started the write.
     front: Option<Handle>,
 }
 
 impl<T> DiskJob<T> {
-    fn new(ticket: DiskWriteId, write: Arc<T>, is_gate_open: bool) -> Self {
-        Self { ticket, write, is_gate_open, front: front_thread::runtime() }
+    fn new(ticket: DiskWriteId, write: Arc<T>, required_level: u64) -> Self {
+        Self { ticket, write, required_level, front: front_thread::runtime() }
     }
 
     fn run(self, node: &Arc<Runtime>, kind: WriteKind, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
-        let upgraded = if self.is_gate_open { node.io.disk.upgrade_format_once() } else { Ok(()) };
-        let result = upgraded.and_then(|()| write(&self.write));
+        let result = node.io.disk.raise_format_to(self.required_level).and_then(|()| write(&self.write));
         let done = WriteCompletionGuard { node: node.clone(), ticket: self.ticket, kind, result };
         match self.front {
             Some(front) => _ = front.spawn(async { drop(done) }),
@@ -92,8 +85,8 @@ pub(crate) struct DiskHandle {
     queues: Mutex<Option<Queues>>,
     closed: watch::Receiver<bool>,
     uncompacted_bytes: AtomicU64,
-    /// The data directory, as long as its store may still have the format of version 0.4.
-    dir_to_upgrade: Mutex<Option<PathBuf>>,
+    /// The data directory, if it has a store, and the feature level that the store's format is known to require.
+    format: Mutex<Option<(PathBuf, u64)>>,
 }
 
 struct Queues {
@@ -115,28 +108,28 @@ impl DiskHandle {
         let flushes = mpsc::channel();
         let closed = watch::channel(false);
         let queues = Mutex::new(Some(Queues { appends: appends.0, flushes: flushes.0 }));
-        let dir_to_upgrade = Mutex::default();
-        let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0), dir_to_upgrade };
+        let disk = Self { queues, closed: closed.1, uncompacted_bytes: AtomicU64::new(0), format: Mutex::default() };
         (disk, DiskThreads { appends: appends.1, flushes: flushes.1, closed: closed.0 })
     }
 
-    /// Starts a write. Does nothing after [`DiskHandle::close`]. If `is_gate_open` is true, the store first gets a
-    /// format that version 0.4 refuses.
-    pub fn write(&self, ticket: DiskWriteId, write: DiskWrite, is_gate_open: bool) {
+    /// Starts a write. Does nothing after [`DiskHandle::close`]. The store first gets a format that the programs
+    /// below `required_level` refuse.
+    pub fn write(&self, ticket: DiskWriteId, write: DiskWrite, required_level: u64) {
         let Some(queues) = &*self.queues.lock() else { return };
         match write {
-            DiskWrite::Append(append) => drop(queues.appends.send(DiskJob::new(ticket, append, is_gate_open))),
-            DiskWrite::Flush(flush) => drop(queues.flushes.send(DiskJob::new(ticket, flush, is_gate_open))),
+            DiskWrite::Append(append) => drop(queues.appends.send(DiskJob::new(ticket, append, required_level))),
+            DiskWrite::Flush(flush) => drop(queues.flushes.send(DiskJob::new(ticket, flush, required_level))),
         }
     }
 
     /// The lock makes the other disk thread wait until the new format is durable.
-    fn upgrade_format_once(&self) -> Result<(), StoreError> {
-        let mut dir = self.dir_to_upgrade.lock();
-        if let Some(path) = dir.as_deref() {
-            upgrade_format_for_open_gate(path)?;
+    fn raise_format_to(&self, level: u64) -> Result<(), StoreError> {
+        if let Some((dir, known)) = &mut *self.format.lock()
+            && *known < level
+        {
+            raise_format(dir, level)?;
+            *known = level;
         }
-        *dir = None;
         Ok(())
     }
 
@@ -168,7 +161,7 @@ impl DiskThreads {
     ) -> io::Result<()> {
         let supervisor = &inner.supervisor;
         let store_dir = dir.as_ref().filter(|_| files.is_some());
-        *inner.io.disk.dir_to_upgrade.lock() = store_dir.map(|dir| dir.path().to_owned());
+        *inner.io.disk.format.lock() = store_dir.map(|dir| (dir.path().to_owned(), 0));
         if let Some(path) = dir.as_ref().map(|dir| dir.path().to_owned()) {
             let node = inner.clone();
             supervisor
@@ -306,7 +299,7 @@ fn run_flush(
     Ok(FlushSizes { bytes, state_bytes: flush.state_bytes })
 }
 
-/// Compacts and converts the store, until nothing is left or the next flush must run. Returns that flush.
+/// Compacts the store, until nothing is left or the next flush must run. Returns that flush.
 fn compact_until_next_flush(
     node: &Runtime,
     store: &mut Store,
@@ -331,12 +324,7 @@ fn compact_until_next_flush(
             return next;
         }
         let started = Instant::now();
-        // A conversion only saves time, so no history or checkpoint may have to make room for it.
-        let has_room = || node.disk_budget.space().is_none_or(|space| space.spare_bytes > CONVERSION_SPARE_BYTES);
-        let step = || -> Result<bool, StoreError> {
-            Ok(store.compact(flushed.state_bytes as u64)?
-                || store.has_loose_cells() && has_room() && store.convert_loose_cells()?)
-        };
+        let step = || store.compact(flushed.state_bytes as u64);
         let stepped = node.watchdog.run_timed(DiskOperation::Flush, flushed.state_bytes.min(COUNTED_BYTES_MAX), step);
         node.io.disk.uncompacted_bytes.store(store.uncompacted_bytes(), Ordering::Relaxed);
         node.rewrites.record_file_bytes(store.file_bytes());

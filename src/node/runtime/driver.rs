@@ -14,7 +14,6 @@ use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::UnverifiedSignature;
 use folkmoot_core::engine::keys::NodeKeys;
 use folkmoot_core::engine::members::forgetting;
-use folkmoot_core::engine::members::gate::LEVEL_OF_0_5;
 use folkmoot_core::engine::message::{LinkRefusal, Message};
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
@@ -227,7 +226,7 @@ impl Runtime {
                 }
             }
             Output::Persist { ticket, write } => {
-                self.io.disk.write(ticket, write, replica.members().required_level() >= LEVEL_OF_0_5);
+                self.io.disk.write(ticket, write, replica.members().required_level());
             }
             // Under load, the time changes with every commit. Wake the timer only if it must fire earlier than it
             // would.

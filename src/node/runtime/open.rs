@@ -260,7 +260,6 @@ fn open_and_load(
     salvaged: &WriteBatch,
 ) -> Result<((Store, LogWriter), LoadedStore), LoadFailure> {
     let mut store = store::open(dir.path(), kind, dir.cipher())?;
-    store::upgrade_format(dir.path())?;
     if !salvaged.is_empty() {
         store.apply(salvaged).map_err(OpenError::from)?;
     }
@@ -336,9 +335,9 @@ fn read_cells(store: &Store, loader: &mut StoreLoader) -> Result<(), StoreError>
 
 /// Ends early and without an error if the receiver has ended.
 fn send_cells(store: &Store, sender: mpsc::SyncSender<LoadedDocuments>) -> Result<(), StoreError> {
-    let mut reader = if store.is_sorted(StoreTree::Cells) { PageReader::default() } else { PageReader::unsorted() };
+    let mut reader = PageReader::default();
     let mut taken = Ok(());
-    let read = store.scan_unsorted(StoreTree::Cells, &mut |key, value| {
+    let read = store.scan(StoreTree::Cells, &mut |key, value| {
         taken = reader.read_row(key, value);
         let goes_on = taken.is_ok() && (reader.ready_count() < GROUP_DOCUMENTS || sender.send(reader.take()).is_ok());
         if goes_on { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -6,6 +6,7 @@
 //! after a write has failed, for example on a full disk.
 
 mod cells;
+pub(super) mod conversion;
 pub(super) mod flush;
 pub(super) mod rewrite;
 
@@ -179,35 +180,34 @@ impl Store {
     }
 
     /// Turns rows into the records of the backend. [`Store::sort_and_begin_run`] gives their order, and `run`.
-    fn flatten(&self, rows: &[RowRef<'_>], run: &mut Option<RunWriter>) -> Result<FlatWrites, StoreError> {
+    fn flatten(&self, rows: &[RowRef<'_>], run: &mut RunWriter) -> Result<FlatWrites, StoreError> {
         let mut writes = FlatWrites::new();
-        let has_loose_cells = self.has_loose_cells();
         for row in rows {
-            let tree = row.tree();
             let key = row.key();
-            let mut value = row.value();
             if key.len() > KEY_BYTES_MAX {
                 return Err(StoreError::KeyTooLong { len: key.len() });
             }
-            if let Some(run) = run.as_mut().filter(|_| tree == StoreTree::Cells) {
-                run.push(&key, value.take());
-                if !has_loose_cells {
-                    continue;
-                }
-            }
-            let mut insert = |key: &[u8], value: Option<&[u8]>| {
-                writes.insert(flat_key(tree, key), value.map(|value| seal(tree, key, value)));
-            };
-            match &self.cipher {
-                Some(cipher) => {
-                    let hidden = rows::encrypt(cipher, &StoreWrite { tree, key, value: value.map(<[u8]>::to_vec) });
-                    insert(&hidden.key, hidden.value.as_deref());
-                }
-                None => insert(&key, value),
+            match row.tree() {
+                StoreTree::Cells => _ = run.push(&key, row.value()),
+                tree => self.add_record(&mut writes, tree, key, row.value()),
             }
         }
-        writes.extend(run.iter_mut().flat_map(|run| self.seal_runs(run.take_records())));
+        writes.extend(self.seal_runs(run.take_records()));
         Ok(writes)
+    }
+
+    /// Adds a row as a record of its own.
+    fn add_record(&self, writes: &mut FlatWrites, tree: StoreTree, key: Vec<u8>, value: Option<&[u8]>) {
+        let mut insert = |key: &[u8], value: Option<&[u8]>| {
+            writes.insert(flat_key(tree, key), value.map(|value| seal(tree, key, value)));
+        };
+        match &self.cipher {
+            Some(cipher) => {
+                let hidden = rows::encrypt(cipher, &StoreWrite { tree, key, value: value.map(<[u8]>::to_vec) });
+                insert(&hidden.key, hidden.value.as_deref());
+            }
+            None => insert(&key, value),
+        }
     }
 
     /// Checks that the store can take this many bytes. Reopens the backend if it has failed.
@@ -239,13 +239,16 @@ impl Store {
 
     /// Visits the records of a tree in key order, until `visit` returns `Break`. Returns `Damaged` at the first damaged
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
-    /// missing. Unless the tree [is sorted](Store::is_sorted), it reads all records before it visits the first one.
+    /// missing. If a cipher hides the order of the keys, it reads all records before it visits the first one.
     pub fn scan(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
-        if self.is_sorted(tree) {
-            return self.scan_unsorted(tree, visit);
+        if tree == StoreTree::Cells {
+            return self.scan_runs(visit);
+        }
+        if self.cipher.is_none() {
+            return self.scan_stored(tree, visit);
         }
         let mut records = Vec::new();
-        self.scan_unsorted(tree, &mut |key, value| {
+        self.scan_records(tree, &mut |key, value| {
             records.push((key.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         })?;
@@ -254,16 +257,8 @@ impl Store {
         Ok(())
     }
 
-    /// Like [`Store::scan`], but never copies the tree. The order is useful only if the tree is sorted.
-    pub fn scan_unsorted(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
-        if tree == StoreTree::Cells && self.scan_runs(&mut *visit)?.is_break() {
-            return Ok(());
-        }
-        self.scan_loose(tree, visit)
-    }
-
-    /// Visits the rows that have a record of their own.
-    fn scan_loose(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
+    /// Visits the rows that have a record of their own, in the order of the backend.
+    fn scan_records(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let Some(cipher) = &self.cipher else { return self.scan_stored(tree, visit) };
         let mut is_authentic = true;
         self.scan_stored(tree, &mut |key, value| {
@@ -277,19 +272,8 @@ impl Store {
         Ok(())
     }
 
-    /// False if a cipher hides the keys of this tree, or if only some of its rows are in runs.
-    pub fn is_sorted(&self, tree: StoreTree) -> bool {
-        let has_runs = tree == StoreTree::Cells && self.has_records(StoreTree::Runs);
-        !self.has_records(tree) || self.cipher.is_none() && !has_runs
-    }
-
-    /// Also true if the checksum of the tree is damaged.
-    fn has_records(&self, tree: StoreTree) -> bool {
-        self.tree_checksums.get(&tree).is_some_and(|checksum| checksum.is_none_or(|checksum| checksum.count > 0))
-    }
-
-    /// Like [`Store::scan`], but does not decrypt the records.
-    fn scan_stored(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
+    /// Like [`Store::scan_records`], but does not decrypt the records.
+    pub(super) fn scan_stored(&self, tree: StoreTree, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let mut bad = None;
         let mut seen = TreeChecksum::default();
         let mut to_the_end = true;

@@ -11,7 +11,7 @@ use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, StoreWrite, WriteB
 use super::checked::{Backend, FlatWrites, ScanDirection};
 use super::contract::ScanVisitor;
 use super::encryption::rows;
-use super::open::{open_raw_backend, store_dir, upgrade_format};
+use super::open::{open_raw_backend, store_dir};
 use super::record::{flat_key, tree_end_key};
 use super::{Cipher, KEY_BYTES_MAX, Store, StoreError, StoreKind, WriteEffect, open};
 
@@ -29,14 +29,6 @@ impl Disk {
 
     fn open(&self) -> Store {
         open(self.dir.path(), self.kind, self.cipher.as_ref()).unwrap()
-    }
-
-    /// Creates a store with the format of version 0.3.
-    fn create_old(&self) -> Store {
-        drop(self.open());
-        let path = store_dir(self.dir.path()).join("FORMAT");
-        std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replacen(" 8 ", " 7 ", 1)).unwrap();
-        self.open()
     }
 
     /// The keys of the backend that belong to a tree.
@@ -334,39 +326,6 @@ fn a_changed_or_missing_record_of_a_run_is_damage(disk: &Disk) {
     }
 }
 
-/// The store is opened again after each step, and gets writes between the steps.
-fn an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts(disk: &Disk) {
-    let mut store = disk.create_old();
-    let mut model = BTreeMap::new();
-    let mut change = |store: &mut Store, puts: std::ops::Range<u8>, removed: u8| {
-        let mut batch = WriteBatch::default();
-        puts.for_each(|key| batch.put(StoreTree::Cells, [key], vec![removed; 12_000]));
-        batch.remove(StoreTree::Cells, [removed]);
-        store.apply(&batch).unwrap();
-        batch.writes.iter().for_each(|write| write.apply_to(&mut model));
-        let expected: Records = model.iter().map(|((_, key), value)| (key.clone(), value.clone())).collect();
-        assert!(all(store, StoreTree::Cells) == expected);
-    };
-    change(&mut store, 0..120, 0);
-    assert!(!store.convert_loose_cells().unwrap());
-    drop(store);
-    assert_eq!((disk.raw_keys(StoreTree::Cells).len(), disk.raw_keys(StoreTree::Runs).len()), (119, 0));
-
-    let mut store = disk.open();
-    let mut steps = 0;
-    upgrade_format(disk.dir.path()).unwrap();
-    while store.convert_loose_cells().unwrap() {
-        steps += 1;
-        drop(store);
-        store = disk.open();
-        change(&mut store, 100 + steps..102 + steps, 110 + steps);
-        change(&mut store, steps..steps + 2, 10 + steps);
-    }
-    assert!(steps > 1 && store.is_sorted(StoreTree::Cells));
-    drop(store);
-    assert!(disk.raw_keys(StoreTree::Cells).is_empty());
-}
-
 /// A wrong estimate must not make the store rewrite its rows for ever.
 fn a_compaction_ends_even_if_the_estimate_is_too_low(disk: &Disk) {
     let mut store = disk.open();
@@ -473,7 +432,6 @@ conformance! {
     a_flipped_bit_in_a_record_is_damage
     a_record_that_is_missing_is_damage
     a_changed_or_missing_record_of_a_run_is_damage
-    an_old_store_keeps_its_layout_until_its_format_is_raised_and_then_converts
     a_compaction_ends_even_if_the_estimate_is_too_low
     reads_and_writes_work_after_a_failed_write
     a_rewrite_drops_the_garbage_and_keeps_the_audit

@@ -72,8 +72,8 @@ pub use encryption::{CheckpointKeys, Cipher, DataKeyError, Decryptor, Encryptor,
 pub use history::HistoryDir;
 pub(crate) use history::HistoryLimiter;
 pub use log::{LogDir, LogWriter};
+pub(crate) use open::raise_format;
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
-pub(crate) use open::{upgrade_format, upgrade_format_for_open_gate};
 pub use quarantine::{SalvageCounts, quarantine, quarantined_stores, salvage, set_history_aside, write_marker};
 pub(crate) use repair::{remove_temporary_files, remove_watermarks, renew_lost_watermarks, repair_derived_files};
 pub(crate) use runs::STEP_BYTES;

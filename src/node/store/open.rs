@@ -18,8 +18,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, fs};
 
+use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL_OF_0_5};
 use serde::{Deserialize, Serialize};
 
+use super::checked::conversion::convert;
 use super::checked::{Backend, Store};
 use super::contract::StoreError;
 use super::durable;
@@ -29,24 +31,28 @@ use super::redb::Redb;
 use super::sled::Sled;
 use super::watermark::{self, Watermark};
 
-/// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value.
-const VERSION: u32 = 9;
-/// The format of version 0.4. A store keeps it until the gate opens, so that its host can go back.
-const VERSION_BEFORE_GATE: u32 = 8;
-/// The first format whose stores may have runs.
-const VERSION_WITH_RUNS: u32 = 8;
-/// The format of version 0.2. It has the same layout, but fewer kinds of entries.
+/// The format of version 0.2, whose feature level is 0. Each level adds 1, so that a program refuses a store with
+/// entries that it would misread.
 const VERSION_MIN: u32 = 6;
+const VERSION: u32 = version_for(FEATURE_LEVEL);
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 const FORMAT_COPY: &str = "FORMAT.copy";
 /// A longer `FORMAT` file counts as damaged.
 const FORMAT_BYTES_MAX: u64 = 256;
 
-/// Opens the store in a data directory, or creates it there. Fails for [`StoreKind::Memory`], which has no files.
+/// Opens the store in a data directory, or creates it there. A store of an older version is converted first. Fails for
+/// [`StoreKind::Memory`], which has no files.
 ///
 /// The caller holds the directory's lock, and passes its data key ([`super::DataDir`]).
 pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<Store, OpenError> {
+    let mut store = open_unconverted(data_dir, kind, cipher)?;
+    convert(&mut store, data_dir, &mut |_| {})?;
+    Ok(store)
+}
+
+/// Like [`open`], but a scan may miss the documents of an older store.
+pub(super) fn open_unconverted(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<Store, OpenError> {
     let dir = store_dir(data_dir);
     let found = read_format(&dir)?;
     if let Some(found) = found.as_ref().filter(|found| found.kind != kind) {
@@ -61,7 +67,7 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         durable::create_dir(&dir, 0o700).map_err(io)?;
         watermark::create(&dir).map_err(io)?;
         LogDir::of(&dir, cipher).create().map_err(io)?;
-        write_format(&dir, VERSION_BEFORE_GATE, kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
+        write_format(&dir, version_for(LEVEL_OF_0_5), kind, cipher.map(Cipher::fingerprint)).map_err(io)?;
     }
     super::redo::remove_unfinished(&dir);
     super::checked::rewrite::remove_unfinished(&dir);
@@ -76,29 +82,23 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
     Ok(store)
 }
 
-/// Gives an older store the format of version 0.4, so that programs which would misread its new entries refuse it. Call
-/// this before the first write. The caller holds the directory's lock.
-pub(crate) fn upgrade_format(data_dir: &Path) -> Result<(), OpenError> {
-    raise_format(data_dir, VERSION_BEFORE_GATE)
+/// Makes the programs below this feature level refuse the store. Call this before the first write that they would
+/// misread. The caller holds the directory's lock.
+pub(crate) fn raise_format(data_dir: &Path, level: u64) -> Result<(), StoreError> {
+    let io = |cause| StoreError::from_io(cause, super::WriteEffect::Nothing);
+    let version = version_for(level);
+    match format_of(data_dir) {
+        Ok(Some(found)) if found.version < version => {
+            write_format(&store_dir(data_dir), version, found.kind, found.key).map_err(io)
+        }
+        Ok(_) => Ok(()),
+        Err(OpenError::Io { cause }) => Err(io(cause)),
+        Err(error) => Err(StoreError::Damaged { what: error.to_string() }),
+    }
 }
 
-/// Gives the store the format of this version, which version 0.4 refuses. Call this before the first write after the
-/// gate has opened. The caller holds the directory's lock.
-pub(crate) fn upgrade_format_for_open_gate(data_dir: &Path) -> Result<(), StoreError> {
-    raise_format(data_dir, VERSION).map_err(|error| match error {
-        OpenError::Io { cause } => StoreError::from_io(cause, super::WriteEffect::Nothing),
-        error => StoreError::Damaged { what: error.to_string() },
-    })
-}
-
-fn raise_format(data_dir: &Path, version: u32) -> Result<(), OpenError> {
-    let Some(found) = format_of(data_dir)?.filter(|found| found.version < version) else { return Ok(()) };
-    write_format(&store_dir(data_dir), version, found.kind, found.key).map_err(|cause| OpenError::Io { cause })
-}
-
-/// True if older programs refuse the store in `dir`, even after a power cut. They would not find the rows in its runs.
-pub(super) fn allows_runs(dir: &Path) -> bool {
-    matches!(read_format(dir), Ok(Some(found)) if found.version >= VERSION_WITH_RUNS) && durable::sync_dir(dir).is_ok()
+const fn version_for(level: u64) -> u32 {
+    VERSION_MIN + level as u32
 }
 
 fn write_format(dir: &Path, version: u32, kind: StoreKind, key: Option<String>) -> io::Result<()> {

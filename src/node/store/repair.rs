@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use folkmoot_core::engine::rows::persist::StoreTree;
 
 use super::contract::{StoreError, WriteEffect};
-use super::open::{OpenError, StoreKind, open, read_format, repair_format, store_dir};
+use super::open::{OpenError, StoreKind, open_unconverted, read_format, repair_format, store_dir};
 use super::quarantine::{COPY_PREFIX, copy_files, dir_for_copy};
 use super::sled_repair::{self, Finding, Purpose};
 use super::watermark::{self, Watermark};
@@ -94,9 +94,9 @@ fn read_sled_copy(data_dir: &Path, cipher: Option<&Cipher>) -> Result<(), OpenEr
     let files = store_dir(copy.path());
     durable::create_dir(&files, 0o700).map_err(io)?;
     copy_files(&store_dir(data_dir), &files).map_err(io)?;
-    let store = open(copy.path(), StoreKind::Sled, cipher)?;
-    for tree in [StoreTree::Meta, StoreTree::Ballots, StoreTree::Cells] {
-        store.scan_unsorted(tree, &mut |_, _| ControlFlow::Continue(()))?;
+    let store = open_unconverted(copy.path(), StoreKind::Sled, cipher)?;
+    for tree in [StoreTree::Meta, StoreTree::Ballots, StoreTree::Cells, StoreTree::Runs] {
+        store.scan_stored(tree, &mut |_, _| ControlFlow::Continue(()))?;
     }
     Ok(())
 }

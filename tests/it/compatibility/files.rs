@@ -50,9 +50,9 @@ async fn a_directory_of_version_0_2_gets_the_new_format_at_once_and_an_open_gate
     let escalate = json!({ "to": "fallback", "after_ms": 1 });
     let policy = json!({ "rules": [{ "name": "r", "resolver": "vote", "fallback": ["max"], "escalate": escalate }] });
     node.http.ask("PUT", "/v1/policies/timeout", &[], policy).await.ok();
-    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 8 sled\n");
-    node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
     assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 9 sled\n");
+    node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
+    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 10 sled\n");
     node.stop().await;
     let mut node = launch(dir, "ash", "sled").start().await;
     assert_eq!(gate(&node).await["open"], true);

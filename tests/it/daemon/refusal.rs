@@ -65,7 +65,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     cluster[0].stop().await;
     let format = cluster[0].launch.data_dir.join("store").join("FORMAT");
     let written = std::fs::read_to_string(&format).unwrap();
-    assert_eq!(written, "folkmoot-store 9 sled\n");
+    assert_eq!(written, "folkmoot-store 10 sled\n");
     // An older version writes no copy.
     std::fs::remove_file(format.with_extension("copy")).unwrap();
     // A start writes this file before all others.
@@ -73,7 +73,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     std::fs::remove_file(&lock).unwrap();
     // The node refuses the store even if it could rebuild it from peers, because the store is not damaged.
     let joining = cluster[0].launch.clone().joining("/ip4/127.0.0.1/tcp/9");
-    let newer = (10, ["has the format 10", "formats up to 9"]);
+    let newer = (11, ["has the format 11", "formats up to 10"]);
     for (version, words) in [newer, (5, ["folkmoot export", "folkmoot import"])] {
         std::fs::write(&format, format!("folkmoot-store {version} sled\n")).unwrap();
         for launch in [&cluster[0].launch, &joining] {

@@ -1,4 +1,4 @@
-//! Interrupts large flushes, conversions and compactions. A copy of the files is what a killed process leaves behind. A
+//! Interrupts large flushes, rewrites and compactions. A copy of the files is what a killed process leaves behind. A
 //! copy of the disk's image is what a power cut leaves behind: see [`super::crash`].
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, WriteBatch};
 use folkmoot_node::store::FlushStep::{self, Applied, Synced, Written};
-use folkmoot_node::store::{Cipher, OpenError, Store, StoreCopy, StoreError, StoreKind, durable, open};
+use folkmoot_node::store::{Cipher, OpenError, Store, StoreCopy, StoreError, StoreKind, open};
 use serde_json::json;
 
 use super::crash::{Mounted, fill, run};
@@ -86,30 +86,18 @@ fn interrupt_rewrite(mut store: Store, source: &Path) -> Vec<(PathBuf, u8)> {
     copies
 }
 
-/// Fills a store of version 0.3, and gives it the new format. Converts it, with a flush in between, and compacts it.
-/// Copies `source` after each step. Returns the copies, each with the generation that it must have.
+/// Flushes two generations, and compacts the store. Copies `source` after each step. Returns the copies, each with the
+/// generation that it must have.
 fn interrupt_upkeep(data_dir: &Path, kind: StoreKind, source: &Path) -> Vec<(PathBuf, u8)> {
-    let set_format = |version: u32| {
-        let line = format!("folkmoot-store {version} {kind}\n");
-        durable::write_file(&data_dir.join("store/FORMAT"), line.as_bytes(), 0o600).unwrap();
-    };
     let mut copies = Vec::new();
     let mut copy = |generation: u8| {
         let copy = source.with_extension(format!("upkeep-{}", copies.len()));
         run("cp", &["-a", "--sparse=always", source.to_str().unwrap(), copy.to_str().unwrap()]);
         copies.push((copy, generation));
     };
-    drop(open(data_dir, kind, None).unwrap());
-    set_format(7);
     let mut store = open(data_dir, kind, None).unwrap();
     flush(&mut store, 1, drop).unwrap();
-    set_format(8);
-    for _ in 0..2 {
-        assert!(store.convert_loose_cells().unwrap());
-        copy(1);
-    }
     flush(&mut store, 2, drop).unwrap();
-    assert!(!store.convert_loose_cells().unwrap(), "the flush has replaced all rows");
     let mut steps = 0;
     while store.compact(0).unwrap() {
         steps += 1;
@@ -123,7 +111,7 @@ fn interrupt_upkeep(data_dir: &Path, kind: StoreKind, source: &Path) -> Vec<(Pat
 fn check_upkeep(data_dir: &Path, kind: StoreKind, expected: u8) {
     let mut store = open(data_dir, kind, None).unwrap();
     assert_eq!(generation(&store), expected, "{kind}");
-    while store.compact(2 << 20).unwrap() || store.convert_loose_cells().unwrap() {}
+    while store.compact(2 << 20).unwrap() {}
     assert_eq!(generation(&store), expected, "{kind}");
 }
 
@@ -172,7 +160,7 @@ fn a_power_cut_in_each_phase_of_a_large_flush_loses_nothing() {
 
 #[test]
 #[ignore = "slow"]
-fn a_kill_in_each_step_of_a_conversion_or_compaction_loses_nothing() {
+fn a_kill_in_each_step_of_a_compaction_loses_nothing() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
@@ -182,7 +170,7 @@ fn a_kill_in_each_step_of_a_conversion_or_compaction_loses_nothing() {
 
 #[test]
 #[ignore = "needs root, `mount` and `mkfs.ext4`"]
-fn a_power_cut_in_each_step_of_a_conversion_or_compaction_loses_nothing() {
+fn a_power_cut_in_each_step_of_a_compaction_loses_nothing() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
         let image = new_image(dir.path());

@@ -12,16 +12,16 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::CheckpointError;
 use crate::clock::ClusterId;
 use crate::document::codec::{ByteReader, ByteWriter, DecodeError, decode_serde, encode_serde};
+use crate::engine::members::gate::{FEATURE_LEVEL, LEVEL_OF_0_5};
 
 /// [`CheckpointHeader::read`] needs at most this many bytes from the start of a file.
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
-const VERSION: u8 = 6;
-/// The format of version 0.4, which can restore a checkpoint until the gate opens.
-const VERSION_BEFORE_GATE: u8 = 5;
-/// The format of version 0.2. It and that of 0.3 have the same layout, but fewer kinds of entries.
+/// The format of version 0.2, whose feature level is 0. All later ones have the same layout, and each level adds 1, so
+/// that a program refuses a file with entries that it would misread.
 const VERSION_MIN: u8 = 3;
+const VERSION: u8 = VERSION_MIN + FEATURE_LEVEL as u8;
 /// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
@@ -59,9 +59,9 @@ pub struct CheckpointHeader {
     pub missing: Vec<String>,
     /// When the node last reached the missing members, as far as it knows, in ms since 1970.
     pub last_seen_ms: BTreeMap<String, u64>,
-    /// True if the file may have entries that version 0.4 would misread. The version of the format stores this.
+    /// The feature level that a program needs to read the contents. The version of the format stores it.
     #[serde(skip)]
-    pub is_gate_open: bool,
+    pub required_level: u64,
 }
 
 impl CheckpointHeader {
@@ -192,7 +192,7 @@ impl FileWriter {
     pub(super) fn new(header: &CheckpointHeader) -> Self {
         let mut output = ByteWriter::new();
         output.raw(&MAGIC);
-        output.u8(if header.is_gate_open { VERSION } else { VERSION_BEFORE_GATE });
+        output.u8(VERSION_MIN + header.required_level.clamp(LEVEL_OF_0_5, FEATURE_LEVEL) as u8);
         let checksum = write_checked(&mut output, &header.encode(), 0);
         Self { output, checksum }
     }
@@ -243,7 +243,7 @@ impl<R: BufRead> FileReader<R> {
         let header = match (file.array::<4>(), file.array::<1>()) {
             (Ok(MAGIC), Ok([version @ VERSION_MIN..=VERSION])) => {
                 let header: Option<CheckpointHeader> = file.checked().ok().and_then(|bytes| decode_serde(&bytes).ok());
-                header.map(|header| CheckpointHeader { is_gate_open: version == VERSION, ..header })
+                header.map(|header| CheckpointHeader { required_level: (version - VERSION_MIN).into(), ..header })
             }
             (Ok(MAGIC), Ok([version @ 1..VERSION_MIN])) => return Err(CheckpointError::OlderFormat(version)),
             (Ok(MAGIC), Ok([version])) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),

@@ -19,6 +19,7 @@ use crate::document::codec::ByteReader;
 use crate::document::{CellKey, Document, DocumentView, builtin, exists};
 use crate::engine::LoadedStore;
 use crate::engine::members::fence::{self, FenceState};
+use crate::engine::members::gate::FEATURE_LEVEL;
 use crate::engine::state::State;
 use crate::history::archive::{
     ArchiveError, OmittedFields, OpRange, OpRanges, PastOp, SegmentMerger, SegmentOps, Selection,
@@ -66,7 +67,7 @@ impl Remains {
         let Ok(mut snapshot) = CheckpointSnapshot::of_store(loaded, "rescue", at_ms) else { return Ok(None) };
         snapshot.header.token_max = snapshot.header.token_max.max(self.token_max);
         // The row with the feature level may be lost, so older versions must refuse the file.
-        snapshot.header.is_gate_open = true;
+        snapshot.header.required_level = FEATURE_LEVEL;
         Ok(Some((snapshot, losses)))
     }
 }

@@ -14,7 +14,6 @@ use crate::clock::ReplicaId;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::Consensus;
 use crate::engine::context::DataContext;
-use crate::engine::members::gate::LEVEL_OF_0_5;
 use crate::engine::paxos::Registers;
 use crate::engine::state::{NamedDocument, ReplicaMark};
 use crate::engine::{Deferred, LoadedStore, Mutant};
@@ -77,7 +76,7 @@ impl CheckpointSnapshot {
             token_max: consensus.token_max(),
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            is_gate_open: loaded.required_level >= LEVEL_OF_0_5,
+            required_level: loaded.required_level,
         };
         Ok(CheckpointSnapshot {
             header,
@@ -125,7 +124,7 @@ impl CheckpointSnapshot {
             token_max,
             missing: Vec::new(),
             last_seen_ms: BTreeMap::new(),
-            is_gate_open: cx.membership.members().required_level() >= LEVEL_OF_0_5,
+            required_level: cx.membership.members().required_level(),
         };
         let parent = parent.cloned().unwrap_or_default();
         let replicas = cx.state.replica_mark();

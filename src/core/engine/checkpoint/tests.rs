@@ -174,7 +174,7 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
 #[test]
 fn a_checkpoint_of_another_format_is_refused_by_its_number() {
     assert_eq!(CheckpointHeader::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
-    assert_eq!(CheckpointHeader::read(b"fkcp\x07"), Err(CheckpointError::NewerFormat(7)));
+    assert_eq!(CheckpointHeader::read(b"fkcp\x08"), Err(CheckpointError::NewerFormat(8)));
 }
 
 #[test]
@@ -216,12 +216,17 @@ fn a_verification_notices_a_change_that_no_file_has() {
 }
 
 #[test]
-fn a_checkpoint_has_the_format_of_version_0_4_only_while_the_gate_is_closed() {
+fn a_checkpoint_has_the_format_of_version_0_5_only_while_the_gate_is_closed() {
     let mut net = TestCluster::of_previous_level(2, Default::default());
     net.upgrade(0);
     net.settle();
-    assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x05"));
+    let full = take(&mut net, None, None);
     net.upgrade(1);
     net.settle();
-    assert!(take(&mut net, None, None).to_bytes().starts_with(b"fkcp\x06"));
+    let files = [full.to_bytes(), take(&mut net, Some(&full.mark()), None).to_bytes()];
+    assert!(files[0].starts_with(b"fkcp\x06") && files[1].starts_with(b"fkcp\x07"));
+    let header = CheckpointChain::of(&files).unwrap().verify().unwrap();
+    let mut merged = Vec::new();
+    CheckpointChain::of(&files).unwrap().merge_into_full(&header, |piece| merged.extend(piece)).unwrap();
+    assert!(merged.starts_with(b"fkcp\x07"));
 }

@@ -74,8 +74,6 @@ pub struct PageReader {
     /// The document being read. Rows are in order, so there is one document at a time.
     name: Arc<str>,
     pages: Vec<CellPage>,
-    /// The pages that came out of order, with the names of their documents.
-    unsorted: Option<Vec<(Box<str>, CellPage)>>,
     documents: Vec<(Arc<str>, Document)>,
 }
 
@@ -102,7 +100,7 @@ pub struct LoadedStore {
     pub(in crate::engine) own_incarnations: BTreeSet<Incarnation>,
     /// See [`LoadedStore::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
-    /// The feature level that a program needs to read the data. 0 if version 0.4 can read it.
+    /// The feature level that a program needs to read the data, or 0 if the store does not say.
     pub(in crate::engine) required_level: u64,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
     /// caught up.
@@ -250,11 +248,6 @@ impl StoreLoader {
 }
 
 impl PageReader {
-    /// A reader that takes the rows in any order. It has no document before the end.
-    pub fn unsorted() -> Self {
-        Self { unsorted: Some(Vec::new()), ..Self::default() }
-    }
-
     pub fn read_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         self.page(key, value).map_err(|error| LoadError::of_row(StoreTree::Cells, key, error))
     }
@@ -270,7 +263,7 @@ impl PageReader {
 
     /// Returns the remaining documents.
     pub fn finish(mut self) -> Result<LoadedDocuments, LoadError> {
-        self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
+        self.end_document().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
         Ok(self.take())
     }
 
@@ -280,12 +273,6 @@ impl PageReader {
         let name = std::str::from_utf8(name).map_err(|_| DecodeError::Utf8)?;
         let page = CellPage::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
-        let Some(unsorted) = &mut self.unsorted else { return self.next_page(name, page) };
-        unsorted.push((name.into(), page));
-        Ok(())
-    }
-
-    fn next_page(&mut self, name: &str, page: CellPage) -> Result<(), DecodeError> {
         if self.pages.is_empty() || *name != *self.name {
             check_name(name)?;
             if *name <= *self.name {
@@ -296,13 +283,6 @@ impl PageReader {
         }
         self.pages.push(page);
         Ok(())
-    }
-
-    fn end_pages(&mut self) -> Result<(), DecodeError> {
-        let mut pages = self.unsorted.take().unwrap_or_default();
-        pages.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
-        pages.into_iter().try_for_each(|(name, page)| self.next_page(&name, page))?;
-        self.end_document()
     }
 
     fn end_document(&mut self) -> Result<(), DecodeError> {

@@ -37,7 +37,7 @@ pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
 pub(in crate::engine) const REQUIRED_LEVEL: &[u8] = b"level";
 /// The key prefix of the rows that store `Fences::wrote`.
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
-/// The key of a row that only versions up to 0.4 use.
+/// The key of a row that versions up to 0.4 wrote. A replay of their log can bring it, and the next rewrite drops it.
 pub(in crate::engine) const STOPPED: &[u8] = b"estate";
 
 pub(in crate::engine) fn page_key(name: &str, page: u32) -> Vec<u8> {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::ClusterId;
 use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointSnapshot, DamagedStore, Remains, RescueLosses};
+use folkmoot_core::engine::members::gate::FEATURE_LEVEL;
 use folkmoot_core::engine::rows::keys::{CLUSTER, POSITION};
 use folkmoot_core::engine::rows::log::{LogFileContents, LogFileHeader, intact_prefix};
 use folkmoot_core::history::archive::{ArchiveError, ArchiveFiles};
@@ -82,7 +83,10 @@ pub async fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<RescuedStore, 
             let has_data = loaded.has_data() || !rows.quarantine.is_whole;
             let mut snapshot =
                 CheckpointSnapshot::of_store(loaded, "rescue", wall_ms()).map_err(|_| nothing_left(&dir))?;
-            snapshot.header.is_gate_open |= !rows.quarantine.is_whole;
+            if !rows.quarantine.is_whole {
+                // The row with the feature level may be lost.
+                snapshot.header.required_level = FEATURE_LEVEL;
+            }
             return Ok(RescuedStore { snapshot, lost_commits, has_data, replaced, reassembly: None });
         }
         Some(loaded) => {

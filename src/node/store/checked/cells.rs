@@ -1,33 +1,20 @@
 //! Reads, writes and compacts the tree `cells`, the part of the store that has the documents. Its rows are kept in
 //! sorted [runs](crate::store::runs), as in a log-structured merge tree.
-//!
-//! Up to version 0.3, each row of this tree was a record of its own. Such a *loose* row stays until a flush replaces
-//! it, or until [`Store::convert_loose_cells`] moves it. Each batch that puts a key into a run also removes its loose
-//! row. So no key is in both places, and a start can read a store at any stage of its conversion.
 
 use std::ops::ControlFlow;
 
-use folkmoot_core::engine::rows::persist::{RowRef, StoreTree, WriteBatch};
+use folkmoot_core::engine::rows::persist::{RowRef, StoreTree};
 
 use super::{FlatWrites, ScanDirection, Store, undecryptable, wrong_checksum};
 use crate::store::encryption::CipherContext;
-use crate::store::open::allows_runs;
 use crate::store::record::{checksum_of, flat_key, seal, unseal};
-use crate::store::runs::{
-    CATALOG_KEY, Compaction, MergedRow, Packs, RunCatalog, RunMerger, RunRecord, RunWriter, STEP_BYTES,
-};
+use crate::store::runs::{CATALOG_KEY, Compaction, MergedRow, Packs, RunCatalog, RunMerger, RunRecord, RunWriter};
 use crate::store::tree_checksum::TreeChecksum;
 use crate::store::{ScanVisitor, StoreError};
 
-/// One step of a conversion moves at most this many rows. sled copies a page to remove each of them.
-const CONVERTED_ROWS_MAX: usize = 1_024;
-
-/// The store's in-memory bookkeeping for its sorted runs: whether its format allows runs, and the progress of their
-/// compaction. A restart may safely lose all of it.
+/// The progress of the compaction of the store's sorted runs. A restart may safely lose all of it.
 #[derive(Debug, Default)]
 pub(super) struct CompactionState {
-    /// True if the version in the file `FORMAT` makes older programs refuse the store. They could not read its runs.
-    pub are_allowed: bool,
     /// The running compaction, with the estimate of the live rows at its start.
     compaction: Option<(Compaction, u64)>,
     /// The last full compaction found this much more than that estimate. Another one would not free it either.
@@ -80,35 +67,8 @@ impl Store {
         self.runs.compaction.as_ref().map_or(0, |(compaction, _)| compaction.unread_bytes())
     }
 
-    /// True if rows are left that [`Store::convert_loose_cells`] would move.
-    pub fn has_loose_cells(&self) -> bool {
-        self.has_records(StoreTree::Cells)
-    }
-
-    /// Moves some loose rows into a run, in one atomic batch. Returns false if none is left, or if the store still has
-    /// the format of an older version.
-    pub fn convert_loose_cells(&mut self) -> Result<bool, StoreError> {
-        if self.redo_end.is_some() || !self.has_loose_cells() || !self.uses_runs() {
-            return Ok(false);
-        }
-        self.prepare_write(0)?;
-        let mut batch = WriteBatch::default();
-        let mut bytes = 0;
-        self.scan_loose(StoreTree::Cells, &mut |key, value| {
-            batch.put(StoreTree::Cells, key, value);
-            bytes += (key.len() + value.len()) as u64;
-            let has_room = bytes < STEP_BYTES && batch.writes.len() < CONVERTED_ROWS_MAX;
-            if has_room { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        self.apply(&batch)?;
-        if !self.has_loose_cells() {
-            tracing::info!("the store has been converted to the layout of this version");
-        }
-        Ok(true)
-    }
-
-    /// Sorts the rows, and keeps the last one of each key. Returns the writer of a new run, if the store uses runs.
-    pub(super) fn sort_and_begin_run(&mut self, rows: &mut Vec<RowRef<'_>>) -> Result<Option<RunWriter>, StoreError> {
+    /// Sorts the rows, and keeps the last one of each key. Returns the writer of a new run.
+    pub(super) fn sort_and_begin_run(&mut self, rows: &mut Vec<RowRef<'_>>) -> Result<RunWriter, StoreError> {
         rows.sort_by(|a, b| a.cmp_by_key(*b));
         rows.dedup_by(|later, kept| {
             let is_same = later.cmp_by_key(*kept).is_eq();
@@ -119,32 +79,24 @@ impl Store {
         });
         // After a failure, only the reopened backend knows its runs and its last batch.
         self.prepare_write(0)?;
-        if !self.uses_runs() {
-            return Ok(None);
-        }
-        Ok(Some(RunWriter::new(self.catalog(&mut TreeChecksum::default())?, self.number + 1)))
+        Ok(RunWriter::new(self.catalog(&mut TreeChecksum::default())?, self.number + 1))
     }
 
-    pub(super) fn uses_runs(&mut self) -> bool {
-        self.runs.are_allowed = self.runs.are_allowed || self.dir.as_deref().is_some_and(allows_runs);
-        self.runs.are_allowed || self.has_records(StoreTree::Runs)
-    }
-
-    /// Visits the rows of all runs in key order. Returns `Break` if `visit` did.
-    pub(super) fn scan_runs(&self, visit: ScanVisitor<'_>) -> Result<ControlFlow<()>, StoreError> {
+    /// Visits the rows of all runs in key order, until `visit` returns `Break`.
+    pub(super) fn scan_runs(&self, visit: ScanVisitor<'_>) -> Result<(), StoreError> {
         let mut seen = TreeChecksum::default();
         let catalog = self.catalog(&mut seen)?;
         let mut read = |from: &[u8], to: &[u8]| self.read_runs(from, to, &mut seen);
         let mut merge = RunMerger::new(&catalog, 0, &mut read)?;
         while let Some(MergedRow { key, value, .. }) = merge.next_row(&mut read)? {
             if value.is_some_and(|value| visit(key, value).is_break()) {
-                return Ok(ControlFlow::Break(()));
+                return Ok(());
             }
         }
         if !self.stopped {
             self.verify_tree_checksum(StoreTree::Runs, seen)?;
         }
-        Ok(ControlFlow::Continue(()))
+        Ok(())
     }
 
     pub(super) fn seal_runs(&self, records: Vec<RunRecord>) -> FlatWrites {

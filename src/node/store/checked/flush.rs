@@ -49,7 +49,7 @@ impl Store {
             _ => return self.write(self.flatten(&rows, &mut run)?),
         };
         if self.redo_end.is_none() {
-            self.sort_by_stored_key(&mut rows, run.is_some());
+            self.sort_by_stored_key(&mut rows);
             self.write_redo(&dir, &rows, run, on_step)?;
         }
         drop(rows);
@@ -59,11 +59,11 @@ impl Store {
 
     /// In the order of the stored keys, each page of the backend is written only once. The rows of a run keep their
     /// order.
-    pub(super) fn sort_by_stored_key(&self, rows: &mut [RowRef<'_>], has_run: bool) {
+    pub(super) fn sort_by_stored_key(&self, rows: &mut [RowRef<'_>]) {
         let Some(cipher) = &self.cipher else { return };
-        let is_in_run = |row: &RowRef<'_>| has_run && row.tree() == StoreTree::Cells;
-        rows.sort_by_cached_key(|row| {
-            if is_in_run(row) { 0 } else { rows::stored_key_prefix(cipher, row.tree(), &row.key()) }
+        rows.sort_by_cached_key(|row| match row.tree() {
+            StoreTree::Cells => 0,
+            tree => rows::stored_key_prefix(cipher, tree, &row.key()),
         });
     }
 
@@ -90,7 +90,7 @@ impl Store {
         &mut self,
         dir: &Path,
         rows: &[RowRef<'_>],
-        mut run: Option<RunWriter>,
+        mut run: RunWriter,
         on_step: &mut dyn FnMut(FlushStep),
     ) -> Result<(), StoreError> {
         let mut writer = RedoWriter::create(dir, self.number, self.hash()).map_err(unchanged)?;

@@ -164,13 +164,12 @@ impl Store {
         DirBuilder::new().mode(0o700).create(&copy_dir).map_err(unchanged)?;
         let mut copy = Self::open(Box::new(move || open_raw_backend(&copy_dir, kind)), None, self.cipher.as_ref())?;
         copy.backend.iter_mut().for_each(|backend| backend.begin_bulk_load());
-        copy.runs.are_allowed = self.uses_runs();
         copy.number = self.highest_number(dir);
         while !kept.is_empty() {
             copy.write(take_batch(&mut kept))?;
         }
         let mut run = copy.sort_and_begin_run(&mut rows)?;
-        copy.sort_by_stored_key(&mut rows, run.is_some());
+        copy.sort_by_stored_key(&mut rows);
         for batch in batches(&rows) {
             copy.write(copy.flatten(batch, &mut run)?)?;
             on_step(FlushStep::Written);
