@@ -82,7 +82,7 @@ class Backlog:
         group, size = list[Write](), 0
         for write in islice(self._lanes[first.priority], shared.WRITES_MAX):
             part = write.part
-            if not part or part.durability != first.part.durability:
+            if not part or part.durability != first.part.durability or part.locks != first.part.locks:
                 break
             if (size := size + len(part.lines)) > shared.BYTES_MAX:
                 break

@@ -14,6 +14,8 @@ class Refused(FolkmootError):
 
     # The clock of the answer. A refusal such as `not-found` shows the state too.
     _clock: str | None = None
+    # Tells the `no-quorum` of a write under a lock from that of another request.
+    _lacked_quorum_for_mark = False
 
     def __init__(self, status: int, problem: dict[str, Any]) -> None:
         self.status = status
@@ -55,7 +57,7 @@ class LeaseEnded(FolkmootError):
 
 
 class LockLost(LeaseEnded):
-    """The client could not renew the lease of a lock. The handler may have done some or all of its work."""
+    """A lock was not renewed, or a write under it not confirmed. The handler may have done some or all of its work."""
 
 
 class TaskFailed(FolkmootError):

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 from . import ordering
 from .drivers import BLOCKING, Flag, Work, watching
 from .errors import FolkmootError, LeaseEnded, Unavailable
+from .marks import Mark
 from .nodes import DECISION_TIME, RELEASE_MAX, WITHDRAWAL_WAIT, Nodes
 from .request import Request
 from .session import EMPTY, INCOMPLETE, log, merge
@@ -112,6 +113,8 @@ class Lease:
         self._granted = next(ordering.numbers)
         # The reason why the handler must stop, or None once it has ended without one.
         self.stop = Flag[LeaseEnded | None]()
+        # Only a lock that protects its writes has a mark.
+        self.mark: Mark | None = None
         # The further members of a release.
         self.members: dict[str, Any] = {}
         # The process, and the thread or task, that have received the grant.

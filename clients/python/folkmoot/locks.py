@@ -4,17 +4,18 @@ import os
 import secrets
 import socket
 from asyncio import CancelledError
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from math import inf
 from typing import Any, TypedDict, TypeVar, Unpack
 
-from . import leases
+from . import leases, marks
 from .arguments import checked
 from .drivers import Flag
 from .errors import FolkmootError, LockLost, OutcomeUnknown, Refused, is_temporary
 from .leases import Holding, Lease
+from .marks import Mark
 from .nodes import DECISION_TIME, RELEASE_MAX
 from .request import Request, segment
 from .session import log
@@ -24,10 +25,23 @@ T = TypeVar("T")
 
 
 class Grant(int):
-    """The fencing token of a lock. Your reads show what the earlier holders wrote, unless `writes_may_be_missing`."""
+    """The fencing token of a lock. Your reads show each write that was acknowledged under it."""
 
     writes_may_be_missing: bool = False
+    """True if other writes of an earlier holder may not have arrived, such as one with an unknown outcome."""
+    protects_writes: bool = False
+    """False for a VM, with `protect_writes=False`, and while the cluster has a member of an older version."""
+    held_locks: str = ""
+    """Pass it to a child process as `FOLKMOOT_HELD_LOCKS`, to protect its writes too."""
+    _marks: marks.Marks = ()
     _release_members: dict[str, Any]
+
+    @contextmanager
+    def protecting(self) -> Iterator[None]:
+        """Protects the writes of a `with` block in another thread, which does not inherit your lock."""
+        # The caller has named the grant, so these marks never expire.
+        with marks.marking(tuple(Mark(it.text, it.lock, it.pending) for it in self._marks)):
+            yield
 
     def dismiss_warning(self) -> None:
         """Call this once you have checked the data. After the release, no holder is told of the same writes again."""
@@ -43,6 +57,8 @@ class LockOptions(TypedDict, total=False):
     """In seconds. The default is 30."""
     wait: float
     """In seconds. By default, there is no limit."""
+    protect_writes: bool
+    """With False, the writes of the handler do not wait for the voters, and the next holder can miss them."""
 
 
 @checked
@@ -65,16 +81,20 @@ class AsyncLock:
         decided by then, it raises the last error. If the client cannot renew the lease, it raises `LockLost`, and
         cancels an `async` handler. Blocking code must call `check_lease`, and must not run in the event loop.
 
+        The writes of the handler wait until the voters have confirmed them. If the handler ends with the error of a
+        write that they could not confirm, it raises `LockLost` too.
+
         Raises `Unavailable` once the client is closing. This also holds during a cleanup.
         """
 
         async def use(lease: Lease) -> T:
             outcome = Flag[T]()
-            with lease.guarding(self._nodes.closing):
-                await self._driver.handle(lambda: handler(_grant(lease)), outcome, lease.stop)
-            if not isinstance(outcome.error, Exception) or lease.stop.result():
-                self._check_end(lease, outcome.error)
-            return outcome.result()
+            with self._protecting(lease):
+                with lease.guarding(self._nodes.closing):
+                    await self._driver.handle(lambda: handler(_grant(lease)), outcome, lease.stop)
+                if not isinstance(outcome.error, Exception) or lease.stop.result():
+                    self._check_end(lease, outcome.error)
+                return outcome.result()
 
         options = self._options | options
         return await self._holding(**options).run(use, options.get("wait", inf))
@@ -96,27 +116,81 @@ class AsyncLock:
         holding = self._holding(**self._options)
         try:
             lease = await holding.enter(self._options.get("wait", inf))
-            with lease.guarding(self._nodes.closing), self._driver.interrupting(lease.stop):
-                yield _grant(lease)
-            self._check_end(lease, None)
+            with self._protecting(lease):
+                with lease.guarding(self._nodes.closing), self._driver.interrupting(lease.stop):
+                    yield _grant(lease)
+                self._check_end(lease, None)
             await holding.leave()
         except BaseException:
             await holding.leave(2 * RELEASE_MAX)
             raise
 
-    def _holding(self, holder: str | None = None, lease: float = 30, wait: float = inf) -> Holding[Lease]:
+    @contextmanager
+    def _protecting(self, lease: Lease) -> Iterator[None]:
+        """Surrounds the handler, and marks its writes."""
+        if not (mark := lease.mark):
+            yield
+            return
+        try:
+            with marks.marking((mark,)):
+                yield
+            mark.has_expired = True
+        except GeneratorExit:
+            # The code that has used the generator goes on, and its context may still have the mark.
+            mark.has_expired = True
+            raise
+        except FolkmootError as error:
+            raise self._explain(error)
+
+    def _explain(self, error: FolkmootError) -> FolkmootError:
+        """A leader handles one error, whether a renewal or a write is the first to notice a partition."""
+        if not marks.is_about_lock(error):
+            return error
+        loss = self._lost(f"a write was not confirmed: {error}")
+        loss.__cause__ = error
+        return loss
+
+    def _holding(
+        self, holder: str | None = None, lease: float = 30, wait: float = inf, protect_writes: bool = True
+    ) -> Holding[Lease]:
         for outer in leases.current.get():
             if (outer.path, outer.nodes.urls) == (self._path, self._nodes.urls) and wait == inf and not outer.stop:
                 if outer.owner == (os.getpid(), self._driver.caller()):
                     raise RuntimeError(f"this code holds the {self._KIND} {self._name} already: take it only once")
                 log.warning("waiting for the %s %s, which the surrounding code holds", self._KIND, self._name)
         body = {**self._body(holder), "lease_ms": round(lease * 1000)}
-        return Holding(self._nodes, partial(self._acquire, body, wait), self._keep, self._nodes.closing)
+        acquire = partial(self._acquire, body, wait, protect_writes)
+        return Holding(self._nodes, acquire, self._keep, self._nodes.closing)
 
     async def _keep(self, lease: Lease, holding: Holding[Lease]) -> None:
         await lease.keep(holding.ready, holding.left)
         lease.stop.set(None)
+        queued = list(lease.mark.pending.copy()) if lease.mark else []
+        if queued:
+            await lease.keep(Flag(), self._driver.spawn(partial(self._await_results, lease, queued)))
+        failure = self._failure_of(queued)
         await self._release(lease)
+        if failure:
+            raise failure
+
+    async def _await_results(self, lease: Lease, queued: list[Flag[Any]]) -> None:
+        """The nodes would refuse these writes after the release. The timeout ends a deadlock with an update."""
+        for result in queued:
+            deadline = leases.now() + self._nodes.timeout
+            while not result:
+                if (seconds := min(lease.until(1), deadline - leases.now())) <= 0:
+                    return
+                await self._driver.wait(result, seconds=seconds)
+
+    def _failure_of(self, queued: list[Flag[Any]]) -> FolkmootError | None:
+        """Nobody may await these writes, so the block reports them. A refusal such as `not-found` is not its matter."""
+        for result in queued:
+            if not result:
+                return self._lost("no node confirmed its queued writes in time")
+            error = result.error
+            if isinstance(error, FolkmootError) and (marks.is_about_lock(error) or not isinstance(error, Refused)):
+                return self._explain(error)
+        return None
 
     def _check_end(self, lease: Lease, cause: BaseException | None) -> None:
         if loss := lease.stop.result():
@@ -131,7 +205,7 @@ class AsyncLock:
     def _lease(self, body: dict[str, Any], grant: Any, asked: float = -inf) -> Lease:
         return Lease(self._writes, self._path, grant, body["lease_ms"] / 1000, self._lost, asked)
 
-    async def _acquire(self, body: dict[str, Any], wait: float) -> Lease:
+    async def _acquire(self, body: dict[str, Any], wait: float, protect_writes: bool) -> Lease:
         # A repeat can get the grant of the first attempt.
         asked = leases.now()
         deadline, nodes, is_unsure = asked + wait, self._nodes, False
@@ -140,7 +214,11 @@ class AsyncLock:
             while True:
                 left = max(deadline - leases.now(), 0)
                 try:
-                    return self._lease(body, await self._ask(node, body, min(left, self._TURN_MAX)), asked)
+                    grant = await self._ask(node, body, min(left, self._TURN_MAX))
+                    lease = self._lease(body, grant, asked)
+                    if protect_writes and grant.get("mark"):
+                        lease.mark = Mark(grant["mark"], (*nodes.urls, self._path))
+                    return lease
                 except FolkmootError as error:
                     is_held = isinstance(error, Refused) and error.code == "held"
                     is_unsure = (is_unsure or isinstance(error, OutcomeUnknown)) and not is_held
@@ -189,6 +267,9 @@ def _grant(lease: Lease) -> Grant:
     lease.hand_over()
     grant = Grant(lease.token)
     grant.writes_may_be_missing = lease.writes_may_be_missing
+    grant.protects_writes = lease.mark is not None
+    grant._marks = marks.current()
+    grant.held_locks = marks.header_of(marks.inherited() + grant._marks)
     # A VM has no warning, and its release takes other members.
     grant._release_members = lease.members if lease.path.startswith("/v1/locks/") else {}
     return grant

@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from math import inf
 
+from . import marks
 from .backlog import BYTES_MAX, documents_of
 from .drivers import BLOCKING, Flag
 from .errors import QueueFull, Unavailable
@@ -36,6 +37,8 @@ class QueuedCall:
         self.is_update = is_update
         self.outer = _enclosing_call()
         self.number = next(numbers)
+        # An update can write after the end of the block that has queued it.
+        self.marks = marks.current()
         self.ended = Flag[None]()
         # True while an update has a write in the backlog, where it must not be counted again.
         self.is_writing = False

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from . import marks
 from .errors import FolkmootError, refusal
 from .request import Request, encode
 
@@ -13,7 +14,7 @@ PATH = "/v1/writes"
 WRITES_MAX, BYTES_MAX, WRITE_BYTES_MAX = 256, 64 << 10, 16 << 10
 
 # Any other parameter or header may make a write wait for something that the others do not need.
-_HEADERS = {"content-type", "if-match", "if-none-match"}
+_HEADERS = {"content-type", "if-match", "if-none-match", marks.HEADER}
 _route = re.compile(
     r"(?:(?:PUT|PATCH|DELETE) /v1/docs/[\w.~/%-]+|POST /v1/batch)"
     r"(?:[?&](?:durability=(memory|local|replicas%3A\d+)|upsert=true|diff=true))*",
@@ -26,9 +27,10 @@ Result = dict[str, Any] | FolkmootError | None
 
 @dataclass(slots=True)
 class Part:
-    """A write, as two lines of a shared request. Only writes with the same durability can share one."""
+    """A write, as two lines of a shared request. Only writes with the same durability and locks can share one."""
 
     durability: str
+    locks: str | None
     lines: bytes
 
     @staticmethod
@@ -36,13 +38,17 @@ class Part:
         route = _route(f"{request.method} {request.path}")
         if not route or len(request.body) >= WRITE_BYTES_MAX or not _HEADERS.issuperset(request.headers):
             return None
-        head = encode({"method": request.method, "path": request.path, **request.headers})
-        return Part(route[1] or "local", b"%b\n%b\n" % (head, request.body))
+        head = {"method": request.method, "path": request.path, **request.headers}
+        locks = head.pop(marks.HEADER, None)
+        return Part(route[1] or "local", locks, b"%b\n%b\n" % (encode(head), request.body))
 
 
 def request_of(parts: Sequence[Part]) -> Request:
     body = b"".join([part.lines for part in parts])
-    return Request("POST", f"{PATH}?durability={parts[0].durability}", body, {"content-type": "application/x-ndjson"})
+    headers = {"content-type": "application/x-ndjson"}
+    if parts[0].locks:
+        headers[marks.HEADER] = parts[0].locks
+    return Request("POST", f"{PATH}?durability={parts[0].durability}", body, headers)
 
 
 def results_of(body: dict[str, Any]) -> list[Result]:

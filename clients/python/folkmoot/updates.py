@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from . import marks
 from .backlog import Priority
 from .errors import Refused
 from .ordering import QueuedCall
@@ -57,7 +58,7 @@ class Updater:
         request = Request.of("PATCH", self.path, steps, {"durability": self.durability}, headers)
         call.is_writing = True
         try:
-            await self.writes.add(request, lambda it: it, self.priority)
+            await self.writes.add(marks.marked(request, call.marks), lambda it: it, self.priority)
         finally:
             call.is_writing = False
 

@@ -21,7 +21,7 @@ from math import inf
 from typing import Any, TypeVar, cast
 from weakref import WeakSet
 
-from . import shared
+from . import marks, shared
 from .backlog import BYTES_MAX, PRIORITIES, Backlog, Priority, Write, documents_of
 from .closing import drain_at_end
 from .drivers import BLOCKING, AsyncioDriver, Flag, in_thread
@@ -40,6 +40,9 @@ T = TypeVar("T")
 REPEAT_AGE_MAX = 12 * 3600
 # One write gets at most this many new tickets. Only a load balancer makes so many stale.
 RENEWALS_MAX = 8
+# A write under a lock waits this many seconds for a quorum, which is enough for a node that has just restarted. It
+# must not wait through a partition, because the writes behind it need no quorum.
+QUORUM_WAIT = 5.0
 # These routes are about the nodes. They must answer at once, because they tell why writes are stuck.
 NODE_ROUTES = re.compile(r"/(?!v1/)|/v1/(alerts|chaos|cluster|lag|locks|peers|ticket|voters)\b")
 
@@ -86,6 +89,9 @@ class Writes:
         # The queues of the clients that close with this one.
         self.dependents = WeakSet[Writes]()
         self._is_sealed = False
+        self._inherited = marks.inherited()
+        # The locks of the last write that has found no quorum, and the time of their first such refusal.
+        self._outage: tuple[str, float] | None = None
 
     def __len__(self) -> int:
         return len(self._arrivals) + len(self._backlog) + self.queues.count_waiting()
@@ -100,11 +106,13 @@ class Writes:
         if (size := len(request.body)) > BYTES_MAX:
             detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
             raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
-        write = Write(request, priority)
+        held = marks.current()
+        write = Write(marks.marked(request, self._inherited + held), priority)
         if type(self._driver) is not AsyncioDriver:
             # A caller that blocks only awaits the result.
             block = self._block_in_order if self.wait == inf else self._block_in_time
-            return cast("asyncio.Future[T]", block(write, parse))
+            blocked = _tracked(held, partial(block, write, parse)) if held else block(write, parse)
+            return cast("asyncio.Future[T]", blocked)
         result: asyncio.Future[T] = self._driver.loop().create_future()
 
         def settle() -> None:
@@ -121,6 +129,8 @@ class Writes:
             self._driver.spawn(partial(self._enqueue_later, write, call), is_lasting=True)
         else:
             self._enqueue(write)
+        if held:
+            marks.track(held, write)
         return result
 
     def add_update(
@@ -129,11 +139,13 @@ class Writes:
         """Runs `update` after the earlier updates of its document. Later writes of the document wait for its end."""
         self._check_accepts(priority)
         call = QueuedCall(documents_of(Request("PATCH", path)), is_update=True)
+        outcome = Flag[None]()
 
         async def run(is_queued: bool) -> T:
-            with self.queues.running(call):
+            with marks.reporting(outcome), self.queues.running(call):
                 if not is_queued:
                     self.queues.add(call)
+                    marks.track(call.marks, outcome)
                 self.take_over()
                 await self.queues.await_earlier(call, self.wait)
                 return await update(call)
@@ -143,9 +155,11 @@ class Writes:
             return cast("asyncio.Future[T]", run(is_queued=False))
         loop = self._driver.loop()
         self.queues.add(call)
+        marks.track(call.marks, outcome)
         call.task = task = loop.create_task(run(is_queued=True))
         # A task that is cancelled before its start runs none of its code.
         task.add_done_callback(lambda _: self.queues.end(call))
+        task.add_done_callback(lambda _: outcome.set())
         # Otherwise `asyncio.run` would cancel the update before `drain_at_end` can wait for it.
         asyncio.tasks._unregister_task(task)
         setattr(task, "_log_destroy_pending", False)
@@ -154,6 +168,8 @@ class Writes:
 
     async def ask(self, request: Request) -> Answer:
         """Sends a request that is not queued itself, after the writes that can change its answer."""
+        if not is_read(request):
+            request = marks.marked(request, self._inherited + marks.current())
         await self.await_earlier(request)
         return await self.nodes.ask(request)
 
@@ -409,7 +425,7 @@ class Writes:
         """Tries the nodes in turn, until one may have received a write. Returns None if all callers have given up."""
         node, retry, renewals = self.nodes.current, self.nodes.retry(self._session), 0
         failure, self._failure = self._failure, None
-        unanswered = 0
+        unanswered = without_quorum = 0
         if failure:
             node = self.nodes.leave(node)
             await retry.after(failure)
@@ -435,6 +451,10 @@ class Writes:
             except FolkmootError as error:
                 if _is_final(error):
                     raise
+                if isinstance(error, Refused) and error.code == "no-quorum" and self._has_waited_for_quorum():
+                    if (without_quorum := without_quorum + 1) >= len(self.nodes.urls):
+                        error._lacked_quorum_for_mark = True
+                        raise
                 self._backlog.sent = {}
                 if not _is_stale(error):
                     unanswered = 0 if isinstance(error, Refused) else unanswered + 1
@@ -447,6 +467,14 @@ class Writes:
                     why = "refuses its own tickets, so nothing was written: each URL must lead to exactly one node"
                     raise Unavailable(f"{self.nodes.urls[node]} {why}") from error
         return await self.nodes.ask(request) if self._backlog.sent else None
+
+    def _has_waited_for_quorum(self) -> bool:
+        """Call this after the refusal `no-quorum`. All writes under the same locks share one wait."""
+        if not (locks := self._attempt and self._attempt.request.headers.get(marks.HEADER)):
+            return False
+        if not self._outage or self._outage[0] != locks:
+            self._outage = locks, time.monotonic()
+        return time.monotonic() - self._outage[1] >= QUORUM_WAIT
 
     def _new_attempt(self, node: int, ticket: str, request: Request) -> _Attempt:
         self._number += 1
@@ -462,6 +490,8 @@ class Writes:
                 self._ticket = None
             raise
         self._confirmed = (attempt.node, time.monotonic())
+        if self._outage and marks.HEADER in attempt.request.headers:
+            self._outage = None
         return answer
 
     async def _prepare(self, node: int) -> str:
@@ -507,6 +537,13 @@ class Writes:
             f"{self.nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
             f"you repeat the write. The cause: {cause}"
         )
+
+
+async def _tracked(held: marks.Marks, block: Callable[[], Awaitable[T]]) -> T:
+    outcome = Flag[None]()
+    with marks.reporting(outcome):
+        marks.track(held, outcome)
+        return await block()
 
 
 def _affected_by(request: Request) -> Callable[[set[str]], bool]:

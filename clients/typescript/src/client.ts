@@ -3,15 +3,16 @@
 import { Cache, Waiters } from "./cache.js";
 import { limitsOfBrowser } from "./connections.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
-import type { BatchWrite, IncrOptions, PatchOptions, PatchStep } from "./documents.js";
+import type { BatchWrite, IncrOptions, PatchOptions, PatchStep, UnderLock } from "./documents.js";
 import { checkCondition, pack, pathOf } from "./documents.js";
 import { OutcomeUnknown, Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
 import { Lock } from "./locks.js";
+import { track } from "./marks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
 import type { Answer, CallOptions, Platform, Request, RequestOptions } from "./nodes.js";
-import { Nodes, request, segment, socketUrl } from "./nodes.js";
+import { Nodes, isRead, request, segment, socketUrl } from "./nodes.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { Conflicts, History, Knowledge, Schemas, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
@@ -156,10 +157,10 @@ export class Client {
 
   /** Creates a document. Rejects with the code `precondition-failed` if the node has the document already. */
   async create(name: string, fields: object, options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
-    checkOptions("create", options, ["durability", "priority", "signal"]);
-    const { durability, priority, signal } = options;
+    checkOptions("create", options, ["durability", "priority", "under", "signal"]);
+    const { durability, priority, under, signal } = options;
     const headers = { "if-none-match": "*" };
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority, signal });
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority, under, signal });
   }
 
   /**
@@ -174,11 +175,12 @@ export class Client {
     change: (fields: F) => unknown,
     options: Omit<WriteOptions, "ifMatch"> = {},
   ): Promise<F> {
-    checkOptions("update", options, ["durability", "priority", "signal"]);
+    checkOptions("update", options, ["durability", "priority", "under", "signal"]);
     if (typeof change !== "function") throw new TypeError("`update` takes a function. For new values, use `patch`");
     const path = pathOf(name);
-    const updater = new Updater(this.#nodes, this.#writes, path, change, options);
-    return this.#writes.addUpdate(path, (call) => updater.run(call), options.priority, options.signal);
+    const marks = this.#writes.marks(options.under);
+    const updater = new Updater(this.#nodes, this.#writes, path, change, options, marks);
+    return track(marks, this.#writes.addUpdate(path, (call) => updater.run(call), options.priority, options.signal));
   }
 
   /**
@@ -186,10 +188,11 @@ export class Client {
    * With `diff`, it writes only the values that differ from those of the node.
    */
   async put(name: string, fields: object, options: WriteOptions & { diff?: boolean } = {}): Promise<Receipt> {
-    checkOptions("put", options, ["ifMatch", "durability", "priority", "diff", "signal"]);
-    const { ifMatch, durability, priority, diff, signal } = options;
+    checkOptions("put", options, ["ifMatch", "durability", "priority", "diff", "under", "signal"]);
+    const { ifMatch, durability, priority, diff, under, signal } = options;
     const headers = { "if-match": ifMatch };
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability, diff }, headers, priority, signal });
+    const params = { durability, diff };
+    return this.write("PUT", pathOf(name), { body: fields, params, headers, priority, under, signal });
   }
 
   /**
@@ -197,11 +200,11 @@ export class Client {
    * JSON Patch. With the durability `quorum`, a `test` in a JSON Patch makes it a compare-and-set.
    */
   async patch(name: string, patch: Fields | Operation[] | PatchStep[], options: PatchOptions = {}): Promise<Receipt> {
-    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff", "token", "signal"]);
-    const { ifMatch, priority, signal, ...params } = options;
+    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff", "token", "under", "signal"]);
+    const { ifMatch, priority, under, signal, ...params } = options;
     const media = !Array.isArray(patch) ? "merge-patch" : "op" in Object(patch[0]) ? "json-patch" : "vnd.folkmoot.ops";
     const headers = { "content-type": `application/${media}+json`, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority, signal });
+    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority, under, signal });
   }
 
   /** Adds `by` to a counter. Concurrent increments add up. Creates the document and the counter if needed. */
@@ -226,7 +229,8 @@ export class Client {
   }
 
   async #edit(verb: "incr" | "add" | "remove", name: string, field: string, value: unknown, options: IncrOptions) {
-    checkOptions(verb, options, ["ifMatch", "durability", "priority", "signal", ...(verb === "incr" ? ["key"] : [])]);
+    const names = ["ifMatch", "durability", "priority", "under", "signal"];
+    checkOptions(verb, options, verb === "incr" ? [...names, "key"] : names);
     if (typeof field !== "string" || value === undefined) {
       throw new TypeError(`\`${verb}\` takes a document, a field and a value, as in ${verb}("jobs/7", "ports", 80)`);
     }
@@ -236,19 +240,19 @@ export class Client {
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
-    checkOptions("delete", options, ["ifMatch", "durability", "priority", "signal"]);
-    const { ifMatch, durability, priority, signal } = options;
+    checkOptions("delete", options, ["ifMatch", "durability", "priority", "under", "signal"]);
+    const { ifMatch, durability, priority, under, signal } = options;
     const headers = { "if-match": ifMatch };
-    return this.write("DELETE", pathOf(name), { params: { durability }, headers, priority, signal });
+    return this.write("DELETE", pathOf(name), { params: { durability }, headers, priority, under, signal });
   }
 
   /** Applies up to 1,000 writes, all or none. If one is refused, `problem.index` of the error says which. */
   async batch(writes: readonly BatchWrite[], options: Omit<WriteOptions, "ifMatch"> = {}): Promise<Receipt> {
-    checkOptions("batch", options, ["durability", "priority", "signal"]);
+    checkOptions("batch", options, ["durability", "priority", "under", "signal"]);
     if (!Array.isArray(writes)) throw new TypeError('`batch` takes an array of { op: "put", collection, id, fields }');
     for (const write of writes) checkCondition("if_match", write?.if_match);
-    const { durability, priority, signal } = options;
-    return this.write("POST", "/v1/batch", { body: { writes }, params: { durability }, priority, signal });
+    const { durability, priority, under, signal } = options;
+    return this.write("POST", "/v1/batch", { body: { writes }, params: { durability }, priority, under, signal });
   }
 
   /**
@@ -311,15 +315,22 @@ export class Client {
    * Sends any request of the HTTP API, and returns the answer. It is not queued, and is applied at most once. It waits
    * only for the earlier writes that can change its answer.
    */
-  async request<T = any>(method: string, path: string, options: RequestOptions = {}): Promise<T> {
-    checkOptions("request", options, ["body", "params", "headers", "signal"]);
-    return (await this.#ask(request(method, path, options), options.signal)).body;
+  async request<T = any>(method: string, path: string, options: RequestOptions & UnderLock = {}): Promise<T> {
+    checkOptions("request", options, ["body", "params", "headers", "under", "signal"]);
+    let call = request(method, path, options);
+    if (!isRead(call)) call = this.#writes.marked(call, this.#writes.marks(options.under));
+    return (await this.#ask(call, options.signal)).body;
   }
 
   /** Queues any request that takes an idempotency key. */
-  async write<T = any>(method: string, path: string, options: RequestOptions & { priority?: Priority } = {}) {
-    checkOptions("write", options, ["body", "params", "headers", "priority", "signal"]);
-    return this.#writes.add(request(method, path, options), options.priority, options.signal) as Promise<T>;
+  async write<T = any>(
+    method: string,
+    path: string,
+    options: RequestOptions & UnderLock & { priority?: Priority } = {},
+  ) {
+    checkOptions("write", options, ["body", "params", "headers", "priority", "under", "signal"]);
+    const marks = this.#writes.marks(options.under);
+    return this.#writes.add(request(method, path, options), options.priority, options.signal, marks) as Promise<T>;
   }
 
   async #ask(call: Request, signal?: AbortSignal, followsWrites = true): Promise<Answer> {

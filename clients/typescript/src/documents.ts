@@ -1,3 +1,4 @@
+import type { LockGrant } from "./locks.js";
 import type { Priority } from "./messages.js";
 import { type CallOptions, segment } from "./nodes.js";
 
@@ -85,7 +86,12 @@ export interface PatchOptions extends Omit<WriteOptions, "durability"> {
   diff?: boolean;
 }
 
-export interface WriteOptions extends CallOptions {
+export interface UnderLock {
+  /** The grants of the locks that protect this write. A browser needs it, whereas Node knows which handlers run. */
+  under?: LockGrant | LockGrant[];
+}
+
+export interface WriteOptions extends CallOptions, UnderLock {
   ifMatch?: string;
   durability?: "memory" | "local" | `replicas:${number}`;
   /** Queued writes of a higher priority are sent first, but the writes of one document keep their order. */

@@ -36,7 +36,7 @@ export class Behind extends FolkmootError {}
 /** The request may have been applied, or may be applied later. Read the state before you repeat it. */
 export class OutcomeUnknown extends FolkmootError {}
 
-/** The client could not renew the lease of a lock. The handler may have done some or all of its work. */
+/** A lock was not renewed, or a write under it not confirmed. The handler may have done some or all of its work. */
 export class LockLost extends FolkmootError {}
 
 /** A task has ended without a result. `task` has its `state`, which is `failed` or `cancelled`, and its `error`. */

@@ -14,6 +14,7 @@ export interface Grant {
   token: number;
   clock?: string;
   writes_may_be_missing?: boolean;
+  mark?: string;
 }
 
 export class Handover {

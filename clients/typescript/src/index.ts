@@ -8,7 +8,7 @@ export { pack } from "./documents.js";
 export { Behind, FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused } from "./errors.js";
 export { TaskFailed, Unavailable, Untrusted } from "./errors.js";
 export type { Tasks, Vms, WorkerSpec, Workers } from "./fleet.js";
-export type { Lock, LockHandler, LockOptions } from "./locks.js";
+export type { Lock, LockGrant, LockHandler, LockOptions } from "./locks.js";
 export type { Dropped, Inbox, InboxOptions, Message, Priority, SendOptions, Sent } from "./messages.js";
 export type { CallOptions, RequestOptions } from "./nodes.js";
 export type { ApiObject, Conflicts, History, Knowledge, KnowledgeOptions, Resolution } from "./resources.js";

@@ -1,10 +1,11 @@
 // Runs a function under a lock.
 
 import { now } from "./clock.js";
-import { LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
+import { FolkmootError, LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
 import { type Grant, Handover, WRITES_MAY_BE_MISSING } from "./handover.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { Lease } from "./leases.js";
+import { Mark, currentMarks, headerOf, isAboutLock, marksOfGrants } from "./marks.js";
 import { DECISION_MS, type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
@@ -45,21 +46,26 @@ export interface LockOptions {
   leaseMs?: number;
   /** The time to wait while somebody else has the lock. By default, there is no limit. */
   waitMs?: number;
+  /** With false, the writes of the handler do not wait for the voters, and the next holder can miss them. */
+  protectWrites?: boolean;
   /** Ends the wait for the lock: `run` throws the signal's reason. If the handler runs, aborts its signal. */
   signal?: AbortSignal;
 }
 
-/**
- * `token` is the fencing token. `signal` aborts if the lease is lost. Its reason is then a `LockLost`.
- * Under a lock, the client reads what the earlier holders wrote, unless `writesMayBeMissing` is true. Later holders are
- * then warned too, until the writes have arrived. Call `dismissWarning` to end that sooner, once you have checked the
- * data.
- */
-export type LockHandler<T> = (
-  token: number,
-  signal: AbortSignal,
-  grant: { writesMayBeMissing: boolean; dismissWarning(): void },
-) => T | Promise<T>;
+/** Your reads show each write that was acknowledged under the lock. In a browser, pass this to writes as `under`. */
+export interface LockGrant {
+  /** True if other writes of an earlier holder may not have arrived, such as one with an unknown outcome. */
+  writesMayBeMissing: boolean;
+  /** False for a VM, with `protectWrites: false`, and while the cluster has a member of an older version. */
+  protectsWrites: boolean;
+  /** Pass it to a child process as `FOLKMOOT_HELD_LOCKS`, to protect its writes too. */
+  heldLocks: string;
+  /** Call this once you have checked the data. After the release, no holder is told of the same writes again. */
+  dismissWarning(): void;
+}
+
+/** `token` is the fencing token. `signal` aborts if the lease is lost. Its reason is then a `LockLost`. */
+export type LockHandler<T> = (token: number, signal: AbortSignal, grant: LockGrant) => T | Promise<T>;
 
 /** A lock of the cluster. `Client.lock` returns one. */
 export class Lock {
@@ -81,11 +87,12 @@ export class Lock {
    * Acquires the lock, calls `handler`, and releases the lock. Returns the result of the handler.
    * Throws `Refused` with the code `held` if somebody else still has the lock after `waitMs`.
    * If no node has decided by then, it throws the last error.
-   * Throws `LockLost` after the handler has ended, if the client could not renew the lease.
+   * Throws `LockLost` after the handler has ended, if the client could not renew the lease, or if the handler has
+   * thrown the error of a write that the voters could not confirm.
    */
   async run<T>(handler: LockHandler<T>, options: LockOptions = {}): Promise<T> {
-    checkOptions("run", options, ["holder", "leaseMs", "waitMs", "signal"]);
-    const { holder, leaseMs = 30_000, waitMs = Infinity, signal } = options;
+    checkOptions("run", options, ["holder", "leaseMs", "waitMs", "protectWrites", "signal"]);
+    const { holder, leaseMs = 30_000, waitMs = Infinity, protectWrites = true, signal } = options;
     if (typeof handler !== "function") throw new TypeError("the handler must be a function that takes the token");
     if (waitMs === Infinity && stillHeld().some(({ nodes, path }) => nodes === this.#nodes && path === this.#path)) {
       const advice = "pass the outer token on. If the outer handler does not await this call, give it a `waitMs`";
@@ -95,7 +102,7 @@ export class Lock {
     const { holders } = this.#nodes;
     const [stop, body] = [scope([holders.stopping.signal, signal]), { ...this.#kind.body(holder), lease_ms: leaseMs }];
     try {
-      return await holders.hold(this.#run(handler, body, waitMs, stop.signal));
+      return await holders.hold(this.#run(handler, body, waitMs, protectWrites, stop.signal));
     } catch (error) {
       if (!stop.signal.aborted || error !== stop.signal.reason) throw error;
       throw signal?.aborted ? signal.reason : new Unavailable("the client is closing");
@@ -104,35 +111,83 @@ export class Lock {
     }
   }
 
-  async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, stop: AbortSignal): Promise<T> {
+  async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, protects: boolean, stop: AbortSignal): Promise<T> {
     // A repeat can get the grant of the first attempt. A VM has no request id, and always starts with a renewal, which
     // also tells whether it must stay stopped.
     const asked = body.request ? now() : undefined;
     const grant = await this.#nodes.within(waitMs, stop, (limit) => this.#acquire(body, waitMs, limit));
     const lease = this.#lease(body, grant, asked);
-    const start = (signal: AbortSignal) => {
-      if (lease.handover) lease.handover.warns = false;
-      if (grant.writes_may_be_missing) this.#nodes.warn(`${this.#name}: ${WRITES_MAY_BE_MISSING}`);
-      const dismissWarning = () => {
-        // A VM has no warning.
-        if (lease.handover) lease.members = { dismiss_warning: true };
-      };
-      return handler(grant.token, signal, { writesMayBeMissing: grant.writes_may_be_missing ?? true, dismissWarning });
-    };
+    const mark = protects && grant.mark ? new Mark(grant.mark, `${this.#nodes.urls} ${this.#path}`) : undefined;
+    let value: T, failure: unknown;
     try {
-      const held = [...stillHeld(), { nodes: this.#nodes, path: this.#path, lease }];
-      const guard = () => lease.guard(start, stop);
-      await (outer ? outer.run(held, guard) : guard());
-      const { outcome } = lease;
-      if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
-        throw this.#lost("somebody has stopped or migrated it");
-      }
-      if (outcome.status === "rejected") throw outcome.reason;
-      if (lease.untilMs(1) < 0) throw this.#lost("the lease ended before the handler. Did it block the event loop?");
-      return outcome.value;
+      value = await this.#handle(lease, (signal) => this.#start(handler, signal, grant, lease, mark), stop);
+      if (mark) mark.hasExpired = true;
+    } catch (error) {
+      throw mark ? this.#explain(error) : error;
     } finally {
+      if (mark?.pending.size) failure = await lease.keepDuring(this.#awaitResults(lease, [...mark.pending]));
       await this.#release(lease);
     }
+    if (failure) throw this.#explain(failure);
+    return value;
+  }
+
+  #start<T>(handler: LockHandler<T>, signal: AbortSignal, grant: Grant, lease: Lease, mark?: Mark): T | Promise<T> {
+    if (lease.handover) lease.handover.warns = false;
+    if (grant.writes_may_be_missing) this.#nodes.warn(`${this.#name}: ${WRITES_MAY_BE_MISSING}`);
+    const { marks: context, heldLocks } = this.#nodes.platform;
+    // The mark replaces an older one of its lock, so that the code of a failed handler can try again.
+    const marks = currentMarks(context).filter((it) => it.lock !== mark?.lock);
+    if (mark) marks.push(mark);
+    const given: LockGrant = {
+      writesMayBeMissing: grant.writes_may_be_missing ?? true,
+      protectsWrites: mark !== undefined,
+      heldLocks: headerOf(marks, heldLocks),
+      dismissWarning() {
+        // A VM has no warning.
+        if (lease.handover) lease.members = { dismiss_warning: true };
+      },
+    };
+    marksOfGrants.set(given, marks);
+    const call = () => handler(grant.token, signal, given);
+    return context && mark ? context.run(marks, call) : call();
+  }
+
+  /** Returns the result of the handler, unless the lease was lost. */
+  async #handle<T>(lease: Lease, start: (signal: AbortSignal) => T | Promise<T>, stop: AbortSignal): Promise<T> {
+    const held = [...stillHeld(), { nodes: this.#nodes, path: this.#path, lease }];
+    const guard = () => lease.guard(start, stop);
+    await (outer ? outer.run(held, guard) : guard());
+    const { outcome } = lease;
+    if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
+      throw this.#lost("somebody has stopped or migrated it");
+    }
+    if (outcome.status === "rejected") throw outcome.reason;
+    if (lease.untilMs(1) < 0) throw this.#lost("the lease ended before the handler. Did it block the event loop?");
+    return outcome.value;
+  }
+
+  /**
+   * The nodes would refuse these writes after the release. Nobody may await them, so this returns their first failure,
+   * except for a refusal such as `not-found`. The timeout ends a deadlock with an update.
+   */
+  async #awaitResults(lease: Lease, queued: Promise<unknown>[]): Promise<unknown> {
+    let failure: unknown;
+    for (const result of queued) {
+      const deadline = now() + this.#nodes.timeoutMs;
+      const leftMs = () => Math.min(lease.untilMs(1), deadline - now());
+      while (!(await endsWithin(result, leftMs()))) {
+        if (leftMs() <= 0) return failure ?? this.#lost("no node confirmed its queued writes in time");
+      }
+      const error = await result;
+      if (isAboutLock(error) || (error instanceof FolkmootError && !(error instanceof Refused))) failure ??= error;
+    }
+    return failure;
+  }
+
+  /** A leader handles one error, whether a renewal or a write is the first to notice a partition. */
+  #explain(error: unknown): unknown {
+    return isAboutLock(error) ? this.#lost(`a write was not confirmed: ${error.message}`, error) : error;
   }
 
   async #acquire(body: Body, waitMs: number, stop: AbortSignal): Promise<Grant> {
@@ -211,7 +266,7 @@ export class Lock {
     });
   }
 
-  #lost(reason: string): LockLost {
-    return new LockLost(`lost ${this.#name}: ${reason}`);
+  #lost(reason: string, cause?: Error): LockLost {
+    return new LockLost(`lost ${this.#name}: ${reason}`, cause && { cause });
   }
 }

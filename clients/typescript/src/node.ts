@@ -1,5 +1,6 @@
 // The entry point for Node. It uses undici, because the built-in `fetch` takes no CA, and Node 20 has no WebSocket.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { readFileSync } from "node:fs";
 import type { Socket } from "node:net";
 import type { TLSSocket } from "node:tls";
@@ -8,17 +9,20 @@ import * as undici from "undici";
 import * as portable from "./client.js";
 import { CONNECTIONS_MAX } from "./connections.js";
 import { Unavailable, Untrusted } from "./errors.js";
+import type { Mark } from "./marks.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { ForeignOwner, checkOwner, secretHeaders } from "./owners.js";
 import { delayExit } from "./signals.js";
-import { caFileOf, distrust, targetOf } from "./target.js";
+import { caFileOf, distrust, inheritedLocks, targetOf } from "./target.js";
 
 export * from "./index.js";
 
 const FAKE_TIMERS =
   "fake timers can make this client hang, because its HTTP library needs real ones. " +
   'Call `jest.useFakeTimers({ doNotFake: ["setImmediate", "queueMicrotask"] })`, or leave both out of `toFake`';
+
+const marks = new AsyncLocalStorage<Mark[]>();
 
 export interface ClientOptions extends portable.ClientOptions {
   /** A file that `folkmoot keys show --ca` wrote. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
@@ -102,6 +106,8 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined, isDefa
     },
     needsLogin: false,
     hasUnixSockets: true,
+    marks,
+    heldLocks: inheritedLocks(),
     delayExit,
     attach(closing) {
       closing.addEventListener("abort", () => [...agents.values(), ...sockets].forEach((it) => void it.destroy()));

@@ -5,6 +5,7 @@ import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./erro
 import { abortedTooLate, isCrowded, isLasting, refusal, temporary } from "./errors.js";
 import { Holders, RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { parse, stringify } from "./json.js";
+import type { MarkContext } from "./marks.js";
 import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
 
 export const CLOCK = "folkmoot-clock";
@@ -36,6 +37,10 @@ export interface Platform {
   hasUnixSockets: boolean;
   /** Gets the chance to warn before each request, if something in the program will make that request hang. */
   warnOfHang?(warn: Warn): void;
+  /** Tells under which locks the running code was started. All clients must share it. */
+  marks?: MarkContext;
+  /** The locks of each `folkmoot lock run` around this program. */
+  heldLocks?: string;
   /** The default suits Node. */
   limits?: Limits;
   /** Gets the signal that aborts when the client is closed. */

@@ -3,6 +3,7 @@
 import type { Receipt } from "./documents.js";
 import { type FolkmootError, OutcomeUnknown, refusal } from "./errors.js";
 import { stringify } from "./json.js";
+import { LOCK_HEADER } from "./marks.js";
 import type { Request } from "./nodes.js";
 
 export const SHARED_PATH = "/v1/writes";
@@ -11,7 +12,7 @@ const [WRITES_MAX, BYTES_MAX, WRITE_BYTES_MAX] = [256, 64 << 10, 16 << 10];
 const LINE_BREAK = 10;
 
 /** Any other parameter or header may make a write wait for something that the others do not need. */
-const HEADERS = ["content-type", "if-match", "if-none-match"];
+const HEADERS = ["content-type", "if-match", "if-none-match", LOCK_HEADER];
 const ROUTE = /^((PUT|PATCH|DELETE) \/v1\/docs\/[\w.~/%!*'()-]+|POST \/v1\/batch)(\?|$)/;
 const PARAMETER = /^(durability=(memory|local|replicas%3A\d+)|(upsert|diff)=(true|false))$/;
 
@@ -21,14 +22,17 @@ export type Result = Receipt | FolkmootError | null;
 /** A shared request while it is being filled. */
 export class SharedRequest {
   private durability?: string;
+  private locks?: string;
   private lines: Uint8Array[] = [];
   private bytes = 0;
 
-  /** Returns false if the write does not fit, has another durability, or needs a request of its own. */
+  /** Returns false if the write does not fit, has another durability or other locks, or needs a request of its own. */
   add(write: Request): boolean {
-    const { method, path, headers, body = new Uint8Array() } = write;
+    const { method, path, body = new Uint8Array() } = write;
+    const { [LOCK_HEADER]: locks = "", ...headers } = write.headers;
     const durability = durabilityOf(write);
     if (!durability || durability !== (this.durability ??= durability)) return false;
+    if (locks !== (this.locks ??= locks)) return false;
     const head = new TextEncoder().encode(JSON.stringify({ method, path, ...headers }));
     const bytes = this.bytes + head.length + body.length + 2;
     if (this.lines.length === 2 * WRITES_MAX || bytes > BYTES_MAX) return false;
@@ -44,7 +48,7 @@ export class SharedRequest {
       body.set(line, at);
       at += line.length + 1;
     }
-    const headers = { "content-type": "application/x-ndjson" };
+    const headers = { "content-type": "application/x-ndjson", ...(this.locks && { [LOCK_HEADER]: this.locks }) };
     return { method: "POST", path: `${SHARED_PATH}?durability=${this.durability}`, body, headers };
   }
 }

@@ -42,6 +42,13 @@ export function caFileOf(option: string | undefined): string | undefined {
   return FOLKMOOT_CA_FILE ? pathVariable("FOLKMOOT_CA_FILE", FOLKMOOT_CA_FILE) : undefined;
 }
 
+/** The locks of each `folkmoot lock run` around this program. */
+export function inheritedLocks(): string {
+  const text = process.env.FOLKMOOT_HELD_LOCKS ?? "";
+  if (/^[ -~]*$/.test(text)) return text;
+  throw new TypeError("FOLKMOOT_HELD_LOCKS is damaged: pass it on as `folkmoot lock run` has set it, or unset it");
+}
+
 function withSocket(url: string, change: (path: string) => string): string {
   return /^unix:./.test(url) ? `unix:${change(url.slice("unix:".length))}` : url;
 }

@@ -7,6 +7,7 @@ import type { Fields, PatchStep, WriteOptions } from "./documents.js";
 import { Refused, Unavailable } from "./errors.js";
 import { endsWithin, unlessAborted } from "./holders.js";
 import { parse, stringify } from "./json.js";
+import type { Mark } from "./marks.js";
 import { type Nodes, request } from "./nodes.js";
 import { type QueuedCall, detectsNesting } from "./ordering.js";
 import { sleep } from "./retry.js";
@@ -22,6 +23,8 @@ export class Updater<F extends object> {
     private path: string,
     private change: (fields: F) => unknown,
     private options: Omit<WriteOptions, "ifMatch">,
+    /** An update can write after the end of the handler that has queued it. */
+    private marks: Mark[],
   ) {}
 
   async run(call: QueuedCall): Promise<F> {
@@ -61,7 +64,7 @@ export class Updater<F extends object> {
     const { durability, priority, signal } = this.options;
     const headers = { "content-type": "application/vnd.folkmoot.update+json", "if-match": etag };
     const patch = request("PATCH", this.path, { body: steps, params: { durability }, headers });
-    call.write = this.writes.addNow(patch, priority, signal);
+    call.write = this.writes.addNow(this.writes.marked(patch, this.marks), priority, signal);
     await call.write.result;
   }
 }

@@ -7,6 +7,8 @@ import { Backlog, Write, documentsOf, rankOf } from "./backlog.js";
 import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
 import { abortedTooLate, isFinal, isFull, isLasting, temporary } from "./errors.js";
 import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
+import type { LockGrant } from "./locks.js";
+import { LOCK_HEADER, type Mark, currentMarks, marked, quorumRefusals, track } from "./marks.js";
 import type { Priority } from "./messages.js";
 import { type Answer, type Nodes, type Request, SILENCE_MS_MAX, isRead, request } from "./nodes.js";
 import { DocumentQueues, QueuedCall, detectsNesting } from "./ordering.js";
@@ -20,6 +22,11 @@ import { type Result, SHARED_PATH, Sharing, resultsOf } from "./shared.js";
 const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
 /** One write gets at most this many new tickets. Only a load balancer makes so many stale. */
 const RENEWALS_MAX = 8;
+/**
+ * A write under a lock waits this long for a quorum, which is enough for a node that has just restarted. It must not
+ * wait through a partition, because the writes behind it need no quorum.
+ */
+const QUORUM_WAIT_MS = 5_000;
 /** These routes are about the nodes. They must answer at once, because they tell why writes are stuck. */
 const NODE_ROUTES = /^\/(?!v1\/)|^\/v1\/(alerts|chaos|cluster|lag|locks|peers|ticket|voters)\b/;
 /** A node restarts within this time, and most supervisors allow a program at least as long to stop. */
@@ -47,6 +54,8 @@ export class Writes {
   private followers = new Set<(failure: FolkmootError) => void>();
   /** Counts the writes that have failed since the client began to close. */
   private losses?: { unsent: number; unknown: number };
+  /** The locks of the last write that has found no quorum, and the time of their first such refusal. */
+  private outage?: { locks: string; sinceMs: number };
 
   constructor(
     private nodes: Nodes,
@@ -61,7 +70,20 @@ export class Writes {
     return this.backlog.length + this.countWaiting();
   }
 
-  async add(request: Request, priority?: Priority, signal?: AbortSignal): Promise<any> {
+  /** The marks for a write that is queued now. */
+  marks(under?: LockGrant | LockGrant[]): Mark[] {
+    return currentMarks(this.nodes.platform.marks, under);
+  }
+
+  marked(request: Request, marks: Mark[]): Request {
+    return marked(request, marks, this.nodes.platform.heldLocks);
+  }
+
+  async add(request: Request, priority?: Priority, signal?: AbortSignal, marks = this.marks()): Promise<any> {
+    return track(marks, this.addInOrder(this.marked(request, marks), priority, signal));
+  }
+
+  private async addInOrder(request: Request, priority?: Priority, signal?: AbortSignal): Promise<any> {
     this.checkAccepts();
     const call = this.queues.callFor(request);
     const addNow = () => {
@@ -222,6 +244,7 @@ export class Writes {
   private async deliver(): Promise<Answer | undefined> {
     const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
     let unanswered = 0;
+    let withoutQuorum = 0;
     for (let node = this.nodes.current, renewals = 0; !this.nodes.isClosed; ) {
       if (!this.backlog.length) return undefined;
       let attempt: Attempt | undefined;
@@ -238,11 +261,16 @@ export class Writes {
         attempt = { node, request: { ...request, headers, lane: "none" }, since: Date.now() };
         const answer = await this.nodes.sendInSession(node, attempt.request, this.session);
         this.confirmed = { node, atMs: performance.now() };
+        if (LOCK_HEADER in headers) this.outage = undefined;
         return answer;
       } catch (error) {
         if (attempt && error instanceof OutcomeUnknown) {
           if (endsRepeats(error, false)) throw error;
           return await this.repeat(attempt);
+        }
+        if (error instanceof Refused && error.code === "no-quorum" && this.hasWaitedForQuorum(attempt)) {
+          quorumRefusals.add(error);
+          if (++withoutQuorum >= this.nodes.urls.length) throw error;
         }
         const failure = isStale(error) ? (error as Refused) : temporary(error);
         this.backlog.sent.clear();
@@ -263,6 +291,14 @@ export class Writes {
       }
     }
     throw new Unavailable("the client was closed before it sent this write");
+  }
+
+  /** Call this after the refusal `no-quorum`. All writes under the same locks share one wait. */
+  private hasWaitedForQuorum(attempt?: Attempt): boolean {
+    const locks = attempt?.request.headers[LOCK_HEADER];
+    if (!locks) return false;
+    if (this.outage?.locks !== locks) this.outage = { locks, sinceMs: performance.now() };
+    return performance.now() - this.outage.sinceMs >= QUORUM_WAIT_MS;
   }
 
   /** Gets a ticket, unless the node has just answered. If the node hangs, the write stays unsent and can move. */

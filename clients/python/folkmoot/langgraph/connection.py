@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Self, TypeVar, cast
 
-from .. import batches
+from .. import batches, marks
 from ..blocking import Client
 from ..client import AsyncClient
 from ..drivers import BLOCKING, AsyncioDriver, Flag, Places, Work
@@ -49,6 +49,7 @@ class Connected:
                 return await work()
 
         left = Flag[None]()
+        work = marks.carried(work)
         try:
             self._running.add(left)
             return cast(T, await self._places().run(lambda: _ANY_LOOP.join(BLOCKING.spawn(call))))

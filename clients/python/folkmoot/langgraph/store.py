@@ -22,6 +22,7 @@ from langgraph.store.base import (
     validate_op_namespace,
 )
 
+from .. import marks
 from ..documents import pack
 from ..drivers import BLOCKING, Flag, run
 from . import layout
@@ -56,7 +57,7 @@ class FolkmootStore(Connected, BaseStore):
         self.index_config, self.ttl_config = index, ttl
         self.embeddings = ensure_embeddings(index.get("embed")) if index else None
         self._items = items = self._connect(nodes, options, lambda it: Items(it, collection))
-        self._waiting: dict[asyncio.AbstractEventLoop, dict[_Batch, asyncio.Future[Sequence[Result]]]] = {}
+        self._waiting: dict[object, dict[_Batch, asyncio.Future[Sequence[Result]]]] = {}
         self._senders: set[asyncio.Task[Any]] = set()
         self._sweep_every((ttl or {}).get("sweep_interval_minutes"), lambda: items().sweep())
 
@@ -74,10 +75,11 @@ class FolkmootStore(Connected, BaseStore):
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         batch, loop = _Batch(ops, self.index_config), asyncio.get_running_loop()
-        if loop not in self._waiting:
-            self._waiting[loop] = {}
-            loop.call_soon(self._send_waiting, loop)
-        self._waiting[loop][batch] = result = loop.create_future()
+        # The calls of a group are sent in the context of the first one, so they must hold the same locks.
+        if (group := (loop, marks.current())) not in self._waiting:
+            self._waiting[group] = {}
+            loop.call_soon(self._send_waiting, *group)
+        self._waiting[group][batch] = result = loop.create_future()
         try:
             self._running.add(result)
             return list(await result)
@@ -91,8 +93,8 @@ class FolkmootStore(Connected, BaseStore):
     async def asweep_ttl(self) -> int:
         return await self._arun(self._items().sweep)
 
-    def _send_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
-        calls = {batch: result for batch, result in self._waiting.pop(loop).items() if not result.done()}
+    def _send_waiting(self, loop: asyncio.AbstractEventLoop, held: marks.Marks) -> None:
+        calls = {batch: result for batch, result in self._waiting.pop((loop, held)).items() if not result.done()}
 
         def answer(sender: asyncio.Task[None]) -> None:
             self._senders.discard(sender)
@@ -133,7 +135,7 @@ class FolkmootStore(Connected, BaseStore):
                 got[namespace].set(error=error)
 
         await BLOCKING.gather(partial(get, it) for it in gets)
-        await BLOCKING.gather(partial(it.run, items, got) for it in batches)
+        await BLOCKING.gather(marks.carried(partial(it.run, items, got)) for it in batches)
         for batch, error in zip(puts, await items.write_each([batch.writes()[0] for batch in puts])):
             batch.error = error
 
