@@ -13,8 +13,7 @@ use tokio::sync::oneshot;
 use super::address::{Address, path};
 use super::closing::Losses;
 use super::nodes::Request;
-use super::shared::{self, SharedRequest};
-use super::{Answer, Body, Priority, SessionError};
+use super::{Answer, Body, Priority, SessionError, shared};
 
 /// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
 const BYTES_MAX: usize = 16 << 20;
@@ -175,24 +174,11 @@ impl Backlog {
     /// priority, as far as they fit. Marks these writes as sent.
     pub(super) fn send_next(&mut self, may_share: bool) -> Option<Arc<Request>> {
         let first_at = self.first_ready()?;
-        let first = self.writes.get(&first_at)?.request.clone();
-        if may_share
-            && self.writes.len() > 1
-            && let Some(durability) = shared::durability_of(&first)
-        {
-            let mut shared = SharedRequest::new(durability);
-            let fitting = self.ready().take_while(|(at, write)| {
-                at.0 == first_at.0
-                    && shared::durability_of(&write.request) == Some(durability)
-                    && shared.add(&shared::lines_of(&write.request))
-            });
-            self.sent = fitting.map(|(at, _)| *at).collect();
-            if self.sent.len() > 1 {
-                return Some(Arc::new(shared.finish()));
-            }
-        }
-        self.sent = vec![first_at];
-        Some(first)
+        let len_max = if may_share { self.writes.len() } else { 1 };
+        let waiting = self.ready().take(len_max).take_while(|(at, _)| at.0 == first_at.0);
+        let (request, len) = shared::pack(waiting.map(|(_, write)| &write.request))?;
+        self.sent = self.ready().take(len).map(|(at, _)| *at).collect();
+        Some(request)
     }
 
     /// Notes that no node has applied the sent writes.

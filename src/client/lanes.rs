@@ -5,16 +5,16 @@
 //! order and are never repeated, so several requests can be on their way.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{Durability, Receipt};
+use folkmoot_contract::{Receipt, SHARED_WRITES_MAX};
 use tokio::runtime::{Handle, Id};
 use tokio::sync::oneshot;
 
 use super::nodes::Request;
 use super::retry::locked;
-use super::shared::{self, Outcome, SharedRequest};
+use super::shared::{self, Outcome, Terms};
 use super::{Client, Error};
 
 /// With three requests on their way, the node applies one, its disk syncs another, and the client prepares the third. So
@@ -33,174 +33,116 @@ pub(super) struct Lanes(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    lanes: Vec<Lane>,
+    lanes: Vec<Weak<Lane>>,
     refused_at: Option<Instant>,
 }
 
-/// Each runtime has its own lanes, because its senders stand still while nobody drives it.
-type Key = (Id, Durability);
-
+/// Each write holds its lane until it has its result or is cancelled, so the references count the callers.
 #[derive(Debug)]
 struct Lane {
-    key: Key,
-    /// The number of writes that have no result yet.
-    callers: usize,
-    senders: usize,
-    queue: VecDeque<Waiting>,
+    /// Each runtime has its own lanes, because its senders stand still while nobody drives it.
+    runtime: Id,
+    terms: Terms,
+    queue: Mutex<Weak<Queue>>,
 }
+
+/// Only the senders hold the queue, so the references count them.
+#[derive(Debug, Default)]
+struct Queue(Mutex<VecDeque<Waiting>>);
 
 #[derive(Debug)]
 struct Waiting {
-    lines: String,
+    write: Arc<Request>,
     outcome: oneshot::Sender<Outcome>,
 }
 
 /// Sends the write of one document, together with others if there are any.
 pub(super) async fn write(client: &Client, request: Request) -> Result<Receipt, Error> {
-    let caller = Caller::enter(client, &request);
-    if let Some(caller) = caller.as_ref().filter(|caller| caller.has_company)
-        && let Some(result) = caller.share(&request).await
+    let request = Arc::new(request);
+    let lane = enter(client, &request);
+    if let Some(lane) = &lane
+        && Arc::strong_count(lane) > 1
     {
-        return result;
+        let Ok(outcome) = enqueue(client, lane, request.clone()).await else {
+            let cause = "the runtime has stopped".to_owned();
+            return Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true });
+        };
+        if let Some(result) = outcome {
+            return result;
+        }
     }
-    let answer = client.send(request.method, &request.path, request.body, &request.options).await?;
+    let answer = client.send(request.method.clone(), &request.path, request.body.clone(), &request.options).await?;
     Ok(Receipt { replayed: answer.replayed, ..client.parse(&answer)? })
 }
 
-impl Lanes {
-    /// Opens the lane if needed, and closes it if `change` leaves it unused.
-    fn change<T>(&self, key: Key, change: impl FnOnce(&mut Lane) -> T) -> T {
-        let mut state = locked(&self.0);
-        let lanes = &mut state.lanes;
-        let at = lanes.iter().position(|lane| lane.key == key).unwrap_or(lanes.len());
-        if at == lanes.len() {
-            lanes.push(Lane { key, callers: 0, senders: 0, queue: VecDeque::new() });
-        }
-        let result = change(&mut lanes[at]);
-        if lanes[at].callers == 0 && lanes[at].senders == 0 {
-            lanes.swap_remove(at);
-        }
-        result
+/// Returns `None` if the write cannot share a request.
+fn enter(client: &Client, request: &Request) -> Option<Arc<Lane>> {
+    let runtime = Handle::try_current().ok()?.id();
+    let terms = Terms::of(request)?;
+    let mut state = locked(&client.lanes.0);
+    if client.has_own_headers() || state.refused_at.is_some_and(|at| at.elapsed() < PAUSE) {
+        return None;
     }
+    state.lanes.retain(|lane| lane.strong_count() > 0);
+    let mut open = state.lanes.iter().filter_map(Weak::upgrade);
+    if let Some(lane) = open.find(|lane| lane.runtime == runtime && lane.terms == terms) {
+        return Some(lane);
+    }
+    let lane = Arc::new(Lane { runtime, terms, queue: Mutex::default() });
+    state.lanes.push(Arc::downgrade(&lane));
+    Some(lane)
+}
 
-    fn is_paused(&self) -> bool {
-        locked(&self.0).refused_at.is_some_and(|at| at.elapsed() < PAUSE)
+fn enqueue(client: &Client, lane: &Arc<Lane>, write: Arc<Request>) -> oneshot::Receiver<Outcome> {
+    let (outcome, answered) = oneshot::channel();
+    let mut open = locked(&lane.queue);
+    let queue = open.upgrade().unwrap_or_default();
+    locked(&queue.0).push_back(Waiting { write, outcome });
+    if Arc::strong_count(&queue) <= SENDERS_MAX {
+        *open = Arc::downgrade(&queue);
+        // After the answer 429, each write waits for as long as its own client allows.
+        let client = client.clone().with_rate_wait(Duration::ZERO);
+        tokio::spawn(run_sender(client, Arc::downgrade(lane), queue));
+    }
+    answered
+}
+
+/// Empties the queue of a lane. The requests belong to no caller, so a cancelled write ends no other.
+async fn run_sender(client: Client, lane: Weak<Lane>, queue: Arc<Queue>) {
+    loop {
+        // The tasks that are ready add their writes first.
+        tokio::task::yield_now().await;
+        let mut part = queue.take(lane.strong_count().div_ceil(SENDERS_MAX).clamp(PART_MIN, SHARED_WRITES_MAX));
+        let Some((request, len)) = shared::pack(part.iter().map(|waiting| &waiting.write)) else { return };
+        for unpacked in part.drain(len..).rev() {
+            locked(&queue.0).push_front(unpacked);
+        }
+        if len == 1 {
+            answer(part, Vec::new());
+            continue;
+        }
+        let _ = tokio::time::timeout(PATIENCE, tokio::spawn(send(client.clone(), request, part))).await;
     }
 }
 
-/// Counts a write in its lane, until it has its result or is cancelled.
-struct Caller<'c> {
-    client: &'c Client,
-    key: Key,
-    has_company: bool,
-}
-
-impl<'c> Caller<'c> {
-    /// Returns `None` if the write cannot share a request.
-    fn enter(client: &'c Client, request: &Request) -> Option<Self> {
-        if client.has_own_headers() || client.lanes.is_paused() {
-            return None;
-        }
-        let key = (Handle::try_current().ok()?.id(), shared::durability_of(request)?);
-        let has_company = client.lanes.change(key, |lane| {
-            lane.callers += 1;
-            lane.callers > 1
-        });
-        Some(Self { client, key, has_company })
-    }
-
-    async fn share(&self, request: &Request) -> Outcome {
-        let (outcome, answered) = oneshot::channel();
-        let waiting = Waiting { lines: shared::lines_of(request), outcome };
-        let needs_sender = self.client.lanes.change(self.key, |lane| {
-            lane.queue.push_back(waiting);
-            let needs_sender = lane.senders < SENDERS_MAX;
-            lane.senders += usize::from(needs_sender);
-            needs_sender
-        });
-        if needs_sender {
-            // After the answer 429, each write waits for as long as its own client allows.
-            let client = self.client.clone().with_rate_wait(Duration::ZERO);
-            tokio::spawn(Sender { client, key: self.key }.run());
-        }
-        answered.await.unwrap_or_else(|_| {
-            let api = self.client.api().to_owned();
-            let cause = "the runtime has stopped".to_owned();
-            Some(Err(Error::NoAnswer { api, cause, is_write: true }))
-        })
+impl Queue {
+    /// Drops the cancelled writes on its way.
+    fn take(&self, len_max: usize) -> Vec<Waiting> {
+        let mut queue = locked(&self.0);
+        std::iter::from_fn(|| queue.pop_front()).filter(|waiting| !waiting.outcome.is_closed()).take(len_max).collect()
     }
 }
 
-impl Drop for Caller<'_> {
+/// A write can come just before the last sender ends.
+impl Drop for Queue {
     fn drop(&mut self) {
-        self.client.lanes.change(self.key, |lane| lane.callers -= 1);
+        answer(self.take(usize::MAX), Vec::new());
     }
 }
 
-/// A task that empties the queue of a lane. The requests belong to no caller, so a cancelled write ends no other.
-struct Sender {
-    client: Client,
-    key: Key,
-}
-
-impl Sender {
-    async fn run(self) {
-        loop {
-            // The tasks that are ready add their writes first.
-            tokio::task::yield_now().await;
-            let (request, callers) = self.client.lanes.change(self.key, Lane::take);
-            match callers.len() {
-                0 => return,
-                1 => callers.into_iter().for_each(|caller| _ = caller.send(None)),
-                _ => {
-                    let sending = tokio::spawn(send(self.client.clone(), request.finish(), callers));
-                    let _ = tokio::time::timeout(PATIENCE, sending).await;
-                }
-            }
-        }
-    }
-}
-
-/// A write can come just before the last sender ends. Its caller then sends it.
-impl Drop for Sender {
-    fn drop(&mut self) {
-        let left = self.client.lanes.change(self.key, |lane| {
-            lane.senders -= 1;
-            if lane.senders == 0 { std::mem::take(&mut lane.queue) } else { VecDeque::new() }
-        });
-        left.into_iter().for_each(|waiting| _ = waiting.outcome.send(None));
-    }
-}
-
-impl Lane {
-    /// Removes the writes for the next request from the queue, and drops those that are cancelled.
-    fn take(&mut self) -> (SharedRequest, Vec<oneshot::Sender<Outcome>>) {
-        let mut request = SharedRequest::new(self.key.1);
-        let mut callers = Vec::new();
-        while callers.len() < self.callers.div_ceil(SENDERS_MAX).max(PART_MIN)
-            && let Some(waiting) = self.queue.pop_front()
-        {
-            if waiting.outcome.is_closed() {
-                continue;
-            }
-            // A write that does not even fit into an empty request goes back to its caller, like any single write.
-            let fits = request.add(&waiting.lines);
-            if fits || callers.is_empty() {
-                callers.push(waiting.outcome);
-            } else {
-                self.queue.push_front(waiting);
-            }
-            if !fits {
-                break;
-            }
-        }
-        (request, callers)
-    }
-}
-
-async fn send(client: Client, request: Request, callers: Vec<oneshot::Sender<Outcome>>) {
-    let answer = client.send(request.method, &request.path, request.body, &request.options).await;
-    let outcomes = match answer.and_then(|answer| shared::results_of(&client, &answer)) {
+async fn send(client: Client, request: Arc<Request>, part: Vec<Waiting>) {
+    let sent = client.send(request.method.clone(), &request.path, request.body.clone(), &request.options).await;
+    let outcomes = match sent.and_then(|answer| shared::results_of(&client, &answer)) {
         Ok(outcomes) => outcomes,
         // Nothing was written. Each write gets its own error when it travels alone, or passes a proxy that refused it.
         Err(Error::Refused(problem)) if problem.applied() == Some(false) => {
@@ -209,18 +151,22 @@ async fn send(client: Client, request: Request, callers: Vec<oneshot::Sender<Out
             }
             Vec::new()
         }
-        Err(error) => vec![Some(Err(error)); callers.len()],
+        Err(error) => vec![Some(Err(error)); part.len()],
     };
+    answer(part, outcomes);
+}
+
+/// A write without an outcome goes back to its caller, which sends it alone.
+fn answer(writes: Vec<Waiting>, outcomes: Vec<Outcome>) {
     let mut outcomes = outcomes.into_iter();
-    for caller in callers {
-        let _ = caller.send(outcomes.next().flatten());
+    for waiting in writes {
+        let _ = waiting.outcome.send(outcomes.next().flatten());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
-    use std::sync::Arc;
 
     use axum::Router;
     use axum::http::{HeaderMap, StatusCode, Uri};

@@ -1,4 +1,9 @@
-//! Packs several writes into one request, and unpacks their results. Sessions and [lanes](super::lanes) both use this.
+//! Decides which waiting writes share a request, packs them, and unpacks their results.
+//!
+//! The writes wait in the [backlog](super::backlog) of a session, which keeps their order, or in the
+//! [lanes](super::lanes) of a plain client, which have none.
+
+use std::sync::Arc;
 
 use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::{
@@ -15,68 +20,72 @@ pub(super) const PATH: &str = "/v1/writes";
 /// The result of one write. `None` if the node has not applied it, and wants it in a request of its own.
 pub(super) type Outcome = Option<Result<Receipt, Error>>;
 
-/// A shared request while it is being filled.
-#[derive(Debug)]
-pub(super) struct SharedRequest {
+/// What all writes of a shared request have in common.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Terms {
     durability: Durability,
-    text: String,
-    len: usize,
 }
 
-impl SharedRequest {
-    pub(super) fn new(durability: Durability) -> Self {
-        Self { durability, text: String::new(), len: 0 }
-    }
-
-    /// Takes the result of [`lines_of`]. Returns false if the write does not fit.
-    pub(super) fn add(&mut self, lines: &str) -> bool {
-        let fits = self.len < SHARED_WRITES_MAX && self.text.len() + lines.len() <= SHARED_BYTES_MAX;
-        if fits {
-            self.text.push_str(lines);
-            self.len += 1;
+/// Returns the request for the first of the `waiting` writes and for as many of the next ones as can share it, and the
+/// number of these writes. A single write keeps its own request.
+pub(super) fn pack<'w>(waiting: impl Iterator<Item = &'w Arc<Request>>) -> Option<(Arc<Request>, usize)> {
+    let mut waiting = waiting.take(SHARED_WRITES_MAX).peekable();
+    let first = waiting.next()?;
+    let Some(terms) = waiting.peek().and_then(|_| Terms::of(first)) else { return Some((first.clone(), 1)) };
+    let mut text = lines_of(first);
+    let mut len = 1;
+    for write in waiting.take_while(|write| Terms::of(write).as_ref() == Some(&terms)) {
+        let lines = lines_of(write);
+        if text.len() + lines.len() > SHARED_BYTES_MAX {
+            break;
         }
-        fits
+        text.push_str(&lines);
+        len += 1;
+    }
+    let request = if len == 1 { first.clone() } else { Arc::new(terms.request(text)) };
+    Some((request, len))
+}
+
+impl Terms {
+    /// Returns `None` if the write needs a request of its own, because it is large, or may wait for something that the
+    /// others do not need.
+    pub(super) fn of(Request { method, path, body, options }: &Request) -> Option<Self> {
+        let (names, query) = path.split_once('?').unwrap_or((path.as_str(), ""));
+        let is_write = match *method {
+            Method::PUT | Method::PATCH | Method::DELETE => names.starts_with("/v1/docs/"),
+            Method::POST => names == "/v1/batch",
+            _ => false,
+        };
+        // HTTP would change any other path on its way.
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/%-._~".contains(&byte);
+        let text = body.as_ref().map_or("", |body| body.text.as_str());
+        let fits = text.len() < SHARED_WRITE_BYTES_MAX && !text.contains('\n');
+        let has_own_terms = options.clock.is_some() || options.idempotency_key.is_some();
+        if !is_write || !fits || has_own_terms || !names.bytes().all(is_plain) || has_dot_segment(names) {
+            return None;
+        }
+        let mut durability = Durability::default();
+        for parameter in query.split_terminator('&') {
+            match parameter.split_once('=')? {
+                ("durability", value) => durability = value.replace("%3A", ":").parse().ok()?,
+                ("upsert" | "diff", _) => {}
+                _ => return None,
+            }
+        }
+        (durability != Durability::Quorum).then_some(Self { durability })
     }
 
-    pub(super) fn finish(self) -> Request {
+    fn request(self, lines: String) -> Request {
         let path = match self.durability {
             Durability::Local => PATH.to_owned(),
             durability => format!("{PATH}?durability={durability}"),
         };
-        Request { method: Method::POST, path, body: Some(Body::lines(self.text)), options: RequestOptions::default() }
+        Request { method: Method::POST, path, body: Some(Body::lines(lines)), options: RequestOptions::default() }
     }
-}
-
-/// Only writes with the same durability can share a request. Returns `None` if the write needs a request of its own,
-/// because it is large, or may wait for something that the others do not need.
-pub(super) fn durability_of(Request { method, path, body, options }: &Request) -> Option<Durability> {
-    let (names, query) = path.split_once('?').unwrap_or((path.as_str(), ""));
-    let is_write = match *method {
-        Method::PUT | Method::PATCH | Method::DELETE => names.starts_with("/v1/docs/"),
-        Method::POST => names == "/v1/batch",
-        _ => false,
-    };
-    // HTTP would change any other path on its way.
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/%-._~".contains(&byte);
-    let text = body.as_ref().map_or("", |body| body.text.as_str());
-    let fits = text.len() < SHARED_WRITE_BYTES_MAX && !text.contains('\n');
-    let has_own_terms = options.clock.is_some() || options.idempotency_key.is_some();
-    if !is_write || !fits || has_own_terms || !names.bytes().all(is_plain) || has_dot_segment(names) {
-        return None;
-    }
-    let mut durability = Durability::default();
-    for parameter in query.split_terminator('&') {
-        match parameter.split_once('=')? {
-            ("durability", value) => durability = value.replace("%3A", ":").parse().ok()?,
-            ("upsert" | "diff", _) => {}
-            _ => return None,
-        }
-    }
-    (durability != Durability::Quorum).then_some(durability)
 }
 
 /// The two lines of a write.
-pub(super) fn lines_of(Request { method, path, body, options }: &Request) -> String {
+fn lines_of(Request { method, path, body, options }: &Request) -> String {
     let head = SharedHead {
         method: method.as_str(),
         path: path.as_str(),
@@ -107,8 +116,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_request_ends_at_other_terms_and_at_its_limits() {
+        let put = |path: &str, size: usize| {
+            let body = Some(Body::json(json!("x".repeat(size))));
+            Arc::new(Request { method: Method::PUT, body, ..Request::get(format!("/v1/docs/a/{path}")) })
+        };
+        let small = put("b", 1);
+        let replicated = put("b?durability=replicas%3A2", 1);
+        let (request, len) = pack([&small, &small, &replicated, &small].into_iter()).unwrap();
+        assert_eq!((request.path.as_str(), len), (PATH, 2));
+        let (request, len) = pack([&replicated, &small].into_iter()).unwrap();
+        assert!(Arc::ptr_eq(&request, &replicated) && len == 1);
+        assert_eq!(pack(std::iter::repeat(&small)).unwrap().1, SHARED_WRITES_MAX);
+        let (request, len) = pack(std::iter::repeat(&put("b", SHARED_WRITE_BYTES_MAX - 3))).unwrap();
+        assert!(len > 1 && request.body.as_ref().unwrap().size() <= SHARED_BYTES_MAX);
+    }
+
+    #[test]
     fn a_write_that_may_wait_or_could_be_misread_travels_alone() {
         let put = |path: &str| Request { method: Method::PUT, ..Request::get(path.to_owned()) };
+        let durability_of = |write: &Request| Terms::of(write).map(|terms| terms.durability);
         assert_eq!(durability_of(&put("/v1/docs/a/b%20c?diff=true")), Some(Durability::Local));
         assert_eq!(durability_of(&put("/v1/docs/a/b?durability=replicas%3A2")), Some(Durability::Replicas(2)));
         let with_body = |body| Request { body: Some(body), ..put("/v1/docs/a/b") };
