@@ -106,7 +106,7 @@ async fn the_previous_version_is_refused_until_its_gate_is_open() {
     start_upgraded(&mut cluster, 1).await;
     let advice = "`folkmoot members open-gate --yes`";
     cluster[1].http.shows("/v1/cluster", |view| view["incompatible"].to_string().contains(advice)).await;
-    let refused = joining(&cluster[0], cluster.dir(), "oak").await.refused().await;
+    let refused = cluster.next("sled").refused().await;
     assert!(refused.failed(6).contains(advice));
     // The host that was upgraded too early does not disturb the others.
     cluster[1].http.put("notes/early", json!({ "n": 1 })).await.ok();
@@ -150,8 +150,8 @@ async fn an_open_gate_cuts_the_previous_version_off_until_it_is_upgraded() {
     assert_eq!(cluster[0].http.fields("notes/old").await, json!({ "n": 2 }));
     assert_eq!(cluster[1].http.fields("notes/new").await, json!({ "n": 1 }));
     cluster[1].stop().await;
-    let gone_back = previous(cluster[1].launch.clone()).start().await;
-    is_told_to_upgrade(&gone_back, "this").await;
+    let refused = previous(cluster[1].launch.clone()).refused().await;
+    assert!(refused.failed(6).contains("has the format 10"));
 }
 
 #[tokio::test]
@@ -247,5 +247,5 @@ async fn an_outdated_cluster_works_again_once_all_hosts_are_upgraded() {
 
     cluster[0].stop().await;
     let refused = outdated(cluster[0].launch.clone()).refused().await;
-    assert!(refused.failed(6).contains("has the format 9"));
+    assert!(refused.failed(6).contains("has the format 10"));
 }
