@@ -152,7 +152,7 @@ pub use folkmoot_sim as sim;
 /// ```
 pub mod document {
     pub use folkmoot_base::address::{Address, AddressError};
-    pub use folkmoot_base::edit::Edit;
+    pub use folkmoot_base::edit::{Edit, TextUnit};
     pub use folkmoot_base::session::Dropped;
     pub use folkmoot_contract::IdempotencyKey;
     #[cfg(feature = "node")]

@@ -62,7 +62,7 @@ pub(super) fn describe(write: &Write) -> String {
         Edit::UnsetKey { field, key } => format!("unset {field}.{key}"),
         Edit::IncrKey { field, key, by } => format!("incr {field}.{key} by {by}"),
         Edit::Siblings { field, .. } => format!("reopen the conflict of {field}"),
-        Edit::Splice { field, .. } => format!("edit the text {field}"),
+        Edit::Splice { field, .. } | Edit::SpliceIn { field, .. } => format!("edit the text {field}"),
         Edit::NotJson { field, .. } => format!("give {field} a value that is no JSON"),
     };
     match write {

@@ -1,6 +1,9 @@
 //! The changes that a write makes to the fields of a document.
 
-use serde::Serialize;
+use std::ops::Range;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
 use crate::json::to_json;
@@ -83,11 +86,24 @@ pub enum Edit {
     Splice {
         /// The name of the field.
         field: String,
-        /// The position in characters, counted from 0.
+        /// The position in characters (Unicode code points), counted from 0.
         at: usize,
         /// The number of characters to remove.
         delete: usize,
         /// The text to put in their place.
+        insert: String,
+    },
+    /// Like [`Edit::Splice`], with positions in another unit. A position inside a character is refused.
+    SpliceIn {
+        /// The name of the field.
+        field: String,
+        /// What `at` and `delete` count.
+        unit: TextUnit,
+        /// The position, counted from 0.
+        at: usize,
+        /// The length of the part to remove.
+        delete: usize,
+        /// The text to put in its place.
         insert: String,
     },
     /// Stands for an edit whose value JSON cannot hold. Every write refuses it.
@@ -98,6 +114,22 @@ pub enum Edit {
         /// What is wrong with the value.
         cause: String,
     },
+}
+
+/// What the positions in a text count. An emoji such as 😀 is one code point, two units of UTF-16, and four of UTF-8.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+#[schemars(inline)]
+pub enum TextUnit {
+    /// Unicode code points, as in the strings of Python.
+    #[default]
+    #[serde(rename = "code-points")]
+    CodePoints,
+    /// Units of 16 bits, as in the strings of JavaScript and Java.
+    #[serde(rename = "utf-16")]
+    Utf16,
+    /// Bytes, as in the strings of Rust and Go.
+    #[serde(rename = "utf-8")]
+    Utf8,
 }
 
 impl Edit {
@@ -141,9 +173,21 @@ impl Edit {
         Self::IncrKey { field: field.into(), key: key.into(), by }
     }
 
-    /// Deletes `delete` characters of a text at `at`, then inserts a text there.
+    /// Deletes `delete` characters of a text at `at`, then inserts a text there. It counts as `str::chars` does. For the
+    /// positions that `str::find` and `str::len` return, use [`Edit::replace_range`].
     pub fn splice(field: impl Into<String>, at: usize, delete: usize, insert: impl Into<String>) -> Self {
         Self::Splice { field: field.into(), at, delete, insert: insert.into() }
+    }
+
+    /// Replaces a range of bytes in a text, like [`String::replace_range`]. The write fails if an end of the range is
+    /// outside the text or inside a character.
+    ///
+    /// # Panics
+    ///
+    /// If the range ends before it starts.
+    pub fn replace_range(field: impl Into<String>, bytes: Range<usize>, insert: impl Into<String>) -> Self {
+        let delete = bytes.end.checked_sub(bytes.start).expect("the range must not end before it starts");
+        Self::SpliceIn { field: field.into(), unit: TextUnit::Utf8, at: bytes.start, delete, insert: insert.into() }
     }
 
     /// The same edit for another field.
@@ -159,6 +203,7 @@ impl Edit {
             | Edit::IncrKey { field, .. }
             | Edit::Siblings { field, .. }
             | Edit::Splice { field, .. }
+            | Edit::SpliceIn { field, .. }
             | Edit::NotJson { field, .. } => name.clone_into(field),
         }
         self
@@ -177,6 +222,7 @@ impl Edit {
             | Edit::IncrKey { field, .. }
             | Edit::Siblings { field, .. }
             | Edit::Splice { field, .. }
+            | Edit::SpliceIn { field, .. }
             | Edit::NotJson { field, .. } => field,
         }
     }

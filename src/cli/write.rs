@@ -33,7 +33,7 @@ pub struct WriteFlags {
     #[arg(long, value_name = "memory|local|replicas:N|quorum")]
     durability: Option<Durability>,
     /// Write only if the document still has this ETag (exit code 5 if not)
-    #[arg(long, value_name = "ETAG")]
+    #[arg(long, value_name = "ETAG", value_parser = etag)]
     if_match: Option<String>,
     /// The Folkmoot-Clock of an earlier answer. The node waits until it has all writes up to this clock
     #[arg(long, value_name = "CLOCK")]
@@ -201,6 +201,15 @@ impl WriteFlags {
         let options = WriteOptions { durability: self.durability, request, ..WriteOptions::default() };
         Ok((self.api.client()?, options))
     }
+}
+
+/// An empty variable must not turn into a write without a condition.
+fn etag(text: &str) -> Result<String, &'static str> {
+    // `jq -r` prints `null` for a member that is missing.
+    if ["", "null"].contains(&text.trim()) {
+        return Err("this is no ETag. `folkmoot --json get DOCUMENT` has the current one, and a past version has none");
+    }
+    Ok(text.to_owned())
 }
 
 /// Formats the receipt as text. The text omits the write id, which only --json shows.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_base::edit::Edit;
+use folkmoot_base::edit::{Edit, TextUnit};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -38,9 +38,8 @@ pub struct Document {
     /// Fields that no schema declares.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub inferred: Vec<String>,
-    /// The ETag of the document. Only lists have this field. A read of a single document returns the header `ETag`
-    /// instead.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The ETag of the document, for a conditional write. A past version has an empty one, which each write refuses.
+    #[serde(default = "crate::etag::missing", skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
     /// The session's clock after this answer. Absent in a list, which has one clock for all documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -109,6 +108,9 @@ pub struct Splice {
     /// The text to put in its place.
     #[serde(default)]
     pub insert: String,
+    /// What `at` and `delete` count. The default is `code-points`. A position inside a character is refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unit: Option<TextUnit>,
 }
 
 // This type is generic, because the API parses each write into its own type, which also checks the write.
@@ -140,7 +142,8 @@ pub struct BatchWrite<O = Op> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ops: Option<Indexed<O, PATCH_OPS_MAX>>,
     /// The ETag that the document must have, or `*` for any ETag.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "String")]
     pub if_match: Option<String>,
     /// If set, this write uses this value instead of the request's `upsert` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -241,7 +244,10 @@ impl From<Edit> for Op {
             // Only the node itself reopens conflicts. In the API, the newest value stands for all.
             Edit::Siblings { field, values, .. } => Self { field, set: values.into_iter().next(), ..none },
             Edit::Splice { field, at, delete, insert } => {
-                Self { field, splice: Some(Splice { at, delete, insert }), ..none }
+                Self { field, splice: Some(Splice { at, delete, insert, unit: None }), ..none }
+            }
+            Edit::SpliceIn { field, unit, at, delete, insert } => {
+                Self { field, splice: Some(Splice { at, delete, insert, unit: Some(unit) }), ..none }
             }
             // A node refuses an operation that does nothing.
             Edit::NotJson { field, .. } => Self { field, ..none },

@@ -15,6 +15,7 @@ mod capacity;
 mod checkpoints;
 mod client_string;
 mod cluster;
+mod condition;
 mod conflicts;
 mod consistency;
 mod documents;

@@ -28,10 +28,15 @@ pub struct SharedHead<'a> {
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<&'a str>,
     /// The header `If-Match`.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
     pub if_match: Option<String>,
     /// The header `If-None-Match`.
-    #[serde(borrow, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        borrow,
+        default,
+        deserialize_with = "crate::condition::never_null",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub if_none_match: Option<&'a str>,
 }
 

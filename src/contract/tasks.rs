@@ -72,7 +72,8 @@ pub struct TaskGivenBack {
 #[serde(deny_unknown_fields)]
 pub struct TaskProgress {
     /// The fencing token that the holder got with its lease. Without it, anybody's report is accepted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "crate::condition::never_null", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "u64")]
     pub token: Option<u64>,
     /// Any JSON value.
     pub progress: Value,

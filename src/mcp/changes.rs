@@ -70,7 +70,10 @@ fn describe(event: Event) -> Option<Value> {
             let document = format!("{}/{}", put.collection, put.document.id);
             Some(match serde_json::to_string(&put).unwrap_or_default().len() > CHANGE_BYTES_MAX {
                 true => too_large(&document),
-                false => json!({ "document": document, "fields": put.document.fields }),
+                false => {
+                    let etag = put.document.etag.as_deref().map(folkmoot_contract::etag::version);
+                    json!({ "document": document, "fields": put.document.fields, "etag": etag })
+                }
             })
         }
         _ => None,

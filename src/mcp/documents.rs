@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_contract::base::pattern::unmatched_star;
+use folkmoot_contract::etag::version;
 use folkmoot_contract::url::query;
 use folkmoot_contract::{Document, Embedding, Listing, NearestQuery, Neighbours};
 use folkmoot_core::document::Address;
@@ -31,11 +32,7 @@ pub(crate) async fn read(call: Call, Read { document, at }: Read) -> ToolResult 
     let reply = call.exchange(Method::GET, path, None).await?;
     let document: Document = reply.parse()?;
     document.coverage.iter().flat_map(|coverage| coverage.warnings()).for_each(|warning| call.warn(warning));
-    let mut shown = shown(document);
-    if let Some(etag) = &reply.etag {
-        shown["etag"] = json!(folkmoot_contract::etag::version(etag));
-    }
-    Ok(shown.into())
+    Ok(shown(Document { etag: reply.etag.or(document.etag), ..document }).into())
 }
 
 /// Creates, changes or deletes a document. Concurrent changes of different fields merge.
@@ -153,8 +150,8 @@ fn refuse_star(prefix: &str) -> ToolResult<()> {
 }
 
 /// Leaves out the parts that an agent does not need, and those that are empty.
-fn shown(Document { id, fields, siblings, expired_fields, stale, .. }: Document) -> Value {
-    let mut shown = json!({ "id": id, "fields": fields });
+fn shown(Document { id, fields, siblings, expired_fields, stale, etag, .. }: Document) -> Value {
+    let mut shown = json!({ "id": id, "fields": fields, "etag": etag.as_deref().map(version) });
     for (field, siblings) in siblings {
         shown["siblings"][field] = siblings.into_iter().map(|sibling| sibling.value).collect();
     }

@@ -52,8 +52,8 @@ async function documents({ call, fails, client, own }) {
   await call('write_document', { document, set: { owner: 'ada' }, increment: { runs: 2 } });
   const fields = { owner: 'ada', runs: 2 };
   const seen = await waiting;
-  assert.deepEqual(seen.changes, [{ document, fields }]);
   const { etag, ...read } = await call('read_document', { document });
+  assert.deepEqual(seen.changes, [{ document, fields, etag }]);
   assert.deepEqual(read, { id: 'a b/ü?', fields });
   const resource = await client.readResource({ uri: `folkmoot://docs/${own}/${encodeURIComponent('a b/ü?')}` });
   assert.deepEqual(JSON.parse(resource.contents[0].text).fields, fields);
@@ -66,7 +66,8 @@ async function documents({ call, fails, client, own }) {
   await fails('write_document', { document }, /give `set`/);
   await call('write_document', { document: `${own}/b`, set: { owner: 'eve', embedding: [1, 0] } });
   const found = await call('find_documents', { collection: own, where: 'owner == "bob"', select: 'runs' });
-  assert.deepEqual(found, { items: [{ id: 'a b/ü?', fields: { runs: 2 } }], next: null });
+  const current = await call('read_document', { document });
+  assert.deepEqual(found, { items: [{ id: 'a b/ü?', fields: { runs: 2 }, etag: current.etag }], next: null });
   const near = await call('find_documents', { collection: own, near: [2, 0] });
   assert.deepEqual(
     near.items.map(({ id, score }) => [id, score]),

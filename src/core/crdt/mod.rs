@@ -47,6 +47,7 @@ mod rules;
 pub(crate) mod set;
 pub(crate) mod text;
 pub(crate) mod text_diff;
+pub(crate) mod text_positions;
 pub mod value;
 
 pub use ancestry::NoBase;

@@ -17,7 +17,7 @@ use super::plan::PlanError;
 use crate::clock::ReplicaId;
 use crate::crdt::collaborative::{AutomergeCells, EditDraft, EditError, SuffixedCellOp, WHOLE_BYTES_MAX};
 use crate::crdt::json::JsonEdit;
-use crate::crdt::text::TextEdit;
+use crate::crdt::text_positions::{TextStep, in_code_points};
 use crate::crdt::{json, text};
 
 /// The maximum number of small edits that one write can make without drafts.
@@ -27,7 +27,7 @@ const QUICK_EDITS_MAX: usize = 16;
 /// JSON Patch. [`EditDrafts`] computes the Automerge change for it.
 #[derive(Clone, Copy, Debug, Hash)]
 pub enum EditRequest<'a> {
-    Text(&'a [TextEdit<'a>]),
+    Text(&'a [TextStep<'a>]),
     Json(&'a Json),
     /// See `json::edit`.
     JsonEdits {
@@ -43,7 +43,7 @@ pub enum EditRequest<'a> {
 #[derive(Debug)]
 pub struct EditDrafts {
     mode: DraftMode,
-    made: RefCell<VecDeque<(u128, Result<EditDraft, EditError>)>>,
+    made: RefCell<VecDeque<(u128, Result<EditDraft, PlanError>)>>,
     quick: Cell<usize>,
 }
 
@@ -101,7 +101,7 @@ impl EditDrafts {
         if self.mode == DraftMode::Quick {
             let drafted = self.made.borrow_mut().pop_front();
             if let Some((_, draft)) = drafted.filter(|(made_for, _)| *made_for == new_value.fingerprint(name, cells)) {
-                return draft.map_err(refused)?.to_ops(cells, me).ok_or(PlanError::Undrafted);
+                return draft?.to_ops(cells, me).ok_or(PlanError::Undrafted);
             }
             self.quick.set(self.quick.get() + 1);
             if cells.bytes() + cells.start.as_ref().map_or(0, size) + new_value.size() > WHOLE_BYTES_MAX
@@ -111,14 +111,19 @@ impl EditDrafts {
             }
         }
         let draft = match new_value {
-            EditRequest::Text(steps) => text::edit(cells, me, steps),
-            EditRequest::Json(new) => json::set(cells, me, new),
-            EditRequest::JsonEdits { whole, edits, rewrites } => json::edit(cells, me, whole, edits, rewrites),
+            EditRequest::Text(steps) => match in_code_points(cells, steps) {
+                Ok(edits) => text::edit(cells, me, &edits).map_err(refused),
+                Err(cause) => Err(PlanError::text(name, &cause)),
+            },
+            EditRequest::Json(new) => json::set(cells, me, new).map_err(refused),
+            EditRequest::JsonEdits { whole, edits, rewrites } => {
+                json::edit(cells, me, whole, edits, rewrites).map_err(refused)
+            }
         };
         if self.mode == DraftMode::Recording {
             self.made.borrow_mut().push_back((new_value.fingerprint(name, cells), draft.clone()));
         }
-        draft.map_err(refused)?.to_ops(cells, me).ok_or(PlanError::Undrafted)
+        draft?.to_ops(cells, me).ok_or(PlanError::Undrafted)
     }
 }
 
@@ -126,7 +131,7 @@ impl EditRequest<'_> {
     /// The approximate size in bytes.
     fn size(self) -> usize {
         match self {
-            Self::Text(edits) => edits.iter().map(|edit| 64 + edit.text().len()).sum(),
+            Self::Text(steps) => steps.iter().map(|step| 64 + step.edit.text().len()).sum(),
             Self::Json(new) => size(new),
             Self::JsonEdits { whole, edits, .. } => {
                 edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).chain(whole.map(size)).sum()

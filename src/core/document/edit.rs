@@ -1,6 +1,7 @@
 //! The types that describe a write of a document, and the errors for refused writes.
 
 pub use folkmoot_base::edit::Edit;
+use folkmoot_base::edit::TextUnit;
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
 
@@ -10,10 +11,9 @@ use super::schema::{FIELDS_MAX, FieldNameError, Schema};
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::FieldKind;
 use crate::crdt::cell::{EntryRef, apply_op};
-use crate::crdt::collaborative::EditError;
 use crate::crdt::counter::CountError;
 use crate::crdt::plan::{CrdtRefusal, DEPTH_MAX};
-use crate::crdt::text::TextEdit;
+use crate::crdt::text_positions::TextStep;
 
 pub use crate::crdt::cell::PlannedOp;
 pub use crate::crdt::object::PathSet;
@@ -228,7 +228,7 @@ impl PlanError {
         }
     }
 
-    pub(super) fn text(field: &str, cause: &EditError) -> Self {
+    pub(super) fn text(field: &str, cause: &impl std::error::Error) -> Self {
         Self::Text { field: field.to_owned(), cause: cause.to_string() }
     }
 }
@@ -256,11 +256,12 @@ pub(super) fn as_member_edit(edit: &Edit) -> Option<(&str, Option<&Json>)> {
     }
 }
 
-/// Converts the edit to a [`TextEdit`], if possible.
-pub(super) fn as_text_edit(edit: &Edit) -> Option<TextEdit<'_>> {
+/// Converts the edit to a [`TextStep`], if possible.
+pub(super) fn as_text_edit(edit: &Edit) -> Option<TextStep<'_>> {
     match edit {
-        Edit::Splice { at, delete, insert, .. } => Some(TextEdit::Splice { at: *at, delete: *delete, insert }),
-        Edit::Set { value: Json::String(text), .. } => Some(TextEdit::Set(text)),
+        Edit::Splice { at, delete, insert, .. } => Some(TextStep::splice(TextUnit::CodePoints, *at, *delete, insert)),
+        Edit::SpliceIn { unit, at, delete, insert, .. } => Some(TextStep::splice(*unit, *at, *delete, insert)),
+        Edit::Set { value: Json::String(text), .. } => Some(TextStep::set(text)),
         _ => None,
     }
 }

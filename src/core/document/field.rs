@@ -22,6 +22,7 @@ use crate::crdt::object::edit::{self as object_edit, ObjectEdit};
 use crate::crdt::plan::{CrdtRefusal, OpCollector, WriteAuthor, check_depth};
 use crate::crdt::set::{self, SetEditor};
 use crate::crdt::text::TextEdit;
+use crate::crdt::text_positions::TextStep;
 use crate::crdt::{CellState, FieldKind, Resolver, map, quorum, register};
 
 /// Says how much of a field's new value a write stores: all parts, or only those that have changed. This matters in a
@@ -243,7 +244,7 @@ impl<'p> FieldPlan<'p> {
             }
             FieldKind::Map => return self.set_keys(seen, field, value, intent),
             FieldKind::Text => {
-                let steps = [TextEdit::Set(value.as_str().unwrap_or_default())];
+                let steps = [TextStep::set(value.as_str().unwrap_or_default())];
                 return self.write_collaborative(seen, kind, EditRequest::Text(&steps), is_put);
             }
             FieldKind::Json => return self.write_collaborative(seen, kind, json_request(value, intent), is_put),
@@ -475,14 +476,14 @@ impl<'p> FieldPlan<'p> {
     }
 
     /// Applies several edits of a text together.
-    pub fn edit_text(&mut self, seen: &[TypedCell<'_>], steps: &[TextEdit<'_>]) -> Result<(), PlanError> {
+    pub fn edit_text(&mut self, seen: &[TypedCell<'_>], steps: &[TextStep<'_>]) -> Result<(), PlanError> {
         let kind = self.kind(seen).unwrap_or(FieldKind::Text);
         if kind != FieldKind::Text {
             return Err(self.wrong_edit(kind, "splice", "a text"));
         }
         let used = effective_field(seen, self.declared.as_ref()).filter(|used| used.kind != kind);
         let older = used.and_then(|used| reading::read(seen, &used)).filter(|older| !kind.fits(older));
-        if let (Some(older), Some(TextEdit::Splice { .. })) = (older, steps.first()) {
+        if let (Some(older), Some(TextEdit::Splice { .. })) = (older, steps.first().map(|step| step.edit)) {
             return Err(self.misfit_error(kind, &older));
         }
         self.write_collaborative(seen, kind, EditRequest::Text(steps), false)

@@ -29,7 +29,6 @@ use crate::crdt::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
 use crate::crdt::field::continues_from;
 use crate::crdt::object::PathSet;
 use crate::crdt::plan::WriteAuthor;
-use crate::crdt::text::TextEdit;
 use crate::crdt::{CellState, FieldKind, Value, counter, creation};
 
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
@@ -494,9 +493,7 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: WriteMode<'_>) -> 
         Edit::Set { value, .. } => field.set(&field.cells(), value, intent),
         Edit::Unset { .. } => field.unset(&field.cells()),
         Edit::Incr { by, .. } => field.increment(&field.cells(), *by),
-        Edit::Splice { at, delete, insert, .. } => {
-            field.edit_text(&field.cells(), &[TextEdit::Splice { at: *at, delete: *delete, insert }])
-        }
+        Edit::Splice { .. } | Edit::SpliceIn { .. } => field.edit_text(&field.cells(), as_text_edit(edit).as_slice()),
         Edit::Add { value, .. } => field.add(value, intent),
         Edit::Remove { value, .. } => field.remove(value),
         Edit::Siblings { key: None, values, .. } => field.restore_siblings(&field.cells(), values),

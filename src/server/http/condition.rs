@@ -1,6 +1,6 @@
 //! Entity tags and conditional requests (RFC 9110, sections 8.8.3 and 13.1).
 
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderMap, HeaderName, Method, header};
 use folkmoot_contract::etag::version;
 use folkmoot_node::IfMatch;
 
@@ -56,11 +56,25 @@ pub(crate) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), P
 }
 
 /// Reads the tag of a write in a batch: `*`, or a tag with or without quotes.
-pub(crate) fn of_batch(text: &str) -> IfMatch {
-    match text {
-        "*" => IfMatch::Any,
-        text => IfMatch::Tags(vec![version(text).to_owned()]),
+pub(crate) fn of_batch(text: &str) -> Result<IfMatch, &'static str> {
+    if text == "*" {
+        return Ok(IfMatch::Any);
     }
+    match version(text) {
+        "" => Err("`if_match` is empty. A past version has no ETag: read the current document, and send its `etag`"),
+        tag => Ok(IfMatch::Tags(vec![tag.to_owned()])),
+    }
+}
+
+/// Refuses a write with a condition that its operation would ignore. `known` are the headers that the operation reads.
+pub(crate) fn check_known(method: &Method, headers: &HeaderMap, known: &[(&str, &str)]) -> Result<(), Problem> {
+    let has_condition = headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH);
+    if !has_condition || method.is_safe() || known.iter().any(|(name, _)| *name == "If-Match") {
+        return Ok(());
+    }
+    let detail = "this operation cannot check If-Match or If-None-Match, so nothing was written. Send the condition \
+                  with a write of one document, or as the `if_match` of a write in a batch";
+    Err(Problem::new(Kind::BadRequest, detail))
 }
 
 /// Adds the tags of a header to `tags`.
@@ -69,6 +83,10 @@ fn tags_of(text: &str, tags: &mut Vec<String>) -> Option<()> {
     loop {
         rest = rest.trim_start_matches([' ', '\t']);
         let (tag, after) = rest.strip_prefix("W/").unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
+        // An empty tag comes from an empty variable. With 412, its sender would read and try again for ever.
+        if tag.is_empty() {
+            return None;
+        }
         tags.push(version(tag).to_owned());
         rest = after.trim_start_matches([' ', '\t']);
         if rest.is_empty() {
@@ -94,13 +112,13 @@ mod tests {
         assert_eq!(parse(header::IF_MATCH, text), tags(&["a", "b", "c,d"]));
         assert_eq!(parse(header::IF_NONE_MATCH, text), tags(&["a", "b", "c,d"]));
         assert_eq!(parse(header::IF_MATCH, "\"b-gzip\""), tags(&["b"]));
-        assert_eq!(Ok(Some(of_batch("W/\"b\""))), tags(&["b"]));
+        assert_eq!(Ok(of_batch("W/\"b\"").ok()), tags(&["b"]));
         assert_eq!(parse(header::IF_MATCH, "*"), Ok(Some(IfMatch::Any)));
     }
 
     #[test]
     fn malformed_conditions_are_refused() {
-        for text in ["a", "\"a", "\"a\" \"b\"", "\"a\",", "*, \"a\"", "w/\"a\""] {
+        for text in ["", "\"\"", "null", "a", "\"a", "\"a\" \"b\"", "\"a\",", "*, \"a\"", "w/\"a\""] {
             assert_eq!(parse(header::IF_MATCH, text), Err(Kind::BadRequest), "{text}");
         }
     }

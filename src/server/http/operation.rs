@@ -541,6 +541,7 @@ impl Operation {
         let (parts, body) = request.into_parts();
         let path = captured(self.path, parts.uri.path())?;
         self.permission.check(&caller, &path)?;
+        super::condition::check_known(&self.method, &parts.headers, self.headers)?;
         let clock = clock_of(&parts.headers)?;
         let params = match parts.uri.query() {
             None => Params::parse(None, &[])?,

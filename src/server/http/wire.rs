@@ -10,7 +10,7 @@ use json_patch::PatchOperation;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::condition::of_batch;
+use super::condition::{of_batch, quoted};
 
 /// Serializes an answer as JSON, without copying its values first. Serialization never fails for the API's types.
 pub(crate) fn text(answer: &impl Serialize) -> String {
@@ -19,7 +19,7 @@ pub(crate) fn text(answer: &impl Serialize) -> String {
 
 /// Fills in the parts of a [`Document`] that are the same in reads, lists and watches.
 pub(crate) fn document(id: &str, resolved: ResolvedDocument) -> Document {
-    let ResolvedDocument { view, expired, stale, .. } = resolved;
+    let ResolvedDocument { view, etag, expired, stale, .. } = resolved;
     Document {
         id: id.to_owned(),
         fields: view.fields,
@@ -28,8 +28,14 @@ pub(crate) fn document(id: &str, resolved: ResolvedDocument) -> Document {
         expired_fields: expired,
         stale,
         inferred: view.inferred,
+        etag: Some(quoted(&etag)),
         ..Document::default()
     }
+}
+
+/// A past version has no ETag, because a write cannot be based on it.
+pub(crate) fn past_document(id: &str, resolved: ResolvedDocument) -> Document {
+    Document { etag: folkmoot_contract::etag::missing(), ..document(id, resolved) }
 }
 
 pub(crate) fn receipt(receipt: Receipt, clock: &str) -> folkmoot_contract::Receipt {
@@ -73,7 +79,10 @@ impl TryFrom<folkmoot_contract::Op> for Op {
             (None, _, _, Some(by), ..) => Edit::Incr { field, by },
             (None, _, _, _, Some(value), ..) => Edit::Add { field, value },
             (None, _, _, _, _, Some(value), _) => Edit::Remove { field, value },
-            (None, _, _, _, _, _, Some(Splice { at, delete, insert })) => Edit::Splice { field, at, delete, insert },
+            (None, _, _, _, _, _, Some(Splice { at, delete, insert, unit })) => match unit {
+                None => Edit::Splice { field, at, delete, insert },
+                Some(unit) => Edit::SpliceIn { field, unit, at, delete, insert },
+            },
             (None, None, None, None, None, None, None) => return refuse("changes nothing"),
         };
         Ok(Self(edit))
@@ -176,7 +185,7 @@ impl TryFrom<folkmoot_contract::BatchWrite<Op>> for BatchWrite {
             (Verb::Delete, None, None) => WriteBody::Delete,
             (Verb::Delete, ..) => return Err(format!("the delete of {address} can have neither `fields` nor `ops`")),
         };
-        let if_match = wire.if_match.as_deref().map(of_batch);
+        let if_match = wire.if_match.as_deref().map(of_batch).transpose()?;
         Ok(Self { address, body, if_match, upsert: wire.upsert, diff: wire.diff })
     }
 }

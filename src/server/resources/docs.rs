@@ -309,7 +309,7 @@ pub(crate) struct Page {
 
 /// Fills the page with as many items as fit into `share`. The first item is included even if it does not fit.
 fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &SessionToken, share: Share) -> Response {
-    let has_etags = coverage.is_none();
+    let document = if coverage.is_some() { wire::past_document } else { wire::document };
     let mut rest = Listing { items: Vec::new(), next, clock: clock.to_string(), coverage, findings };
     // Leave space for the other members of the answer, and for another id in `next`. Each character of the id may need
     // an escape.
@@ -317,8 +317,7 @@ fn page(Page { items, after_items, next, coverage, findings }: Page, clock: &Ses
     let mut body = String::from(ITEMS_START);
     let mut last: Option<String> = None;
     for ((id, resolved), after) in items.into_iter().zip(after_items) {
-        let etag = has_etags.then(|| quoted(&resolved.etag));
-        let item = wire::text(&Document { etag, ..wire::document(&id, resolved) });
+        let item = wire::text(&document(&id, resolved));
         if last.is_some() && body.len() + item.len() > items_bytes_max {
             rest.next = last;
             break;

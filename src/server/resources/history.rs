@@ -22,7 +22,7 @@ pub(crate) static AT: Parameter = Parameter::text(
     "at",
     TIME_BYTES_MAX,
     "Read the state at this time: an ISO time with a zone, an age such as `-2h`, `now`, a checkpoint id, the `dot` of \
-     a write, or a clock token. The answer has `coverage`, and no ETag.",
+     a write, or a clock token. The answer has `coverage`, and an empty `etag`.",
 );
 static FROM: Parameter = Parameter::text("from", TIME_BYTES_MAX, "The first time, written like `at`. Required.");
 static TO: Parameter = Parameter::text("to", TIME_BYTES_MAX, "The second time, written like `at` (default `now`).");
@@ -97,7 +97,7 @@ pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
     };
     let collection = Some(address.collection().to_owned());
     let coverage = Some(Box::new(coverage));
-    let document = wire::document(address.id(), resolved);
+    let document = wire::past_document(address.id(), resolved);
     Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> Handler
     req.wait_for_others().await?;
     let PastPage { items, next, coverage, .. } =
         req.node.history().list(req.name(), prefix, req.params.after(), req.params.limit(), at).await?;
-    let items = items.into_iter().map(|(id, resolved)| wire::document(&id, resolved)).collect();
+    let items = items.into_iter().map(|(id, resolved)| wire::past_document(&id, resolved)).collect();
     let clock = req.clock_now();
     let coverage = Some(coverage);
     let findings = Findings::default();

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use axum::body::HttpBody;
-use folkmoot_contract::{Document, NearestQuery, Neighbour, Neighbours, Role};
+use folkmoot_contract::{NearestQuery, Neighbour, Neighbours, Role};
 use folkmoot_core::document::address::check_collection;
-use folkmoot_node::ResolvedDocument;
 use folkmoot_node::data::find::Nearest;
 use serde_json::{Map, Value};
 
@@ -14,7 +13,7 @@ use super::knowledge::knowledge_of;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
-use crate::http::{condition, wire};
+use crate::http::wire;
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/nearest/{collection}", "findNearest", nearest)
@@ -41,7 +40,8 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
     let _permit = find::enter(&req).await?;
     let Nearest { items, warning, .. } = knowledge_of(&req).nearest(req.name(), query).await?;
     req.caller.check_current(&req.node)?;
-    let items = items.into_iter().map(|(score, id, resolved)| Neighbour { score, document: listed(&id, resolved) });
+    let items =
+        items.into_iter().map(|(score, id, resolved)| Neighbour { score, document: wire::document(&id, resolved) });
     let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning });
 
     // Other answers to a POST are sent even if no memory is left, because they report a write.
@@ -50,8 +50,4 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
     })?;
     answer.0.extensions_mut().insert(Arc::new(share));
     Ok(answer)
-}
-
-fn listed(id: &str, resolved: ResolvedDocument) -> Document {
-    Document { etag: Some(condition::quoted(&resolved.etag)), ..wire::document(id, resolved) }
 }

@@ -39,6 +39,10 @@ pub(crate) fn operations(api: &mut Operations) {
              `needs_force`.",
         )
         .takes(&[&DURABILITY, &definition::FORCE])
+        .headers(&[
+            ("If-Match", "The policy's document must have one of these tags. Otherwise the answer is 412."),
+            ("If-None-Match", "`*`: only if the policy does not exist."),
+        ])
         .body_or_toml::<Policy>()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/test", "testPolicy", test)

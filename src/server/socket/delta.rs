@@ -78,10 +78,13 @@ impl Deltas {
         let mut parts = Vec::new();
         match event {
             SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) | SubscriptionEvent::Put(put) => {
+                // The ETag differs in each version, so as a part of the text it would spoil a chunk each time.
+                let etag = put.document.etag.take();
                 parts = self.parts(format!("{}/{}", put.collection, put.document.id), &wire::text(&put.document));
                 if !parts.is_empty() {
                     put.document = Document { id: std::mem::take(&mut put.document.id), ..Document::default() };
                 }
+                put.document.etag = etag;
             }
             SubscriptionEvent::Leave(left) => _ = self.forget(&format!("{}/{}", left.collection, left.id)),
             SubscriptionEvent::Delete(deleted) => _ = self.forget(&format!("{}/{}", deleted.collection, deleted.id)),

@@ -45,6 +45,7 @@ fn describe_edit(edit: &Edit) -> Json {
         Edit::IncrKey { field, key, by } => json!(["incr-key", field, key, by]),
         Edit::Siblings { field, key, values } => json!(["siblings", field, key, values]),
         Edit::Splice { field, at, delete, insert } => json!(["splice", field, at, delete, insert]),
+        Edit::SpliceIn { field, unit, at, delete, insert } => json!(["splice", field, at, delete, insert, unit]),
         Edit::NotJson { field, .. } => json!(["not-json", field]),
     }
 }

@@ -184,7 +184,7 @@ fn edit_bytes(edit: &Edit) -> usize {
             text_bytes(value)
         }
         Edit::Siblings { values, .. } => values.iter().map(text_bytes).sum(),
-        Edit::Splice { insert, .. } => insert.len(),
+        Edit::Splice { insert, .. } | Edit::SpliceIn { insert, .. } => insert.len(),
         Edit::Unset { .. } | Edit::UnsetKey { .. } | Edit::Incr { .. } | Edit::IncrKey { .. } => 0,
         Edit::NotJson { .. } => 0,
     }

@@ -12,7 +12,8 @@ async fn an_agent_finds_a_pending_task_and_learns_that_it_is_cancelled() {
     let id = call(http, "create_task", json!({ "queue": "q", "payload": 1 })).await["id"].clone();
     let pending = json!({ "collection": "tasks", "where": "state == 'pending'", "select": "state" });
     let found = call(http, "find_documents", pending.clone()).await;
-    assert_eq!(found["items"], json!([{ "id": id, "fields": { "state": "pending" } }]));
+    let etag = found["items"][0]["etag"].as_str().unwrap();
+    assert_eq!(found["items"], json!([{ "id": id, "fields": { "state": "pending" }, "etag": etag }]));
 
     let token = call(http, "claim_task", json!({ "queue": "q", "worker": "ada", "wait_seconds": 10 })).await;
     let token = &token["token"];
