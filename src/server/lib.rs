@@ -10,11 +10,12 @@
 //! `budget` limits what all clients together can use.
 //!
 //! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
-//! WebSocket (`socket/`). `mcp` offers the operations as tools for AI agents. `dns/` and `consul/` serve the
-//! instances of services, each on a port of its own.
+//! WebSocket (`socket/`), which shares its events with `/v1/watch` (`changes`). `mcp` offers the operations as tools for
+//! AI agents. `dns/` and `consul/` serve the instances of services, each on a port of its own.
 
 #![warn(missing_docs)]
 
+mod changes;
 mod consul;
 mod dashboard;
 mod dns;

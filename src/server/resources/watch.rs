@@ -4,39 +4,32 @@
 //! carries a position from which a client can resume. A client that is too slow gets `gap` as the last event.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::fmt::Display;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
 use folkmoot_contract::base::pattern::NamePattern;
-use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, RESYNC, Replay, Role, Synced, Time};
-use folkmoot_core::document::Address;
-use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
-use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
-use folkmoot_node::data::filtered::{FilteredWatchSpec, watch_filtered};
-use folkmoot_node::data::find::{FindError, check_filter};
-use folkmoot_node::data::past::{PastChange, replay_where};
-use folkmoot_node::data::watch::{WatchExtras, WatchItem, watch_names_where};
-use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
+use folkmoot_contract::{Event, RESYNC, Replay, Role, SubscriptionEvent};
+use folkmoot_core::query::FILTER_BYTES_MAX;
+use folkmoot_node::data::filtered::FilteredWatchSpec;
+use folkmoot_node::data::watch::WatchExtras;
+use folkmoot_node::{Moment, Node, Position, WatchError};
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryStreamExt};
-use serde::Serialize;
+use futures::{Stream, StreamExt};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
+use crate::changes::{self, Changes, KEEP_ALIVE, PREFIX_BYTES_MAX, check_typos, interest_of};
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permits::{AnswerBudget, Share};
 use crate::http::problem::{Kind, Problem, bad_position};
 use crate::http::query::Parameter;
 use crate::http::{openapi, permission, wire};
-
-/// The longest name, with a leading `=` or a final star.
-pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 2 + ID_BYTES_MAX;
 
 static PREFIX: Parameter = Parameter::text(
     "prefix",
@@ -77,9 +70,6 @@ static WHERE: Parameter = Parameter::text(
      refused, unless `since` is present. An empty `since` starts a new watch.",
 );
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
-/// If nothing changes for this long, the stream sends a comment. The comment keeps proxies from closing the stream. It
-/// also lets the server detect dead clients.
-pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// A stream without events checks its token this often. A replay can work for a long time without an event.
 const TOKEN_CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// If no memory is free for a large event, the stream waits this long and then tries again.
@@ -156,18 +146,16 @@ async fn after_replay(
 ) -> HandlerResult<BoxStream<'static, Bytes>> {
     let budget = req.api.pools.events.clone();
     let stopping = req.api.stopping.clone();
-    let caller = req.caller.clone();
     let prefix = req.params.text(&PREFIX).unwrap_or("");
-    let (changes, coverage) =
-        replay_where(req.node.data(), move |name| caller.has_document(name), prefix, from).await?;
+    let (past, coverage) = changes::replay(&req.node, req.caller.clone(), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
-        yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
-        for await change in changes {
+        yield Bytes::from(framed(None, &SubscriptionEvent::Replay(Replay { coverage, position: start.to_string() })));
+        for await change in past {
             let event = match change {
-                Ok(PastChange { at, address, document }) => event(&address, document, None, Some(at)),
+                Ok(change) => framed(None, &changes::past_event(change, String::new())),
                 Err(error) => {
-                    yield Bytes::from(named("gap", None, &json!({ "detail": error.to_string() })));
+                    yield Bytes::from(named("gap", None, json!({ "detail": error.to_string() })));
                     return;
                 }
             };
@@ -198,9 +186,6 @@ struct Subject {
     interest: Option<FilteredWatchSpec>,
 }
 
-/// Formatted events, each with its position. After an error, the stream has lost changes.
-type Changes = BoxStream<'static, Result<(Position, String), String>>;
-
 impl Subject {
     fn of(req: &ApiRequest) -> Result<Self, Problem> {
         let prefix = req.params.text(&PREFIX).unwrap_or("");
@@ -225,31 +210,10 @@ impl Subject {
     /// position.
     fn follow(&self, since: Option<Position>) -> Result<(Position, Changes), WatchError> {
         if let Some(interest) = &self.interest {
-            let (start, events) = watch_filtered(self.node.data(), interest, since)?;
-            let collection = collection_of(&interest.prefix).to_owned();
-            let events = events.map_ok(move |(position, event)| (position, of_filter(&collection, event, position)));
-            return Ok((start, events.map_err(|error| error.to_string()).boxed()));
+            return changes::filtered(&self.node, interest, since);
         }
         let start = since.unwrap_or_else(|| self.node.newest_position());
-        let caller = self.caller.clone();
-        let format = move |change| match change {
-            WatchItem::Mark(position) => {
-                let synced = Synced { documents: None, position: position.to_string() };
-                Some((position, named("synced", Some(position), &synced)))
-            }
-            WatchItem::Event(WatchEvent::Change(Change { position, address, document, .. })) => {
-                Some((position, event(&address, document, Some(position), None)))
-            }
-            WatchItem::Event(WatchEvent::Conflict { position, note, sources, ended }) => {
-                let name = if ended { "conflict-ended" } else { "conflict" };
-                caller.may_see(&sources).then(|| (position, named(name, Some(position), &note)))
-            }
-        };
-        let caller = self.caller.clone();
-        let is_wanted = move |name: &str| caller.has_document(name);
-        let changes = watch_names_where(self.node.data(), is_wanted, &self.prefix, Some(start), self.extras)?;
-        let changes = changes.filter_map(move |change| std::future::ready(format(change).map(Ok)));
-        Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
+        Ok((start, changes::live(&self.node, &self.caller, &self.prefix, self.extras, start)?))
     }
 }
 
@@ -266,28 +230,6 @@ fn interest(req: &ApiRequest, prefix: &str, filter: &str) -> Result<FilteredWatc
     Ok(FilteredWatchSpec { marks: req.params.flag(&MARKS), ..interest_of(&req.caller, prefix, filter)? })
 }
 
-/// The documents under `prefix` that match `filter`, and that the caller may read.
-pub(crate) fn interest_of(caller: &Caller, prefix: &str, filter: &str) -> Result<FilteredWatchSpec, Problem> {
-    let filter = Filter::parse(filter).map_err(|error| FindError::Query { part: WHERE.name, error })?;
-    let caller = caller.clone();
-    let reader = format!("{:?}", caller.token().map(|token| (&token.id, token.role, &token.collections)));
-    Ok(FilteredWatchSpec {
-        reader,
-        may_read: Arc::new(move |name| caller.has_document(name)),
-        ..FilteredWatchSpec::new(prefix, filter)?
-    })
-}
-
-/// Refuses a filter that names an unknown field. The error lists the fields of the documents, so only a caller with
-/// access to all of them gets this check.
-pub(crate) async fn check_typos(node: &Node, caller: &Caller, interest: &FilteredWatchSpec) -> Result<(), Problem> {
-    if caller.check_all(&interest.prefix).is_err() {
-        return Ok(());
-    }
-    let (collection, prefix) = interest.prefix.split_once('/').unwrap_or_default();
-    Ok(check_filter(node.data(), collection, prefix, interest.filter.text()).await?)
-}
-
 fn too_slow() -> String {
     format!("this stream lost changes because it was too slow; {RESYNC}")
 }
@@ -301,7 +243,7 @@ fn events(
     mut stopping: Receiver<bool>,
 ) -> impl Stream<Item = Bytes> + Send {
     async_stream::stream! {
-        yield Bytes::from(named("ready", Some(start), &json!({ "position": start.to_string() })));
+        yield Bytes::from(named("ready", Some(start), json!({ "position": start.to_string() })));
         let mut last = start;
         let detail = loop {
             // The position of a filtered watch moves only with its events.
@@ -315,8 +257,9 @@ fn events(
                 // There was no change for this client up to `newest`. Send that position, so that the client can still
                 // resume after its old position has expired.
                 Err(_) => (newest, format!(": keep-alive\nid: {newest}\n\n")),
-                Ok(Some(Ok(event))) => event,
-                Ok(Some(Err(detail))) => break detail,
+                Ok(Some(Ok((position, event)))) => (position, framed(Some(position), &event)),
+                Ok(Some(Err(WatchError::Expired { .. }))) => break too_slow(),
+                Ok(Some(Err(error))) => break error.to_string(),
                 // Another connection has resumed this filtered watch.
                 Ok(None) => return,
             };
@@ -336,7 +279,7 @@ fn events(
                 Err(_) => break too_slow(),
             };
         };
-        yield Bytes::from(named("gap", None, &json!({ "detail": detail })));
+        yield Bytes::from(named("gap", None, json!({ "detail": detail })));
     }
 }
 
@@ -352,40 +295,18 @@ impl AsRef<[u8]> for Unsent {
     }
 }
 
-/// A live change has a position, and a replayed change has a time.
-fn event(address: &Address, document: Option<ResolvedDocument>, id: Option<Position>, at: Option<Time>) -> String {
-    let collection = address.collection().to_owned();
-    let position = id.map(|id| id.to_string()).unwrap_or_default();
-    match document.map(|resolved| wire::document(address.id(), resolved)) {
-        Some(document) => named("put", id, &DocumentPut { collection, document, at, position }),
-        None => named("delete", id, &DocumentDeleted { collection, id: address.id().to_owned(), at, position }),
-    }
+/// Formats a server-sent event. Its name is the member `event`, and the other members are its data.
+fn framed(position: Option<Position>, event: &SubscriptionEvent) -> String {
+    // Serde writes the tag first. Cutting it off the text saves a copy of the document.
+    let text = wire::text(event);
+    let (name, members) = text.trim_start_matches(r#"{"event":""#).split_once(r#"","#).unwrap_or_default();
+    named(name, position, format_args!("{{{members}"))
 }
 
-fn of_filter(collection: &str, event: FilterEvent, id: Position) -> String {
-    let collection = collection.to_owned();
-    let position = id.to_string();
-    let at = Some(id);
-    match event.map(wire::document) {
-        FilterEvent::Enter { document, .. } => {
-            named("enter", at, &DocumentPut { collection, document, at: None, position })
-        }
-        FilterEvent::Update { document, .. } => {
-            named("update", at, &DocumentPut { collection, document, at: None, position })
-        }
-        FilterEvent::Leave { id, deleted } => {
-            named("leave", at, &DocumentLeft { collection, id, deleted: Some(deleted), position })
-        }
-        FilterEvent::Synced { documents } => {
-            named("synced", at, &Synced { documents: Some(documents as u64), position })
-        }
-    }
-}
-
-/// Formats a server-sent event. Compact JSON contains no line break, so the data fits on one line.
-fn named(name: &str, position: Option<Position>, data: &impl Serialize) -> String {
+/// The data must fit on one line, as compact JSON does.
+fn named(name: &str, position: Option<Position>, data: impl Display) -> String {
     let id = position.map(|position| format!("id: {position}\n")).unwrap_or_default();
-    format!("event: {name}\n{id}data: {}\n\n", wire::text(data))
+    format!("event: {name}\n{id}data: {data}\n\n")
 }
 
 #[cfg(test)]

@@ -6,14 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::base::pattern::NamePattern;
-use folkmoot_contract::{
-    AlertView, ConflictNote, DocumentLeft, DocumentPut, InboxItem, Role, Subscribe, SubscriptionEvent,
-};
-use folkmoot_core::document::address::collection_of;
+use folkmoot_contract::{AlertView, ConflictNote, InboxItem, Role, Subscribe, SubscriptionEvent};
 use folkmoot_fleet::messages::Inbox;
-use folkmoot_node::data::filtered::{FilteredWatchSpec, watch_filtered};
+use folkmoot_node::data::filtered::FilteredWatchSpec;
 use folkmoot_node::data::watch::{conflict_notes, watch_change_signal, watch_conflicts};
-use folkmoot_node::{DataSources, FilterEvent, InboxEvent, Node, Position, WatchError, WatchEvent};
+use folkmoot_node::{DataSources, InboxEvent, Node, Position, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
@@ -21,6 +18,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::watch::Watch;
+use crate::changes::{PREFIX_BYTES_MAX, check_typos, filtered, interest_of};
 use crate::http::caller::Caller;
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
@@ -28,7 +26,6 @@ use crate::http::serve::Api;
 use crate::http::wire;
 use crate::http::wire::inbox_item;
 use crate::resources::messages::{check_receiver, for_caller, position};
-use crate::resources::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
 
 /// Matches all documents. The filter `true` would need the CEL interpreter, and a thread switch for each event.
 const EVERYTHING: &str = r#"id != """#;
@@ -140,27 +137,8 @@ fn parse(position: &str) -> Result<Position, WatchError> {
 }
 
 fn docs(node: &Node, interest: &FilteredWatchSpec, since: Option<&str>) -> Result<(String, Events), Problem> {
-    let (start, events) = watch_filtered(node.data(), interest, since.map(parse).transpose()?)?;
-    let collection = collection_of(&interest.prefix).to_owned();
-    let convert = move |(position, event): (Position, FilterEvent)| {
-        let collection = collection.clone();
-        let position = position.to_string();
-        match event.map(wire::document) {
-            FilterEvent::Enter { document, .. } => {
-                SubscriptionEvent::Enter(DocumentPut { collection, document, at: None, position })
-            }
-            FilterEvent::Update { document, .. } => {
-                SubscriptionEvent::Update(DocumentPut { collection, document, at: None, position })
-            }
-            FilterEvent::Leave { id, deleted } => {
-                SubscriptionEvent::Leave(DocumentLeft { collection, id, deleted: Some(deleted), position })
-            }
-            FilterEvent::Synced { documents } => {
-                SubscriptionEvent::Synced { position, documents: Some(documents as u64) }
-            }
-        }
-    };
-    Ok((start.to_string(), events.map_ok(convert).map_err(Problem::from).boxed()))
+    let (start, events) = filtered(node, interest, since.map(parse).transpose()?)?;
+    Ok((start.to_string(), events.map_ok(|(_, event)| event).map_err(Problem::from).boxed()))
 }
 
 /// There is only one position. A resume begins with `changed`, because a document may have changed meanwhile.

@@ -1,7 +1,7 @@
 //! `GET /v1/ws`: one WebSocket that carries many subscriptions. docs/data/websocket.md has the protocol.
 //!
-//! The subscriptions are the node's watches, as for [`super::resources::watch`]. A watch reads the state when it is asked for its
-//! next event. So no queue grows for a slow client: its subscriptions only wait.
+//! The subscriptions are the node's watches, which [`crate::changes`] turns into events. A watch reads the state when it
+//! is asked for its next event. So no queue grows for a slow client: its subscriptions only wait.
 //!
 //! | file | purpose |
 //! |---|---|

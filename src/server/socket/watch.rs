@@ -3,19 +3,17 @@
 use std::fmt;
 use std::sync::Arc;
 
-use folkmoot_contract::{DocumentDeleted, DocumentPut, Replay, Subscribe, SubscriptionEvent, Time};
-use folkmoot_core::document::Address;
-use folkmoot_node::data::past::{PastChange, PastError, replay_where};
-use folkmoot_node::data::watch::{WatchExtras, WatchItem, watch_names_where};
-use folkmoot_node::{Change, Moment, Node, Position, ResolvedDocument, WatchError, WatchEvent};
+use folkmoot_contract::{Replay, Subscribe, SubscriptionEvent, Time};
+use folkmoot_node::data::past::PastError;
+use folkmoot_node::data::watch::WatchExtras;
+use folkmoot_node::{Moment, Node, Position};
 use futures::StreamExt;
 
 use super::feed::Events;
+use crate::changes::{self, KEEP_ALIVE};
 use crate::http::caller::Caller;
 use crate::http::problem::{Kind, Problem, bad_position};
 use crate::http::serve::Api;
-use crate::http::wire;
-use crate::resources::watch::KEEP_ALIVE;
 
 pub(super) struct Watch {
     prefix: String,
@@ -42,18 +40,16 @@ impl Watch {
             (None, Some(from)) => ReplayPosition { live: newest, sent: None, time: from.clone() },
             _ => {
                 let start = since.map_or(Ok(newest), str::parse).map_err(bad_position)?;
-                return Ok((start.to_string(), self.live(caller.reader(&api.node), caller.clone(), start)?));
+                return Ok((start.to_string(), self.live(caller.reader(&api.node), caller, start)?));
             }
         };
         // The live watch begins first, so no change falls between the two.
-        let live = self.live(caller.reader(&api.node), caller.clone(), past.live)?;
+        let live = self.live(caller.reader(&api.node), caller, past.live)?;
         Ok((past.to_string(), self.replay(api.clone(), caller.clone(), past)?.chain(live).boxed()))
     }
 
-    fn live(&self, node: Node, caller: Caller, start: Position) -> Result<Events, Problem> {
-        let reader = caller.clone();
-        let is_wanted = move |name: &str| reader.has_document(name);
-        let mut changes = watch_names_where(node.data(), is_wanted, &self.prefix, Some(start), self.extras)?;
+    fn live(&self, node: Node, caller: &Caller, start: Position) -> Result<Events, Problem> {
+        let mut changes = changes::live(&node, caller, &self.prefix, self.extras, start)?;
         let marks = self.extras.marks;
         let events = async_stream::stream! {
             // The start can be in the middle of a transaction, so it is no mark.
@@ -62,22 +58,12 @@ impl Watch {
             }
             loop {
                 let newest = node.newest_position();
-                yield Ok(match tokio::time::timeout(KEEP_ALIVE, changes.next()).await {
-                    // Changes of other documents would otherwise make the client's position expire.
-                    Err(_) => SubscriptionEvent::synced(newest.to_string()),
-                    Ok(Some(WatchItem::Mark(position))) => SubscriptionEvent::synced(position.to_string()),
-                    Ok(Some(WatchItem::Event(change))) => match change {
-                        WatchEvent::Change(Change { position, address, document, .. }) => {
-                            event(&address, document, None, position.to_string())
-                        }
-                        WatchEvent::Conflict { sources, .. } if !caller.may_see(&sources) => continue,
-                        WatchEvent::Conflict { note, ended: true, .. } => SubscriptionEvent::ConflictEnded(note),
-                        WatchEvent::Conflict { note, .. } => SubscriptionEvent::Conflict(note),
-                    },
+                yield match tokio::time::timeout(KEEP_ALIVE, changes.next()).await {
+                    Err(_) => Ok(SubscriptionEvent::synced(newest.to_string())),
+                    Ok(Some(change)) => change.map(|(_, event)| event).map_err(Problem::from),
                     Ok(None) => break,
-                });
+                };
             }
-            yield Err(Problem::from(WatchError::Expired { oldest: None }));
         };
         Ok(events.boxed())
     }
@@ -89,8 +75,7 @@ impl Watch {
             // A replay reads the disk, so it has the lower limit of `/v1/watch`.
             let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
             let node = caller.reader(&api.node);
-            let (changes, coverage) =
-                replay_where(node.data(), move |name| caller.has_document(name), &prefix, &from).await?;
+            let (past, coverage) = changes::replay(&node, caller, &prefix, &from).await?;
             let first = coverage.at;
             let skipped = start.sent.unwrap_or(0);
             let position = |time: Time, sent| {
@@ -102,12 +87,13 @@ impl Watch {
             }
             let mut time = first;
             let mut count = 0;
-            for await change in changes {
-                let PastChange { at, address, document } = change?;
+            for await change in past {
+                let change = change?;
+                let at = change.at;
                 count = if at == time { count + 1 } else { 1 };
                 time = at;
                 if at != first || count > skipped {
-                    yield event(&address, document, Some(at), position(at, count));
+                    yield changes::past_event(change, position(at, count));
                 }
             }
         };
@@ -136,19 +122,5 @@ impl ReplayPosition {
 impl fmt::Display for ReplayPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.live, self.sent.map(|sent| sent.to_string()).unwrap_or_default(), self.time)
-    }
-}
-
-fn event(
-    address: &Address,
-    document: Option<ResolvedDocument>,
-    at: Option<Time>,
-    position: String,
-) -> SubscriptionEvent {
-    let collection = address.collection().to_owned();
-    let id = address.id();
-    match document.map(|resolved| wire::document(id, resolved)) {
-        Some(document) => SubscriptionEvent::Put(DocumentPut { collection, document, at, position }),
-        None => SubscriptionEvent::Delete(DocumentDeleted { collection, id: id.to_owned(), at, position }),
     }
 }
