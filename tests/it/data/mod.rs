@@ -1,5 +1,6 @@
 //! Reads, writes, searches and watches of documents.
 
+mod conditions;
 pub mod filtered;
 pub mod find;
 pub mod idempotency;
@@ -10,4 +11,5 @@ pub mod schema_changes;
 pub mod schemas;
 pub mod session;
 pub mod snapshots;
+mod splices;
 pub mod texts;
