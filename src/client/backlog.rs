@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use super::address::{Address, path};
 use super::closing::Losses;
-use super::nodes::Request;
+use super::nodes::{Request, closed};
 use super::{Answer, Body, Priority, SessionError, shared};
 
 /// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
@@ -275,10 +275,6 @@ impl Backlog {
             tracing::warn!(path = write.request.path, %error, "a queued write has failed, and nobody awaits it");
         }
     }
-}
-
-fn closed() -> SessionError {
-    SessionError::Unavailable("the session is closed".to_owned())
 }
 
 fn size(request: &Request) -> usize {

@@ -2,15 +2,14 @@
 
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use folkmoot_contract::{ClientString, ProblemKind};
+use folkmoot_contract::ClientString;
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, HeaderValue};
-use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
+use reqwest::{Method, RequestBuilder, Response};
 
-use super::error::{Error, Problem};
+use super::error::Error;
 use super::http::STREAM_SILENCE_MAX;
 use super::owners::Foreign;
 use super::pools::{PoolSettings, Pools};
@@ -27,8 +26,6 @@ pub(super) struct Connection {
     pools: Arc<Pools>,
     /// There is at least one endpoint.
     endpoints: Arc<[Endpoint]>,
-    /// The index of the endpoint that last accepted a connection.
-    pub(super) current: Arc<AtomicUsize>,
     /// It is marked as sensitive, so `Debug` does not show it.
     authorization: Option<HeaderValue>,
 }
@@ -45,7 +42,7 @@ impl Connection {
         let built = Pools::new(PoolSettings { socket, tls: trust::tls_config(trust)?, owners });
         let advice = if matches!(trust, Some(Trust::System)) { ". Use a client string, or --ca-file" } else { "" };
         let pools = Arc::new(built.map_err(|error| Error::Setup(chain(&error) + advice))?);
-        let connection = Self { pools, endpoints, current: Arc::default(), authorization: None };
+        let connection = Self { pools, endpoints, authorization: None };
         target.token.iter().try_fold(connection, |connection, token| connection.with_token(token))
     }
 
@@ -62,79 +59,28 @@ impl Connection {
         Ok(Self { authorization: Some(header), ..self })
     }
 
-    /// One connection for each address. They share their open sockets.
-    pub(super) fn for_each_node(&self) -> impl Iterator<Item = Self> {
-        let only = |at: &Endpoint| Self { endpoints: Arc::new([at.clone()]), current: Arc::default(), ..self.clone() };
-        self.endpoints.iter().map(only)
+    pub(super) fn api(&self, node: usize) -> &str {
+        &self.endpoints[node].api
     }
 
-    /// The address of the node that gets the next request.
-    pub(super) fn api(&self) -> &str {
-        &self.endpoints[self.current.load(Ordering::Relaxed)].api
-    }
-
-    pub(super) fn node_count(&self) -> usize {
-        self.endpoints.len()
-    }
-
-    /// Makes the next request begin with the following address.
-    pub(super) fn move_on(&self) {
-        let next = (self.current.load(Ordering::Relaxed) + 1) % self.endpoints.len();
-        self.current.store(next, Ordering::Relaxed);
-    }
-
-    /// False if all nodes are on this host. Compression would then only cost time.
-    pub(super) fn is_remote(&self) -> bool {
-        !self.endpoints.iter().all(Endpoint::is_local)
+    /// False if the node is on this host. Compression would then only cost time.
+    pub(super) fn is_remote(&self, node: usize) -> bool {
+        !self.endpoints[node].is_local()
     }
 
     /// Starts a request. `path` starts with a slash. Pass the request to [`Connection::send`].
-    pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
+    pub(super) fn request(&self, node: usize, method: Method, path: &str) -> RequestBuilder {
         let request =
-            self.pools.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
+            self.pools.request(method, format!("{}{path}", self.endpoints[node].url.as_str().trim_end_matches('/')));
         // Without this header, a node of version 0.5 creates documents that do not belong in their reserved collection.
         let request = request.header("folkmoot-strict", "1");
         self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
     }
 
-    /// Sends the request to the first node that accepts a connection. It goes to another node only after the answer
-    /// `not-ready`, which proves that nothing was changed.
-    pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
-        let request = request.build().map_err(|error| failure(self.api(), &error))?;
-        if let [only] = &*self.endpoints {
-            return self.execute(&only.api, request).await;
-        }
-        let path = request.url().path().strip_prefix(self.endpoints[0].prefix()).unwrap_or_default();
-        if ["/v1/leave", "/v1/voters/recover"].contains(&path) {
-            return Err(Error::Address("this request acts on one node: use a client with only its address".to_owned()));
-        }
-        let first = self.current.load(Ordering::Relaxed);
-        let mut failures = Vec::new();
-        for index in (first..self.endpoints.len()).chain(0..first) {
-            let endpoint = &self.endpoints[index];
-            match self.execute(&endpoint.api, addressed(&request, endpoint, path)?).await {
-                Err(error @ (Error::Unreachable { .. } | Error::Untrusted { .. })) => failures.push(error),
-                Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                    let problem = Problem::parse(503, &read_body(&endpoint.api, response).await?);
-                    if problem.kind() != Some(ProblemKind::NotReady) {
-                        self.current.store(index, Ordering::Relaxed);
-                        return Err(Error::Refused(problem));
-                    }
-                    failures.push(Error::Refused(problem));
-                }
-                sent => {
-                    // If this node hangs, it still accepts connections. So the next request starts with another node.
-                    let next = if sent.is_ok() { index } else { (index + 1) % self.endpoints.len() };
-                    self.current.store(next, Ordering::Relaxed);
-                    return sent;
-                }
-            }
-        }
-        Err(summary(failures))
-    }
-
     /// The timeout of the request ends with the head of its answer, because the body may be on a slow link.
-    async fn execute(&self, api: &str, mut request: Request) -> Result<Response, Error> {
+    pub(super) async fn send(&self, node: usize, request: RequestBuilder) -> Result<Response, Error> {
+        let api = self.api(node);
+        let mut request = request.build().map_err(|error| failure(api, &error))?;
         if self.authorization.is_none()
             && let Some(secret) = folkmoot_system::private::secret_of(api)
             && let Ok(mut header) = HeaderValue::try_from(format!("Bearer {secret}"))
@@ -185,17 +131,8 @@ fn too_large(api: &str, bytes_max: usize) -> Error {
     Error::TooLarge(format!("the answer of {api} is over {} MiB", bytes_max >> 20))
 }
 
-/// A copy of `request` for another node.
-fn addressed(request: &Request, endpoint: &Endpoint, path: &str) -> Result<Request, Error> {
-    let mut copy = request.try_clone().ok_or_else(|| Error::Setup("a streamed body needs one address".to_owned()))?;
-    *copy.url_mut() = endpoint.url.clone();
-    copy.url_mut().set_path(&format!("{}{path}", endpoint.prefix()));
-    copy.url_mut().set_query(request.url().query());
-    Ok(copy)
-}
-
 /// One error for all addresses. Prefers a node's refusal or a bad certificate, which say more than a failed connection.
-fn summary(failures: Vec<Error>) -> Error {
+pub(super) fn summary(failures: Vec<Error>) -> Error {
     let mut apis = Vec::new();
     let mut causes = Vec::new();
     for failure in failures {
@@ -242,8 +179,11 @@ fn chain(error: &(dyn std::error::Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
     use axum::Router;
     use axum::extract::Request;
+    use axum::http::StatusCode;
     use serde_json::json;
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;

@@ -1,16 +1,16 @@
 //! Sends requests about leases. It moves to the next node if a node hangs or reaches no quorum.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::WAIT_MS_MAX;
 use folkmoot_contract::base::session::SessionToken;
 use folkmoot_contract::boot_clock::boot_time;
 
-use super::nodes::{HANGS, Nodes, PROBE_TIMEOUT};
 use super::retry::{locked, merged};
-use super::{Client, Error, Session, SessionOptions};
+use super::rotation::{PROBE_TIMEOUT, Rotation, Verdict};
+use super::{Client, Error, Session};
 
 /// The time limit of one decision. A node waits 5 s for the voters, and then answers with an error.
 pub const DECISION_TIME: Duration = Duration::from_secs(6);
@@ -49,19 +49,12 @@ impl Deadline {
 /// The nodes of a client. Use it only for requests that are safe to repeat at another node.
 #[derive(Debug, Clone)]
 pub struct Failover {
-    nodes: Arc<Nodes>,
-    /// The number of moves to another node.
-    moves: Arc<AtomicU64>,
-    holder: Holder,
+    client: Client,
+    /// The session through which a holder reads and writes its documents, if it has one.
+    session: Option<Session>,
+    /// The rotation of a plain client. A grant moves it to the node that has the writes of the earlier holders.
+    pub(super) follower: Option<Arc<Rotation>>,
     turn: Option<Arc<Turn>>,
-}
-
-/// How a holder reads and writes its documents.
-#[derive(Debug, Clone)]
-enum Holder {
-    Session(Session),
-    /// Through a plain client, whose requests go to the node with this index.
-    Client(Arc<AtomicUsize>),
 }
 
 /// The time from a grant to its release.
@@ -81,7 +74,7 @@ impl Session {
     #[doc(hidden)]
     pub fn failover(&self) -> Failover {
         // A release goes to the node that has the session's writes.
-        Failover::new(self.nodes.clone(), Holder::Session(self.clone()))
+        Failover { client: self.nodes.client.clone(), session: Some(self.clone()), follower: None, turn: None }
     }
 }
 
@@ -90,63 +83,44 @@ impl Client {
     /// has the writes of the earlier holders. Only [`Session::failover`] also finds them after a later move.
     #[doc(hidden)]
     pub fn failover(&self) -> Failover {
-        let nodes = Nodes::new(self.for_each_node(), SessionOptions::default());
-        Failover::new(Arc::new(nodes), Holder::Client(self.connection.current.clone()))
+        Failover { client: self.with_own_rotation(), session: None, follower: Some(self.rotation.clone()), turn: None }
     }
 }
 
 impl Failover {
-    fn new(nodes: Arc<Nodes>, holder: Holder) -> Self {
-        Self { nodes, moves: Arc::default(), holder, turn: None }
-    }
-
-    fn session(&self) -> Option<&Session> {
-        if let Holder::Session(session) = &self.holder { Some(session) } else { None }
-    }
-
-    /// Call this with the `clock` of a new grant. Renew and release through the result, which passes your writes to
-    /// the next holder.
-    #[must_use]
-    pub fn with_grant(&self, clock: &str) -> Self {
-        self.with_grant_from(self.nodes.clients[self.nodes.current()].api(), clock)
-    }
-
-    /// Like [`Failover::with_grant`], if other requests may have moved on while this one waited. `api` is the
-    /// [address](Client::api) of the node that made the grant.
+    /// Call this with the `clock` of a new grant, and the [address](Client::api) of the node that made it. Renew and
+    /// release through the result, which passes your writes to the next holder.
     #[must_use]
     pub fn with_grant_from(&self, api: &str, clock: &str) -> Self {
-        let node = self.index_of(api);
-        match &self.holder {
-            Holder::Session(session) => locked(&session.nodes.session_clock).advance(None, Some(clock)),
-            Holder::Client(current) => current.store(node, Ordering::Relaxed),
+        let mut nodes = 0..self.client.rotation.len();
+        let node = nodes.find(|node| self.client.connection.api(*node) == api).unwrap_or_else(|| self.client.node());
+        if let Some(session) = &self.session {
+            locked(&session.nodes.session_clock).advance(None, Some(clock));
+        }
+        if let Some(follower) = &self.follower {
+            follower.choose(node);
         }
         Self { turn: Some(Arc::new(Turn { gaps: self.gaps(), node, warns: false.into() })), ..self.clone() }
     }
 
     /// Rises whenever a release may no longer cover all writes. Without a session, it covers those at its own node.
     fn gaps(&self) -> u64 {
-        let of_session = |session: &Session| locked(&session.nodes.session_clock).gaps;
-        self.session().map_or_else(|| self.moves.load(Ordering::Relaxed), of_session)
+        match &self.session {
+            Some(session) => locked(&session.nodes.session_clock).gaps,
+            None => self.client.rotation.moves(),
+        }
     }
 
     pub(super) fn warn_next_holder(&self, warns: bool) {
         self.turn.iter().for_each(|turn| turn.warns.store(warns, Ordering::Relaxed));
     }
 
-    /// The position of the node with this address, or else of the current node.
-    pub(super) fn index_of(&self, api: &str) -> usize {
-        let node = self.nodes.clients.iter().position(|client| client.api() == api);
-        node.unwrap_or_else(|| self.nodes.current())
-    }
-
     /// The clock that a holder sends to `node`.
     fn clock(&self, node: usize) -> Option<String> {
         let turn = self.turn.as_ref()?;
-        let clock = self.session().and_then(|session| session.nodes.clock());
-        let wrote_elsewhere = match &self.holder {
-            Holder::Session(_) => false,
-            Holder::Client(current) => node != turn.node || node != current.load(Ordering::Relaxed),
-        };
+        let clock = self.session.as_ref().and_then(|session| session.nodes.clock());
+        let has_moved = node != turn.node || self.follower.as_ref().is_some_and(|follower| follower.current() != node);
+        let wrote_elsewhere = self.session.is_none() && has_moved;
         match turn.warns.load(Ordering::Relaxed) || turn.gaps != self.gaps() || wrote_elsewhere {
             true => Some(merged(&clock.unwrap_or_default(), &SessionToken::INCOMPLETE.to_string())),
             false => clock,
@@ -155,27 +129,15 @@ impl Failover {
 
     /// True if a request can move to another node.
     pub fn has_several_nodes(&self) -> bool {
-        self.nodes.clients.len() > 1
+        self.client.rotation.len() > 1
     }
 
     /// Makes one attempt, which may take the time `limit`. After a temporary error, it moves to the next node.
-    pub async fn once<T, F>(&self, limit: Duration, ask: impl FnOnce(Client) -> F) -> Result<T, Error>
+    pub async fn once<T, F>(&self, limit: Duration, ask: impl Fn(Client) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let node = self.nodes.current();
-        let client = &self.nodes.clients[node];
-        let silent = |cause| Err(Error::NoAnswer { api: client.api().to_owned(), cause, is_write: true });
-        let answer = tokio::select! {
-            biased;
-            answer = ask(client.with_clock(self.clock(node))) => answer,
-            () = tokio::time::sleep(limit) => silent(format!("nothing came within {} ms", limit.as_millis())),
-            () = self.nodes.until_hung(node) => silent(HANGS.to_owned()),
-        };
-        if answer.as_ref().is_err_and(Error::is_temporary) {
-            self.moves.fetch_add(u64::from(self.nodes.leave(node) != node), Ordering::Relaxed);
-        }
-        answer
+        self.in_turn(1, |client| (limit, ask(client))).await
     }
 
     /// Tries each node once.
@@ -183,13 +145,7 @@ impl Failover {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        for _ in 1..self.nodes.clients.len() {
-            match self.once(limit, &ask).await {
-                Err(error) if error.is_temporary() => {}
-                answer => return answer,
-            }
-        }
-        self.once(limit, ask).await
+        self.in_turn(self.client.rotation.len(), |client| (limit, ask(client))).await
     }
 
     /// Like [`Failover::each`], for a request that a node answers without waiting, while the caller has a deadline.
@@ -205,17 +161,25 @@ impl Failover {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut untried = self.nodes.clients.len();
-        loop {
+        let ask = |client: Client| {
             let wait = deadline.left().min(Duration::from_millis(WAIT_MS_MAX));
-            let watched =
-                |client: Client| unless_frozen(client.clone(), deadline, ask(client, wait.as_millis() as u64));
-            untried -= 1;
-            match self.once(wait + DECISION_TIME, watched).await {
-                Err(error) if error.is_temporary() && untried > 0 => {}
-                answer => return answer,
-            }
-        }
+            (wait + DECISION_TIME, unless_frozen(client.clone(), deadline, ask(client, wait.as_millis() as u64)))
+        };
+        self.in_turn(self.client.rotation.len(), ask).await
+    }
+
+    /// `ask` returns the time limit of an attempt, and its answer. If all attempts fail, this returns the last error.
+    async fn in_turn<T, F>(&self, attempts: usize, ask: impl Fn(Client) -> (Duration, F)) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let attempt = |node| {
+            let (limit, answer) = ask(self.client.at(node).with_clock(self.clock(node)));
+            self.client.attempt(node, limit, answer)
+        };
+        let verdict = |error: &Error| if error.is_temporary() { Verdict::PassOn } else { Verdict::Stay };
+        let outcome = self.client.rotation.in_turn(attempts, attempt, verdict).await;
+        outcome.map_err(|mut failures| failures.remove(attempts - 1))?
     }
 
     /// Repeats [`Failover::each`] after temporary errors, until [`boot_time`] reaches `end`.

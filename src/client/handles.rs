@@ -24,10 +24,12 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::address::{Address, encode, path, query, segment};
-use super::leases::Leases;
+use super::nodes::Request;
 use super::retry::locked;
 use super::session::{parse, parse_page};
-use super::{Body, Change, Client, RequestOptions, Session, SessionError, SessionOptions, WriteOptions, updates};
+use super::{
+    Body, Change, Client, Failover, RequestOptions, Session, SessionError, SessionOptions, WriteOptions, updates,
+};
 
 /// The maximum number of documents in one page.
 const PAGE_LEN_MAX: usize = 1_000;
@@ -123,9 +125,12 @@ impl Remote {
         }
     }
 
-    fn leases(&self) -> Leases {
-        let follower = if let Self::Client(client) = self { Some(client.connection.current.clone()) } else { None };
-        Leases { nodes: self.session().failover(), follower }
+    fn leases(&self) -> Failover {
+        let mut leases = self.session().failover();
+        if let Self::Client(client) = self {
+            leases.follower = Some(client.rotation.clone());
+        }
+        leases
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, SessionError> {
@@ -166,8 +171,8 @@ impl Remote {
 
     /// The current name of each field that the schema has renamed. It is empty if the token may not read the schema.
     async fn renamed_fields(&self, collection: &str) -> Result<BTreeMap<String, String>, SessionError> {
-        let path = format!("/v1/schemas/{}", segment(collection)?);
-        let schema: CollectionSchema = match self.session().nodes.read_through_outage(path).await {
+        let read = Request::get(format!("/v1/schemas/{}", segment(collection)?));
+        let schema: CollectionSchema = match self.session().nodes.read_through_outage(read).await {
             Err(SessionError::Refused(problem)) if matches!(problem.status, 403 | 404) => return Ok(BTreeMap::new()),
             answer => parse(&answer?)?,
         };
@@ -206,8 +211,8 @@ impl Remote {
 impl Backend for Remote {
     fn name(&self) -> String {
         match self {
-            Self::Client(client) => client.for_each_node()[0].api().to_owned(),
-            Self::Session(session) => session.nodes.clients[0].api().to_owned(),
+            Self::Client(client) => client.connection.api(0).to_owned(),
+            Self::Session(session) => session.nodes.client.connection.api(0).to_owned(),
         }
     }
 

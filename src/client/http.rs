@@ -7,7 +7,6 @@ use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::json::to_json;
 use folkmoot_contract::{ClientString, IdempotencyKey, Op, ProblemKind, WAIT_MS_MAX, WARNING_HEADER};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
@@ -16,12 +15,14 @@ use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
-use super::connection::{Connection, failure, read_body, unless_silent};
+use super::connection::{Connection, failure, read_body, summary, unless_silent};
 use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
 use super::handles::DirectWrite;
 use super::lanes::Lanes;
+use super::nodes::Request;
 use super::retry::{SessionClock, locked};
+use super::rotation::{Rotation, Verdict};
 use super::session::Session;
 use super::target::Target;
 
@@ -41,6 +42,8 @@ pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 const BEHIND_ANSWERS_MIN: usize = 3;
 const OLDER_DATA: &str = "no reachable node has everything that was read before: continuing with older data";
 
+type Exchange<'a> = BoxFuture<'a, Result<Answer, Error>>;
+
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections. Their concurrent
 /// writes of documents also share requests, and each write still gets its own result.
 ///
@@ -49,6 +52,9 @@ const OLDER_DATA: &str = "no reachable node has everything that was read before:
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(super) connection: Connection,
+    pub(super) rotation: Arc<Rotation>,
+    /// If set, each request goes only to this node, and does not move the rotation.
+    pub(super) pinned: Option<usize>,
     /// Only clients with the same addresses and the same token may have the same lanes.
     pub(super) lanes: Arc<Lanes>,
     /// The session of [`Client::handle`], once it is used. The same clients share it as share the lanes.
@@ -193,9 +199,9 @@ impl Client {
         Self { seen: Some(Arc::default()), ..self.clone() }
     }
 
-    /// True if this client adds a key, an id or a clock to its requests.
-    pub(super) fn has_own_headers(&self) -> bool {
-        self.idempotency_key.is_some() || self.wait_id.is_some() || self.clock.is_some()
+    /// True if this client adds a key, an id or a clock to its requests, or sends them to a node of its own.
+    pub(super) fn has_own_terms(&self) -> bool {
+        self.pinned.is_some() || self.idempotency_key.is_some() || self.wait_id.is_some() || self.clock.is_some()
     }
 
     /// A client of the nodes of `target`. It connects at its first request.
@@ -211,6 +217,8 @@ impl Client {
         let rate_wait = Duration::ZERO;
         Ok(Self {
             connection,
+            rotation: Arc::new(Rotation::new(target.addresses.len())),
+            pinned: None,
             lanes: Arc::default(),
             handles: Arc::default(),
             idempotency_key: None,
@@ -223,17 +231,27 @@ impl Client {
         })
     }
 
-    /// One client for each address. Such a client sends each request once, and only to its node.
-    pub(super) fn for_each_node(&self) -> Vec<Self> {
-        let only = |connection| Self {
-            connection,
+    /// Returns a client that moves among the nodes without this one, for a caller that repeats requests itself.
+    pub(super) fn with_own_rotation(&self) -> Self {
+        Self {
+            rotation: Arc::new(Rotation::new(self.rotation.len())),
+            pinned: None,
             lanes: Arc::default(),
             handles: Arc::default(),
             idempotency_key: None,
             rate_wait: Duration::ZERO,
             ..self.clone()
-        };
-        self.connection.for_each_node().map(only).collect()
+        }
+    }
+
+    /// Returns a client that asks only this node.
+    pub(super) fn at(&self, node: usize) -> Self {
+        Self { pinned: Some(node), ..self.clone() }
+    }
+
+    /// The node that gets the next request.
+    pub(super) fn node(&self) -> usize {
+        self.pinned.unwrap_or_else(|| self.rotation.current())
     }
 
     /// The warning of the first node that answered without having the data of its cluster.
@@ -262,7 +280,7 @@ impl Client {
 
     /// The address of the node that gets the next request.
     pub fn api(&self) -> &str {
-        self.connection.api()
+        self.connection.api(self.node())
     }
 
     /// Sends a GET request. `path` starts with a slash, and is percent-encoded.
@@ -288,7 +306,7 @@ impl Client {
     }
 
     /// Boxed for the same reason as [`Client::exchange`].
-    fn ask<'a>(&'a self, method: Method, path: &'a str, request: Value) -> BoxFuture<'a, Result<Answer, Error>> {
+    fn ask<'a>(&'a self, method: Method, path: &'a str, request: Value) -> Exchange<'a> {
         Box::pin(async move {
             if method == Method::GET {
                 return self.get(&format!("{path}{}", query(&request))).await;
@@ -319,10 +337,14 @@ impl Client {
         body: Option<Body>,
         options: &RequestOptions,
     ) -> Result<Answer, Error> {
-        let reads = is_read(&method, path);
+        self.send_request(&Request { method, path: path.to_owned(), body, options: options.clone() }).await
+    }
+
+    pub(super) async fn send_request(&self, request: &Request) -> Result<Answer, Error> {
+        let reads = request.is_read();
         let outcome = match &self.seen {
-            Some(seen) if reads && options.clock.is_none() => self.read_in_order(seen, method, path, body, options),
-            _ => self.exchange(method, path, body, options, None),
+            Some(seen) if reads && request.options.clock.is_none() => self.read_in_order(seen, request),
+            _ => self.exchange(request, request.options.clock.as_deref(), None),
         };
         let direct = (!reads).then(|| DirectWrite::begin(&self.handles));
         let outcome = outcome.await;
@@ -338,26 +360,18 @@ impl Client {
     }
 
     /// Boxed for the same reason as [`Client::exchange`].
-    fn read_in_order<'a>(
-        &'a self,
-        seen: &'a Mutex<SessionClock>,
-        method: Method,
-        path: &'a str,
-        body: Option<Body>,
-        options: &'a RequestOptions,
-    ) -> BoxFuture<'a, Result<Answer, Error>> {
+    fn read_in_order<'a>(&'a self, seen: &'a Mutex<SessionClock>, request: &'a Request) -> Exchange<'a> {
         Box::pin(async move {
-            let mut attempts_left = BEHIND_ANSWERS_MIN.max(self.connection.node_count());
+            let mut attempts_left = BEHIND_ANSWERS_MIN.max(self.rotation.len());
             loop {
                 let clock = locked(seen).clock.clone();
-                let options = RequestOptions { clock, ..options.clone() };
-                let outcome = self.exchange(method.clone(), path, body.clone(), &options, None).await;
+                let outcome = self.exchange(request, clock.as_deref(), None).await;
                 let is_behind = outcome.as_ref().is_err_and(|error| error.kind() == Some(ProblemKind::Behind));
                 if !is_behind || attempts_left == 0 {
-                    locked(seen).on_outcome(options.clock.as_deref(), &outcome);
+                    locked(seen).on_outcome(clock.as_deref(), &outcome);
                     return outcome;
                 }
-                self.connection.move_on();
+                self.rotation.leave(self.node());
                 attempts_left -= 1;
                 if attempts_left == 0 {
                     (self.on_warning)(OLDER_DATA);
@@ -367,33 +381,34 @@ impl Client {
         })
     }
 
-    /// `number` is the ticket and the number of a session's write.
+    /// Sends `request` with this `clock` in place of its own. `number` is the ticket and the number of a session's
+    /// write.
     ///
     /// The future is boxed. Otherwise each caller would contain its state, and a copy of the code that drops it.
     pub(super) fn exchange<'a>(
         &'a self,
-        method: Method,
-        path: &'a str,
-        body: Option<Body>,
-        options: &'a RequestOptions,
+        request: &'a Request,
+        clock: Option<&'a str>,
         number: Option<&'a str>,
-    ) -> BoxFuture<'a, Result<Answer, Error>> {
-        self.send_and_read(method, path, body, options, number).boxed()
+    ) -> Exchange<'a> {
+        Box::pin(async move {
+            let (node, response) = self.open(&request.path, |node| self.start(node, request, clock, number)).await?;
+            let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
+            let clock = header("folkmoot-clock");
+            let etag = header("etag");
+            let replayed = header("idempotent-replayed").is_some();
+            let warning = header(WARNING_HEADER);
+            Ok(Answer { clock, etag, replayed, warning, body: read_body(self.connection.api(node), response).await? })
+        })
     }
 
-    async fn send_and_read(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<Body>,
-        options: &RequestOptions,
-        number: Option<&str>,
-    ) -> Result<Answer, Error> {
-        let mut request = self.request(method, path)?.timeout(ANSWER_TIMEOUT);
-        if self.connection.is_remote() {
+    fn start(&self, node: usize, request: &Request, clock: Option<&str>, number: Option<&str>) -> RequestBuilder {
+        let Request { method, path, body, options } = request;
+        let mut request = self.connection.request(node, method.clone(), path).timeout(ANSWER_TIMEOUT);
+        if self.connection.is_remote(node) {
             request = request.header("accept-encoding", "gzip");
         }
-        if let Some(clock) = options.clock.as_ref().or(self.clock.as_ref()) {
+        if let Some(clock) = clock.or(self.clock.as_deref()) {
             request = request.header("folkmoot-clock", clock);
         }
         if let Some(number) = number {
@@ -413,28 +428,10 @@ impl Client {
         }
         if let Some(Body { media, text, wait }) = body {
             let upload = Duration::from_secs((text.len() / UPLOAD_BYTES_PER_S) as u64).min(UPLOAD_TIME_MAX);
-            request = request.header("content-type", media).body(text).timeout(upload + ANSWER_TIMEOUT + wait);
+            request =
+                request.header("content-type", *media).body(text.clone()).timeout(upload + ANSWER_TIMEOUT + *wait);
         }
-        let response = self.accepted(self.within_rate(request).await?).await?;
-        let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
-        let clock = header("folkmoot-clock");
-        let etag = header("etag");
-        let replayed = header("idempotent-replayed").is_some();
-        let warning = header(WARNING_HEADER);
-        Ok(Answer { clock, etag, replayed, warning, body: read_body(self.api(), response).await? })
-    }
-
-    /// Sends a request, and repeats it as [`Client::with_rate_wait`] allows.
-    async fn within_rate(&self, request: RequestBuilder) -> Result<Response, Error> {
-        let mut left = self.rate_wait;
-        while let Some(copy) = (!left.is_zero()).then(|| request.try_clone()).flatten() {
-            let response = self.connection.send(copy).await?;
-            let Some(wait) = rate_wait(&response).filter(|wait| *wait <= left) else { return Ok(response) };
-            drop(response);
-            tokio::time::sleep(wait).await;
-            left -= wait;
-        }
-        self.connection.send(request).await
+        request
     }
 
     /// Reads an answer of any size. There is no total timeout, but it fails if the node is silent for too long.
@@ -443,25 +440,24 @@ impl Client {
         path: &str,
         mut write: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let request = self.request(Method::GET, path)?.timeout(STREAM_SILENCE_MAX);
-        let mut response = self.accepted(self.within_rate(request).await?).await?;
-        let api = self.api();
+        let start = |node| self.connection.request(node, Method::GET, path).timeout(STREAM_SILENCE_MAX);
+        let (node, mut response) = self.open(path, start).await?;
+        let api = self.connection.api(node);
         while let Some(chunk) = unless_silent(api, STREAM_SILENCE_MAX, response.chunk()).await? {
             write(&chunk)?;
         }
         Ok(())
     }
 
-    /// Opens a WebSocket.
-    pub(super) async fn upgrade(&self, path: &str) -> Result<reqwest::Upgraded, Error> {
-        let request = self.request(Method::GET, path)?.header("connection", "upgrade").header("upgrade", "websocket");
-        let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key());
-        let mut response = self.within_rate(request).await?;
-        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            response = self.accepted(response).await?;
-        }
-        self.note_warning(&response);
-        response.upgrade().await.map_err(|error| failure(self.api(), &error))
+    /// Opens a WebSocket, and also returns its node.
+    pub(super) async fn upgrade(&self, path: &str) -> Result<(usize, reqwest::Upgraded), Error> {
+        let start = |node| {
+            let request = self.connection.request(node, Method::GET, path);
+            let request = request.header("connection", "upgrade").header("upgrade", "websocket");
+            request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key())
+        };
+        let (node, response) = self.open(path, start).await?;
+        Ok((node, response.upgrade().await.map_err(|error| failure(self.connection.api(node), &error))?))
     }
 
     /// The error for an answer that does not have the expected form.
@@ -476,28 +472,62 @@ impl Client {
         serde_json::from_slice(bytes).map_err(|error| self.malformed(error))
     }
 
-    /// Starts a request. A name with a `.` or `..` segment is refused: the request would go to another resource.
-    fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, Error> {
+    /// Sends the request that `start` makes for a node. Returns the node that accepts it, and the head of its answer.
+    async fn open(&self, path: &str, start: impl Fn(usize) -> RequestBuilder) -> Result<(usize, Response), Error> {
+        self.check_path(path)?;
+        let ask = |node| self.open_at(node, start(node));
+        let mut rate_wait_left = self.rate_wait;
+        loop {
+            let outcome = match self.pinned {
+                Some(node) => Ok(ask(node).await),
+                None => self.rotation.in_turn(self.rotation.len(), &ask, verdict).await,
+            };
+            let (node, response) = outcome.map_err(summary)??;
+            let Some(wait) = rate_wait(&response).filter(|wait| *wait <= rate_wait_left) else {
+                return Ok((node, self.accepted(node, response).await?));
+            };
+            drop(response);
+            tokio::time::sleep(wait).await;
+            rate_wait_left -= wait;
+        }
+    }
+
+    async fn open_at(&self, node: usize, request: RequestBuilder) -> Result<(usize, Response), Error> {
+        let response = self.connection.send(node, request).await?;
+        // Only the body tells whether the node is not ready.
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            return Ok((node, self.accepted(node, response).await?));
+        }
+        Ok((node, response))
+    }
+
+    /// Refuses a request that could reach another resource or node than the caller means.
+    fn check_path(&self, path: &str) -> Result<(), Error> {
         let names = path.split_once('?').map_or(path, |(names, _)| names);
         if has_dot_segment(names) {
             return Err(Error::Name(
                 "a name cannot have `.` or `..` between slashes, because HTTP removes them; choose another name",
             ));
         }
-        Ok(self.connection.request(method, path))
+        if self.pinned.is_none() && self.rotation.len() > 1 && ["/v1/leave", "/v1/voters/recover"].contains(&names) {
+            return Err(Error::Address("this request acts on one node: use a client with only its address".to_owned()));
+        }
+        Ok(())
     }
 
-    async fn accepted(&self, response: Response) -> Result<Response, Error> {
+    async fn accepted(&self, node: usize, response: Response) -> Result<Response, Error> {
+        let status = response.status();
+        let is_accepted = status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS;
         // Other refusals do not depend on the data.
-        if response.status().is_success() || response.status() == StatusCode::NOT_FOUND {
+        if is_accepted || status == StatusCode::NOT_FOUND {
             self.note_warning(&response);
         }
-        if response.status().is_success() {
+        if is_accepted {
             return Ok(response);
         }
-        let status = response.status().as_u16();
         let clock = response.headers().get("folkmoot-clock").and_then(|clock| clock.to_str().ok()).map(Box::from);
-        Err(Error::Refused(Problem { clock, ..Problem::parse(status, &read_body(self.api(), response).await?) }))
+        let body = read_body(self.connection.api(node), response).await?;
+        Err(Error::Refused(Problem { clock, ..Problem::parse(status.as_u16(), &body) }))
     }
 
     fn note_warning(&self, response: &Response) {
@@ -509,15 +539,21 @@ impl Client {
     }
 }
 
+/// A plain request is sent once. So it goes on only if it has not reached a node that could apply it.
+fn verdict(error: &Error) -> Verdict {
+    match error {
+        Error::Unreachable { .. } | Error::Untrusted { .. } => Verdict::PassOn,
+        Error::Refused(problem) if problem.kind() == Some(ProblemKind::NotReady) => Verdict::PassOn,
+        Error::Refused(_) => Verdict::Stay,
+        // A node that hangs still accepts connections.
+        _ => Verdict::Leave,
+    }
+}
+
 /// The waiting time that a 429 answer asks for. It is at least a second, so that the number of repeats has a limit.
 fn rate_wait(response: &Response) -> Option<Duration> {
     let header = response.headers().get("retry-after").filter(|_| response.status().as_u16() == 429)?;
     Some(Duration::from_secs(header.to_str().ok()?.parse::<u64>().ok()?.max(1)))
-}
-
-/// True if a request changes nothing, so that it is safe to repeat.
-pub(super) fn is_read(method: &Method, path: &str) -> bool {
-    method == Method::GET || path.starts_with("/v1/nearest/") || path == "/v1/results"
 }
 
 #[cfg(test)]
@@ -567,9 +603,9 @@ pub(super) mod tests {
     async fn a_name_with_dots_reaches_no_other_resource() {
         let client = Client::new("127.0.0.1:1").unwrap();
         for path in ["/v1/vms/..", "/v1/locks/../leave", "/v1/docs/a/./b"] {
-            assert!(matches!(client.request(Method::GET, path), Err(Error::Name(_))), "{path}");
+            assert!(matches!(client.check_path(path), Err(Error::Name(_))), "{path}");
         }
-        assert!(client.request(Method::GET, "/v1/docs?prefix=a/../b").is_ok());
+        assert!(client.check_path("/v1/docs?prefix=a/../b").is_ok());
         assert!(matches!(client.locks().get("").await, Err(Error::Name(_))), "it would list all locks");
         let echo =
             |path: axum::extract::Path<String>| async move { json!({ "name": path.0, "released": true }).to_string() };

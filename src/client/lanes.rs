@@ -71,7 +71,7 @@ pub(super) async fn write(client: &Client, request: Request) -> Result<Receipt, 
             return result;
         }
     }
-    let answer = client.send(request.method.clone(), &request.path, request.body.clone(), &request.options).await?;
+    let answer = client.send_request(&request).await?;
     Ok(Receipt { replayed: answer.replayed, ..client.parse(&answer)? })
 }
 
@@ -80,7 +80,7 @@ fn enter(client: &Client, request: &Request) -> Option<Arc<Lane>> {
     let runtime = Handle::try_current().ok()?.id();
     let terms = Terms::of(request)?;
     let mut state = locked(&client.lanes.0);
-    if client.has_own_headers() || state.refused_at.is_some_and(|at| at.elapsed() < PAUSE) {
+    if client.has_own_terms() || state.refused_at.is_some_and(|at| at.elapsed() < PAUSE) {
         return None;
     }
     state.lanes.retain(|lane| lane.strong_count() > 0);
@@ -141,7 +141,7 @@ impl Drop for Queue {
 }
 
 async fn send(client: Client, request: Arc<Request>, part: Vec<Waiting>) {
-    let sent = client.send(request.method.clone(), &request.path, request.body.clone(), &request.options).await;
+    let sent = client.send_request(&request).await;
     let outcomes = match sent.and_then(|answer| shared::results_of(&client, &answer)) {
         Ok(outcomes) => outcomes,
         // Nothing was written. Each write gets its own error when it travels alone, or passes a proxy that refused it.

@@ -1,7 +1,6 @@
 //! The requests behind the guards of locks and tasks. Each goes to any node that reaches a quorum.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use folkmoot_contract::base::keeper::{NotRenewed, Renewer};
@@ -20,14 +19,7 @@ use serde_json::{Value, json};
 use super::address::segment;
 use super::{Client, DECISION_TIME, Deadline, Error, Failover, Holding, Leased};
 
-/// Asks for locks and tasks on behalf of a session.
-pub(super) struct Leases {
-    pub nodes: Failover,
-    /// The current node of a plain client. A grant moves it to the node that has the writes of the earlier holders.
-    pub follower: Option<Arc<AtomicUsize>>,
-}
-
-impl Leases {
+impl Failover {
     pub(super) async fn acquire(&self, name: &str, options: &LockOptions, caller: Caller) -> Result<Grant, Error> {
         let path = &format!("/v1/locks/{}", segment(name)?);
         let caller = &caller;
@@ -49,10 +41,10 @@ impl Leases {
                     Ok((grant, client.api().to_owned()))
                 }
             };
-            match self.nodes.waiting(end, ask).await {
+            match self.waiting(end, ask).await {
                 Ok((grant, api)) => {
                     let lease = RemoteLease {
-                        nodes: self.with_grant(&api, &grant.clock),
+                        nodes: self.with_grant_from(&api, &grant.clock),
                         kind: Leased::Lock,
                         name: name.to_owned(),
                         token: grant.token,
@@ -66,7 +58,7 @@ impl Leases {
                     if !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(lock = name, %error, "cannot get the lock now, and waits");
                     }
-                    _ = tokio::time::timeout(end.left(), self.nodes.pause()).await;
+                    _ = tokio::time::timeout(end.left(), self.pause()).await;
                 }
                 Err(error) if error.kind() == Some(ProblemKind::Held) => {}
                 Err(error) => return Err(error),
@@ -93,12 +85,12 @@ impl Leases {
             let claimed = client.queues().claim_unless(queue, request, caller.clone().left()).await?;
             Ok((claimed, client.api().to_owned()))
         };
-        let (claim, api) = match self.nodes.each(wait + DECISION_TIME, ask).await? {
+        let (claim, api) = match self.each(wait + DECISION_TIME, ask).await? {
             (QueueClaim::Claimed(claim), api) => (*claim, api),
             (QueueClaim::Nothing { drained, .. }, _) => return Ok(drained.map_or(NextTask::Nothing, NextTask::Drained)),
         };
         let lease = RemoteLease {
-            nodes: self.with_grant(&api, &claim.clock),
+            nodes: self.with_grant_from(&api, &claim.clock),
             kind: Leased::Task,
             name: claim.task.id.clone(),
             token: claim.token,
@@ -111,13 +103,6 @@ impl Leases {
             Err(error) if matches!(error.status(), Some(404 | 409 | 423)) => NextTask::Nothing,
             Err(error) => return Err(error),
         })
-    }
-
-    fn with_grant(&self, api: &str, clock: &str) -> Failover {
-        if let Some(follower) = &self.follower {
-            follower.store(self.nodes.index_of(api), Ordering::Relaxed);
-        }
-        self.nodes.with_grant_from(api, clock)
     }
 }
 

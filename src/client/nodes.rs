@@ -1,24 +1,16 @@
-//! Sends the requests of a session to its nodes, and moves to the next node after a failure.
+//! Sends the requests of a session to its nodes, with the clock of all that it has read or written.
 
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use folkmoot_handles::background::InFlight;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
 use tokio::sync::watch;
+use tokio::time::sleep;
 
-use super::http::is_read;
 use super::retry::{Retry, SessionClock, locked};
+use super::rotation::Verdict;
 use super::{Answer, Body, Client, Error, ProblemKind, RequestOptions, SessionError, SessionOptions};
-
-/// After this time without an answer, the session checks that the node still runs.
-pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// The time limit of that check. Even a busy node answers it at once.
-pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-pub(super) const HANGS: &str = "it hangs, and another node runs";
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -33,6 +25,11 @@ impl Request {
         Self { method: Method::GET, path, body: None, options: RequestOptions::default() }
     }
 
+    /// True if the request changes nothing, so that it is safe to repeat.
+    pub(super) fn is_read(&self) -> bool {
+        self.method == Method::GET || self.path.starts_with("/v1/nearest/") || self.path == "/v1/results"
+    }
+
     /// True for a write of quorum fields. The voters do not recognise its repeat.
     pub(super) fn is_decision(&self) -> bool {
         self.path.split(['?', '&']).any(|parameter| parameter == "durability=quorum")
@@ -41,36 +38,21 @@ impl Request {
 
 #[derive(Debug)]
 pub(super) struct Nodes {
-    /// One client for each node. There is at least one.
-    pub clients: Vec<Client>,
+    /// Its rotation belongs to the session.
+    pub client: Client,
     pub options: SessionOptions,
     /// The clock of all that the session has read or written.
-    pub session_clock: Mutex<SessionClock>,
+    pub session_clock: Arc<Mutex<SessionClock>>,
     pub is_closed: watch::Sender<bool>,
     /// The releases and withdrawals that dropped guards and futures have left.
     pub cleanups: InFlight,
-    current: AtomicUsize,
-    /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
-    checks: Vec<tokio::sync::Mutex<Option<(Instant, bool)>>>,
 }
 
 impl Nodes {
-    pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
+    pub(super) fn new(client: &Client, options: SessionOptions) -> Self {
+        let client = client.with_own_rotation();
         let is_closed = watch::Sender::new(false);
-        let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
-        Self {
-            clients,
-            options,
-            checks,
-            session_clock: Mutex::default(),
-            is_closed,
-            cleanups: InFlight::default(),
-            current: AtomicUsize::new(0),
-        }
-    }
-
-    pub(super) fn current(&self) -> usize {
-        self.current.load(Ordering::Relaxed)
+        Self { client, options, session_clock: Arc::default(), is_closed, cleanups: InFlight::default() }
     }
 
     pub(super) fn clock(&self) -> Option<String> {
@@ -78,22 +60,14 @@ impl Nodes {
     }
 
     pub(super) fn retry(&self) -> Retry {
-        Retry::new(self.options, self.clients.len())
+        Retry::new(self.options, self.client.rotation.len())
     }
 
     pub(super) async fn closed(&self) {
         let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
-    /// Returns the node after `node`. New requests start there too.
-    pub(super) fn leave(&self, node: usize) -> usize {
-        let following = (node + 1) % self.clients.len();
-        let _ = self.current.compare_exchange(node, following, Ordering::Relaxed, Ordering::Relaxed);
-        following
-    }
-
-    /// One attempt at one node, whose answer advances the session's clock. It ends early if this node hangs while
-    /// another node answers.
+    /// One attempt at one node, whose answer advances the session's clock.
     pub(super) async fn send(
         &self,
         node: usize,
@@ -101,110 +75,88 @@ impl Nodes {
         clock: Option<String>,
         number: Option<&str>,
     ) -> Result<Answer, Error> {
-        let client = &self.clients[node];
-        let options = RequestOptions { clock, ..request.options.clone() };
-        let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &options, number);
-        let cause = tokio::select! {
-            biased;
-            outcome = sent => {
-                locked(&self.session_clock).on_outcome(options.clock.as_deref(), &outcome);
-                return outcome;
-            }
-            () = tokio::time::sleep(self.options.timeout) => "nothing came in time",
-            () = self.until_hung(node) => HANGS,
-        };
-        Err(Error::NoAnswer { api: client.api().to_owned(), cause: cause.to_owned(), is_write: true })
+        let client = self.client.at(node);
+        let sent = client.exchange(request, clock.as_deref(), number);
+        let outcome = client.attempt(node, self.options.timeout, sent).await;
+        locked(&self.session_clock).on_outcome(clock.as_deref(), &outcome);
+        outcome
     }
 
     /// Tries each node, and goes on only while one is behind the session. Only a read is repeated after a node may have
     /// received it.
     pub(super) async fn ask(&self, request: &Request) -> Result<Answer, SessionError> {
-        let mut node = self.current();
-        let mut failures = Vec::new();
+        let rotation = &self.client.rotation;
+        let ask = |node| self.ask_at(node, request);
         let mut retry = self.retry();
         let start = Instant::now();
         loop {
-            if *self.is_closed.borrow() {
-                return Err(SessionError::Unavailable("the session is closed".to_owned()));
-            }
-            let error = match self.send(node, request, self.clock(), None).await.map_err(SessionError::from) {
-                Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
-                    SessionError::Unavailable(cause)
-                }
-                Err(error) if error.is_temporary() => error,
-                result => return result,
+            let mut failures = match rotation.in_turn(rotation.len(), ask, verdict).await {
+                Ok(outcome) => return outcome,
+                Err(failures) => failures,
             };
-            node = self.leave(node);
-            if matches!(error, SessionError::OutcomeUnknown(_)) {
-                return Err(error);
-            }
-            failures.push(error);
             // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
-            let has_extra = !matches!(failures[0], SessionError::Refused(_)) && start.elapsed() < self.options.timeout;
-            if failures.len() < self.clients.len() + usize::from(has_extra) {
-                continue;
+            if !matches!(failures[0], SessionError::Refused(_)) && start.elapsed() < self.options.timeout {
+                match rotation.in_turn(1, ask, verdict).await {
+                    Ok(outcome) => return outcome,
+                    Err(extra) => failures.extend(extra),
+                }
             }
-            if !retry.wait_for_catch_up(&failures, &self.session_clock).await? {
-                let no_quorum = failures.iter().position(|error| error.kind() == Some(ProblemKind::NoQuorum));
-                let telling = no_quorum
-                    .or_else(|| failures.iter().position(SessionError::is_lasting))
-                    .unwrap_or(failures.len() - 1);
-                return Err(failures.swap_remove(telling));
+            if *self.is_closed.borrow() {
+                return Err(closed());
             }
-            failures.clear();
+            let Some(pause) = retry.pause_to_catch_up(&failures, &self.session_clock)? else {
+                return Err(most_telling(failures));
+            };
+            sleep(pause).await;
         }
     }
 
-    /// Like [`Nodes::ask`], but waits through an outage as a queued write does. It is for the reads of an update.
-    pub(super) async fn read_through_outage(&self, path: String) -> Result<Answer, SessionError> {
-        let request = Request::get(path);
+    async fn ask_at(&self, node: usize, request: &Request) -> Result<Answer, SessionError> {
+        if *self.is_closed.borrow() {
+            return Err(closed());
+        }
+        match self.send(node, request, self.clock(), None).await.map_err(SessionError::from) {
+            Err(SessionError::OutcomeUnknown(cause)) if request.is_read() => Err(SessionError::Unavailable(cause)),
+            outcome => outcome,
+        }
+    }
+
+    /// Like [`Nodes::ask`], but waits through an outage as a queued write does.
+    pub(super) async fn read_through_outage(&self, request: Request) -> Result<Answer, SessionError> {
         let mut retry = self.retry();
         loop {
             match self.ask(&request).await {
                 Err(error) if error.is_temporary() && !error.is_lasting() && !*self.is_closed.borrow() => {
-                    retry.pause(&error).await;
+                    sleep(retry.pause(&error)).await;
                 }
                 outcome => return outcome,
             }
         }
     }
+}
 
-    /// True if a node other than `besides` answers. Otherwise this host may be offline.
-    pub(super) async fn any_answers(&self, besides: Option<usize>) -> bool {
-        let others = (0..self.clients.len()).filter(|node| Some(*node) != besides);
-        let probes: FuturesUnordered<_> = others.map(|node| self.answers(node)).collect();
-        probes.any(std::future::ready).await
+fn verdict(error: &SessionError) -> Verdict {
+    match error {
+        SessionError::OutcomeUnknown(_) => Verdict::Leave,
+        _ if error.is_temporary() => Verdict::PassOn,
+        _ => Verdict::Stay,
     }
+}
 
-    async fn answers(&self, node: usize) -> bool {
-        let probe = tokio::time::timeout(PROBE_TIMEOUT, self.clients[node].get("/healthz")).await;
-        probe.is_ok_and(|answer| answer.err().is_none_or(|error| error.status().is_some_and(|status| status < 500)))
-    }
+fn most_telling(mut failures: Vec<SessionError>) -> SessionError {
+    let no_quorum = failures.iter().position(|error| error.kind() == Some(ProblemKind::NoQuorum));
+    let lasting = failures.iter().position(SessionError::is_lasting);
+    failures.swap_remove(no_quorum.or(lasting).unwrap_or(failures.len() - 1))
+}
 
-    /// Returns once `node` hangs while another node answers.
-    pub(super) async fn until_hung(&self, node: usize) {
-        if self.clients.len() == 1 {
-            return std::future::pending().await;
-        }
-        loop {
-            tokio::time::sleep(SILENCE_MAX).await;
-            let mut check = self.checks[node].lock().await;
-            if check.is_none_or(|(at, _)| at.elapsed() >= SILENCE_MAX) {
-                // Boxed, or each waiting request would have room for these checks.
-                let hangs = Box::pin(async { !self.answers(node).await && self.any_answers(Some(node)).await }).await;
-                *check = Some((Instant::now(), hangs));
-            }
-            if check.is_some_and(|(_, hangs)| hangs) {
-                return;
-            }
-        }
-    }
+pub(super) fn closed() -> SessionError {
+    SessionError::Unavailable("the session is closed".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+    use std::time::Duration;
 
     use axum::Router;
     use axum::http::{HeaderMap, StatusCode};
@@ -212,9 +164,14 @@ mod tests {
     use futures_util::future::join_all;
 
     use super::*;
-    use crate::Priority;
     use crate::http::tests::serve;
     use crate::writes::Writes;
+    use crate::{Priority, Target};
+
+    fn client_of(nodes: &[Client]) -> Client {
+        let addresses = nodes.iter().map(|node| node.api().to_owned()).collect();
+        Client::of(&Target { addresses, ..Target::default() }).unwrap()
+    }
 
     /// A node that answers with its number. Only node 2 has the data of the clock.
     async fn node(number: usize, is_lost: Arc<AtomicBool>) -> Client {
@@ -252,7 +209,7 @@ mod tests {
                 (StatusCode::from_u16(status).unwrap(), problem)
             };
             let routes = Router::new().route("/x", any(refuse)).route("/v1/ticket", any(async || r#"{"ticket":"t"}"#));
-            let nodes = Nodes::new(vec![serve(routes).await; 2], SessionOptions::default());
+            let nodes = Nodes::new(&client_of(&vec![serve(routes).await; 2]), SessionOptions::default());
             let request = Request { method: Method::PUT, ..Request::get("/x".to_owned()) };
             let write = Writes::start(Arc::new(nodes)).add::<()>(request, Priority::Normal).unwrap();
             let error = tokio::time::timeout(Duration::from_secs(30), write).await.expect(code).unwrap_err();
@@ -267,7 +224,7 @@ mod tests {
         let options = SessionOptions { failover_wait: Duration::ZERO, stale_reads: true, ..SessionOptions::default() };
         for (is_write, lost) in [(false, false), (false, true), (true, false), (true, true)] {
             is_lost.store(lost, Ordering::Relaxed);
-            let nodes = Arc::new(Nodes::new(clients.clone(), options));
+            let nodes = Arc::new(Nodes::new(&client_of(&clients), options));
             let request = Request::get("/x".to_owned());
             locked(&nodes.session_clock).advance(None, Some("new"));
             let number: usize = match is_write {

@@ -15,7 +15,7 @@ use reqwest::Method;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use super::nodes::{Nodes, Request};
+use super::nodes::{Nodes, Request, closed};
 use super::runtimes::spawn_in_background;
 use super::session::parse;
 use super::{Body, SessionError, boot_time};
@@ -45,7 +45,7 @@ impl Results {
     pub(super) async fn wait_for(&self, id: &str) -> Result<Task, SessionError> {
         let (waiter, outcome) = oneshot::channel();
         let _ = self.0.send((id.to_owned(), waiter)).await;
-        outcome.await.unwrap_or_else(|_| Err(SessionError::Unavailable("the session is closed".to_owned())))
+        outcome.await.unwrap_or_else(|_| Err(closed()))
     }
 }
 
@@ -96,13 +96,7 @@ async fn round(nodes: &Nodes, ids: &[String], is_long: bool) -> Vec<Result<Finis
 async fn ask(nodes: &Nodes, awaited: AwaitedTasks) -> Result<FinishedTasks, SessionError> {
     let body = Some(Body::json(json!(awaited)));
     let request = Request { method: Method::POST, body, ..Request::get("/v1/results".to_owned()) };
-    let mut retry = nodes.retry();
-    loop {
-        match nodes.ask(&request).await {
-            Ok(answer) => return parse(&answer),
-            Err(error) => retry.after(error, &nodes.session_clock).await?,
-        }
-    }
+    parse(&nodes.read_through_outage(request).await?)
 }
 
 fn settle(waiters: &mut Waiters, reports: &mut StallReports, answer: Result<FinishedTasks, SessionError>) {

@@ -45,18 +45,18 @@ impl Retry {
         Self { options, nodes, pause, round: Vec::new(), warned: None, behind_since: None }
     }
 
-    /// Waits until the next attempt is due. Returns the error if waiting cannot help.
-    pub(super) async fn after(
+    /// Returns the pause before the next attempt, or the error if waiting cannot help.
+    pub(super) fn after(
         &mut self,
         error: SessionError,
         session_clock: &Mutex<SessionClock>,
-    ) -> Result<(), SessionError> {
+    ) -> Result<Duration, SessionError> {
         if !error.is_temporary() {
             return Err(error);
         }
         if self.round.len() + 1 < self.nodes {
             self.round.push(error);
-            return Ok(());
+            return Ok(Duration::ZERO);
         }
         let mut round = std::mem::take(&mut self.round);
         // All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
@@ -67,26 +67,22 @@ impl Retry {
             return Err(error);
         }
         round.push(error.clone());
-        if !self.wait_for_catch_up(&round, session_clock).await? {
-            self.pause(&error).await;
-        }
-        Ok(())
+        Ok(self.pause_to_catch_up(&round, session_clock)?.unwrap_or_else(|| self.pause(&error)))
     }
 
-    /// Call this after each node has failed. If one of them is behind the session, it returns true when the next round
-    /// is due, or fails once the nodes have been behind for `failover_wait`.
-    pub(super) async fn wait_for_catch_up(
+    /// Call this after each node has failed. If one of them is behind the session, it returns the pause before the next
+    /// round, or fails once the nodes have been behind for `failover_wait`.
+    pub(super) fn pause_to_catch_up(
         &mut self,
         round: &[SessionError],
         session_clock: &Mutex<SessionClock>,
-    ) -> Result<bool, SessionError> {
+    ) -> Result<Option<Duration>, SessionError> {
         let Some(error) = round.iter().find(|error| error.as_behind().is_some()) else {
             self.behind_since = None;
-            return Ok(false);
+            return Ok(None);
         };
         if self.behind_since.get_or_insert_with(Instant::now).elapsed() < self.options.failover_wait {
-            self.pause(error).await;
-            return Ok(true);
+            return Ok(Some(self.pause(error)));
         }
         if let Some(surviving) = round.iter().filter_map(SessionError::as_behind).find_map(surviving_clock) {
             tracing::warn!("a node has lost writes that this session has read or written: continuing without them");
@@ -98,7 +94,7 @@ impl Retry {
             return Err(SessionError::Behind(error.to_string()));
         }
         *self = Self::new(self.options, self.nodes);
-        Ok(true)
+        Ok(Some(Duration::ZERO))
     }
 
     /// Call this when a node has accepted the clock, if the operation goes on.
@@ -107,7 +103,8 @@ impl Retry {
         self.round.clear();
     }
 
-    pub(super) async fn pause(&mut self, error: &SessionError) {
+    #[must_use]
+    pub(super) fn pause(&mut self, error: &SessionError) -> Duration {
         // The jitter keeps clients from returning to a restarted node all at once.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
         let Backoff { factor, max, .. } = self.options.backoff;
@@ -117,7 +114,7 @@ impl Retry {
             self.warned = Some(Instant::now());
             tracing::warn!(%error, "trying again");
         }
-        tokio::time::sleep(pause).await;
+        pause
     }
 }
 

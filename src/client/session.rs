@@ -70,7 +70,7 @@ pub struct Session {
 impl Client {
     /// Starts a session with the nodes of this client.
     pub fn session(&self, options: SessionOptions) -> Session {
-        let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
+        let nodes = Arc::new(Nodes::new(self, options));
         let writes = Writes::start(nodes.clone());
         Session {
             _flush: Arc::new(FlushOnDrop(writes.clone())),

@@ -1,4 +1,4 @@
-//! A WebSocket with one subscription. Watches and the subscriptions of a session both use it.
+//! A WebSocket with one subscription. A [reader](super::reader) replaces it when it breaks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,8 @@ type Sink = Arc<Mutex<SplitSink<Connection, Message>>>;
 
 #[derive(Debug)]
 pub(super) struct Socket {
-    client: Client,
+    /// It is pinned to the node of the socket.
+    pub client: Client,
     stream: SplitStream<Connection>,
     sink: Sink,
     /// Ends with the socket.
@@ -48,12 +49,12 @@ impl Socket {
         handshake_max: Duration,
         silence_max: Duration,
     ) -> Result<Self, Error> {
-        let upgraded =
+        let (node, upgraded) =
             timeout(handshake_max, client.upgrade("/v1/ws")).await.map_err(|late| broken(client, late))??;
         let (sink, stream) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await.split();
         let sink = Arc::new(Mutex::new(sink));
         let heartbeat = JoinSet::new();
-        let client = client.clone();
+        let client = client.at(node);
         let texts = HashMap::new();
         let mut socket = Self { client, stream, sink, heartbeat, silence_max, unacknowledged: None, texts };
         let subscribe = Subscribe { sub: "s".to_owned(), deltas: true, gzip: true, ..subscribe };

@@ -1,6 +1,7 @@
 //! The subscriptions of a session. Each has its own WebSocket, so a slow reader never delays another subscription.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use folkmoot_contract::{Document, DocumentPut, Event, Subscribe, Synced};
 use futures_util::StreamExt;
@@ -8,10 +9,10 @@ use futures_util::stream::BoxStream;
 use serde_json::Value;
 
 use super::connection::CONNECT_TIMEOUT;
-use super::nodes::{HANGS, Nodes};
+use super::nodes::Nodes;
+use super::reader::{Break, Reader};
 use super::resync::Held;
 use super::retry::{Retry, locked};
-use super::socket::Socket;
 use super::{Error, SessionError};
 
 /// A change of the documents of a subscription.
@@ -65,80 +66,50 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 }
 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
-    let node = nodes.current();
-    let retry = nodes.retry();
     locked(&nodes.session_clock).advance(None, subscribe.clock.as_deref());
-    let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, socket: None };
+    let mut reader = Reader {
+        client: nodes.client.at(nodes.client.node()),
+        subscribe,
+        seen: Some(nodes.session_clock.clone()),
+        handshake_max: CONNECT_TIMEOUT,
+        silence_max: nodes.options.timeout,
+        socket: None,
+    };
+    let session = nodes.clone();
     let events = async_stream::try_stream! {
+        let mut retry = nodes.retry();
         loop {
-            yield reader.next().await?;
+            let frame = reader.next(|reader, failure| pause_after(&nodes, &mut retry, reader, failure)).await?;
+            reader.subscribe.since = frame["position"].as_str().map(str::to_owned);
+            yield frame;
         }
     };
-    events.take_until(async move { nodes.closed().await }).boxed()
+    events.take_until(async move { session.closed().await }).boxed()
 }
 
-struct Reader {
-    nodes: Arc<Nodes>,
-    /// Its position and its clock follow the events.
-    subscribe: Subscribe,
-    node: usize,
-    retry: Retry,
-    socket: Option<Socket>,
-}
-
-impl Reader {
-    async fn next(&mut self) -> Result<Value, SessionError> {
-        loop {
-            let nodes = self.nodes.clone();
-            let node = self.node;
-            let next = tokio::select! {
-                biased;
-                next = self.next_of_connection() => Some(next),
-                () = nodes.until_hung(node) => None,
-            };
-            let next = next.unwrap_or_else(|| {
-                self.socket = None;
-                Err(Error::NoAnswer { api: String::new(), cause: HANGS.to_owned(), is_write: false })
-            });
-            let error = match next {
-                Ok(event) => return Ok(event),
-                // A subscription changes nothing, so its outcome is never unknown.
-                Err(Error::NoAnswer { cause, .. }) => SessionError::Unavailable(cause),
-                Err(error @ Error::Answer { .. }) => SessionError::Invalid(error.to_string()),
-                Err(error) => error.into(),
-            };
-            if self.socket.take().is_some() && matches!(error, SessionError::Unavailable(_)) {
-                // Only the same node can resume without sending all documents again.
-                self.retry = self.nodes.retry();
-                self.retry.pause(&error).await;
-            } else {
-                self.node = (self.node + 1) % self.nodes.clients.len();
-                self.retry.after(error, &nodes.session_clock).await?;
-            }
+/// A subscription waits through an outage, as the writes of its session do.
+fn pause_after(
+    nodes: &Nodes,
+    retry: &mut Retry,
+    reader: &mut Reader,
+    failure: Break,
+) -> Result<Duration, SessionError> {
+    let error = match failure.error {
+        // A subscription changes nothing, so its outcome is never unknown.
+        Error::NoAnswer { cause, .. } => SessionError::Unavailable(cause),
+        error @ Error::Answer { .. } => SessionError::Invalid(error.to_string()),
+        error => error.into(),
+    };
+    if failure.was_open {
+        retry.on_caught_up();
+        // Only the same node can resume without sending all documents again.
+        if matches!(error, SessionError::Unavailable(_)) {
+            *retry = nodes.retry();
+            return Ok(retry.pause(&error));
         }
     }
-
-    async fn next_of_connection(&mut self) -> Result<Value, Error> {
-        let socket = match &mut self.socket {
-            Some(socket) => socket,
-            none => {
-                self.subscribe.clock = self.nodes.clock();
-                let client = &self.nodes.clients[self.node];
-                let timeout = self.nodes.options.timeout;
-                let socket = Socket::open(client, self.subscribe.clone(), CONNECT_TIMEOUT, timeout).await?;
-                self.retry.on_caught_up();
-                none.insert(socket)
-            }
-        };
-        let frame = socket.next().await?;
-        self.subscribe.since = frame["position"].as_str().map(str::to_owned);
-        if let Some(clock) = frame["clock"].as_str() {
-            // The clock of an event covers that of the event before it.
-            let earlier = self.subscribe.clock.replace(clock.to_owned());
-            locked(&self.nodes.session_clock).advance(earlier.as_deref(), Some(clock));
-        }
-        Ok(frame)
-    }
+    reader.leave(failure.node);
+    retry.after(error, &nodes.session_clock)
 }
 
 fn malformed(error: serde_json::Error) -> SessionError {

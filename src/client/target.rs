@@ -78,11 +78,6 @@ impl Endpoint {
         is_bare.then(|| Self { api: text.to_owned(), url, socket: None })
     }
 
-    /// The path under which a proxy serves the API, without a trailing slash.
-    pub(super) fn prefix(&self) -> &str {
-        self.url.path().trim_end_matches('/')
-    }
-
     pub(super) fn uses_tls(&self) -> bool {
         self.url.scheme() == "https"
     }

@@ -1,18 +1,17 @@
 //! Watches the changes at a node, and reconnects if the connection breaks.
 
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{Event, ProblemKind, Subscribe};
 use serde_json::Value;
 
 use super::http::STREAM_SILENCE_MAX;
-use super::nodes::{HANGS, Nodes};
+use super::reader::{Break, Reader};
 use super::resync::Held;
-use super::retry::{SessionClock, surviving_clock};
-use super::socket::Socket;
-use super::{Client, Error, Problem, SessionOptions};
+use super::retry::{locked, surviving_clock};
+use super::{Client, Error};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
@@ -59,41 +58,20 @@ pub enum WatchError {
 /// A stream of changes. If its connection breaks, it connects again and continues after the last event.
 #[derive(Debug)]
 pub struct Watch {
-    client: Client,
-    /// Finds out whether `node`, which has the socket, hangs.
-    nodes: Nodes,
-    node: usize,
-    subscribe: Subscribe,
-    socket: Option<Socket>,
+    reader: Reader,
     /// The events that the caller has not taken yet.
     ready: VecDeque<Event>,
     /// Only for a filtered watch that this client has followed from its start.
     held: Option<Held>,
-    /// What a watch with `held` has shown. Only such a watch can continue at another node.
-    seen: SessionClock,
-    /// The number of answers `behind` since the last event.
-    behind_answers: usize,
-    failures: u32,
+    failures: Failures,
 }
 
-/// If `node` hangs while another node answers, the next connection of `client` begins after it. Without a
-/// `node`, it only waits.
-async fn unless_hung<T>(
-    client: &Client,
-    nodes: &Nodes,
-    node: Option<usize>,
-    next: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let Some(node) = node else { return next.await };
-    tokio::select! {
-        biased;
-        next = next => next,
-        () = nodes.until_hung(node) => {
-            client.connection.current.store(nodes.leave(node), Ordering::Relaxed);
-            let api = nodes.clients[node].api().to_owned();
-            Err(Error::NoAnswer { api, cause: HANGS.to_owned(), is_write: false })
-        }
-    }
+/// Decides what a watch does after a failure.
+#[derive(Debug, Default)]
+struct Failures {
+    in_a_row: u32,
+    /// The number of answers `behind` since the last event.
+    behind_answers: usize,
 }
 
 impl Client {
@@ -102,20 +80,16 @@ impl Client {
         let WatchOptions { prefix, since, from, conflicts, filter } = options;
         let held = (filter.is_some() && since.is_none()).then(Held::default);
         let kind = if filter.is_some() { "docs" } else { "watch" }.to_owned();
-        let subscribe = Subscribe { kind, prefix, filter, since, from, conflicts, ..Subscribe::default() };
-        let nodes = Nodes::new(self.for_each_node(), SessionOptions::default());
-        Watch {
+        let reader = Reader {
             client: self.clone(),
-            nodes,
-            node: 0,
-            subscribe,
+            subscribe: Subscribe { kind, prefix, filter, since, from, conflicts, ..Subscribe::default() },
+            // Only a watch that knows what its caller holds can continue at another node.
+            seen: held.is_some().then(Arc::default),
+            handshake_max: STREAM_SILENCE_MAX,
+            silence_max: STREAM_SILENCE_MAX,
             socket: None,
-            ready: VecDeque::new(),
-            held,
-            seen: SessionClock::default(),
-            behind_answers: 0,
-            failures: 0,
-        }
+        };
+        Watch { reader, ready: VecDeque::new(), held, failures: Failures::default() }
     }
 }
 
@@ -129,15 +103,19 @@ impl Watch {
     /// `on_retry` with the error and the length of the pause.
     pub async fn next_or_retry(&mut self, mut on_retry: impl FnMut(&Error, Duration)) -> Result<Event, WatchError> {
         loop {
-            let error = match self.step().await {
-                Ok(Some(event)) => return Ok(event),
-                Ok(None) => continue,
-                Err(WatchError::Client(error)) => error,
-                Err(error) => return Err(error),
-            };
-            let Some(pause) = self.pause_after(&error) else { return Err(error.into()) };
-            on_retry(&error, pause);
-            tokio::time::sleep(pause).await;
+            if let Some(event) = self.ready.pop_front() {
+                return Ok(event);
+            }
+            let reading = self.reader.next(|reader, failure| {
+                let error = self.failures.note(reader, failure)?;
+                let Some(pause) = self.failures.pause_after(reader, &error) else {
+                    return Err(WatchError::Client(error));
+                };
+                on_retry(&error, pause);
+                Ok(pause)
+            });
+            let frame = reading.await?;
+            self.on_event(frame)?;
         }
     }
 
@@ -145,7 +123,9 @@ impl Watch {
     /// [position](Watch::position) has moved. Without a filter and `from`, this happens as soon as the watch has begun.
     pub async fn step(&mut self) -> Result<Option<Event>, WatchError> {
         if self.ready.is_empty() {
-            let frame = self.receive().await.map_err(|error| self.on_error(error))?;
+            let reading =
+                self.reader.next(|reader, failure| Err(WatchError::Client(self.failures.note(reader, failure)?)));
+            let frame = reading.await?;
             self.on_event(frame)?;
         }
         Ok(self.ready.pop_front())
@@ -154,108 +134,82 @@ impl Watch {
     /// The value of [`WatchOptions::since`] with which a new watch continues this one. It also moves while only other
     /// documents change. `None` for a filtered watch: use the position of its last event.
     pub fn position(&self) -> Option<&str> {
-        self.subscribe.since.as_deref().filter(|_| self.subscribe.filter.is_none())
-    }
-
-    async fn receive(&mut self) -> Result<Value, Error> {
-        let Self { client, nodes, node, subscribe, socket, seen, .. } = self;
-        let current = &client.connection.current;
-        let limit = STREAM_SILENCE_MAX;
-        // Without a filter, a position is valid only at its own node, so it is better to wait for that node.
-        let may_move = subscribe.filter.is_some() || subscribe.since.is_none();
-        let socket = match socket {
-            Some(socket) => socket,
-            none => {
-                subscribe.clock.clone_from(&seen.clock);
-                let opening = Socket::open(client, subscribe.clone(), limit, limit);
-                let first = may_move.then(|| current.load(Ordering::Relaxed));
-                let opened = unless_hung(client, nodes, first, opening).await?;
-                *node = current.load(Ordering::Relaxed);
-                none.insert(opened)
-            }
-        };
-        unless_hung(client, nodes, may_move.then_some(*node), socket.next()).await
+        self.reader.subscribe.since.as_deref().filter(|_| self.reader.subscribe.filter.is_none())
     }
 
     fn on_event(&mut self, mut frame: Value) -> Result<(), WatchError> {
         let position = frame["position"].as_str().map(str::to_owned);
-        if self.held.is_some() {
-            // The clock of an event covers that of the event before it.
-            let earlier = self.seen.clock.clone();
-            self.seen.advance(earlier.as_deref(), frame["clock"].as_str());
-        }
-        self.behind_answers = 0;
         // The clock belongs to the frame, and not to its document.
         frame["clock"] = Value::Null;
+        self.failures.behind_answers = 0;
         if frame["event"] == "synced" {
-            self.failures = 0;
+            self.failures.in_a_row = 0;
         }
         match (frame["event"].as_str(), &mut self.held) {
             (Some("gap"), Some(held)) => held.restart(),
             (Some("gap"), None) => {
-                self.socket = None;
+                self.reader.socket = None;
                 return Err(WatchError::Gap(FORGOTTEN.to_owned()));
             }
-            (Some("synced"), _) if self.subscribe.filter.is_none() => {}
+            (Some("synced"), _) if self.reader.subscribe.filter.is_none() => {}
             (_, held) => {
-                let event = serde_json::from_value(frame).map_err(|error| self.client.malformed(error))?;
+                let event = serde_json::from_value(frame).map_err(|error| self.reader.client.malformed(error))?;
                 match held {
                     Some(held) => self.ready.extend(held.translate(event)),
                     None => self.ready.push_back(event),
                 }
             }
         }
-        self.subscribe.since = position;
+        self.reader.subscribe.since = position;
         Ok(())
     }
+}
 
-    fn on_error(&mut self, error: Error) -> WatchError {
+impl Failures {
+    /// Prepares the next attempt, and returns the error of the client. Fails if the caller would miss a change.
+    fn note(&mut self, reader: &mut Reader, Break { error, node, was_open }: Break) -> Result<Error, WatchError> {
         // A refusal keeps the count, or a watch that the node accepts and then ends would try forever.
-        if self.socket.take().is_some() && error.status().is_none() {
-            self.failures = 0;
+        if was_open && error.status().is_none() {
+            self.in_a_row = 0;
         }
-        let Error::Refused(problem) = &error else { return error.into() };
+        let Error::Refused(problem) = &error else { return Ok(error) };
         if problem.kind() == Some(ProblemKind::Behind) {
-            self.on_behind(problem);
+            self.behind_answers += 1;
+            match (surviving_clock(problem), &reader.seen) {
+                // The watch gives up lost writes only after each node has had its turn.
+                (Some(surviving), Some(seen)) if self.behind_answers >= reader.client.rotation.len() => {
+                    tracing::warn!("a node has lost writes that this watch has shown: continuing without them");
+                    locked(seen).reset(Some(surviving));
+                }
+                _ => reader.leave(node),
+            }
         }
         let text = |name: &str| problem.extensions.get(name)?.as_str().map(str::to_owned);
         match (problem.status, text("document"), text("position")) {
-            (410, ..) => WatchError::Gap(problem.to_string()),
+            (410, ..) => Err(WatchError::Gap(problem.to_string())),
             (413, Some(document), Some(position)) => {
-                if self.subscribe.filter.is_none() {
-                    self.subscribe.since = Some(position);
+                if reader.subscribe.filter.is_none() {
+                    reader.subscribe.since = Some(position);
                 }
-                WatchError::TooLarge { document }
+                Err(WatchError::TooLarge { document })
             }
-            _ => error.into(),
-        }
-    }
-
-    /// Moves to the next node. The watch gives up lost writes only after each node has had its turn.
-    fn on_behind(&mut self, problem: &Problem) {
-        self.behind_answers += 1;
-        match surviving_clock(problem) {
-            Some(surviving) if self.behind_answers >= self.client.connection.node_count() => {
-                tracing::warn!("a node has lost writes that this watch has shown: continuing without them");
-                self.seen.reset(Some(surviving));
-            }
-            _ => self.client.connection.move_on(),
+            _ => Ok(error),
         }
     }
 
     /// The pause before the next attempt. `None` if another attempt would not help.
-    fn pause_after(&mut self, error: &Error) -> Option<Duration> {
-        self.failures += 1;
+    fn pause_after(&mut self, reader: &Reader, error: &Error) -> Option<Duration> {
+        self.in_a_row += 1;
         let lasting = match error {
             Error::Refused(problem) => problem.status < 500 || problem.kind() == Some(ProblemKind::NoHistory),
-            Error::Unreachable { .. } => self.subscribe.since.is_none(),
+            Error::Unreachable { .. } => reader.subscribe.since.is_none(),
             Error::NoAnswer { .. } => false,
             _ => true,
         };
         // Clients wait for different times, so that they do not all reconnect to a restarted node at once.
         let jitter = rand::random_range(0.5..=1.0);
-        let pause = Duration::from_millis(100 << self.failures.min(7)).min(BACKOFF_MAX).mul_f64(jitter);
-        (!lasting && self.failures <= RECONNECTS_MAX).then_some(pause)
+        let pause = Duration::from_millis(100 << self.in_a_row.min(7)).min(BACKOFF_MAX).mul_f64(jitter);
+        (!lasting && self.in_a_row <= RECONNECTS_MAX).then_some(pause)
     }
 }
 

@@ -13,12 +13,14 @@ use folkmoot_contract::{ProblemKind, Receipt, SHARED_WRITES_MAX, WriteTicket};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::sleep;
 
 use super::address::query;
 use super::backlog::{Backlog, UpdateId, WriteResult};
 use super::closing::Losses;
-use super::nodes::{Nodes, Request, SILENCE_MAX};
+use super::nodes::{Nodes, Request};
 use super::retry::locked;
+use super::rotation::SILENCE_MAX;
 use super::runtimes::spawn_in_background;
 use super::{Answer, Error, Priority, SessionError, shared};
 
@@ -212,7 +214,7 @@ impl Sender {
             self.sharing.alone = self.sharing.alone.saturating_sub(1);
             return vec![Some(outcome)];
         }
-        let client = &self.nodes.clients[self.nodes.current()];
+        let client = &self.nodes.client;
         let parsed = outcome.and_then(|answer| shared::results_of(client, &answer).map_err(SessionError::from));
         let results: Vec<Option<WriteResult>> = match parsed {
             Ok(results) => results.into_iter().map(|result| result.map(as_if_alone)).collect(),
@@ -239,7 +241,7 @@ impl Sender {
 
     /// Tries the nodes in turn, until one may have received a write.
     async fn deliver(&mut self) -> WriteResult {
-        let mut node = self.nodes.current();
+        let mut node = self.nodes.client.node();
         let mut retry = self.nodes.retry();
         let mut renewals = 0;
         loop {
@@ -258,11 +260,14 @@ impl Sender {
                 if renewals > RENEWALS_MAX {
                     let cause =
                         "refuses its own tickets, so nothing was written: each URL must lead to exactly one node";
-                    return Err(SessionError::Unavailable(format!("{} {cause}", self.nodes.clients[node].api())));
+                    return Err(SessionError::Unavailable(format!(
+                        "{} {cause}",
+                        self.nodes.client.connection.api(node)
+                    )));
                 }
             } else {
-                node = self.nodes.leave(node);
-                retry.after(error, &self.nodes.session_clock).await?;
+                node = self.nodes.client.rotation.leave(node);
+                sleep(retry.after(error, &self.nodes.session_clock)?).await;
             }
         }
     }
@@ -301,7 +306,7 @@ impl Sender {
         }
         let request = Request::get(format!("/v1/ticket{}", query(&json!({ "previous": self.ticket }))));
         let answer = self.nodes.send(node, &request, None, None).await;
-        let issued = answer.and_then(|answer| self.nodes.clients[node].parse::<WriteTicket>(&answer));
+        let issued = answer.and_then(|answer| self.nodes.client.parse::<WriteTicket>(&answer));
         match issued.map_err(SessionError::from) {
             Err(SessionError::OutcomeUnknown(cause)) => Err(SessionError::Unavailable(cause)),
             issued => {
@@ -352,14 +357,14 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, sin
         }
         // Giving up early helps only if the next write has another node to go to.
         let besides = (age() < nodes.options.timeout).then_some(node);
-        if age() >= nodes.options.failover_wait && nodes.any_answers(besides).await {
+        if age() >= nodes.options.failover_wait && nodes.client.any_answers(besides).await {
             cause = error.cause();
             break;
         }
-        retry.pause(&error).await;
+        sleep(retry.pause(&error)).await;
     }
-    nodes.leave(node);
-    Err(SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.clients[node].api())))
+    nodes.client.rotation.leave(node);
+    Err(SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.client.connection.api(node))))
 }
 
 /// A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy.
