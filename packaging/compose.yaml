@@ -2,7 +2,7 @@
 name: folkmoot
 
 x-node: &node
-  image: localhost/folkmoot:0.5.0
+  image: localhost/folkmoot:0.6.0
   pull_policy: never
   environment:
     FOLKMOOT_JOIN: ${FOLKMOOT_JOIN:?write a join string to the file .env, as in docs/cluster/install.md}

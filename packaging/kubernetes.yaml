@@ -38,7 +38,7 @@ spec:
       containers:
         - name: folkmoot
           # Replace this with the name of the image in your registry.
-          image: localhost/folkmoot:0.5.0
+          image: localhost/folkmoot:0.6.0
           args:
             - run
             - --api=0.0.0.0:7117
