@@ -41,7 +41,7 @@ READS_MAX = 8
 Values = dict[str, tuple[str, bytes]]
 # It has `thread`, `ns`, `id` and `values`. A value is its type, and either its packed bytes or the names of its chunks.
 Record = dict[str, Any]
-# The time of the last use of each document, by its id. Chunks and the records of version 0.2 have 0.
+# The time of the last use of each document, by its id. Chunks, and records that were stored without one, have 0.
 Uses = dict[str, float]
 # A checkpoint and its writes, each with its values.
 Loaded = list[tuple[Record, Values]]
@@ -169,7 +169,7 @@ class Threads:
         return bool(ids)
 
     async def sweep(self, ttl: float) -> int:
-        """Deletes the expired threads, and returns their number. The time of a thread of version 0.2 starts now."""
+        """Deletes the expired threads, and returns their number. A thread without a time of use gets one now."""
         async with self._pinned() as (threads, complete_until):
             count, since = 0, complete_until - ttl
             async for uses in threads._uses(""):
