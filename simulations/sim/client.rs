@@ -1,7 +1,6 @@
 //! Simulated clients. They write, wait for the requested durability, read their writes back, and move between nodes.
 
-use folkmoot_core::clock::Dot;
-use folkmoot_core::engine::session::{Dropped, dots};
+use folkmoot_core::engine::session::Dropped;
 use folkmoot_core::engine::write::WriteError;
 use folkmoot_core::engine::{AwaitedDurability, Now, Replica};
 
@@ -18,6 +17,7 @@ use super::metrics::Metrics;
 use super::oracle::counter::CounterIncrements;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::ledger::GlobalDot;
+use super::oracle::lost_writes::{Holders, may_wait_for_member};
 use super::oracle::session::Session;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
@@ -99,6 +99,9 @@ impl Clients {
         }
         if reads && driver.world.finding.is_none() {
             driver.sessions.read_back(&mut driver.world, home, client, moves, &documents);
+            if driver.has_lost_writes(home, client) {
+                driver.sessions.by_client[client] = Session::at(home);
+            }
         }
     }
 
@@ -137,6 +140,7 @@ impl Clients {
 #[derive(Debug)]
 pub struct Sessions {
     by_client: Vec<Session>,
+    holders: Holders,
     pub increments: CounterIncrements,
 }
 
@@ -152,7 +156,7 @@ fn is_served_by(session: &Session, world: &mut World, host: usize) -> bool {
 impl Sessions {
     pub fn new(clients: usize, nodes: usize) -> Self {
         let by_client = (0..clients).map(|client| Session::at(client % nodes)).collect();
-        Self { by_client, increments: CounterIncrements::default() }
+        Self { by_client, holders: Holders::default(), increments: CounterIncrements::default() }
     }
 
     /// Checks what would happen if the client sent its token to this host.
@@ -174,16 +178,6 @@ impl Sessions {
         let Some(process) = &world.hosts[home].process else { return };
         if !is_served {
             world.probes.reached(Probe::SessionWaits);
-            let has_lost_writes = process.replica.sessions().surviving_part(&session.token).is_some();
-            let is_gone = |dot: Dot| {
-                let writer = process.replica.state().replica_table().id(dot.slot()).node;
-                !process.replica.state().clock().covers(dot) && process.replica.members().is_gone_for_good(&writer)
-            };
-            let was_evicted = dots(&session.token, process.replica.state().replica_table()).flatten().any(is_gone);
-            let exemption = if was_evicted { Exemption::EvictedSessionWrites } else { Exemption::LostSessionWrites };
-            if world.probes.exempt_if(exemption, has_lost_writes) {
-                *session = Session::at(session.home);
-            }
             return;
         }
         world.probes.reached_if(Probe::SessionMoved, moved);
@@ -284,6 +278,44 @@ impl World {
 }
 
 impl Driver {
+    /// Sends the client's token to a host. Returns true if the host says that the session has lost writes.
+    fn has_lost_writes(&mut self, host: usize, client: usize) -> bool {
+        let token = &self.sessions.by_client[client].token;
+        let Some(replica) = self.world.hosts[host].replica().filter(|it| !it.sessions().satisfies(token)) else {
+            return false;
+        };
+        let token = token.clone();
+        self.sessions.holders.note(replica, &token, &self.world);
+        self.locally(host, &[], |replica, now| replica.inquire_about(&token, now));
+
+        let world = &mut self.world;
+        let Some(replica) = world.hosts[host].replica() else { return false };
+        let Some(surviving) = replica.sessions().surviving_part(&token) else { return false };
+        let verdict = self.sessions.holders.check_loss(replica, &token, &surviving, world);
+        // The other process of a copied directory may have answered in the name of the holder.
+        let has_twins = world.hosts.iter().any(|host| host.copy_of.is_some());
+        if verdict.is_ok() || !world.probes.exempt_if(Exemption::CopiedDirectory, has_twins) {
+            world.record_verdict(host, verdict);
+        }
+        world.probes.exempt(Exemption::LostSessionWrites);
+        true
+    }
+
+    /// Fails if the host neither serves a client, nor lets it continue without its lost writes.
+    pub(super) fn check_no_session_is_behind(&mut self, host: usize) -> Verdict {
+        let mut verdict = Ok(());
+        for client in 0..self.sessions.by_client.len() {
+            let has_lost_writes = self.has_lost_writes(host, client);
+            let Some(replica) = self.world.hosts[host].replica() else { break };
+            let token = &self.sessions.by_client[client].token;
+            let goes_on = has_lost_writes || replica.sessions().satisfies(token);
+            if !goes_on && !may_wait_for_member(replica, token, &self.world) {
+                verdict = wrong("session", format!("the session of client {client} stays behind after the heal"));
+            }
+        }
+        verdict
+    }
+
     /// Returns false if nothing was written, for example because the write was refused.
     pub(super) fn transact(
         &mut self,

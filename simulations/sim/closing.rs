@@ -23,6 +23,8 @@ use super::world::World;
 
 /// The answers of the nodes must be equal within this time. It allows for a lease, and for the voters' turns.
 const VIEWS_US: u64 = 15_000_000;
+/// A node must say within this time that a session's writes are lost. It allows for its wait after a start.
+const SESSIONS_US: u64 = 40_000_000;
 /// The shares of ended starts must be folded within this time. It allows for several waits for all members.
 const FOLDS_US: u64 = 60_000_000;
 /// Half a year, in µs. Two such steps pass, because the first one ends presences, whose silences then get old.
@@ -99,6 +101,15 @@ impl Simulation {
         }
     }
 
+    /// Every node serves every client, or tells it that its writes are lost.
+    pub(super) fn check_sessions(&mut self) {
+        for host in self.driver.world.stayers() {
+            let check = |driver: &mut Driver| (host, driver.check_no_session_is_behind(host));
+            let (host, verdict) = self.until_passed(SESSIONS_US, 500_000, check);
+            self.driver.world.record_verdict(host, verdict);
+        }
+    }
+
     /// Only a scenario that shortens `ended_ms` lasts long enough for the folds of ended starts.
     pub(super) fn check_shares(&mut self) {
         let world = &self.driver.world;
@@ -161,6 +172,8 @@ impl Simulation {
             }
         }
         self.driver.world.record_verdict(host, verdict);
+        // The tokens are a year old by now, and the lost hosts have been removed.
+        self.check_sessions();
         self.driver.world.stayers().into_iter().for_each(|host| check_watched(&mut self.driver.world, host, true));
     }
 

@@ -61,12 +61,8 @@ exemptions! {
          faults).";
     AuditOfChangedDisk, "an audit is not verified, because its disk was restored or damaged", "cluster/audit.md",
         "**Why the newest records are missing**, since a restored disk looks just like a deletion.";
-    LostSessionWrites, "a session begins again, because a node has lost its writes in a crash", "data/clients.md",
-        "When it has made these writes itself and cannot get them back, or when it is the only member, it says that \
-         they are lost.";
-    EvictedSessionWrites, "a session begins again, because only an evicted node has its writes", "data/clients.md",
-        "If a host is lost with writes that no other node has, the client continues in the same way once that host is \
-         evicted or forgotten.";
+    LostSessionWrites, "a session begins again, because no node within reach has its writes", "data/clients.md",
+        "After `failover_wait`, the client then warns and continues without them.";
     FullSessionToken, "a session is checked only as far as its full token reaches", "data/documents.md",
         "The header `Folkmoot-Clock-Dropped` then tells you what another node may lack: old writes that you have \
          read (`reads`), or also your own oldest writes (`writes`).";

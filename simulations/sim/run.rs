@@ -186,6 +186,7 @@ impl Simulation {
         self.check_members();
         nat::check_voters(self);
         self.check_views();
+        self.check_sessions();
         self.check_shares();
         retention::undrain_all(&mut self.driver);
         super::locks::decide_at_end(self);

@@ -5,7 +5,8 @@
 //! disk. A full token keeps the client's own writes before what the client only read, and the newest of each. It
 //! remembers that it has dropped something.
 //!
-//! An entry with the seq 0 names no write. Nodes use one, the *issuer's mark*, to recognise their own tokens.
+//! An entry with the seq 0 names no write. Nodes use such *marks* to recognise their own tokens, and those of their
+//! cluster.
 //!
 //! The text form is the base64url encoding of `kind u8 | (key of the replica, 5 bytes | 2 * seq + own, varint)…`. The
 //! kind is 1 if nothing was dropped, 2 if reads were dropped, and 3 if own writes were dropped.

@@ -243,6 +243,9 @@ impl Node {
     ///
     /// To never go back in time, merge the token of each read and each write into one, and wait for it before you use
     /// another node, or this one after a restart. If you cannot wait any longer, begin again with an empty token.
+    ///
+    /// If the writes could be lost, the node then asks the other members, which can take up to 2 s more. See
+    /// [`Behind::surviving`].
     pub async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
         self.data().wait_for(token, wait).await
     }

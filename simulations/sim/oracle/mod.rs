@@ -66,6 +66,7 @@ pub mod ledger;
 pub mod leftovers;
 pub mod liveness;
 pub mod locks;
+pub mod lost_writes;
 pub mod members;
 pub mod merges;
 pub mod messages;

@@ -324,6 +324,15 @@ fn a_full_session_token_that_drops_an_own_write_is_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+fn a_session_that_stays_behind_and_one_that_gives_up_too_early_are_found() {
+    let name = "sessions-outlive-their-writes";
+    passed(name, 1);
+    search(name, Mutant::OnlyOwnLossTold, 1..=16, |it| it.oracle == "session" && it.text.contains("stays behind"));
+    search(name, Mutant::LostUnasked, 1..=64, |it| it.oracle == "session" && it.text.contains("is lost, although"));
+}
+
+#[test]
 #[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_log_are_found() {
     for mutant in

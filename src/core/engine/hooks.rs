@@ -159,6 +159,8 @@ mutants! {
     SettledOnce, "settled-once", "reads return the resolved values from before the document changed";
     StableBase, "stable-base", "the base of a merge is the last value that every member had";
     SessionCutByHash, "session-cut-by-hash", "a full session token silently drops the replicas with the highest hashes";
+    OnlyOwnLossTold, "only-own-loss-told", "a node tells a session only of the writes that it has lost itself";
+    LostUnasked, "lost-unasked", "a node tells a session that writes are lost, and has not asked the other members";
     AuditSkips, "audit-skips", "every fifth record of the audit is not written to the disk";
     PromiseNotSynced, "promise-not-synced", "a voter answers before its promise is on the disk";
     VoteCountedTwice, "vote-counted-twice", "the answer of one voter counts twice";

@@ -33,7 +33,7 @@ pub use self::session::{ComparedSet, PieceHeader, SYMBOLS_MAX, SyncGoal, SyncMod
 
 /// The newest version of the protocol.
 pub const PROTOCOL: u16 = PROTOCOL_OF_0_6;
-/// It has the messages of the version before it. The number tells the nodes of 0.5 apart, so that an open
+/// It adds [`Message::Inquiry`]. The number also tells the nodes of 0.5 apart, so that an open
 /// [gate](super::members::gate) can refuse them.
 pub const PROTOCOL_OF_0_6: u16 = 5;
 /// The newest version that Folkmoot 0.5 speaks, and the oldest that this program does.
@@ -103,6 +103,16 @@ pub struct LiveBatch<'a> {
     pub dependencies: Dots,
     /// True if a client waits until this batch is durable.
     pub prompt: bool,
+}
+
+/// Asks whether a node has any of some ops that the sender lacks. It names replicas as a session token does, because
+/// the sender may not know them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Question {
+    /// The [key](ReplicaId::key) of each replica, and the last seq that the asking node has.
+    pub beyond: Vec<(u64, u64)>,
+    /// True if a voter asks for another node.
+    pub is_forwarded: bool,
 }
 
 /// A message between two nodes. Decoding translates the sender's slots to the receiver's slots.
@@ -185,6 +195,10 @@ pub enum Message<'a> {
     CountCopies(Clock),
     /// The answer to [`Message::CountCopies`].
     Copies { copies: usize, clock: Clock },
+    /// Asks for ops that a session waits for, before they count as lost.
+    Inquiry { number: u64, question: Question },
+    /// The answer to [`Message::Inquiry`]: the nodes that lack the ops. It is empty if one may have them.
+    Lacking { number: u64, nodes: BTreeSet<NodeId> },
     /// The sender's freed clock, which covers the documents of all consensus registers that the voters have freed.
     /// After the clock has changed, this message precedes the next [`Message::Ballot`].
     Freed(FreedClock),
@@ -237,6 +251,8 @@ const REACH: u8 = 60;
 const SUSPICION: u8 = 61;
 const ASK_HOST_METRICS: u8 = 62;
 const HOST_METRICS: u8 = 63;
+const INQUIRY: u8 = 64;
+const LACKING: u8 = 65;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -274,6 +290,8 @@ impl Message<'_> {
             Some(&HOST_METRICS) => "host metrics",
             Some(&COUNT_COPIES) => "count copies",
             Some(&COPIES) => "copies",
+            Some(&INQUIRY) => "inquiry",
+            Some(&LACKING) => "lacking",
             Some(&BASE) => "base",
             Some(&PART) => "part",
             Some(&REQUIRED_LEVEL) => "required level",
@@ -406,6 +424,19 @@ impl Message<'_> {
                 w.u8(COPIES);
                 w.varint(*copies as u64);
                 references.write(&mut w, ClockRole::Counted, clock, named);
+            }
+            Message::Inquiry { number, question } => {
+                begin(&mut w, INQUIRY, *number);
+                w.u8(u8::from(question.is_forwarded));
+                w.varint(question.beyond.len() as u64);
+                for (key, seq) in &question.beyond {
+                    w.varint(*key);
+                    w.varint(*seq);
+                }
+            }
+            Message::Lacking { number, nodes } => {
+                begin(&mut w, LACKING, *number);
+                write_nodes(&mut w, nodes);
             }
             Message::Freed(FreedClock { since, clock }) => {
                 w.u8(FREED);
@@ -601,6 +632,13 @@ impl Message<'_> {
                 copies: read_size(&mut r, u32::MAX as usize)?,
                 clock: references.read(&mut r, ClockRole::Counted, names)?,
             },
+            INQUIRY => {
+                let number = r.u64()?;
+                let is_forwarded = r.u8()? != 0;
+                let beyond = read_all(&mut r, 2, |r| Ok((r.varint()?, read_seq(r)?)))?;
+                Message::Inquiry { number, question: Question { beyond, is_forwarded } }
+            }
+            LACKING => Message::Lacking { number: r.u64()?, nodes: read_nodes(&mut r)? },
             FREED => Message::Freed(FreedClock {
                 since: r.varint()?,
                 clock: references.read(&mut r, ClockRole::Freed, names)?,

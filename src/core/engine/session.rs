@@ -6,7 +6,14 @@
 //! behind. A node therefore catches up after its start before it serves a session. But a node that is cut off must go
 //! on serving its own clients. It recognises their tokens by the *issuer's mark*, an entry that names no write. The
 //! next node that answers replaces the mark with its own.
+//!
+//! For the same reason, a cluster that was restored from a backup could not tell that it lacks a session's writes. So a
+//! token also has the *cluster's mark*, and another cluster tells the client that writes are [lost](loss).
 
+pub(in crate::engine) mod inquiry;
+mod loss;
+#[cfg(test)]
+mod loss_tests;
 pub(in crate::engine) mod warnings;
 
 use std::cmp::Reverse;
@@ -14,14 +21,18 @@ use std::cmp::Reverse;
 use folkmoot_base::session::Entry;
 pub use folkmoot_base::session::{Dropped, SessionToken};
 
+use self::inquiry::Inquiries;
 use super::arrivals::ArrivalTimes;
+use super::gossip::parked::ParkedBatches;
+use super::gossip::salvaged::SalvagedBatches;
 use super::limits::TOKEN_REPLICAS_MAX;
 use super::members::MembershipView;
+use super::members::fence::Fences;
 use super::paxos::Handover;
 use super::schemas::Schemas;
 use super::state::State;
 use super::{Config, Mutant, Now};
-use crate::clock::{Clock, Dot, NodeId, ReplicaTable};
+use crate::clock::{Clock, Dot, ReplicaTable};
 use crate::document::Document;
 
 /// Beyond this number of replicas, a handover keeps only what the holders have written themselves. The entries then
@@ -55,6 +66,14 @@ fn unstable_in(document: &Document, stable: &Clock) -> Clock {
     seen
 }
 
+/// In a full token, the marks take the place of the oldest reads.
+fn insert_marks(token: &mut SessionToken, marks: impl IntoIterator<Item = Entry>) {
+    for mark in marks {
+        let written = token.entries.partition_point(|entry| entry.is_own);
+        token.entries.insert(written, mark);
+    }
+}
+
 /// A view of the replica that makes and checks session tokens, with which a client reads its own writes on any node. In
 /// its methods, `stable` is a recent result of [`MembershipView::stable_clock`]: the ops that every member has on its
 /// disk.
@@ -65,6 +84,10 @@ pub struct Sessions<'a> {
     pub(super) state: &'a State,
     pub(super) schemas: &'a Schemas,
     pub(super) arrivals: &'a ArrivalTimes,
+    pub(super) fences: &'a Fences,
+    pub(super) parked: &'a ParkedBatches,
+    pub(super) salvaged: &'a SalvagedBatches,
+    pub(super) inquiries: &'a Inquiries,
 }
 
 impl Sessions<'_> {
@@ -110,7 +133,7 @@ impl Sessions<'_> {
         if seen.above(stable).nth(2 * TOKEN_REPLICAS_MAX).is_none() {
             let mut token = of_read(seen, self.state.replica_table(), stable);
             self.add_latest_expiry(&mut token);
-            self.add_mark(&mut token);
+            self.add_marks(&mut token);
             return token;
         }
         // While a member is away, every start adds an unstable replica. Do not visit those that cannot fit anyway.
@@ -120,7 +143,7 @@ impl Sessions<'_> {
             .map(|slot| (slot, seen.get(slot)));
         let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
         let mut token = of_read(&newest, self.state.replica_table(), stable);
-        self.add_mark(&mut token);
+        self.add_marks(&mut token);
         SessionToken { dropped: Some(Dropped::Reads), ..token }
     }
 
@@ -134,12 +157,17 @@ impl Sessions<'_> {
     pub fn shorten_token(&self, token: &mut SessionToken, stable: &Clock) {
         // Some requests skip the wait for their session. The mark must not vouch for the tokens of those.
         let may_mark = self.has_omitted_writes(token);
+        let foreign = self.mark_of_other_cluster(token);
         self.remove_covered(token, stable);
         self.add_latest_expiry(token);
         self.cut(token, self.config.limits.token_replicas);
         if may_mark {
-            self.add_mark(token);
+            self.add_marks(token);
+        } else {
+            insert_marks(token, self.cluster_mark());
         }
+        // Such a request has not told the client of the loss, so the next one must.
+        insert_marks(token, foreign);
     }
 
     /// Also removes the marks, because they name no write.
@@ -153,10 +181,26 @@ impl Sessions<'_> {
         Entry { key: self.membership.own.id.key() ^ MARK_MASK, seq: 0, is_own: false }
     }
 
-    /// Call this only for a token without a mark. In a full token, the mark takes the place of the oldest read.
-    fn add_mark(&self, token: &mut SessionToken) {
-        let written = token.entries.partition_point(|entry| entry.is_own);
-        token.entries.insert(written, self.mark());
+    /// It differs from the mark of an issuer in `is_own`.
+    fn cluster_mark(&self) -> Option<Entry> {
+        let key = u128::from_le_bytes(self.membership.cluster()?.0) as u64 & MARK_MASK;
+        Some(Entry { key, seq: 0, is_own: true })
+    }
+
+    fn mark_of_other_cluster(&self, token: &SessionToken) -> Option<Entry> {
+        let own = self.cluster_mark()?;
+        token.entries.iter().copied().find(|entry| entry.seq == 0 && entry.is_own && *entry != own)
+    }
+
+    /// True if only another cluster has answered the session, so that no member can have more of it than this node.
+    pub fn is_of_other_cluster(&self, token: &SessionToken) -> bool {
+        self.mark_of_other_cluster(token).is_some()
+            && self.cluster_mark().is_some_and(|it| !token.entries.contains(&it))
+    }
+
+    /// Call this only for a token without marks.
+    fn add_marks(&self, token: &mut SessionToken) {
+        insert_marks(token, self.cluster_mark().into_iter().chain([self.mark()]));
     }
 
     /// True if the token has the mark of an earlier start of this node, and the disk is at least as new as that start.
@@ -203,7 +247,9 @@ impl Sessions<'_> {
 
     /// True if this node may answer a client with this token.
     pub fn satisfies(&self, token: &SessionToken) -> bool {
-        self.has_omitted_writes(token) && self.missing_replica_count(token) == 0
+        self.has_omitted_writes(token)
+            && self.missing_replica_count(token) == 0
+            && self.mark_of_other_cluster(token).is_none()
     }
 
     /// True if this node can assume that it has the writes that the token leaves out.
@@ -214,32 +260,6 @@ impl Sessions<'_> {
         self.membership.has_caught_up()
             || token.entries.contains(&self.mark())
             || self.membership.is_without_links() && self.has_earlier_mark(token)
-    }
-
-    /// The token with which a session can continue, if the writes that this node lacks are lost. `None` if it lacks
-    /// none, or if waiting can help.
-    ///
-    /// Writes count as lost if there is no other member, or if this node has made them itself before a crash, and has
-    /// not got them back from the members that it reaches. So do the writes of an evicted or forgotten node, if this node
-    /// reaches all members, and none of them has sent these writes.
-    pub fn surviving_part(&self, token: &SessionToken) -> Option<SessionToken> {
-        let membership = self.membership;
-        let replica_table = self.state.replica_table();
-        let is_missing = |dot: &Option<Dot>| !dot.is_some_and(|dot| self.state.clock().covers(dot));
-        let reaches_all = membership.unreachable().is_empty();
-        let cannot_send = |node: NodeId| {
-            node == membership.own.id.node || reaches_all && membership.members().is_gone_for_good(&node)
-        };
-        let has_no_source = |dot: Option<Dot>| dot.is_some_and(|dot| cannot_send(replica_table.id(dot.slot()).node));
-        let is_only_member = membership.members().present().all(|node| node == membership.own.id.node);
-        let is_lost = self.has_omitted_writes(token)
-            && self.missing_replica_count(token) > 0
-            && (is_only_member || dots(token, replica_table).filter(is_missing).all(has_no_source));
-        is_lost.then(|| {
-            let mut surviving = self.present_part(token);
-            self.add_mark(&mut surviving);
-            surviving
-        })
     }
 
     /// The part of a token that this node has.
@@ -295,7 +315,6 @@ mod tests {
     use super::*;
     use crate::document::Write;
     use crate::engine::Limits;
-    use crate::engine::members::member::{self, DepartureKind};
     use crate::engine::test_cluster::TestCluster;
 
     #[test]
@@ -348,20 +367,6 @@ mod tests {
         let stable = replica.membership().stable_clock();
         let token = replica.sessions().token_of(replica.state().document("users/ann"), &stable);
         assert!(!world.replica(1).sessions().satisfies(&token));
-    }
-
-    #[test]
-    fn the_writes_of_a_lost_node_count_as_lost_once_it_is_evicted() {
-        let mut world = TestCluster::new(3);
-        world.run(5_000);
-        world.partition(&[0, 1], &[2]);
-        world.set(2, "notes/1", "n", 1);
-        let token = SessionToken::of_write(world.replica(2).id().key(), world.replica(2).own_seq());
-        world.run(10_000);
-        assert_eq!(world.replica(0).sessions().surviving_part(&token), None);
-        world.write(0, &member::name(world.id(2)), Write::Edits(DepartureKind::Lost.edits()));
-        world.run(2_000);
-        assert!(world.replica(0).sessions().surviving_part(&token).is_some());
     }
 
     #[test]

@@ -28,6 +28,8 @@ use crate::{Broken, SessionToken};
 
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
 const LISTING_BYTES_MAX: usize = 16 << 20;
+/// The time for the members to say whether the writes of a session are lost. A later answer serves the next request.
+const INQUIRY_WAIT: Duration = Duration::from_secs(2);
 
 /// A document as this node reads it: each field has the value that its type or its resolver chooses.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -72,7 +74,7 @@ pub type Listed = (Vec<(String, ResolvedDocument)>, Option<String>);
 pub struct Behind {
     /// What went wrong.
     pub reason: String,
-    /// Set if the missing writes are lost, for example in a crash of this node. Waiting does not help then, so continue
+    /// Set if the missing writes are lost, for example in a crash of their node. Waiting does not help then, so continue
     /// with this token, which covers the rest.
     pub surviving: Option<SessionToken>,
 }
@@ -275,14 +277,20 @@ impl DataNode {
 
     /// See [`Node::wait_for`].
     pub(crate) async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
-        let is_satisfied = || self.inner.replica.read_intact().is_ok_and(|it| it.sessions().satisfies(token));
-        if is_satisfied() || self.inner.wait_until(wait, is_satisfied).await {
+        if satisfies(self, token) || self.inner.wait_until(wait, || satisfies(self, token)).await {
             return Ok(());
+        }
+        // A node that only lags for a moment must not disturb all members, so ask them last.
+        if self.inner.with_replica(|replica, now| replica.inquire_about(token, now)).is_ok() {
+            self.inner.wait_until(INQUIRY_WAIT, || !self.inner.replica.read().sessions().is_inquiring(token)).await;
         }
         self.check_intact().map_err(|broken| Behind { reason: broken.to_string(), surviving: None })?;
         let replica = self.inner.replica.read();
         let reason = match replica.sessions().missing_replica_count(token) {
             0 if replica.sessions().satisfies(token) => return Ok(()),
+            _ if replica.sessions().is_of_other_cluster(token) => {
+                "the session began in another cluster, or before a restore, so this cluster may lack its writes".into()
+            }
             0 => "this node has not caught up with any other member since its start, so it may lack some writes".into(),
             missing => format!(
                 "after {} ms, this node still lacks writes of {missing} replicas in Folkmoot-Clock",
@@ -296,6 +304,11 @@ impl DataNode {
     pub(crate) fn schema_of(&self, collection: &str) -> Arc<Schema> {
         self.inner.replica.read().schemas().of(collection).0.clone()
     }
+}
+
+/// True if [`Node::wait_for`] would succeed at once.
+pub fn satisfies(node: &DataNode, token: &SessionToken) -> bool {
+    node.inner.replica.read_intact().is_ok_and(|replica| replica.sessions().satisfies(token))
 }
 
 /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another

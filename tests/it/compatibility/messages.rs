@@ -13,8 +13,8 @@ use folkmoot_core::engine::keys::{Ed25519, NodeKeys};
 use folkmoot_core::engine::message::chunk::{CellName, ChunkWriter};
 use folkmoot_core::engine::message::{
     BaseRound, ClockEntry, ClockReport, ComparedSet, Digests, FoundingReadiness, HeartbeatKind, HeartbeatStatus, Hello,
-    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, ReachReport,
-    RequestClock, SyncGoal, SyncMode, Timestamps,
+    HostMetrics, LinkRefusal, LiveBatch, MemberAttributes, Message, Overview, PieceHeader, ProcessPhase, Question,
+    ReachReport, RequestClock, SyncGoal, SyncMode, Timestamps,
 };
 use folkmoot_core::engine::paxos::{ConsensusMessage, DurabilityEvidence, FreedClock, StoreId};
 use serde_json::json;
@@ -236,8 +236,12 @@ fn samples() -> Vec<Message<'static>> {
         }),
         Message::Reach(ReachReport { nodes: [replica.node].into(), incarnations: [0x05_0403_0201].into() }),
     ];
+    let of_protocol_5 = [
+        Message::Inquiry { number: 8, question: Question { beyond: vec![(0x05_0403_0201, 300)], is_forwarded: true } },
+        Message::Lacking { number: 8, nodes: [replica.node].into() },
+    ];
     let of_protocol_1 = ballots(&replica).into_iter().map(Message::Ballot).chain(others);
-    of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).collect()
+    of_protocol_1.chain(of_protocol_2).chain(of_protocol_3).chain(of_protocol_4).chain(of_protocol_5).collect()
 }
 
 fn ballots(replica: &ReplicaId) -> Vec<ConsensusMessage> {

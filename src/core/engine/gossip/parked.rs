@@ -125,6 +125,12 @@ impl ParkedBatches {
         self.batches.iter().map(|(first, parked)| parked.batch(*first))
     }
 
+    /// True if a parked batch of this replica has the op `seq` or a later one.
+    pub(in crate::engine) fn has_batch_from(&self, slot: Slot, seq: u64) -> bool {
+        let last = self.batches.range(Dot::new(slot, 0)..=Dot::new(slot, Dot::SEQ_MAX)).next_back();
+        last.is_some_and(|(first, parked)| parked.batch(*first).last() >= seq)
+    }
+
     /// True if a parked batch ends with this op.
     pub(super) fn has_batch_until(&self, last: Dot) -> bool {
         let before = self.batches.range(Dot::new(last.slot(), 0)..=last).next_back();

@@ -17,6 +17,7 @@ use crate::engine::members::peer::Peers;
 use crate::engine::members::{MembershipView, gate};
 use crate::engine::message::{BaseRound, HeartbeatKind, MemberAttributes, Message};
 use crate::engine::partition::PartitionTracker;
+use crate::engine::session::SessionToken;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::request_clock::detect_rollback;
 use crate::engine::wire::base::BaseHandshakeStep;
@@ -119,6 +120,14 @@ impl Replica {
     pub fn request_copy_count(&mut self, clock: &Clock, now: Now) {
         self.request_durable_reports(clock, now);
         self.membership.request_copy_count(clock, &mut lend!(members, self, now));
+    }
+
+    /// Asks the members for the writes of a session that this node lacks, if they could be lost. See
+    /// [`Sessions::surviving_part`](crate::engine::session::Sessions::surviving_part).
+    pub fn inquire_about(&mut self, token: &SessionToken, now: Now) {
+        if let Some(question) = self.sessions().question_about(token) {
+            self.inquiries.ask(&question, &mut lend!(members, self, now));
+        }
     }
 
     /// Runs on every tick, as a separate step. Applies the quarantined batches of released replicas.
@@ -285,6 +294,13 @@ impl Replica {
             Message::Copies { copies, clock } => {
                 self.membership.on_copies(peer, copies, &clock, &mut lend!(members, self, now));
             }
+            Message::Inquiry { number, question } => {
+                let may_get = self.sessions().may_get(&question);
+                self.inquiries.on_question(peer, number, question, may_get, &mut lend!(members, self, now));
+            }
+            Message::Lacking { number, nodes } => {
+                self.inquiries.on_answer(peer, number, nodes, &mut lend!(members, self, now));
+            }
             Message::Archive(message) => self.out.push(Output::Archive { peer, message: message.to_vec() }),
             Message::Freed(freed) => self.with_consensus(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
             Message::Ballot(message) => {
@@ -380,6 +396,7 @@ impl Replica {
         self.membership.finish_waking(&mut lend!(members, self, now));
         self.sync.pull_missing(&mut lend!(links, self, now));
         self.salvaged.retry();
+        self.inquiries.expire(now);
         if self.cluster().is_some() {
             let is_up_to_date = self.membership().is_up_to_date(now);
             self.with_consensus(now, |consensus, cx| {

@@ -51,6 +51,7 @@ use super::partition::PartitionTracker;
 use super::past::ClockReports;
 use super::schemas::Schemas;
 use super::session::Sessions;
+use super::session::inquiry::Inquiries;
 use super::state::State;
 use super::sync::Synchronizer;
 use super::vms::VmIndex;
@@ -99,6 +100,7 @@ pub struct Replica {
     partitions: PartitionTracker,
     pub(super) change_log: ChangeLog,
     clock_reports: ClockReports,
+    inquiries: Inquiries,
     disk: Persistence,
     collector: TombstoneCollector,
     /// The number of forgotten nodes at the last call of `free_forgotten`.
@@ -159,6 +161,7 @@ impl Replica {
             partitions: PartitionTracker::default(),
             change_log: ChangeLog::new(&config.limits),
             clock_reports: ClockReports::default(),
+            inquiries: Inquiries::new(now),
             disk,
             collector: TombstoneCollector::default(),
             freed_members: 0,
@@ -301,6 +304,10 @@ impl Replica {
             state: &self.state,
             schemas: &self.schemas,
             arrivals: &self.arrival_times,
+            fences: &self.fences,
+            parked: &self.parked,
+            salvaged: &self.salvaged,
+            inquiries: &self.inquiries,
         }
     }
 

@@ -125,6 +125,10 @@ impl Fences {
         std::mem::take(&mut self.released)
     }
 
+    pub(in crate::engine) fn has_quarantined(&self, slot: Slot) -> bool {
+        self.quarantine.size(slot).batches > 0
+    }
+
     /// The quarantined batches of one replica, in order.
     pub(in crate::engine) fn quarantined(&self, slot: Slot) -> Vec<Vec<u8>> {
         self.quarantine.rows(slot)
