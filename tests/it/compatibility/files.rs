@@ -38,6 +38,22 @@ async fn recorded_encrypted_files_of_redb_have_the_right_values() {
     check("redb").await;
 }
 
+/// No start has converted this store.
+#[tokio::test]
+async fn the_rescue_reads_the_layout_of_version_0_3() {
+    let cluster = Cluster::empty().await;
+    let dir = cluster.dir();
+    let folder = Path::new(fixtures::ROOT).join("0.3");
+    unpack(&folder, "sled", dir);
+    // The history has all writes too, and would make up for pages that the rescue misses.
+    fs::remove_dir_all(dir.join("ash/history")).unwrap();
+    let [store, file] = ["ash/store", "rescued"].map(|name| dir.join(name).display().to_string());
+    run(&["checkpoint", "rescue", &store, &file], LIMIT).await.ok();
+    assert_eq!(fs::read_to_string(dir.join("ash/store/FORMAT")).unwrap(), "folkmoot-store 7 sled\n");
+    let restored = launch(dir, "oak", "sled").with(format!("--restore={file}")).start().await;
+    send(&restored, &folder, "expected everywhere").await;
+}
+
 /// A node does not vote from a copy of its directory, so it cannot open the gate by itself.
 #[tokio::test]
 async fn a_directory_of_version_0_2_gets_the_new_format_at_once_and_an_open_gate_from_an_admin() {
@@ -264,6 +280,7 @@ async fn identity(node: &Node) -> String {
 
 async fn send(node: &Node, folder: &Path, list: &str) {
     node.http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    node.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
     let lists: Value = serde_json::from_slice(&fs::read(folder.join(REQUESTS)).unwrap()).unwrap();
     let requests: Vec<(String, String, Value, Value)> = serde_json::from_value(lists[list].clone()).unwrap();
     for (method, path, body, expected) in requests {
