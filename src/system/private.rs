@@ -1,13 +1,13 @@
 //! Files in `~/.folkmoot` that only their user can read. Where [the user of a connection](crate::users) cannot be
-//! found, a program proves its user by knowing the secret in such a file.
+//! found, a program proves its user by knowing the secret in such a file, and a node by having a file with its id.
 
 use std::fs::{self, DirBuilder};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::process::geteuid;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 
 use crate::users;
 
@@ -29,10 +29,16 @@ pub fn login_link(api: &str) -> Option<String> {
 #[derive(Debug, Clone)]
 pub struct PrivateFile(PathBuf);
 
+/// Removes its file when it is dropped.
+#[derive(Debug)]
+pub struct Registration {
+    _file: TempPath,
+}
+
 impl PrivateFile {
-    /// The key that all nodes of this user use in place of a cluster key.
-    pub fn of_peers() -> io::Result<Self> {
-        Self::named("peers")
+    /// The name under which a node [registers](Self::register), to show that it belongs to this user.
+    pub fn of_node(id: &str) -> io::Result<Self> {
+        Self::named(&format!("node-{id}"))
     }
 
     /// The secret of the API on this port of loopback. It is valid only while its node has the port.
@@ -55,12 +61,23 @@ impl PrivateFile {
         Ok(())
     }
 
-    /// Writes the file unless it exists. If several processes do this at once, all of them then read the same secret.
-    pub fn write_if_missing(&self, secret: &str) -> io::Result<()> {
-        match self.draft(secret)?.persist_noclobber(&self.0) {
-            Err(failure) if failure.error.kind() != ErrorKind::AlreadyExists => Err(failure.error),
-            _ => Ok(()),
+    /// Creates an empty file, whose name is this one with a random extension. So a node that stops late does not remove
+    /// the file of its next start.
+    pub fn register(&self) -> io::Result<Registration> {
+        self.create_dir()?;
+        let prefix = self.0.with_extension("run");
+        let file = NamedTempFile::with_prefix_in(prefix.file_name().unwrap_or_default(), self.dir())?;
+        Ok(Registration { _file: file.into_temp_path() })
+    }
+
+    pub fn is_registered(&self) -> io::Result<bool> {
+        self.check_dir()?;
+        for entry in fs::read_dir(self.dir())? {
+            if entry?.path().file_stem() == self.0.file_name() {
+                return Ok(true);
+            }
         }
+        Ok(false)
     }
 
     fn named(name: &str) -> io::Result<Self> {
@@ -74,12 +91,16 @@ impl PrivateFile {
     }
 
     fn draft(&self, secret: &str) -> io::Result<NamedTempFile> {
-        DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
-        self.check_dir()?;
+        self.create_dir()?;
         let mut draft = NamedTempFile::new_in(self.dir())?;
         draft.write_all(secret.as_bytes())?;
         draft.as_file().sync_all()?;
         Ok(draft)
+    }
+
+    fn create_dir(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(self.dir())?;
+        self.check_dir()
     }
 
     fn check_dir(&self) -> io::Result<()> {
@@ -98,17 +119,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_secret_stays_and_an_open_directory_is_refused() {
+    fn a_secret_is_private_and_an_open_directory_is_refused() {
         let home = tempfile::tempdir().unwrap();
-        let file = PrivateFile(home.path().join(".folkmoot/peers"));
-        file.write_if_missing("first").unwrap();
-        file.write_if_missing("second").unwrap();
-        assert_eq!(file.read().unwrap(), "first");
+        let file = PrivateFile(home.path().join(".folkmoot/7117"));
+        file.write("first").unwrap();
         assert_eq!(fs::metadata(file.path()).unwrap().mode() & 0o777, 0o600);
-        file.write("third").unwrap();
-        assert_eq!(file.read().unwrap(), "third");
+        file.write("second").unwrap();
+        assert_eq!(file.read().unwrap(), "second");
 
         fs::set_permissions(file.dir(), fs::Permissions::from_mode(0o770)).unwrap();
-        assert!(file.read().is_err() && file.write("fourth").is_err());
+        assert!(file.read().is_err() && file.write("third").is_err());
+        assert!(file.register().is_err() && file.is_registered().is_err());
+    }
+
+    #[test]
+    fn a_node_is_registered_until_its_last_start_has_ended() {
+        let home = tempfile::tempdir().unwrap();
+        let [node, other] = ["node-ab", "node-a"].map(|name| PrivateFile(home.path().join(".folkmoot").join(name)));
+        let [first, second] = [node.register().unwrap(), node.register().unwrap()];
+        drop(first);
+        assert!(node.is_registered().unwrap() && !other.is_registered().unwrap());
+        drop(second);
+        assert!(!node.is_registered().unwrap());
     }
 }

@@ -28,6 +28,8 @@ use super::protocol::ProtocolMismatch;
 /// A link that closes within this time counts as a failed attempt. So this node also backs off from a peer that closes
 /// every link at once.
 const STABLE_MS: u64 = 2_000;
+const NOT_GREETED: &str = "the other node closed the connection right after the handshake. If it has the setting \
+    `allow`, is this node in that list? Without a key, do both nodes belong to one user?";
 /// The node forgets a stranger that has been unreachable for this long.
 const STRANGER_MS_MAX: u64 = 600_000;
 /// With this many links to strangers, the node dials no more strangers.
@@ -369,19 +371,24 @@ impl DialPlanner {
         }
     }
 
-    /// The last connection of a peer is gone.
-    pub fn on_disconnected(&mut self, id: NodeId, reason: &str, now: u64) {
-        let Some(peer) = self.peers.get_mut(&id) else { return };
+    /// The last connection of a peer is gone. Returns the text to log if a seed has begun to refuse this node.
+    pub fn on_disconnected(&mut self, id: NodeId, reason: &str, now: u64) -> Option<&'static str> {
+        let is_seed = self.is_seed(&id);
+        let peer = self.peers.get_mut(&id)?;
         match peer.attempts.progress {
             DialState::Linked { .. } => self.on_link_down(id, false, reason, now),
             DialState::Connected { lost } => {
                 // If the connection had a link, `on_link_down` has already updated the count.
                 peer.attempts.failures += u32::from(!lost);
-                peer.attempts.last_error = Some(reason.to_owned());
+                // A node that refuses an id learns it only at the end of the handshake, and then just hangs up.
+                let is_refused = is_seed && !lost && peer.protocol.is_none();
+                let before = peer.attempts.last_error.replace(if is_refused { NOT_GREETED } else { reason }.to_owned());
                 self.schedule_redial(id, now);
+                return (is_refused && before.as_deref() != Some(NOT_GREETED)).then_some(NOT_GREETED);
             }
             DialState::Waiting { .. } | DialState::Dialling { .. } => {}
         }
+        None
     }
 
     fn urgency(&self) -> Urgency {

@@ -370,13 +370,15 @@ impl Pairing {
     }
 
     fn on_disconnected(&mut self, id: ConnectionId, reason: &str) {
-        let Some(Connection { peer, .. }) = self.connections.remove(&id) else { return };
+        let Some(Connection { peer, address, .. }) = self.connections.remove(&id) else { return };
         self.drop_attempt(id);
         if let Some(link) = self.links.get(&peer).filter(|link| link.connection == id) {
             request_close(&link.sender.closing, CloseRequest::Lost(reason.to_owned()));
         }
-        if !self.has_direct_connection(peer) {
-            self.planner().on_disconnected(peer, reason, self.context.shared.now_ms());
+        if !self.has_direct_connection(peer)
+            && let Some(reason) = self.planner().on_disconnected(peer, reason, self.context.shared.now_ms())
+        {
+            tracing::warn!(%address, reason, "could not connect");
         }
         self.next_attempt(peer);
     }

@@ -1,7 +1,9 @@
 //! Builds the libp2p swarm from its layers: TCP or a relayed connection (a *circuit*), the pre-shared key, Noise,
 //! yamux, and the behaviours on top.
 
+use std::future::ready;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{AsyncRead, AsyncWrite, FutureExt};
@@ -77,7 +79,9 @@ fn base_transport(
 ) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
     let own_user_only = shared.config.own_user_only;
     let checks_users = own_user_only && folkmoot_system::users::can_be_found();
-    let keys = if own_user_only && !checks_users { Some(users::key_of_this_user()?) } else { shared.keys.clone() };
+    let checks_registrations = own_user_only && !checks_users;
+    let registration = Arc::new(users::register_own_node(&shared.config, &keypair.public().to_peer_id())?);
+    let keys = shared.keys.clone();
     let claimed = shared.latest_claim.clone();
     let token = shared.dial_back_token;
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
@@ -111,6 +115,13 @@ fn base_transport(
             secure(plain.and_then(handshake), keypair)?
         }
     };
+    let secured = secured.and_then(move |(peer, muxer), endpoint| {
+        // The registration lasts as long as the transport.
+        let _kept = &registration;
+        let checked = if checks_registrations { users::check_registration(&peer, &endpoint) } else { Ok(()) };
+        ready(checked.map(|()| (peer, muxer)))
+    });
+    let secured = secured.boxed();
     #[cfg(feature = "quic")]
     let secured = with_quic(secured, keypair, is_private);
     Ok(secured)

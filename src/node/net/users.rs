@@ -2,20 +2,27 @@
 //!
 //! Both ends of a connection look up the user of the other end before they send anything. Such a node listens only on
 //! loopback and uses no mDNS, so it dials another host only if its user or a peer has named that host.
+//!
+//! Where the system does not tell the user, each node without a key registers its id in a directory that only its user
+//! can change. The check then follows the handshake, which proves the id. So the bytes on the wire are the same
+//! everywhere.
 
 use std::fmt;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use folkmoot_system::private::PrivateFile;
+use folkmoot_system::private::{PrivateFile, Registration};
 use folkmoot_system::users;
 use futures::{AsyncRead, AsyncWrite};
+use libp2p::PeerId;
+use libp2p::core::ConnectedPoint;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::network_keys::{NetworkKeys, SharedKeys};
-use crate::secret::Secret;
+use super::address;
+use super::config::Config;
 
 /// The whole answer to a dialler of another user.
 const NOTICE: &[u8] = b"\x13/folkmoot/stranger\n";
@@ -70,25 +77,43 @@ pub(super) fn check_listener(socket: &TcpStream) -> io::Result<()> {
     match users::of_peer(socket)? {
         Some(user) if users::is_own_or_root(user) => Ok(()),
         Some(_) => Err(io::Error::other(OTHER_USER)),
-        None if is_on_this_host(socket)? => {
+        None if is_on_this_host(socket.peer_addr()?.ip())? => {
             Err(io::Error::other("the other end has closed the connection, or belongs to an unknown user of this host"))
         }
         None => Ok(()),
     }
 }
 
-fn is_on_this_host(socket: &TcpStream) -> io::Result<bool> {
-    let peer = socket.peer_addr()?.ip().to_canonical();
-    Ok(peer.is_loopback() || if_addrs::get_if_addrs()?.iter().any(|interface| interface.ip() == peer))
+fn is_on_this_host(ip: IpAddr) -> io::Result<bool> {
+    let ip = ip.to_canonical();
+    Ok(ip.is_loopback()
+        || ip.is_unspecified()
+        || if_addrs::get_if_addrs()?.iter().any(|interface| interface.ip() == ip))
 }
 
-/// Where the system does not tell the user of a connection, all nodes of one user share this key for their handshakes.
-pub(super) fn key_of_this_user() -> io::Result<SharedKeys> {
-    let file = PrivateFile::of_peers()?;
-    file.write_if_missing(&String::from_utf8_lossy(&Secret::random().to_hex()))?;
-    let damaged = || io::Error::other(format!("{} is damaged: delete it", file.path().display()));
-    let current = Secret::from_hex(file.read()?.as_bytes()).ok_or_else(damaged)?;
-    Ok(SharedKeys::new(NetworkKeys { current, ..NetworkKeys::default() }))
+/// Lets the other nodes of this user recognize this one, until the result is dropped.
+pub(super) fn register_own_node(config: &Config, id: &PeerId) -> io::Result<Option<Registration>> {
+    if config.keys.is_some() || users::can_be_found() {
+        return Ok(None);
+    }
+    let registered = PrivateFile::of_node(&id.to_string()).and_then(|file| file.register());
+    // A node that checks no users also works without a home directory, as in many containers.
+    if config.own_user_only { registered.map(Some) } else { Ok(registered.ok()) }
+}
+
+/// Fails if the node with this id is on this host, and this user has not registered it.
+pub(super) fn check_registration(id: &PeerId, endpoint: &ConnectedPoint) -> io::Result<()> {
+    // Only a member relays, and it has checked its own peers.
+    if endpoint.is_relayed() {
+        return Ok(());
+    }
+    if let ConnectedPoint::Dialer { address, .. } = endpoint
+        && let Some(ip) = address::ip(address)
+        && !is_on_this_host(ip)?
+    {
+        return Ok(());
+    }
+    if PrivateFile::of_node(&id.to_string())?.is_registered()? { Ok(()) } else { Err(io::Error::other(OTHER_USER)) }
 }
 
 /// A connection without a key. Reading fails with [`OTHER_USER`] if the first bytes are the notice.

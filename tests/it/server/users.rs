@@ -220,6 +220,38 @@ async fn where_users_look_alike_only_private_files_give_access() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and `unshare`"]
+async fn where_users_look_alike_a_node_with_an_allow_list_links_only_with_listed_nodes_of_its_user() {
+    let host = Host::new();
+    let ada = User { wrapper: "unshare --map-user=65534 --map-group=65534".to_owned(), ..host.user(0) };
+    let bob = host.user(64_202);
+    let id_of = |user: &User, name: &str| {
+        let view = user.run(&format!("curl -s --unix-socket $HOME/{name}/api.sock localhost/v1/cluster")).json();
+        view["node"].as_str().unwrap().to_owned()
+    };
+    let first = ada.start_at("first", 7217, "").await;
+    ada.run(r#"folkmoot put notes/a '{"text":"private"}' --api unix:$HOME/first/api.sock"#).ok();
+    let guest = ada.start_at("guest", 7417, "--join 127.0.0.1:7318").await;
+    let flags = format!("--join 127.0.0.1:7218 --allow {} --allow {}", id_of(&ada, "first"), id_of(&ada, "guest"));
+
+    // Bob's node waits at the address that the guest joins, and dials the first node. His list opens neither of them.
+    let stranger = bob.start_at("bob", 7317, &flags).await;
+    stranger.logs("do both nodes belong to one user?").await;
+    guest.logs(REFUSED_PEER).await;
+    assert_eq!(bob.get_at("bob", "notes/a"), "");
+    drop(stranger);
+
+    let _listing = ada.start_at("listing", 7317, &flags).await;
+    for name in ["listing", "guest"] {
+        eventually("the data", async || ada.get_at(name, "notes/a"), |shown| shown.contains("private")).await;
+    }
+
+    let file = format!("node-{}", id_of(&ada, "first"));
+    first.signal(Signal::TERM);
+    eventually("the end of its file", async || ada.run("ls .folkmoot").stdout, |names| !names.contains(&file)).await;
+}
+
+#[tokio::test]
 #[ignore = "needs root and curl"]
 async fn another_user_does_not_reach_the_hosts_of_the_lab() {
     // The names of the namespaces contain the id of this process. So no other test may use them now.
