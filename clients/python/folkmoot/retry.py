@@ -36,6 +36,8 @@ class Retry:
         self._pause, self._is_patient, self._warned = backoff.first, patient, -math.inf
         # The end of the first round in which a node was behind the session. Each round since then has had such a node.
         self._behind_since: float | None = None
+        # The session's clock after the last such round.
+        self._refused_clock: str | None = None
 
     async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
         """Waits until the next attempt is due. Raises if waiting cannot help."""
@@ -61,20 +63,22 @@ class Retry:
             return False
         self._behind_since = self._behind_since or time.monotonic()
         if time.monotonic() - self._behind_since < self._session.failover_wait:
+            self._refused_clock = self._session.clock
             await self.pause(behind[0])
             return True
         # If the writes that a node lacks are lost, it names the clock with which the session can continue.
         surviving = next(filter(None, (it.problem.get("surviving_clock") for it in behind)), None)
         if surviving:
             log.warning("a node has lost writes that this client has read or written: continuing without them")
+            self._session.give_up_lost(self._refused_clock, surviving)
         elif self._session.stale_reads:
             log.warning("no reachable node has the latest data of this client: continuing with older data")
+            self._session.reset()
         else:
             raise Behind(
                 "no reachable node has everything that this client has read or written, so nothing was done. Try again "
                 f"later, or call `reset_session` to continue with older data. A node says: {behind[0].detail}"
             )
-        self._session.reset(surviving)
         self.on_caught_up()
         return True
 

@@ -34,10 +34,14 @@ class Session:
             own = reduce(merge, (old := self._clocks.copy()).values())
             self._replace(old, clock if own == sent else merge(clock, own, sent))
 
-    def reset(self, surviving: str | None = None) -> None:
-        """Forgets all that `surviving` does not cover."""
+    def give_up_lost(self, refused: str | None, surviving: str) -> None:
+        """Replaces the clock `refused`, or else the present one. What other calls have added since stays."""
         self.gaps += 1
-        self._replace(self._clocks.copy(), None if surviving == EMPTY else surviving)
+        self.advance(surviving, refused or self.clock)
+
+    def reset(self) -> None:
+        self.gaps += 1
+        self._replace(self._clocks.copy(), None)
 
     def _replace(self, old: dict[object, str | None], clock: str | None) -> None:
         self._clocks[object()] = clock

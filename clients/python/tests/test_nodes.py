@@ -12,6 +12,7 @@ from folkmoot.nodes import CLOCK, Nodes
 from folkmoot.request import Answer, Request, encode
 from folkmoot.resources import given
 from folkmoot.retry import Retry
+from folkmoot.session import merge
 from folkmoot.wire import Connection
 
 
@@ -150,3 +151,26 @@ def test_an_interrupted_blocking_write_counts_once(nodes: list[str], monkeypatch
         client.flush()
         client.put("interrupted/b", {})
         assert [it.fields for it in client.find("interrupted")] == [{"n": 1}, {}]
+
+
+def test_lost_writes_do_not_take_along_what_another_call_has_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Each clock names one write: the lost one, the one before it, and one at another node.
+    lost, surviving, written = "AQEAAAAAEw", "AQEAAAAACw", "AQIAAAAAAw"
+
+    async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
+        if clock != lost:
+            return Answer(clock, {})
+        if refused:
+            nodes.session.advance(written)
+            nodes.session.failover_wait = 0
+        refused.append(clock)
+        raise Refused(503, {"type": "behind", "surviving_clock": surviving})
+
+    async def main() -> None:
+        async with AsyncClient("http://127.0.0.1:1", failover_wait=3_600) as client:
+            client._nodes.session.advance(lost)
+            assert await client.request("GET", "/x") == merge(surviving, written)
+
+    refused: list[str] = []
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())

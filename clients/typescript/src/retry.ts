@@ -25,6 +25,8 @@ export class Retry {
   private warnedMs = -Infinity;
   /** The end of the first round in which a node was behind the session. Each round since then has had such a node. */
   private behindSinceMs?: number;
+  /** The session's clock after the last such round. */
+  private refusedClock?: string;
 
   constructor(
     private backoff: Backoff,
@@ -59,6 +61,7 @@ export class Retry {
     }
     this.behindSinceMs ??= performance.now();
     if (performance.now() - this.behindSinceMs < this.session.failoverWaitMs) {
+      this.refusedClock = this.session.clock;
       await this.pause(behind[0]);
       return true;
     }
@@ -66,15 +69,16 @@ export class Retry {
     const surviving = behind.map((it) => it.problem.surviving_clock as string | undefined).find(Boolean);
     if (surviving) {
       this.warn("a node has lost writes that this client has read or written: continuing without them");
+      this.session.giveUpLost(this.refusedClock, surviving);
     } else if (this.session.staleReads) {
       this.warn("no reachable node has the latest data of this client: continuing with older data");
+      this.session.reset();
     } else {
       throw new Behind(
         "no reachable node has everything that this client has read or written, so nothing was done. Try again " +
           `later, or call \`resetSession\` to continue with older data. A node says: ${behind[0].detail}`,
       );
     }
-    this.session.reset(surviving);
     this.onCaughtUp();
     return true;
   }
@@ -117,9 +121,14 @@ export class Session {
     this.clock = this.clock && this.clock !== sent ? merge(answered, this.clock, sent) : answered;
   }
 
-  /** Forgets all that `surviving` does not cover. */
-  reset(surviving?: string): void {
-    this.clock = surviving === EMPTY ? undefined : surviving;
+  /** Replaces the clock `refused`, or else the present one. What other calls have added since stays. */
+  giveUpLost(refused: string | undefined, surviving: string): void {
+    this.advance(refused ?? this.clock, surviving);
+    this.gaps++;
+  }
+
+  reset(): void {
+    this.clock = undefined;
     this.gaps++;
   }
 }

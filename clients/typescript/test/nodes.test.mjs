@@ -5,6 +5,7 @@ import test from "node:test";
 
 import { Client as Portable } from "../dist/client.js";
 import { Client, Unavailable } from "../dist/node.js";
+import { Session } from "../dist/retry.js";
 import { changes } from "../dist/subscription.js";
 
 test("an error names the part of a URL that is wrong", () => {
@@ -43,6 +44,16 @@ for (const method of ["request", "write"]) {
     await client.close();
   });
 }
+
+test("lost writes do not take along what another call has written", () => {
+  // Each clock names one write: the lost one, the one before it, and one at another node.
+  const [lost, surviving, written] = ["AQEAAAAAEw", "AQEAAAAACw", "AQIAAAAAAw"];
+  const session = new Session(0, false);
+  session.advance(undefined, lost);
+  session.advance(undefined, written);
+  session.giveUpLost(lost, surviving);
+  assert.equal(session.clock, "AQEAAAAACwIAAAAAAw");
+});
 
 /** A client whose node answers with `text`, and the bodies that the node gets. */
 function answering(text) {
