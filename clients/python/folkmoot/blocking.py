@@ -229,6 +229,7 @@ class Client(Blocking[AsyncClient]):
     incr = blocking(AsyncClient.incr)
     add = blocking(AsyncClient.add)
     remove = blocking(AsyncClient.remove)
+    splice = blocking(AsyncClient.splice)
     delete = blocking(AsyncClient.delete)
     batch = blocking(AsyncClient.batch)
     subscribe = iterating(AsyncClient.subscribe)

@@ -261,6 +261,26 @@ class AsyncClient:
         operation = {"field": field, "remove": element}
         return self.patch(name, [operation], if_match=if_match, durability=durability, priority=priority)
 
+    def splice(
+        self,
+        name: str,
+        field: str,
+        at: int,
+        delete: int = 0,
+        insert: str = "",
+        *,
+        if_match: str | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
+    ) -> Future[Receipt]:
+        """Replaces `text[at : at + delete]` with `insert` in a `text` field. Concurrent edits of the text all stay.
+
+        The positions refer to the text that the node has now. Raises `Refused` with the code `does-not-fit` if they
+        are outside that text, and with `not-found` if the document does not exist.
+        """
+        operation = {"field": field, "splice": {"at": at, "delete": delete, "insert": insert}}
+        return self.patch(name, [operation], if_match=if_match, durability=durability, priority=priority)
+
     def delete(
         self, name: str, *, if_match: str | None = None, durability: str | None = None, priority: Priority = "normal"
     ) -> Future[Receipt]:

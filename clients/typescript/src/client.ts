@@ -239,6 +239,26 @@ export class Client {
     return this.patch(name, [operation], { ...rest, upsert: verb === "remove" ? undefined : true });
   }
 
+  /**
+   * Replaces `text.slice(at, at + deleteCount)` with `insert` in a `text` field. Concurrent edits of the text all stay.
+   * The positions are JavaScript's indexes into the text that the node has now. Rejects with the code `does-not-fit` if
+   * one is outside that text, or between the two halves of a character.
+   */
+  async splice(
+    name: string,
+    field: string,
+    at: number,
+    deleteCount: number,
+    insert = "",
+    options: WriteOptions = {},
+  ): Promise<Receipt> {
+    checkOptions("splice", options, ["ifMatch", "durability", "priority", "signal"]);
+    if (![at, deleteCount].every((it) => Number.isSafeInteger(it) && it >= 0) || typeof insert !== "string") {
+      throw new TypeError('`splice` takes a position, a length and a text, as in splice("notes/a", "body", 4, 0, "x")');
+    }
+    return this.patch(name, [{ field, splice: { at, delete: deleteCount, insert, unit: "utf-16" } }], options);
+  }
+
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
     checkOptions("delete", options, ["ifMatch", "durability", "priority", "under", "signal"]);
     const { ifMatch, durability, priority, under, signal } = options;

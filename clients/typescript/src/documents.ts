@@ -53,8 +53,17 @@ export type Operation = { field: string; key?: string } & (
   | { incr: number | bigint }
   | { add: unknown }
   | { remove: unknown }
-  | { splice: { at: number; delete?: number; insert?: string } }
+  | { splice: Splice }
 );
+
+/** Replaces a part of a text. */
+export interface Splice {
+  at: number;
+  delete?: number;
+  insert?: string;
+  /** What `at` and `delete` count. The indexes of a JavaScript string need `utf-16`. The default is `code-points`. */
+  unit?: "utf-16" | "code-points" | "utf-8";
+}
 
 /** One write of a batch. A patch has either `fields` to merge, or `ops`. */
 export interface BatchWrite {
