@@ -2,7 +2,7 @@
 
 Usage: measure.py API FILE... API is the URL of an empty node without --embeddings. A FILE is a conversation of LoCoMo
 (`.json`, from data/locomo10.zip in https://github.com/snap-research/locomo), or a file of the reference memory server
-(`.jsonl`). The files have their own licences, so they are not in this repository. Judge the contradictions by hand.
+(`.jsonl`). The files have their own licences, so they are not in this repository. Judge each contradiction yourself.
 """
 
 import json

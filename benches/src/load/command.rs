@@ -26,8 +26,8 @@ use crate::plot::{Axis, Lines};
 /// the maximum. Each write must succeed or be refused clearly, and reads must stay fast. At the end, the command kills
 /// all nodes, starts them again, and counts the writes.
 ///
-/// The exit code is 9 if a criterion is missed. Use a release build on an idle machine. docs/internals/load.md defines
-/// the terms.
+/// The exit code is 9 if a criterion is missed. Use a release build on an idle machine.
+/// docs/internals/performance.md defines the terms.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -1,5 +1,5 @@
-//! `folkmoot-bench load`: three node processes under a high load, and under an overload. `docs/internals/load.md`
-//! defines the criteria.
+//! `folkmoot-bench load`: three node processes under a high load, and under an overload.
+//! `docs/internals/performance.md` defines the criteria.
 //!
 //! | | |
 //! |---|---|

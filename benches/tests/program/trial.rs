@@ -1,4 +1,4 @@
-//! The smallest form of `folkmoot-bench trial`. `docs/internals/hour.md` says how to run the whole hour.
+//! The smallest form of `folkmoot-bench trial`. `docs/internals/figures.md` says how to run the whole hour.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -1,4 +1,4 @@
-//! Measures how accurately and how fast two items of knowledge are compared. The pairs were labelled by hand.
+//! Measures how accurately and how fast two items of knowledge are compared. The pairs are model-labelled.
 //! `docs/internals/figures.md` has results. `SHOW_MISSES=1` prints the pairs that got a wrong class. The speed tests
 //! need `--ignored`.
 
