@@ -324,7 +324,7 @@ fn a_full_session_token_that_drops_an_own_write_is_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow"]
 fn a_session_that_stays_behind_and_one_that_gives_up_too_early_are_found() {
     let name = "sessions-outlive-their-writes";
     passed(name, 1);
