@@ -31,10 +31,6 @@
 //! **Restarts.** Each incarnation of a node is a new replica, so each restart adds a share. The shares of starts that
 //! ended long ago, and those of members that the cluster has forgotten, become one entry: see [`fold`].
 //!
-//! Up to version 0.4, a replica instead *inherited* the shares of its node's earlier starts, by adding them to its own.
-//! No replica does that any more, because the copies of a concurrent removal did not match the heir's share. But stored
-//! assignments may still have copies of inherited shares, and readers allow for that.
-//!
 //! ```text
 //! share        a `Value::Count`, in the cell of the counter's kind. The origin is added to both `up` and `down`
 //! origin       bits: 01 | check 20 | has_inherited 1 | has_fallen 1 | seq 40
@@ -44,6 +40,7 @@
 //! ```
 
 pub mod fold;
+mod inherited;
 pub mod late;
 
 use std::cmp::Reverse;
@@ -419,7 +416,7 @@ pub(super) struct ShareOrigin {
     replica: ReplicaId,
     /// The replica's earlier shares in this cell have lower seqs.
     seq: u64,
-    /// True if version 0.4 has added the shares of earlier starts to this one.
+    /// True if this share has [`inherited`] those of earlier starts.
     has_inherited: bool,
     /// False if the count of this share, and the counts of the shares that it took over, have only grown.
     has_fallen: bool,
@@ -522,17 +519,7 @@ impl CounterAssignment {
             Some(copy) if share.continues(copy) => share.net - copy.net,
             _ => share.net,
         };
-        self.value + live.iter().map(growth).sum::<i128>() - self.inherited(live, removed)
-    }
-
-    /// The sum of the seen shares that a version up to 0.4 has since added to another share of their node.
-    fn inherited(&self, live: &[Share], removed: &[Share]) -> i128 {
-        let writers: BTreeSet<u64> = live.iter().map(|share| share.writer).collect();
-        let nodes: BTreeSet<u64> = live.iter().map(|share| share.node).collect();
-        let has_heir = |copy: &Share| live.iter().any(|share| share.may_contain(copy));
-        let was_removed = |copy: &Share| removed.iter().any(|share| share.node == copy.node);
-        let gone = self.seen.iter().filter(|copy| !writers.contains(&copy.writer) && nodes.contains(&copy.node));
-        gone.filter(|copy| has_heir(copy) && !was_removed(copy)).map(|copy| copy.net).sum()
+        self.value + live.iter().map(growth).sum::<i128>() - inherited::sum(&self.seen, live, removed)
     }
 }
 
@@ -776,12 +763,6 @@ impl Share {
     /// False if the copy, which has the same writer, is of a share that was removed before this one began.
     fn continues(&self, copy: &Self) -> bool {
         self.origin.is_none_or(|origin| 2 * origin.seq <= copy.version)
-    }
-
-    /// False if this share cannot have taken over the share of the copy.
-    fn may_contain(&self, copy: &Self) -> bool {
-        let may_be_heir = |origin: ShareOrigin| origin.has_inherited && (origin.has_fallen || self.net >= copy.net);
-        self.node == copy.node && self.origin.is_none_or(may_be_heir)
     }
 
     /// The share with which a writer starts.
