@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::address::{Address, path, query};
 use super::handles::DirectWrite;
 use super::nodes::Request;
-use super::{Body, Client, DocumentClient, Error, RequestOptions, lanes};
+use super::{Answer, Body, Client, DocumentClient, Error, RequestOptions, lanes};
 
 /// The maximum number of documents in one page.
 const PAGE_LEN_MAX: u64 = 1_000;
@@ -62,7 +62,7 @@ impl DocumentClient<'_> {
         let consistency = (consistency != Consistency::default()).then(|| consistency.to_string());
         let query = query(&json!({ "consistency": consistency }));
         let answer = self.0.send(Method::GET, &format!("{}{query}", path(address)), None, options).await?;
-        Ok(Document { etag: answer.etag.clone(), ..self.0.parse(&answer)? })
+        Ok(with_etag(self.0.parse(&answer)?, answer))
     }
 
     /// Lists the documents of a collection, sorted by id. With `prefix`, lists only the ids that start with it.
@@ -147,6 +147,11 @@ impl DocumentClient<'_> {
         direct.end(outcome.as_ref().map(|receipt| Some(receipt.clock.as_str())));
         outcome
     }
+}
+
+/// A node of 0.5 sends the ETag only as a header, which a proxy may drop.
+pub(super) fn with_etag(document: Document, answer: Answer) -> Document {
+    Document { etag: answer.etag.or(document.etag), ..document }
 }
 
 /// Reads a collection page by page.

@@ -22,7 +22,7 @@ pub enum Error {
     /// A name cannot be part of a URL. Nothing was sent.
     #[error("{0}")]
     Name(&'static str),
-    /// JSON cannot hold a value, such as a number that is NaN. Nothing was sent.
+    /// JSON cannot hold a value, such as a number that is NaN, or a condition is empty. Nothing was sent.
     #[error("{0}")]
     Value(String),
     /// No HTTP client could be set up. Nothing was sent.

@@ -142,7 +142,8 @@ impl Body {
 pub struct RequestOptions {
     /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
-    /// The node applies the write only if the document still has this ETag.
+    /// The node applies the write only if the document still has this ETag. `None` is no condition. The `etag` of a
+    /// document that you have read is never `None`: it is empty if the document has none, and the write then fails.
     pub if_match: Option<String>,
     /// If true, the node applies the write only if the document does not exist.
     pub create_only: bool,
@@ -392,6 +393,12 @@ impl Client {
         number: Option<&'a str>,
     ) -> Exchange<'a> {
         Box::pin(async move {
+            // A node refuses an empty header too, but a proxy may drop it.
+            if request.options.if_match.as_deref() == Some("") {
+                let advice =
+                    "A past version has no ETag, and neither has an event from a node of 0.5: read the document";
+                return Err(Error::Value(format!("`if_match` is empty, so nothing was written. {advice}")));
+            }
             let (node, response) = self.open(&request.path, |node| self.start(node, request, clock, number)).await?;
             let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
             let clock = header("folkmoot-clock");

@@ -15,6 +15,7 @@ use serde_json::{Map, Value, json};
 
 use super::address::{Address, encode, path, query, segment};
 use super::closing::FlushOnDrop;
+use super::documents::with_etag;
 use super::nodes::{Nodes, Request};
 use super::results::Results;
 use super::retry::locked;
@@ -100,7 +101,7 @@ impl Session {
 
     async fn read(&self, path: String) -> Result<Option<Document>, SessionError> {
         match self.nodes.ask(&Request::get(path)).await {
-            Ok(answer) => Ok(Some(Document { etag: answer.etag.clone(), ..parse(&answer)? })),
+            Ok(answer) => Ok(Some(with_etag(parse(&answer)?, answer))),
             Err(error) if error.kind() == Some(ProblemKind::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
