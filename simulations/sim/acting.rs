@@ -89,7 +89,9 @@ async fn take_lock(host: &SimHost, lock: &Lock, holder: String, kept: Option<u64
     let waiter = Waiter { holder, request: host.new_request_id(), lease_ms: lock.lease.0 };
     let asking = propose_lock_change(host, &lock.name, LockChange::Acquire { waiter, waits: false, expired: None });
     let grant = match either(asking, host.sleep_until(asked + half)).await.map_err(late)? {
-        Ok(LockVerdict::Granted(granted)) => handover::complete_grant(host, &lock.name, granted, asked).await,
+        Ok(LockVerdict::Granted(granted)) => {
+            handover::complete_grant(host, &lock.name, granted, asked).await.map_err(|error| error.to_string())?
+        }
         Ok(verdict) => return Err(held_error(verdict.lock()).to_string()),
         Err(error) => return Err(error.to_string()),
     };

@@ -375,6 +375,19 @@ impl Host for SimHost {
         .await
     }
 
+    async fn wait_state_durable(&self) -> Result<(), WriteError> {
+        self.step(Vec::new(), Replica::commit_now);
+        let clock = self.read_replica(|replica| replica.state().clock().clone());
+        poll_fn(|context| {
+            if self.read_replica(|replica| replica.disk().durable().covers_all(&clock)) {
+                return Poll::Ready(Ok(()));
+            }
+            locked(&self.0.disk).push(context.waker().clone());
+            Poll::Pending
+        })
+        .await
+    }
+
     fn change_count(&self) -> u64 {
         locked(&self.0.changed).0.len() as u64
     }

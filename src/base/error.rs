@@ -38,6 +38,7 @@ pub enum ErrorKind {
     /// Somebody else has the lock, the task or the VM.
     Held,
     /// You do not have the lock, the task or the VM under this fencing token, or are about to lose it. Stop the work.
+    /// **A write under the lock may be applied all the same,** if its message says so.
     NotHolder,
     /// The current state does not allow the call. For example, the task has finished, the worker is drained, or the
     /// field is frozen until its conflict is resolved.

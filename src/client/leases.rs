@@ -131,7 +131,13 @@ impl RemoteLease {
         }
         let expires = holding.keeper().ends_at();
         let token = FencingToken::new(self.token);
-        Ok(Grant { token, expires, writes_may_be_missing: self.writes_may_be_missing, leased: Arc::new(self) })
+        Ok(Grant {
+            token,
+            expires,
+            writes_may_be_missing: self.writes_may_be_missing,
+            mark: None,
+            leased: Arc::new(self),
+        })
     }
 
     async fn end_at(&self, client: Client, end: End) -> Result<(), Error> {

@@ -1,10 +1,21 @@
 //! `/v1/locks` and `/v1/voters`: decisions of a quorum.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
+use folkmoot_base::ParseError;
 use folkmoot_base::lease::LeaseState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+use crate::url::{decoded, encode};
+
+/// The header in which a write names the locks that its writer holds: the [marks](LockGrant::mark) of their grants,
+/// separated by commas.
+pub const LOCK_HEADER: &str = "folkmoot-lock";
+/// A write can name at most this many locks. Each costs a decision of the voters.
+pub const LOCK_MARKS_MAX: usize = 32;
 
 /// The advice in the problem of a lock that somebody else holds.
 pub const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
@@ -44,6 +55,45 @@ pub struct LockGrant {
     /// True if this node may lack writes of earlier holders, for example after an expiry. Never set in a renewal.
     #[serde(default)]
     pub writes_may_be_missing: bool,
+    /// Send this in the header `Folkmoot-Lock` of your writes, and every later holder sees each write that succeeds.
+    /// Absent in a renewal, for a VM, and while an upgrade of the cluster is not complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mark: Option<String>,
+}
+
+/// Names a grant in the header of a write. Its text is `TOKEN:NAME@CLUSTER`, which clients pass on without reading it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LockMark {
+    /// The name of the lock.
+    pub name: String,
+    /// The fencing token.
+    pub token: u64,
+    /// The id of the cluster. A program under a lock may write to other clusters too, and these ignore the mark.
+    pub cluster: String,
+}
+
+impl fmt::Display for LockMark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}@{}", self.token, encode(&self.name, false), self.cluster)
+    }
+}
+
+impl FromStr for LockMark {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = || {
+            let (token, rest) = text.split_once(':')?;
+            let (name, cluster) = rest.split_once('@')?;
+            // A mark that was cut short must not pass for one of another cluster.
+            let is_id = cluster.len() == 32 && cluster.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            let cluster = is_id.then(|| cluster.to_owned())?;
+            Some(Self { name: decoded(name, false)?, token: token.parse().ok()?, cluster })
+        };
+        parse().ok_or_else(|| {
+            ParseError::new(format!("`{text:.80}` is not the mark of a lock: send the `mark` of its grant unchanged"))
+        })
+    }
 }
 
 /// Gives up a lock.

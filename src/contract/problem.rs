@@ -107,6 +107,7 @@ kinds! {
     NotReady 503 "not-ready" "The node is not ready",
     ShuttingDown 503 "shutting-down" "The node is shutting down",
     NotReplicated 504 "not-replicated" "The write has not reached the requested number of nodes",
+    Unconfirmed 504 "unconfirmed" "The write is applied, but the next holder of its lock may not see it",
     Undecided 504 "undecided" "The outcome of the decision is unknown",
     TimedOut 504 "timed-out" "The request took too long",
     StorageFull 507 "storage-full" "The disk is full",

@@ -4,6 +4,7 @@
 //! server, change its kind here too.
 
 use folkmoot_base::error::{Classified, ErrorKind};
+use folkmoot_base::lock::QuorumError;
 use folkmoot_core::document::PlanError;
 
 use crate::agents::AgentError;
@@ -38,7 +39,10 @@ impl Classified for WriteError {
             | Self::Plan { .. }
             | Self::TooLarge { .. } => ErrorKind::Invalid,
             Self::MemoryFull | Self::Storage(_) => ErrorKind::Storage,
-            Self::NotDurable(_) | Self::NotReplicated { .. } => ErrorKind::NotDurable,
+            Self::NotDurable(_) | Self::NotReplicated { .. } | Self::Unconfirmed { .. } => ErrorKind::NotDurable,
+            Self::LockLost { .. } => ErrorKind::NotHolder,
+            Self::LockUnchecked { cause: QuorumError::Unknown, .. } => ErrorKind::Unavailable,
+            Self::LockUnchecked { cause, .. } => cause.error_kind(),
             Self::Busy { .. } | Self::Fenced(_) => ErrorKind::Unavailable,
             Self::ShuttingDown => ErrorKind::Stopped,
             Self::Broken(error) => error.error_kind(),

@@ -5,16 +5,21 @@
 //! that gets the next grant waits until it has these writes, and only then tells its client. So a program without a
 //! session reads them too. If the writes do not come in time, or if a lease has run out, the grant says that writes may
 //! be missing. The lock then keeps a [`Warning`] for the later holders, until the writes have arrived.
+//!
+//! The writes that were [confirmed](crate::locked_writes) under a lock are never given up like this. A node that lacks
+//! them makes no grant.
 
 use std::time::Duration;
 
-use folkmoot_core::engine::Replica;
+use folkmoot_core::clock::Clock;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict};
 use folkmoot_core::engine::paxos::{
-    FieldsChange, Handover, HandoverChange, Lock, QuorumError, QuorumReply, QuorumRequest, Warning, WarningChange,
+    ConfirmedWrites, FieldsChange, Handover, HandoverChange, Lock, QuorumError, QuorumReply, QuorumRequest, Warning,
+    WarningChange,
 };
 use folkmoot_core::engine::session::{Dropped, SessionToken};
+use folkmoot_core::engine::{Now, Replica};
 
 use crate::host::{Host, timeout_at};
 use crate::leases::{Grant, propose_lock_change, renew};
@@ -116,25 +121,104 @@ pub(crate) fn session_token<H: Host>(host: &H, earlier: &SessionToken) -> Sessio
     writes
 }
 
-/// Makes the grant of a lock that was requested at the time `asked`, once this node has the earlier writes.
-pub async fn complete_grant<H: Host>(host: &H, name: &str, lock: Lock, asked: H::Time) -> Grant<H::Time> {
+/// Makes the grant of a lock that was requested at the time `asked`, once this node has the earlier writes. If it lacks
+/// confirmed ones, it passes the lock on, and fails with [`QuorumError::Behind`].
+pub async fn complete_grant<H: Host>(
+    host: &H,
+    name: &str,
+    lock: Lock,
+    asked: H::Time,
+) -> Result<Grant<H::Time>, QuorumError> {
+    let deadline = host.monotonic_now() + WAIT;
     let (holder, lease_ms) = lock.held.map(|held| (held.holder, held.lease_ms)).unwrap_or_default();
     let lease = Duration::from_millis(lease_ms);
     let mut grant = Grant::new(name, &holder, lock.token, asked + lease);
-    if lock.handover.is_incomplete {
-        grant.clock = SessionToken::INCOMPLETE;
+    if !has_confirmed(host, &lock.confirmed) && !host.planted(Mutant::ConfirmedNotAwaited) {
+        wait_for_confirmed(host, &mut grant, &lock.confirmed, lease, deadline).await?;
     }
-    wait_for_earlier_writes(host, grant, lock.handover, lease).await
+    // The node may restart within the lease, and a holder without a session would then read old values. A node whose
+    // disk fails takes no writes, so it may still make the grant.
+    let now = host.now();
+    if !host.read_replica(|replica| covers_confirmed(replica, replica.disk().durable(), &lock.confirmed, now)) {
+        timeout_at(host, deadline, host.wait_state_durable()).await;
+    }
+    let confirmed = SessionToken { entries: lock.confirmed.entries().collect(), dropped: None };
+    grant.clock = host.read_replica(|replica| replica.sessions().present_part(&confirmed));
+    if lock.handover.is_incomplete {
+        grant.clock.merge(&SessionToken::INCOMPLETE);
+    }
+    Ok(wait_for_handover(host, grant, lock.handover, lease, deadline).await)
+}
+
+/// True if this node has the confirmed writes of a lock. They include those from before the voters freed its register.
+pub(crate) fn has_confirmed<H: Host>(host: &H, confirmed: &ConfirmedWrites) -> bool {
+    let now = host.now();
+    host.read_replica(|replica| covers_confirmed(replica, replica.state().clock(), confirmed, now))
+}
+
+fn covers_confirmed(replica: &Replica, clock: &Clock, confirmed: &ConfirmedWrites, now: Now) -> bool {
+    replica.missing_confirmed(confirmed, clock, now).is_empty() && clock.covers_all(replica.consensus().freed_clock())
+}
+
+async fn wait_for_confirmed<H: Host>(
+    host: &H,
+    grant: &mut Grant<H::Time>,
+    confirmed: &ConfirmedWrites,
+    lease: Duration,
+    deadline: H::Time,
+) -> Result<(), QuorumError> {
+    wait_and_renew(host, grant, lease, deadline, || has_confirmed(host, confirmed)).await;
+    // A client may have repeated its request, and got the same grant from the other one. This renewal shows whether
+    // another node has made the grant, and keeps another request at this node from passing the lock on.
+    let asked = host.monotonic_now();
+    let renewal = propose_lock_change(host, &grant.name, LockChange::Renew { token: grant.token }).await;
+    let LockVerdict::Current(lock) = renewal.map_err(|_| QuorumError::Unknown)? else {
+        return Err(QuorumError::Behind);
+    };
+    if has_confirmed(host, confirmed) {
+        grant.expires = asked + lease;
+        return Ok(());
+    }
+    let is_only_here = lock.handover.holder_nodes == [host.read_replica(|replica| replica.id().node)];
+    if let Some(held) = lock.held.filter(|_| is_only_here) {
+        // If this fails, the end of the lease frees the lock.
+        _ = host.propose(&grant.name, QuorumRequest::PassOn(held.as_expired(lock.token))).await;
+    }
+    Err(QuorumError::Behind)
+}
+
+/// Waits until `holds` is true or the deadline has passed, and renews the lease meanwhile.
+async fn wait_and_renew<H: Host>(
+    host: &H,
+    grant: &mut Grant<H::Time>,
+    lease: Duration,
+    deadline: H::Time,
+    holds: impl Fn() -> bool + Copy,
+) {
+    while !wait_until(host, deadline.min(grant.expires - lease * 2 / 3), holds).await && host.monotonic_now() < deadline
+    {
+        let Some(Ok(renewed)) = timeout_at(host, deadline, renew(host, &grant.name, grant.token)).await else { break };
+        grant.expires = renewed.expires;
+    }
 }
 
 /// Waits for the writes in the clock of a new grant and in the handover of its lock, and renews the lease meanwhile.
 pub(crate) async fn wait_for_earlier_writes<H: Host>(
     host: &H,
+    grant: Grant<H::Time>,
+    handover: Handover,
+    lease: Duration,
+) -> Grant<H::Time> {
+    wait_for_handover(host, grant, handover, lease, host.monotonic_now() + WAIT).await
+}
+
+async fn wait_for_handover<H: Host>(
+    host: &H,
     mut grant: Grant<H::Time>,
     mut handover: Handover,
     lease: Duration,
+    deadline: H::Time,
 ) -> Grant<H::Time> {
-    let deadline = host.monotonic_now() + WAIT;
     // The successor of a dead holder is warned in any case, and should not lose time.
     if grant.clock.dropped != Some(Dropped::Writes) {
         wait_for_end_of_warning(host, &mut grant, &mut handover, lease, deadline).await;
@@ -150,12 +234,7 @@ pub(crate) async fn wait_for_earlier_writes<H: Host>(
             it.sessions().has_handover(&wanted, now) && it.state().clock().covers_all(it.consensus().freed_clock())
         }) || host.planted(Mutant::WritesNotAwaited)
     };
-    while !wait_until(host, deadline.min(grant.expires - lease * 2 / 3), has_all).await
-        && host.monotonic_now() < deadline
-    {
-        let Some(Ok(renewed)) = timeout_at(host, deadline, renew(host, &grant.name, grant.token)).await else { break };
-        grant.expires = renewed.expires;
-    }
+    wait_and_renew(host, &mut grant, lease, deadline, has_all).await;
     grant.writes_may_be_missing = is_warned || !has_all();
     let (mut present, warning) =
         host.read_replica(|it| (it.sessions().present_part(&wanted), warning_of_missing(it, &wanted)));

@@ -108,6 +108,9 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// Waits until everything that this node has written is on its disk.
     fn wait_durable(&self) -> impl Future<Output = Result<(), WriteError>> + Send;
 
+    /// Waits until the disk also has all that this node has received from others.
+    fn wait_state_durable(&self) -> impl Future<Output = Result<(), WriteError>> + Send;
+
     /// The number of document changes since the node started.
     fn change_count(&self) -> u64;
 

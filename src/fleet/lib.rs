@@ -21,6 +21,7 @@ pub mod handover;
 pub mod host;
 pub mod knowledge;
 pub mod leases;
+pub mod locked_writes;
 pub mod members;
 pub mod messages;
 pub mod partitions;

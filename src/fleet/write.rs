@@ -1,5 +1,6 @@
 //! The errors with which a write to the documents of a node can fail. Each says whether anything was written.
 
+use folkmoot_base::lock::QuorumError;
 pub use folkmoot_base::lock::Reserved;
 use folkmoot_core::document::{Address, PlanError, SchemaError, Write};
 use folkmoot_core::engine::write as engine;
@@ -241,6 +242,34 @@ pub enum WriteError {
         /// The number that confirmed it.
         reached: u16,
     },
+    /// The writer does not hold a lock that its write names. A write that is applied merges with those of the later
+    /// holders as a concurrent one.
+    #[error("the lock `{lock}` is not held under the token {token} any more; {}", fate_of_write(*.is_applied))]
+    LockLost {
+        /// The name of the lock.
+        lock: String,
+        /// The writer's fencing token.
+        token: u64,
+        /// True if this node had applied the write before the voters refused it.
+        is_applied: bool,
+    },
+    /// This node cannot tell whether the writer still holds a lock that its write names.
+    #[error("cannot check that the lock `{lock}` is still held, so nothing was written: {}", reason_of(*.cause))]
+    LockUnchecked {
+        /// The name of the lock.
+        lock: String,
+        /// Why the voters gave no answer.
+        cause: QuorumError,
+    },
+    /// This node has applied a write under a lock, but the next holder may not see it.
+    #[error(
+        "this node has applied the write, but the voters did not confirm it, so the next holder of the lock `{lock}` \
+         may not see it"
+    )]
+    Unconfirmed {
+        /// The name of the lock.
+        lock: String,
+    },
     /// A decision by the voters failed. The inner error says whether the change may have been made.
     #[error("{0}")]
     Decide(DecideError),
@@ -253,6 +282,25 @@ pub enum WriteError {
     /// The node has stopped, and a write that was under way may have been stored. Or it has no data yet.
     #[error(transparent)]
     Broken(#[from] Broken),
+}
+
+fn fate_of_write(is_applied: bool) -> &'static str {
+    if is_applied {
+        "the write may be applied, but the next holder may not see it, and it can turn up as a conflict"
+    } else {
+        "nothing was written"
+    }
+}
+
+/// The usual texts of these errors speak of a change that may have been made, or of writes that need no quorum.
+fn reason_of(cause: QuorumError) -> String {
+    match cause {
+        QuorumError::NoQuorum { reached, voters } => {
+            format!("no quorum, because this node reaches {reached} of the {voters} voters")
+        }
+        QuorumError::Unknown | QuorumError::Broken => "the voters did not answer in time".to_owned(),
+        cause => cause.to_string(),
+    }
 }
 
 /// The reason why a node refuses a document that defines a schema, a policy for conflicts, or the model with which the

@@ -17,6 +17,7 @@ use json_patch::Patch;
 use serde_json::{Map, Value as Json};
 
 use crate::background::{Caller, InFlight, Operation, detached};
+pub use crate::lock::lock_marks;
 use crate::{Claim, CollectionEvent, Error, FencingToken, Handle, LockOptions, Query, WorkOptions, Written};
 
 /// The result of a call on a backend.
@@ -167,6 +168,8 @@ pub struct Grant {
     pub expires: Duration,
     /// True if the node may lack writes of earlier holders.
     pub writes_may_be_missing: bool,
+    /// Names the grant of a lock in the writes under it. `None` if the grant protects no writes.
+    pub mark: Option<String>,
     /// Renews and ends the lease.
     pub leased: Arc<dyn Leased>,
 }

@@ -12,7 +12,7 @@ use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 use folkmoot_contract::base::lock::{self, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use tokio::sync::{oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::backend::{Backend, End, Grant, Leased};
 use crate::background::{InFlight, Operation, is_temporary, pause, runtime_stopped};
@@ -67,13 +67,22 @@ struct EndOrder {
 impl Lease {
     /// Starts to renew a grant whose lease has this `length`.
     pub(crate) fn keep(backend: Arc<dyn Backend>, kind: Kind, name: &str, grant: Grant, length: Duration) -> Self {
-        let Grant { token, expires, writes_may_be_missing, leased } = grant;
+        let Grant { token, expires, writes_may_be_missing, mark, leased } = grant;
         let state = watch::Sender::new(State { expires, lost: None, is_cancelled: false, is_node_stopping: false });
         let (sender, ordered) = oneshot::channel();
         let orders = Orders { sender, _shutdown_delay: backend.delay_shutdown() };
         let cleanups = backend.cleanups();
         let name = name.to_owned();
-        let holder = Holder { backend, kind, name, token, length, leased: leased.clone(), state: state.clone() };
+        let holder = Holder {
+            backend,
+            kind,
+            name,
+            token,
+            length,
+            protects_writes: mark.is_some(),
+            leased: leased.clone(),
+            state: state.clone(),
+        };
         tokio::spawn(holder.run(ordered));
         Self { token, writes_may_be_missing, leased, length, state, cleanups, orders: Mutex::new(Some(orders)) }
     }
@@ -134,6 +143,7 @@ struct Holder {
     name: String,
     token: FencingToken,
     length: Duration,
+    protects_writes: bool,
     leased: Arc<dyn Leased>,
     state: watch::Sender<State>,
 }
@@ -204,22 +214,22 @@ impl Holder {
     /// Returns false if some writes are still pending.
     async fn flush(&self, end: &End) -> bool {
         let writes = self.backend.pending_writes();
-        match end {
-            End::Unused => true,
-            // A task that is done never runs again, so its writes get as long as the lease holds.
-            End::Done(_) => {
-                let mut state = self.state.subscribe();
-                let too_late = async {
-                    let _ = state.wait_for(|state| state.lost.is_some()).await;
-                    sleep(FLUSH_TIME).await;
-                };
-                tokio::select! {
-                    biased;
-                    () = writes => true,
-                    () = too_late => false,
-                }
+        if matches!(end, End::Unused) {
+            return true;
+        }
+        // A task that is done never runs again, and a protected write fails after the release. So these writes get as
+        // long as the lease holds.
+        let waits_long = self.protects_writes || matches!(end, End::Done(_));
+        let too_late = async {
+            if waits_long {
+                let _ = self.state.subscribe().wait_for(|state| state.lost.is_some()).await;
             }
-            _ => timeout(FLUSH_TIME, writes).await.is_ok(),
+            sleep(FLUSH_TIME).await;
+        };
+        tokio::select! {
+            biased;
+            () = writes => true,
+            () = too_late => false,
         }
     }
 

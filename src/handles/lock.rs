@@ -15,6 +15,14 @@ use crate::{Error, ErrorKind, FencingToken};
 tokio::task_local! {
     /// The locks under which [`Lock::run`] runs the current future, each with the name of its backend.
     static HELD: Vec<(String, String)>;
+    /// See [`lock_marks`].
+    static MARKS: Option<Arc<str>>;
+}
+
+/// The marks of the locks that protect the writes of the current future, separated by commas. A backend calls this in
+/// the task of its caller.
+pub fn lock_marks() -> Option<Arc<str>> {
+    MARKS.try_with(Clone::clone).ok().flatten()
 }
 
 /// A named, cluster-wide lock. A majority of the voters grants it to one holder at a time.
@@ -37,12 +45,15 @@ pub struct LockOptions {
     pub lease: Duration,
     /// The longest wait for the lock, for a node, and for a quorum. With zero, the call asks only once.
     pub wait: Duration,
+    /// If false, the writes under the lock do not wait for the voters, and the next holder may miss them. That suits a
+    /// leader that writes much, and does not depend on what earlier leaders wrote. See [`LockGuard::protect`].
+    pub protect_writes: bool,
 }
 
 impl LockOptions {
-    /// A lease of 30 s, and a wait without a limit.
+    /// A lease of 30 s, a wait without a limit, and protected writes.
     pub fn of(holder: &str) -> Self {
-        Self { holder: holder.to_owned(), lease: Duration::from_secs(30), wait: Duration::MAX }
+        Self { holder: holder.to_owned(), lease: Duration::from_secs(30), wait: Duration::MAX, protect_writes: true }
     }
 }
 
@@ -59,8 +70,9 @@ impl Lock {
     /// Waits for the lock, and returns a guard that keeps it. Fails with [`ErrorKind::Held`] if somebody else still has
     /// it after `options.wait`, and with [`ErrorKind::NoQuorum`] if there is still no quorum.
     ///
-    /// You then read what the earlier holders wrote, unless [`LockGuard::writes_may_be_missing`] is true. Locks are not
-    /// reentrant, so a second call waits for your own guard.
+    /// You then read all that the earlier holders wrote under [`LockGuard::protect`], so use that for your own writes.
+    /// You also read their other writes, unless [`LockGuard::writes_may_be_missing`] is true. Locks are not reentrant,
+    /// so a second call waits for your own guard.
     ///
     /// It is safe to cancel: the request leaves the queue, and a grant that was already on its way is released.
     pub async fn acquire(&self, options: &LockOptions) -> Result<LockGuard, Error> {
@@ -73,9 +85,11 @@ impl Lock {
         let Self { backend, name } = self.clone();
         let options = options.clone();
         let request = |caller| async move {
-            let grant = backend.acquire(&name, &options, caller).await?;
+            let mut grant = backend.acquire(&name, &options, caller).await?;
+            grant.mark.take_if(|_| !options.protect_writes);
+            let mark = grant.mark.clone();
             let lease = Lease::keep(backend, Kind::Lock, &name, grant, options.lease);
-            Ok(LockGuard { name, lease, end: End::Unused })
+            Ok(LockGuard { name, lease, mark, end: End::Unused })
         };
         let mut guard = detached(&*self.backend, request).await?;
         guard.end = End::Release;
@@ -89,6 +103,8 @@ impl Lock {
     /// dropped, though not the tasks that it has spawned, and the call fails with [`ErrorKind::NotHolder`]. If `work`
     /// asks for the same lock, that request fails instead of waiting for ever.
     ///
+    /// The lock [protects](LockGuard::protect) the writes of `work`, but not those of the tasks that it spawns.
+    ///
     /// It is safe to cancel if `work` is: the lock is released in the background.
     pub async fn run<F: Future>(
         &self,
@@ -101,7 +117,7 @@ impl Lock {
         let outcome = tokio::select! {
             biased;
             lost = guard.lost() => Err(lost.into()),
-            output = HELD.scope(held, async { work(guard.token()).await }) => Ok(output),
+            output = guard.protect(HELD.scope(held, async { work(guard.token()).await })) => Ok(output),
         };
         // The work is done, so its result counts even if the release fails.
         if let Err(error) = guard.release().await
@@ -130,12 +146,14 @@ impl fmt::Debug for Lock {
 
 /// A lock that you hold. A task in the background renews its lease, so do not block the runtime.
 ///
-/// Dropping the guard releases the lock in the background. The release first waits up to 5 s for the pending writes of
-/// your collections and queues, and otherwise tells the next holder that writes may be missing.
+/// Dropping the guard releases the lock in the background. The release first waits for the pending writes of your
+/// collections and queues, for as long as the lease is kept, or for 5 s if the lock protects no writes. If some are
+/// still pending then, the next holder is told that writes may be missing.
 #[must_use = "the lock is released as soon as its guard is dropped"]
 pub struct LockGuard {
     name: String,
     lease: Lease,
+    mark: Option<String>,
     end: End,
 }
 
@@ -145,7 +163,27 @@ impl LockGuard {
         self.lease.token
     }
 
-    /// True if your node may lack writes of earlier holders, because one has died or its node is cut off.
+    /// Runs `work`, and protects its writes: every later holder of the lock sees each one that succeeds. For that, a
+    /// write waits for a majority of the voters, and fails with [`ErrorKind::NotHolder`] if the lock is lost.
+    ///
+    /// The locks that protect the caller protect `work` too. A task that you spawn needs its own call, as in
+    /// `tokio::spawn(guard.protect(work))`.
+    pub fn protect<F: Future>(&self, work: F) -> impl Future<Output = F::Output> + use<F> {
+        let marks = match (lock_marks(), self.mark()) {
+            (Some(outer), Some(own)) => Some(format!("{outer},{own}").into()),
+            (outer, own) => outer.or_else(|| own.map(Arc::from)),
+        };
+        MARKS.scope(marks, work)
+    }
+
+    /// The text that names this grant in the header `Folkmoot-Lock`, so that another program can write under the lock.
+    /// `None` if the lock protects no writes, because of your options, or because an upgrade of the cluster is not
+    /// complete.
+    pub fn mark(&self) -> Option<&str> {
+        self.mark.as_deref()
+    }
+
+    /// True if your node may lack unprotected writes of earlier holders, because one has died or its node is cut off.
     pub fn writes_may_be_missing(&self) -> bool {
         self.lease.writes_may_be_missing
     }

@@ -15,6 +15,8 @@ pub const TOKENS: &str = "tokens";
 pub const IDEMPOTENCY: &str = "idempotency";
 /// The collection of the last numbered write of each client.
 pub const REPEATS: &str = "repeats";
+/// The collection of the highest fencing token that has written under each lock.
+pub const LOCK_FENCES: &str = "lock_fences";
 /// The collection of the messages between workers and agents.
 pub const MAILBOXES: &str = "mailboxes";
 /// The collection of the replicated entries of the cache.
@@ -75,7 +77,7 @@ pub enum CollectionProperty {
 }
 
 /// The table of the built-in collections.
-pub static ALL: [BuiltinCollection; 25] = [
+pub static ALL: [BuiltinCollection; 26] = [
     row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
@@ -88,6 +90,7 @@ pub static ALL: [BuiltinCollection; 25] = [
     // A deletion would make old entries of the cache valid again.
     row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
     row("knowledge", Any, "`folkmoot agent knowledge …`", &[Bulk]),
+    row("lock_fences", Never, "a write under a lock", &[System, AdminsOnly, Internal, OfCluster, PerNode, Essential]),
     row("locks", Any, "`folkmoot lock …`", &[Essential]),
     row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode, Bulk]),
     row(

@@ -256,6 +256,11 @@ mutants! {
     RenewalLost, "renewal-lost", "an expired document is freed although a member that is away may renew it";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
     WritesNotAwaited, "writes-not-awaited", "a lock is granted before the writes of its last holder have arrived";
+    WriteNotFenced, "write-not-fenced", "a node applies a holder's write although it has a write of a later holder";
+    SweptFenceTrusted, "swept-fence-trusted", "a holder passes the fence once the clean-up has deleted it";
+    HolderNotConfirmed, "holder-not-confirmed", "a write under a lock is acknowledged although the lock has passed on";
+    ConfirmedUnstored, "confirmed-unstored", "a voter confirms a write under a lock that it does not have";
+    ConfirmedNotAwaited, "confirmed-not-awaited", "a lock is granted although its node lacks a confirmed write";
     ExpiryNotTold, "expiry-not-told", "the grant after an expiry does not say that writes may be missing";
     ReleaseEndsWarning, "release-ends-warning", "a holder that was warned of missing writes ends the warning by its release";
     RoundsByWallClock, "rounds-by-wall-clock", "the clean-up waits until the wall clock of each member has reached its own";

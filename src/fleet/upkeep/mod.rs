@@ -8,6 +8,7 @@
 //! | `cleanup` | frees them once no renewal can arrive anymore |
 //! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
 //! | `messages`, `idempotency`, `finished_tasks`, `records` | delete these after their retention |
+//! | `lock_fences` | deletes the fences that the writes under locks have left |
 //! | `leases`, `capacity` | take back the work and the rights of lost holders |
 //! | `workers` | reports this host, records silences, and removes automatic workers that stay silent |
 //! | `departed` | removes what former members have left behind |
@@ -28,6 +29,7 @@ mod folding;
 pub mod idempotency;
 mod leases;
 mod leftovers;
+mod lock_fences;
 mod messages;
 mod namesakes;
 pub mod records;
@@ -177,6 +179,7 @@ pub fn tasks<H: UpkeepHost>(host: &H, parts: UpkeepOptions<H>) -> Vec<(&'static 
         ("records", records::delete_old(host()).boxed()),
         ("cache", sweep_cache(parts.cache).boxed()),
         ("leases", leases::handle_expired_leases(host()).boxed()),
+        ("lock fences", lock_fences::delete_all(host()).boxed()),
         ("capacity", capacity::maintain(host()).boxed()),
         ("presence", workers::record_silences(host()).boxed()),
         ("workers", workers::remove_silent_workers(host()).boxed()),

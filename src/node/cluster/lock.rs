@@ -54,7 +54,8 @@ impl RawLock {
     /// Acquires the lock. Waits in the queue for at most `wait`.
     ///
     /// It then waits up to 4 s until this node has what the earlier holders wrote. If that fails, or if the last lease
-    /// ran out, the grant has `writes_may_be_missing`. So do the later grants, until the writes have arrived.
+    /// ran out, the grant has `writes_may_be_missing`. So do the later grants, until the writes have arrived. If
+    /// confirmed writes are missing, there is no grant, and the call fails with [`QuorumError::Behind`].
     pub async fn acquire(&self, holder: &str, lease: Duration, wait: Duration) -> Result<Grant, LockError> {
         acquire_for_client(self, None, holder, lease, wait, || ready(false), pending()).await
     }
@@ -111,7 +112,7 @@ impl RawLock {
                     place.is_queued = true;
                     let grant = handover::complete_grant(&self.node, &self.name, lock, asked).await;
                     place.is_queued = false;
-                    return Ok(grant);
+                    return Ok(grant?);
                 }
                 // The request waits outside the queue. If its client repeated it instead, that would be more polls.
                 LockVerdict::Full(_) => LockError::Full,

@@ -20,7 +20,7 @@ use folkmoot_fleet::upkeep::{StateFile, UpkeepHost, UpkeepState};
 use futures::FutureExt;
 
 use crate::data::DataNode;
-use crate::data::write::{DocumentWrite, Durability, WriteError, WriteOrigin, wait_seq_on_disk};
+use crate::data::write::{DocumentWrite, Durability, WriteError, WriteOrigin, wait_clock_durable, wait_seq_on_disk};
 use crate::runtime::supervisor::run_blocking;
 use crate::store::durable;
 use crate::{Broken, SessionToken};
@@ -69,7 +69,7 @@ impl Host for DataNode {
 
     fn edit_with(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {
         let compute = |replica: &Replica, _| Ok(vec![DocumentWrite::edit(address.clone(), edits(replica))]);
-        self.apply_now(WriteOrigin::Owner, Durability::Local, compute).map(drop)
+        self.without_locks().apply_now(WriteOrigin::Owner, Durability::Local, compute).map(drop)
     }
 
     fn write_with(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
@@ -81,6 +81,11 @@ impl Host for DataNode {
     async fn wait_durable(&self) -> Result<(), WriteError> {
         let seq = self.inner.replica.read().own_seq();
         wait_seq_on_disk(self, seq).await
+    }
+
+    async fn wait_state_durable(&self) -> Result<(), WriteError> {
+        let clock = self.inner.replica.read().state().clock().clone();
+        wait_clock_durable(self, &clock, Durability::Local).await
     }
 
     fn change_count(&self) -> u64 {

@@ -12,6 +12,7 @@ use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Document, path};
 use folkmoot_fleet::tasks::{self, EARLIER_RESULTS};
 
+use super::write::RequestLocks;
 use crate::ResolvedDocument;
 
 /// The sender of a request. The default stands for the node itself, or for the program that embeds it.
@@ -19,6 +20,8 @@ use crate::ResolvedDocument;
 pub struct Requester {
     /// The scopes of its access token, if they do not cover all tasks.
     pub task_scopes: Option<Arc<[Scope]>>,
+    /// The locks under which it writes.
+    pub locks: Option<Arc<RequestLocks>>,
 }
 
 impl Requester {

@@ -167,7 +167,7 @@ impl Backend for Embedded {
     fn acquire<'a>(&'a self, name: &'a str, options: &'a LockOptions, caller: Caller) -> Reply<'a, backend::Grant> {
         Box::pin(async move {
             let lock = RawLock::of(&self.0, name);
-            let LockOptions { holder, lease, wait } = options;
+            let LockOptions { holder, lease, wait, .. } = options;
             let deadline = boot_time().saturating_add(*wait);
             let left = || deadline.saturating_sub(boot_time());
             let mut has_warned = false;
@@ -258,6 +258,7 @@ fn granted(node: &DataNode, grant: Grant, task: Option<String>) -> backend::Gran
         token: grant.fencing_token(),
         expires: boot_time() + grant.expires.saturating_duration_since(Instant::now()),
         writes_may_be_missing: grant.writes_may_be_missing,
+        mark: if task.is_some() { None } else { node.lock_mark(&grant.name, grant.token) },
         leased: Arc::new(EmbeddedLease { node: node.clone(), grant, task }),
     }
 }

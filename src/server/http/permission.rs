@@ -106,7 +106,7 @@ impl Caller {
     pub fn requester(&self) -> Requester {
         let scopes = self.token().and_then(|token| token.collections.as_deref());
         let task_scopes = scopes.filter(|_| !self.has_collection(tasks::COLLECTION)).map(Into::into);
-        Requester { task_scopes }
+        Requester { task_scopes, locks: None }
     }
 
     /// The handle through which a subscription of this caller reads documents.

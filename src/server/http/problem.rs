@@ -54,6 +54,7 @@ pub(crate) const OF_WRITES: &[Kind] =
 pub(crate) const OF_DURABLE_WRITES: &[Kind] =
     &[Kind::PreconditionFailed, Kind::BodyTooLarge, Kind::Held, Kind::NotReplicated];
 /// Operations that need a quorum can return these problems.
+pub(crate) const OF_LOCKED_WRITES: &[Kind] = &[Kind::NotHolder, Kind::NoQuorum, Kind::Behind, Kind::Unconfirmed];
 pub(crate) const OF_QUORUMS: &[Kind] = &[Kind::NoQuorum, Kind::Undecided, Kind::TooNew];
 
 /// An error response. Its `detail` explains the cause and tells the user what to do.
@@ -258,8 +259,9 @@ impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
         let said = error.to_string();
         let applied = match error {
-            WriteError::MemoryFull | WriteError::Storage(_) => Some(false),
-            WriteError::NotDurable(_) | WriteError::NotReplicated { .. } => Some(true),
+            WriteError::MemoryFull | WriteError::Storage(_) | WriteError::LockUnchecked { .. } => Some(false),
+            WriteError::NotDurable(_) | WriteError::NotReplicated { .. } | WriteError::Unconfirmed { .. } => Some(true),
+            WriteError::LockLost { is_applied, .. } => Some(is_applied),
             _ => None,
         };
         let advised = |kind, advice: &str| {
@@ -334,6 +336,18 @@ impl From<WriteError> for Problem {
                 advised(Kind::NotReplicated, &format!("{advice}. {REPEAT}"))
                     .with("wanted", wanted)
                     .with("reached", reached)
+            }
+            WriteError::LockLost { lock, .. } => {
+                advised(Kind::NotHolder, "stop the work, take the lock again, and read before you write")
+                    .with("lock", lock)
+            }
+            WriteError::LockUnchecked { lock, cause } => {
+                // Only the check has an unknown outcome.
+                let kind = if cause == QuorumError::Unknown { Kind::Busy } else { Self::from(cause).kind };
+                advised(kind, "try again, or ask another node").with("lock", lock)
+            }
+            WriteError::Unconfirmed { lock } => {
+                advised(Kind::Unconfirmed, &format!("a repeat asks the voters again. {REPEAT}")).with("lock", lock)
             }
             WriteError::Fenced(_) => advised(Kind::Fenced, "send writes to another node"),
             WriteError::ShuttingDown => advised(Kind::ShuttingDown, "ask another node"),

@@ -198,5 +198,7 @@ fn renewed_lease_ms(before: Option<&RegisterRecord>, question: &Question) -> Opt
     let lease_ms = held.lease_ms;
     let proposed = DocumentRegister::decode(Some(value)).ok()?;
     renewed.lock.handover.writes.clone_from(&proposed.lock.handover.writes);
-    (renewed == proposed).then_some(lease_ms)
+    // The holder of such a lock is writing, and its next confirmation waits behind this renewal.
+    let has_new_writes = !renewed.lock.confirmed.last.is_empty() && !renewed.lock.confirmed.are_stored;
+    (renewed == proposed && !has_new_writes).then_some(lease_ms)
 }

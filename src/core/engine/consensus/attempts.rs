@@ -30,7 +30,7 @@ const PROMISES_MAX: usize = 1_024;
 /// the sync time of a slow disk.
 const ATTEMPT_US: u64 = 1_000_000;
 /// The timeout of a request, including all its attempts, in µs.
-const REQUEST_TIMEOUT_US: u64 = 5_000_000;
+pub(super) const REQUEST_TIMEOUT_US: u64 = 5_000_000;
 /// The maximum number of open questions to send to a voter that reconnects. Later attempts send the rest.
 const RESENT_MAX: usize = 64;
 /// The base delay before a proposer retries a failed attempt, in µs. The delay doubles with each failure, up to 32
@@ -49,6 +49,8 @@ const PAUSE_US: u64 = 500_000;
 #[derive(Debug)]
 pub(super) struct QueuedRequest {
     pub id: QuorumRequestId,
+    /// The later requests that get the same outcome.
+    pub sharing: Vec<QuorumRequestId>,
     pub request: QuorumRequest,
     pub begun_us: u64,
     /// True if the request is about the fields of a document that this node saw. If a catch-up then deletes the
@@ -73,6 +75,9 @@ pub(super) struct RunningRequest {
     pub accepting: bool,
     /// True once an attempt to release a lock has found its token valid.
     releasing: bool,
+    /// The question that this node, as a voter, answers only after another voter has accepted. Otherwise its next
+    /// renewal would build on its own vote, and would have to wait until the others have the confirmed writes.
+    own_question: Option<Question>,
     pub attempts: u32,
     pub queue: VecDeque<QueuedRequest>,
 }
@@ -106,6 +111,7 @@ impl Consensus {
                 change.fenced = !cx.planted(Mutant::TokenNotChecked);
                 change.take.iter_mut().for_each(|take| self.allow_takeover_if_expired(name, take, cx));
             }
+            QuorumRequest::Confirm(_) | QuorumRequest::PassOn(_) => {}
             QuorumRequest::Voters(_) | QuorumRequest::Reaccept => {}
         }
         self.propose_to_register(&format!("{DOCUMENT_REGISTER_PREFIX}{name}"), request, cx)
@@ -130,14 +136,28 @@ impl Consensus {
         self.last_request_id = id.0;
         let needs_document = matches!(request, QuorumRequest::Fields(_)) && has_document(register, cx);
         let begun_us = cx.now.mono_us;
-        let queued = QueuedRequest { id, request, begun_us, needs_document, met_full_voter: false, gave_way: (0, 0) };
+        let queued = QueuedRequest {
+            id,
+            sharing: Vec::new(),
+            request,
+            begun_us,
+            needs_document,
+            met_full_voter: false,
+            gave_way: (0, 0),
+        };
         let register: Arc<str> = register.into();
         if let Some(running) = self.running.get_mut(&register) {
+            if running.share_decision(&queued) {
+                return id;
+            }
             if matches!(queued.request, QuorumRequest::Reaccept) {
                 // All other requests wait until the new voters have accepted the register.
                 running.queue.push_front(queued);
             } else if running.queue.len() < QUEUED_MAX {
-                running.queue.push_back(queued);
+                let first_confirmation = running.queue.iter().position(QueuedRequest::is_confirmation);
+                let position = first_confirmation.filter(|_| queued.is_renewal()).unwrap_or(running.queue.len());
+                running.queue.insert(position, queued);
+                running.hurry_for_renewal(cx.now.mono_us);
             } else {
                 self.answer_request(&register, id, Err(QuorumError::Busy), cx);
             }
@@ -163,8 +183,16 @@ impl Consensus {
         cx: &ConsensusContext<'_>,
     ) {
         let due_us = cx.now.mono_us;
-        let running =
-            RunningRequest { current, proposal: None, due_us, accepting: false, releasing: false, attempts: 0, queue };
+        let running = RunningRequest {
+            current,
+            proposal: None,
+            due_us,
+            accepting: false,
+            releasing: false,
+            own_question: None,
+            attempts: 0,
+            queue,
+        };
         self.running.insert(register.clone(), running);
         self.attempt(register, cx);
     }
@@ -176,6 +204,7 @@ impl Consensus {
         let Some(voters) = &self.voters else { return };
         let counted = self.counted(voters, cx);
         let floor = voters.floor();
+        let voters_version = voters.version;
         let needs_document = self.running.get(register).is_some_and(|running| running.current.needs_document);
         let published = self.published_fields(register, needs_document, cx);
         // The ballot must be above all ballots of earlier epochs, because voters may have freed the register.
@@ -197,15 +226,25 @@ impl Consensus {
             _ => self.round + (1 << (running.attempts - 1).min(AHEAD_MAX)),
         };
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
-        let request =
-            PreparedRequest { request: running.current.request.clone(), proposer: self.id.node, floor, published };
+        let request = PreparedRequest {
+            request: running.current.request.clone(),
+            proposer: self.id,
+            voters_version,
+            follows_decision: true,
+            floor,
+            published,
+        };
         let begun = match promise {
             Some(promise) => Proposal::resume(&counted, promise, request),
             None => Err(request),
         };
         let (proposal, question) = begun.unwrap_or_else(|request| {
             self.round = round;
-            Proposal::new(counted, Ballot { round, by: self.id }, request)
+            Proposal::new(
+                counted,
+                Ballot { round, by: self.id },
+                PreparedRequest { follows_decision: false, ..request },
+            )
         });
         running.proposal = Some(proposal);
         running.record_question(&question);
@@ -224,7 +263,19 @@ impl Consensus {
     fn send_question(&mut self, register: &Arc<str>, question: &Question, cx: &ConsensusContext<'_>) {
         let Some(voters) = &self.voters else { return };
         let version = voters.version;
-        for node in voters.nodes() {
+        let own = self.own_voter();
+        let mut nodes = voters.nodes();
+        let Some(running) = self.running.get_mut(register) else { return };
+        running.hurry_for_renewal(cx.now.mono_us);
+        let votes_last = running.current.is_confirmation()
+            && matches!(question, Question::Accept { .. })
+            && voters.contains(&own)
+            && !voters.is_quorum(|voter| *voter == own);
+        running.own_question = votes_last.then(|| question.clone());
+        if votes_last {
+            nodes.retain(|node| *node != own.node);
+        }
+        for node in nodes {
             let register = register.to_string();
             let question = question.clone();
             self.send(node, ConsensusMessage::Question { register, version, question }, cx);
@@ -255,6 +306,9 @@ impl Consensus {
     ) {
         if let Answer::Refused { promised } = &answer {
             self.round = self.round.max(promised.round);
+        }
+        if answer == Answer::Accepted {
+            self.ask_own_voter(register, ballot, cx);
         }
         let Some(running) = self.running.get_mut(register) else { return };
         // A voter that has accepted the renewal has promised the next round, which is not urgent.
@@ -293,12 +347,25 @@ impl Consensus {
             ProposerStep::Decided { verdict, promise } => {
                 self.statistics.decided += 1;
                 self.latency.record(cx.now.mono_us.saturating_sub(running.current.begun_us));
-                self.transfer.record_decided(register, promise.version);
+                // Only an `Accept` shows that the new voters have the confirmed writes. It promises the next ballot.
+                let was_accepted = promise.ballot != ballot;
+                if was_accepted || promise.value.as_deref().and_then(DocumentRegister::confirmed_in).is_none() {
+                    self.transfer.record_decided(register, promise.version);
+                }
                 self.keep_promise(register, promise);
                 self.end(register, Ok(verdict), cx);
             }
             // After `Outdated`, this node has the new voters or will receive them soon.
             ProposerStep::Lost { .. } | ProposerStep::Outdated { .. } => self.try_later(register, cx),
+        }
+    }
+
+    fn ask_own_voter(&mut self, register: &Arc<str>, ballot: Ballot, cx: &ConsensusContext<'_>) {
+        let Some(running) = self.running.get_mut(register) else { return };
+        let Some(version) = running.proposal.as_ref().map(|proposal| proposal.voters().version) else { return };
+        if let Some(question) = running.own_question.take_if(|question| question.ballot() == ballot) {
+            let register = register.to_string();
+            self.send(self.id.node, ConsensusMessage::Question { register, version, question }, cx);
         }
     }
 
@@ -373,6 +440,9 @@ impl Consensus {
             Ok(QuorumReply::Fields(verdict)) => self.on_lock_decided(register, &verdict.register.lock, cx),
             _ => {}
         }
+        for id in running.current.sharing {
+            self.answer_request(register, id, outcome.clone(), cx);
+        }
         self.answer_request(register, running.current.id, outcome, cx);
         if let Some(next) = next {
             self.run(register, next, running.queue, cx);
@@ -419,6 +489,10 @@ impl Consensus {
                 let met_full_voter = running.current.met_full_voter;
                 let error = self.cause_of_timeout(met_full_voter, cx);
                 self.end_undecided(&register, error, cx);
+            } else if let Some(next) = running.take_overtaking() {
+                let Some(RunningRequest { current, mut queue, .. }) = self.running.remove(&register) else { continue };
+                queue.push_front(current);
+                self.run(&register, next, queue, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);
             } else {
@@ -426,6 +500,7 @@ impl Consensus {
             }
         }
         self.handle_peer_down(cx);
+        self.expire_held_back(cx.now.mono_us);
     }
 
     /// The best explanation for a request that has run out of time.

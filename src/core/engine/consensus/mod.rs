@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
+//! | `confirming` | lets votes wait for the writes under a lock; lets these writes share a decision |
 //! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
 //! | `stop` | what a node waits for before it stops in good order |
 //! | `survey` | reads all registers from a majority, for a checkpoint |
@@ -17,6 +18,7 @@
 
 mod answers;
 mod attempts;
+mod confirming;
 mod freed;
 pub mod owners;
 pub(in crate::engine) mod publish;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::attempts::RunningRequest;
+use super::confirming::HeldBackQuestions;
 use super::storage::ConsensusStorage;
 use super::survey::RegisterSurvey;
 use super::sweep::RegisterSweep;
@@ -18,6 +19,7 @@ use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
 use crate::engine::members::Electorate;
+use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
 use crate::engine::message::{MemberAttributes, Overview};
@@ -37,6 +39,9 @@ pub(in crate::engine) struct ConsensusContext<'a> {
     pub peers: &'a Peers,
     pub members: &'a Members,
     pub state: &'a State,
+    /// The ops on this node's disk.
+    pub durable: &'a Clock,
+    pub fences: &'a Fences,
     pub overview: &'a Overview,
     /// The attributes of this node.
     pub attributes: MemberAttributes,
@@ -143,6 +148,7 @@ pub struct Consensus {
     pub(super) held: BTreeSet<Arc<str>>,
     /// Answers to send once the disk has their rows.
     pub(super) waiting: Vec<DeferredAnswer>,
+    pub(super) held_back: HeldBackQuestions,
     pub(super) actions: Vec<Action>,
 }
 
@@ -259,7 +265,7 @@ impl Consensus {
             }
             ConsensusMessage::Voters(voters) => self.on_voters(voters, cx),
             ConsensusMessage::Question { register, version, question } => {
-                self.on_question(peer, register, version, &question, cx);
+                self.answer_or_hold_back(peer, register, version, question, cx);
             }
             ConsensusMessage::Answer { register, ballot, store, answer } => {
                 self.on_answer(Voter { node: peer, store }, &register.into(), ballot, answer, cx);

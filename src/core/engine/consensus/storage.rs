@@ -165,6 +165,7 @@ impl Consensus {
             latency: DurationHistogram::default(),
             held: BTreeSet::new(),
             waiting: Vec::new(),
+            held_back: BTreeMap::new(),
             actions: Vec::new(),
         };
         if !consensus.read_back(&rows, slots).unwrap_or(false) {

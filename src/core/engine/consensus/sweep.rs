@@ -273,6 +273,9 @@ impl Consensus {
         if is_decided && !self.is_settled(register, guard, settled, cx) {
             return false;
         }
+        if self.missing_writes(&lock.confirmed, settled, cx).next().is_some() {
+            return false;
+        }
         self.is_handed_over(lock, is_decided, is_watched, settled, cx)
     }
 
@@ -406,7 +409,8 @@ impl Consensus {
             }
         }
         let lock_of = |idle: &IdleRegister| Some(self.acceptor.get(&idle.register)?.document_register()?.lock);
-        let has_writes = |lock: Lock| lock.held.is_some() || lock.handover != Handover::default();
+        let has_writes =
+            |lock: Lock| lock.held.is_some() || lock.handover != Handover::default() || !lock.confirmed.last.is_empty();
         if agreed.iter().any(|idle| idle.is_decided || lock_of(idle).is_some_and(has_writes)) {
             self.raise_freed(&FreedClock { since: self.freed.since, clock: settled }, cx);
         }

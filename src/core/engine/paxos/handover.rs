@@ -12,7 +12,6 @@ use folkmoot_base::session::{Entry, SessionToken};
 use serde::{Deserialize, Serialize};
 
 use super::lock::{LockChange, LockVerdict, RequestId};
-use super::message::VALUE_MAX;
 use super::{DocumentRegister, Lock};
 use crate::clock::NodeId;
 
@@ -148,7 +147,7 @@ impl HandoverChange {
             register.lock.handover.add_holder_nodes(&self.next.holder_nodes);
         }
         // Decided fields can fill the register, and a renewal must still succeed.
-        let is_too_large = |it: &DocumentRegister| !it.fields.is_empty() && it.encode().len() > VALUE_MAX;
+        let is_too_large = |it: &DocumentRegister| !it.fields.is_empty() && it.is_too_large();
         if is_too_large(register) {
             let warning = Some(Warning::anywhere());
             register.lock.handover = Handover { is_incomplete: true, warning, ..Handover::default() };
@@ -204,6 +203,7 @@ impl HandoverChange {
 
 #[cfg(test)]
 mod tests {
+    use super::super::message::VALUE_MAX;
     use super::super::samples::{acquire, waiter};
     use super::super::{FieldsChange, FieldsOutcome};
     use super::*;

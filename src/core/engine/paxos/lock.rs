@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 pub use folkmoot_base::lease::LeaseState;
 use serde::{Deserialize, Serialize};
 
-use super::Handover;
+use super::{ConfirmedWrites, Handover};
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 
 /// The maximum length of a lock's name, in bytes. The lock of a document has the document's name.
@@ -53,6 +53,9 @@ pub struct Lock {
     /// takes no room while it is empty.
     #[serde(skip)]
     pub handover: Handover,
+    /// The writes that were acknowledged under this lock. They are encoded apart too.
+    #[serde(skip)]
+    pub confirmed: ConfirmedWrites,
 }
 
 /// The current grant of a lock: which client holds it, and how long its lease is.

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::confirmed::CONFIRMED_BYTES_MAX;
 use super::lock::{NAME_MAX, RequestId};
 use super::request::DOCUMENT_REGISTER_PREFIX;
 use super::{AcceptedValue, Answer, Ballot, Question, StoreId, Voters};
@@ -11,8 +12,9 @@ use crate::document::codec::DecodeError;
 
 /// The maximum length of a register's name, in bytes.
 pub const REGISTER_MAX: usize = DOCUMENT_REGISTER_PREFIX.len() + NAME_MAX;
-/// The maximum length of a register's value, in bytes.
+/// The maximum length of a register's value without its confirmed writes, in bytes.
 pub const VALUE_MAX: usize = 64 << 10;
+const WHOLE_VALUE_MAX: usize = VALUE_MAX + CONFIRMED_BYTES_MAX;
 /// All rounds must be below this limit. At a million rounds a second, a cluster reaches this limit after a hundred
 /// thousand years.
 pub const ROUND_MAX: u64 = 1 << 62;
@@ -132,11 +134,11 @@ impl ConsensusMessage {
                     Question::Prepare { .. } => 0,
                     Question::Accept { value, .. } => value.len(),
                 };
-                name(register) && question.ballot().round < ROUND_MAX && value <= VALUE_MAX
+                name(register) && question.ballot().round < ROUND_MAX && value <= WHOLE_VALUE_MAX
             }
             Self::Answer { register, answer, .. } => {
                 let fits = match answer {
-                    Answer::Promised { accepted: Some(accepted) } => accepted.value.len() <= VALUE_MAX,
+                    Answer::Promised { accepted: Some(accepted) } => accepted.value.len() <= WHOLE_VALUE_MAX,
                     Answer::Refused { promised } => promised.round < ROUND_MAX,
                     _ => true,
                 };
@@ -147,7 +149,7 @@ impl ConsensusMessage {
             }
             Self::Surveyed { registers, next, .. } => {
                 let fits = |(register, AcceptedValue { ballot, value }): &(String, AcceptedValue)| {
-                    name(register) && ballot.round < ROUND_MAX && value.len() <= VALUE_MAX
+                    name(register) && ballot.round < ROUND_MAX && value.len() <= WHOLE_VALUE_MAX
                 };
                 next.iter().all(name) && registers.iter().all(fits) && registers.len() <= LISTED_MAX
             }

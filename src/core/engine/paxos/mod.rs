@@ -19,6 +19,7 @@
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod acceptor;
 pub(crate) mod ballot;
+pub(crate) mod confirmed;
 pub mod decision;
 pub(crate) mod fields;
 pub(crate) mod handover;
@@ -37,6 +38,7 @@ pub(super) mod samples;
 
 pub use acceptor::{AcceptedValue, Acceptor, Answer, Question};
 pub use ballot::Ballot;
+pub use confirmed::{Confirmation, ConfirmedWrite, ConfirmedWrites};
 pub use decision::{Decision, DecisionError, Take};
 pub use fields::{DecidedFields, EncodedFieldValue, FieldsChange, FieldsOutcome, FieldsVerdict};
 pub use folkmoot_base::lease::{Duty, Lease};

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::acceptor::RegisterBytes;
 use super::message::VALUE_MAX;
-use super::{ChangeResult, DecidedFields, FieldsChange, FieldsOutcome, Handover, Lock, Warning};
+use super::{ChangeResult, ConfirmedWrites, DecidedFields, FieldsChange, FieldsOutcome, Handover, Lock, Warning};
 use crate::clock::NodeId;
 use crate::document::codec::{decode_serde, encode_serde};
 
@@ -17,6 +17,9 @@ const FORMAT: u8 = 1;
 const IS_INCOMPLETE: u8 = 4;
 /// Added to the first byte if the handover's token, the holder's nodes and the warning follow the rest.
 const HAS_SOURCES: u8 = 8;
+/// Added to the first byte if the confirmed writes follow it, after their length in two bytes. They come first, because
+/// a voter looks at them before each vote.
+const HAS_CONFIRMED: u8 = 16;
 /// Only read. Versions 0.4 and 0.5 added this to the first byte if nothing but the token followed the rest.
 const HAS_WRITES: u8 = 2;
 /// Only read. In such a token, this write stands for a warning that suspects every member.
@@ -42,6 +45,21 @@ pub struct UnreadableRegister;
 impl DocumentRegister {
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> RegisterBytes {
+        let mut value = self.encode_without_confirmed();
+        if !self.lock.confirmed.last.is_empty() {
+            let confirmed = encode_serde(&self.lock.confirmed);
+            value[0] |= HAS_CONFIRMED;
+            value.splice(1..1, (confirmed.len() as u16).to_le_bytes().into_iter().chain(confirmed));
+        }
+        value
+    }
+
+    /// True if the register exceeds its limit. The confirmed writes do not count, because they have their own room.
+    pub(super) fn is_too_large(&self) -> bool {
+        self.encode_without_confirmed().len() > VALUE_MAX
+    }
+
+    fn encode_without_confirmed(&self) -> RegisterBytes {
         let Handover { writes, is_incomplete, holder_nodes, warning } = &self.lock.handover;
         let format = if *is_incomplete { FORMAT | IS_INCOMPLETE } else { FORMAT };
         if writes.is_empty() && holder_nodes.is_empty() && warning.is_none() {
@@ -54,8 +72,8 @@ impl DocumentRegister {
     /// Reads a register. `None` stands for one that was never written.
     pub fn decode(value: Option<&[u8]>) -> Result<Self, UnreadableRegister> {
         let Some(value) = value else { return Ok(Self::default()) };
-        let (&format, rest) = value.split_first().ok_or(UnreadableRegister)?;
-        let decoded = match format & !IS_INCOMPLETE {
+        let (format, confirmed, rest) = split_confirmed(value).ok_or(UnreadableRegister)?;
+        let decoded = match format & !(IS_INCOMPLETE | HAS_CONFIRMED) {
             FORMAT => decode_serde(rest).map(|guard| (guard, String::new(), Vec::new(), None)),
             format if format == FORMAT | HAS_WRITES => {
                 decode_serde::<(Self, String)>(rest).map(|(guard, writes)| (guard, writes, Vec::new(), None))
@@ -71,7 +89,13 @@ impl DocumentRegister {
             warning = Some(Warning::anywhere());
         }
         guard.lock.handover = Handover { writes, is_incomplete: format & IS_INCOMPLETE != 0, holder_nodes, warning };
+        guard.lock.confirmed = confirmed;
         Ok(guard)
+    }
+
+    /// Reads only the confirmed writes of a register. `None` if it has none.
+    pub fn confirmed_in(value: &[u8]) -> Option<ConfirmedWrites> {
+        split_confirmed(value).map(|(_, confirmed, _)| confirmed).filter(|confirmed| !confirmed.last.is_empty())
     }
 
     /// The initial value of a register that is new or was freed. Its tokens start above `floor`, so they are higher
@@ -93,7 +117,7 @@ impl DocumentRegister {
     pub fn apply_fields_change(&mut self, change: &FieldsChange) -> FieldsOutcome {
         let mut after = self.clone();
         match change.apply(&mut after) {
-            FieldsOutcome::Done if after.encode().len() > VALUE_MAX => FieldsOutcome::TooLarge,
+            FieldsOutcome::Done if after.is_too_large() => FieldsOutcome::TooLarge,
             FieldsOutcome::Done => {
                 *self = after;
                 FieldsOutcome::Done
@@ -101,6 +125,17 @@ impl DocumentRegister {
             outcome => outcome,
         }
     }
+}
+
+/// The first byte of a register, its confirmed writes, and the bytes after them.
+fn split_confirmed(value: &[u8]) -> Option<(u8, ConfirmedWrites, &[u8])> {
+    let (&format, rest) = value.split_first()?;
+    if format & HAS_CONFIRMED == 0 {
+        return Some((format, ConfirmedWrites::default(), rest));
+    }
+    let (len, rest) = rest.split_first_chunk()?;
+    let (confirmed, rest) = rest.split_at_checked(usize::from(u16::from_le_bytes(*len)))?;
+    Some((format, decode_serde(confirmed).ok()?, rest))
 }
 
 #[cfg(test)]

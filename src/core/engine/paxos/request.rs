@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::lock::{LockChange, LockVerdict};
+use super::lock::{ExpiredGrant, LockChange, LockVerdict};
 use super::{
-    AcceptedValue, ChangeResult, DecidedFields, DocumentRegister, FieldsChange, FieldsVerdict, HandoverChange,
-    RegisterChange, Voter, Voters,
+    AcceptedValue, ChangeResult, Confirmation, DecidedFields, DocumentRegister, FieldsChange, FieldsVerdict,
+    HandoverChange, RegisterChange, Voter, Voters,
 };
-use crate::clock::NodeId;
+use crate::clock::ReplicaId;
 use crate::document::codec::{decode_serde, encode_serde};
 
 pub use folkmoot_base::lock::QuorumError;
@@ -24,6 +24,10 @@ pub enum QuorumRequest {
     Lock(LockChange),
     /// Like `Lock`, and keeps track of the writes of the holders.
     Handover(LockChange, HandoverChange),
+    /// Checks that a lock is still held, and records the writes that were made under it.
+    Confirm(Confirmation),
+    /// Releases a grant that was not delivered, unless somebody has claimed or renewed it since.
+    PassOn(ExpiredGrant),
     Fields(FieldsChange),
     Voters(VotersChange),
     /// Make the new voters accept the register unchanged.
@@ -85,7 +89,11 @@ impl RegisterChange for VotersChange {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PreparedRequest {
     pub request: QuorumRequest,
-    pub proposer: NodeId,
+    pub proposer: ReplicaId,
+    /// The version of the voters that are asked.
+    pub voters_version: u64,
+    /// True if the request is applied to a value that is known to be decided.
+    pub follows_decision: bool,
     /// All new tokens and versions must be above this number.
     pub floor: u64,
     /// The decided fields in the document. `None` if this node may lack the document.
@@ -103,11 +111,19 @@ impl RegisterChange for PreparedRequest {
             QuorumRequest::Handover(change, handover) => {
                 self.apply_to_register(current, |guard| QuorumReply::Lock(handover.apply(change, guard)))
             }
+            QuorumRequest::Confirm(confirmation) => self.apply_to_register(current, |guard| {
+                QuorumReply::Lock(confirmation.apply(self.proposer.key(), self.voters_version, &mut guard.lock))
+            }),
+            QuorumRequest::PassOn(grant) => self.apply_to_register(current, |DocumentRegister { lock, .. }| {
+                let is_unchanged = lock.held.as_ref().is_some_and(|held| held.as_expired(lock.token) == *grant);
+                let change = if is_unchanged { LockChange::Release { token: grant.token } } else { LockChange::Read };
+                QuorumReply::Lock(change.apply(lock))
+            }),
             QuorumRequest::Fields(change) => self.apply_to_register(current, |guard| {
                 let before = guard.fields.version;
                 let outcome = guard.apply_fields_change(change);
                 if guard.fields.version != before {
-                    guard.writer = Some(self.proposer);
+                    guard.writer = Some(self.proposer.node);
                 }
                 QuorumReply::Fields(FieldsVerdict { outcome, register: guard.clone() })
             }),
@@ -135,7 +151,12 @@ impl PreparedRequest {
         // A voter that missed the freeing still has the old value, with a lower token and version. So even a read must
         // store the rebuilt value. Otherwise a later read through that voter would go back.
         let rebuilt = (current.is_none() && self.floor > 0).then(|| before.encode());
-        match (before.change(self.floor, change), rebuilt) {
+        let changed = before.change(self.floor, |guard| {
+            let confirmed = &mut guard.lock.confirmed;
+            confirmed.are_stored |= self.follows_decision && !confirmed.last.is_empty();
+            change(guard)
+        });
+        match (changed, rebuilt) {
             (ChangeResult::Keep(verdict), Some(value)) => ChangeResult::Write(value, verdict),
             (applied, _) => applied,
         }
@@ -181,6 +202,7 @@ pub type Registers = BTreeMap<String, AcceptedValue>;
 mod tests {
     use super::super::samples::voter;
     use super::*;
+    use crate::clock::{Incarnation, NodeId};
 
     #[test]
     fn a_change_of_voters_needs_the_current_voters_and_is_idempotent() {
@@ -201,7 +223,9 @@ mod tests {
     fn a_read_stores_a_register_that_may_have_been_freed() {
         let read = |floor| PreparedRequest {
             request: QuorumRequest::Lock(LockChange::Read),
-            proposer: NodeId([1; 32]),
+            proposer: ReplicaId { node: NodeId([1; 32]), incarnation: Incarnation([1; 16]) },
+            voters_version: 1,
+            follows_decision: false,
             floor,
             published: Some(DecidedFields::default()),
         };

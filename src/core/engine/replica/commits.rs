@@ -3,6 +3,7 @@
 
 use super::lend;
 use crate::clock::Clock;
+use crate::engine::consensus::Consensus;
 use crate::engine::disk::persistence::{AfterCommit, FlushInfo, Persistence};
 use crate::engine::members::MembershipView;
 use crate::engine::members::link::report_durable;
@@ -49,12 +50,20 @@ impl Replica {
 
     /// Starts a commit if there are changes and the disk is ready for them.
     pub(super) fn persist_if_due(&mut self, now: Now) {
-        if !self.disk.is_commit_due(self.consensus.has_waiting_answers(), &mut lend!(disk, self, now)) {
+        let can_vote =
+            self.consensus.holds_back_questions() && self.consensus.can_answer_held_back(&lend!(consensus, self, now));
+        if can_vote {
+            self.out.commit.request();
+        }
+        if !self.disk.is_commit_due(can_vote || self.consensus.has_waiting_answers(), &mut lend!(disk, self, now)) {
             return;
         }
         // A stored clock must cover only whole batches.
         lend!(links, self, now).seal_open_batch(None);
         if self.disk.can_commit(&lend!(disk, self, now)) {
+            if can_vote {
+                self.with_consensus(now, Consensus::answer_held_back);
+            }
             self.commit_all_changes(now);
         } else if self.consensus.has_waiting_answers() {
             // The state must wait, but the votes need not.

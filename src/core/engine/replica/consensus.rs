@@ -2,7 +2,7 @@
 //! messages and timeouts to the consensus, and carries out the [`Action`]s that it returns.
 
 use super::lend;
-use crate::clock::NodeId;
+use crate::clock::{Clock, NodeId};
 use crate::document::Address;
 use crate::engine::conflicts::escalation;
 use crate::engine::conflicts::vote::nominee;
@@ -13,7 +13,8 @@ use crate::engine::message::{HeartbeatKind, Message};
 use crate::engine::paxos::lock::LockChange;
 use crate::engine::paxos::request::DOCUMENT_REGISTER_PREFIX;
 use crate::engine::paxos::{
-    ConsensusMessage, DecidedFields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter, Voters,
+    ConfirmedWrites, ConsensusMessage, DecidedFields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter,
+    Voters,
 };
 use crate::engine::session::warnings::WarningStep;
 use crate::engine::write::depend_on_creation;
@@ -28,9 +29,19 @@ impl Replica {
     /// Asks a quorum to change a lock, or the decided fields of the document with that name. [`Event::Answered`] brings
     /// the result.
     pub fn propose(&mut self, name: &str, request: QuorumRequest, now: Now) -> QuorumRequestId {
+        // The voters wait for the writes, and the next commit sends them.
+        if matches!(request, QuorumRequest::Confirm(_)) && !self.group.is_empty() {
+            self.out.commit.request();
+        }
         let id = self.with_consensus(now, |consensus, cx| consensus.propose(name, request, cx));
         self.finish_step(now);
         id
+    }
+
+    /// The keys of the replicas whose confirmed writes `clock` does not cover.
+    pub fn missing_confirmed(&self, confirmed: &ConfirmedWrites, clock: &Clock, now: Now) -> Vec<u64> {
+        let cx = lend!(consensus, self, now);
+        self.consensus.missing_writes(confirmed, clock, &cx).collect()
     }
 
     /// Proposes a change of quorum fields. The result arrives as an event with the returned id.

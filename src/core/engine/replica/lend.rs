@@ -91,6 +91,8 @@ macro_rules! lend {
             peers: &$r.peers,
             members: $r.membership.members(),
             state: &$r.state,
+            durable: $r.disk.durable(),
+            fences: &$r.fences,
             overview: $r.membership.overview(),
             attributes: $r.membership.own_attributes(),
             stopping_since_ms: $r.membership.stopping_since_ms,

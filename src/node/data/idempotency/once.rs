@@ -135,9 +135,14 @@ pub(crate) async fn write_once(
     durability: Durability,
 ) -> Result<Receipt, IdempotencyError> {
     let request = IdempotentRequest::new(EMBEDDED, key, &[fingerprint_text(&writes).as_bytes()])?;
-    let node = node.with_request(Some(request));
+    let protected = node.under_locks_of_caller(durability)?;
+    let node = protected.as_ref().unwrap_or(node).with_request(Some(request));
     let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
-    Ok(match run_once(&node, durability, write).await? {
+    let outcome = run_once(&node, durability, write).await?;
+    if protected.is_some() {
+        Box::pin(node.confirm_writes()).await?;
+    }
+    Ok(match outcome {
         IdempotentOutcome::First(receipt) | IdempotentOutcome::Repeat(ReplayedAnswer { receipt, .. }) => receipt,
     })
 }

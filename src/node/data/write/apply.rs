@@ -80,7 +80,8 @@ pub(crate) struct AppliedTransaction {
 /// The outcome of trying to apply a transaction under the replica's lock, if no check has refused the transaction.
 pub(super) enum ApplyOutcome {
     Applied(AppliedTransaction),
-    /// Nothing was written, because planning would hold the replica's lock for too long.
+    /// Nothing was written, because planning would hold the replica's lock for too long, or because the write is under
+    /// a lock and must be admitted again.
     TooSlow,
 }
 
@@ -117,6 +118,7 @@ impl DataNode {
         }
         let _turn = self.acquire_plan_permit(&transaction).await?;
         for _ in 0..PLAN_ATTEMPTS_MAX {
+            self.admit_under_locks().await?;
             let attempt = || self.try_apply_planned(&transaction, self.plan_on_copies(&transaction)?);
             if let ApplyOutcome::Applied(applied) = block_in_place(attempt)? {
                 return Ok(applied);
@@ -187,7 +189,9 @@ impl DataNode {
             return Ok(ApplyOutcome::TooSlow);
         }
         match self.apply_to_replica(replica, transaction, PlanSource::UnderLock(drafts), now) {
-            Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => Ok(ApplyOutcome::TooSlow),
+            Err(WriteError::Plan { error: PlanError::Undrafted, .. } | WriteError::LockUnchecked { .. }) => {
+                Ok(ApplyOutcome::TooSlow)
+            }
             outcome => outcome.map(ApplyOutcome::Applied),
         }
     }
@@ -204,8 +208,10 @@ impl DataNode {
             let planned = planned.take_if(|planned| replica.is_plan_current(planned))?;
             Some(self.apply_to_replica(replica, transaction, PlanSource::Ready(&resolved, planned), now))
         })?;
-        if let Some(applied) = applied {
-            return applied.map(ApplyOutcome::Applied);
+        match applied {
+            Some(Err(WriteError::LockUnchecked { .. })) => return Ok(ApplyOutcome::TooSlow),
+            Some(applied) => return applied.map(ApplyOutcome::Applied),
+            None => {}
         }
         let drafts = planned.map_or_else(EditDrafts::quick, |planned| planned.into_drafts());
         self.inner.with_replica(|replica, now| {
@@ -272,6 +278,10 @@ impl DataNode {
         now: Now,
     ) -> Result<AppliedTransaction, WriteError> {
         check_under_lock(self, replica, transaction)?;
+        let locks = self.requester.locks.as_ref();
+        if let Some(locks) = locks.filter(|_| transaction.origin != WriteOrigin::Upkeep) {
+            locks.check_fences(replica)?;
+        }
         let writes = &transaction.writes[..];
         let resolved_here;
         let (resolved, planned) = match plan {
@@ -287,6 +297,9 @@ impl DataNode {
         check_ops(&self.requester, replica, transaction, &planned)?;
         let written = replica.write_ops(resolved, planned, awaited(transaction.durability), now);
         let Written { mut seq, put_as_edit } = written.map_err(|error| WriteError::of(resolved, error))?;
+        if let Some(locks) = locks {
+            locks.on_applied(seq.is_some());
+        }
         if let Some(keyed) = &self.keyed {
             keyed.on_applied(writes);
             // The record was planned together with the put, so only a second write can tell a repeat about the edit.

@@ -11,9 +11,11 @@
 //! | `check_accepts_writes` | the node has no data yet, is stopping or locked out, or its disk has failed | |
 //! | `check_disk_space` | the disk is full | deletions, and small essential writes |
 //! | `admit` | the store stays far behind | urgent writes, and those that cannot wait |
+//! | `admit_under_locks` | its writer has lost a lock, or no quorum can confirm the write | |
 //! | `check_vm_deletions` | it deletes a VM that runs | |
 //! | `check_under_lock` | the node has begun to stop, or a repeat of the request came first | |
 //! | | it changes a frozen field | `Upkeep` |
+//! | `check_fences` | this node has a write of a later holder of its lock | `Upkeep` |
 //! | `to_engine_write` | a precondition fails | |
 //! | `check_ops` | it lists a VM as stopped that a worker holds | all but `Client` |
 //! | | it changes what a task waits for, or invents its clock | all but `Client` and `Forced` |
@@ -156,6 +158,7 @@ pub(super) fn check_disk_space(node: &DataNode, writes: &[DocumentWrite]) -> Res
 pub(super) async fn admit(node: &DataNode, transaction: &Transaction) -> Result<(), WriteError> {
     node.check_accepts_writes()?;
     check_disk_space(node, &transaction.writes)?;
+    node.admit_under_locks().await?;
     node.inner.bottleneck.record_writer_thread();
     if transaction.is_urgent() {
         return Ok(());

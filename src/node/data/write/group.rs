@@ -108,10 +108,10 @@ async fn run(node: DataNode, group: Arc<CommitGroup>) {
     let outcomes = outcomes.unwrap_or_else(|broken| writers.iter().map(|_| Err(broken.clone().into())).collect());
     // The group waits for the disk in place of its writers. So each of them wakes only once, and needs no timer.
     let mut waiting = Vec::with_capacity(writers.len());
-    for (QueuedTransaction { transaction, answer, .. }, outcome) in writers.into_iter().zip(outcomes) {
+    for (QueuedTransaction { node, transaction, answer }, outcome) in writers.into_iter().zip(outcomes) {
         match outcome {
             Ok(ApplyOutcome::Applied(applied))
-                if applied.seq.is_some() && transaction.durability == Durability::Local =>
+                if applied.seq.is_some() && node.awaited_at_once(transaction.durability) == Durability::Local =>
             {
                 waiting.push((answer, applied));
             }

@@ -10,6 +10,7 @@
 //! | `group` | applies the small writes of many clients in one step |
 //! | `multi_write` | applies the writes of a shared request in one step |
 //! | `update_locks` | lets the updates of one document wait for each other |
+//! | `locks` | fences and confirms the writes under a lock |
 //! | `decision` | turns a write into a decision of the voters |
 //! | `deletion` | asks the voters if a task, a VM, a job's record or a capacity is deleted or returns |
 //! | `durability` | waits for the disks |
@@ -20,6 +21,7 @@ pub(crate) mod decision;
 mod deletion;
 mod durability;
 mod group;
+mod locks;
 mod multi_write;
 mod protection;
 mod request;
@@ -31,6 +33,7 @@ pub(crate) use durability::{wait_clock_durable, wait_seq_on_disk};
 pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
 pub(crate) use group::OpenCommitGroup;
+pub use locks::RequestLocks;
 pub use multi_write::{AppliedWrite, MultiWriteOutcomes, WriteOutcome, replayed_writes, write_each};
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use transaction::TRIES_MAX;

@@ -60,6 +60,7 @@ pub async fn write_each(
     admit_next: impl FnMut() -> bool,
 ) -> Result<MultiWriteOutcomes, WriteError> {
     node.check_accepts_writes()?;
+    node.admit_under_locks().await?;
     let mut transactions = checked(node, writes, durability);
     if !admit(node, &transactions).await? {
         transactions.fill_with(|| None);
@@ -199,7 +200,7 @@ fn apply_each(
                         None => sum = Some(applied),
                     }
                 }
-                Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
+                Err(WriteError::Plan { error: PlanError::Undrafted, .. } | WriteError::LockUnchecked { .. }) => {}
                 Err(error) => outcome = WriteOutcome::Refused(error),
             }
             has_turn = matches!(outcome, WriteOutcome::Returned);

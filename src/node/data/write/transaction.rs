@@ -76,6 +76,22 @@ impl DataNode {
         &self,
         update_lock: Option<OwnedMutexGuard<()>>,
         origin: WriteOrigin,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        let protected = self.under_locks_of_caller(durability)?;
+        let node = protected.as_ref().unwrap_or(self);
+        let receipt = node.check_and_write(update_lock, origin, writes, durability).await?;
+        if protected.is_some() {
+            Box::pin(node.confirm_writes()).await?;
+        }
+        Ok(receipt)
+    }
+
+    async fn check_and_write(
+        &self,
+        update_lock: Option<OwnedMutexGuard<()>>,
+        origin: WriteOrigin,
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, WriteError> {
@@ -99,6 +115,7 @@ impl DataNode {
         let mut transaction = Transaction::new(origin, writes, durability);
         let mut restored_tasks = Vec::new();
         if origin != WriteOrigin::Upkeep && transaction.writes.iter().any(may_need_voters) {
+            self.admit_under_locks().await?;
             restored_tasks = Box::pin(ask_voters(self, &mut transaction)).await?;
         }
         let bytes = transaction.bytes;
@@ -146,13 +163,20 @@ impl DataNode {
             let detail = "a quorum does not decide this write: choose the durability `replicas:N`".to_owned();
             return Err(WriteError::from(DecideError::Invalid(detail)).into());
         }
-        let applied = self.apply_now(WriteOrigin::Owner, durability, |replica, now| {
+        let protected = self.under_locks_of_caller(durability)?;
+        let node = protected.as_ref().unwrap_or(self);
+        node.admit_under_locks().await?;
+        let applied = node.apply_now(WriteOrigin::Owner, durability, |replica, now| {
             let mut writes = plan(replica, now)?;
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record_write(now.wall_ms)));
             Ok::<_, E>(writes)
         });
         share_thread(0).await;
-        Ok(self.finish_write(applied?, durability).await?)
+        let receipt = node.finish_write(applied?, durability).await?;
+        if protected.is_some() {
+            Box::pin(node.confirm_writes()).await?;
+        }
+        Ok(receipt)
     }
 
     /// Waits until an applied transaction has reached `durability`.
@@ -168,7 +192,8 @@ impl DataNode {
                     ops.join(&replica.membership().own_ops_clock(seq));
                     ops
                 };
-                wait_for_durability(self, durability, wait_seq_on_disk(self, seq), with_own).await?;
+                wait_for_durability(self, self.awaited_at_once(durability), wait_seq_on_disk(self, seq), with_own)
+                    .await?;
             }
             None => Box::pin(wait_clock_durable(self, &ops, durability)).await?,
         }

@@ -1,0 +1,226 @@
+//! Writes under a lock: every later holder sees each write that was acknowledged under the lock, or gets no grant.
+//!
+//! A write names the locks that its writer holds, and takes three steps:
+//!
+//! 1. [`admit`] raises the *fence* of each lock to the holder's token, once the voters have vouched for that token. The
+//!    fence is a replicated document, so a node that has a holder's write also has its fence.
+//! 2. [`check_fences`] runs in the step that applies the write, and refuses lower tokens. So a holder that was paused
+//!    never overwrites its successor, not even at a node that does not vote.
+//! 3. [`confirm`] lets a majority of the voters store the write, and decide that the lock is still held.
+//!
+//! The next holder waits for the confirmed writes in [`handover`](crate::handover).
+//!
+//! The upkeep deletes the fences from time to time, and counts these clean-ups. A fence is valid only until the next
+//! one, because that may have deleted the fence of a later holder. No clock takes part.
+
+use std::time::Duration;
+
+use folkmoot_core::document::collections::LOCK_FENCES;
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::hooks::Mutant;
+use folkmoot_core::engine::members::gate::LEVEL_OF_0_6;
+use folkmoot_core::engine::paxos::lock::LockVerdict;
+use folkmoot_core::engine::paxos::{Confirmation, ConfirmedWrites, QuorumError, QuorumReply, QuorumRequest};
+use futures::future::try_join_all;
+use serde_json::{Map, Value as Json};
+
+use crate::handover::{self, wait_until};
+use crate::host::Host;
+use crate::write::WriteError;
+
+/// The document that counts the clean-ups. The ids of the fences are hashes, so none has this name.
+pub const CLEANUPS: &str = "lock_fences/cleanups";
+const COUNT: &str = "count";
+const TOKEN: &str = "token";
+const CHECKED_AFTER: &str = "checked_after";
+
+/// A confirmation that fails is repeated for this long.
+const CONFIRM_TIME: Duration = Duration::from_secs(5);
+const CONFIRM_PAUSE: Duration = Duration::from_millis(20);
+
+/// A lock that a writer says it holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeldLock {
+    name: String,
+    token: u64,
+    fence: Address,
+}
+
+/// The content of a lock's fence. Both numbers are 0 if there is none.
+#[derive(Clone, Copy, Default)]
+struct Fence {
+    token: u64,
+    /// The number of clean-ups before the voters last vouched for the token.
+    checked_after: u64,
+}
+
+impl HeldLock {
+    /// The lock with this name, under this fencing token.
+    pub fn new(name: &str, token: u64) -> Self {
+        // The name of a lock can be longer than an id.
+        let id = blake3::hash(name.as_bytes()).to_hex();
+        let fence = Address::new(LOCK_FENCES, &id[..32]).expect("hex digits are a valid id");
+        Self { name: name.to_owned(), token, fence }
+    }
+
+    fn read_fence(&self, replica: &Replica) -> Fence {
+        let Some(view) = replica.view(self.fence.as_str()) else { return Fence::default() };
+        Fence { token: number(&view.fields, TOKEN), checked_after: number(&view.fields, CHECKED_AFTER) }
+    }
+
+    /// A put makes an op even if nothing changes, and wins over a concurrent clean-up.
+    fn write_fence(&self, Fence { token, checked_after }: Fence) -> Vec<(Address, Write)> {
+        let fields = [(TOKEN.to_owned(), token.into()), (CHECKED_AFTER.to_owned(), checked_after.into())];
+        vec![(self.fence.clone(), Write::Put(Map::from_iter(fields)))]
+    }
+
+    /// True if the fence lets this holder write. False if the voters must vouch for it first.
+    fn passes_fence(&self, replica: &Replica) -> Result<bool, WriteError> {
+        let hooks = &replica.config().hooks;
+        if hooks.planted(Mutant::WriteNotFenced) {
+            return Ok(true);
+        }
+        let fence = self.read_fence(replica);
+        if fence.token > self.token {
+            return Err(self.lost(false));
+        }
+        if hooks.planted(Mutant::SweptFenceTrusted) && fence.token == 0 && cleanups(replica) > 0 {
+            return Ok(true);
+        }
+        Ok(fence.token == self.token && fence.token > 0 && fence.checked_after == cleanups(replica))
+    }
+
+    fn lost(&self, is_applied: bool) -> WriteError {
+        WriteError::LockLost { lock: self.name.clone(), token: self.token, is_applied }
+    }
+
+    fn unchecked(&self, cause: QuorumError) -> WriteError {
+        WriteError::LockUnchecked { lock: self.name.clone(), cause }
+    }
+
+    fn unconfirmed(&self) -> WriteError {
+        WriteError::Unconfirmed { lock: self.name.clone() }
+    }
+}
+
+/// True if the grants of locks protect writes. Version 0.5 could not read their registers.
+pub fn are_protected(replica: &Replica) -> bool {
+    replica.members().is_gate_open(LEVEL_OF_0_6)
+}
+
+/// Prepares a write under these locks. If this fails, the write must not be applied.
+pub async fn admit<H: Host>(host: &H, locks: &[HeldLock]) -> Result<(), WriteError> {
+    for lock in locks {
+        while !host.read_replica(|replica| is_admitted(replica, lock))? {
+            raise_fence(host, lock).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Call this after [`admit`], in the step that applies the write. If it fails with [`WriteError::LockUnchecked`], a
+/// clean-up has come in between, and the write must be admitted again.
+pub fn check_fences(replica: &Replica, locks: &[HeldLock]) -> Result<(), WriteError> {
+    for lock in locks {
+        if !lock.passes_fence(replica)? {
+            return Err(lock.unchecked(QuorumError::Busy));
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the later holders of these locks are sure to see what this node has written. `has_made_op` is false if
+/// the write has changed nothing, or is a repeat.
+pub async fn confirm<H: Host>(host: &H, locks: &[HeldLock], has_made_op: bool) -> Result<(), WriteError> {
+    try_join_all(locks.iter().map(|lock| confirm_under(host, lock, has_made_op))).await.map(drop)
+}
+
+/// The write that begins a clean-up. Only the fences from before it may then be deleted.
+pub(crate) fn count_cleanup() -> Vec<(Address, Write)> {
+    let count = Write::Upsert(vec![Edit::Incr { field: COUNT.to_owned(), by: 1 }]);
+    Vec::from_iter(Address::parse(CLEANUPS).ok().map(|address| (address, count)))
+}
+
+fn is_admitted(replica: &Replica, lock: &HeldLock) -> Result<bool, WriteError> {
+    let passes = lock.passes_fence(replica)?;
+    // The write could not be confirmed, and would only turn up later as a conflict.
+    replica.membership().check_quorum().map_err(|cause| lock.unchecked(cause))?;
+    if !are_protected(replica) {
+        return Err(lock.unchecked(QuorumError::Behind));
+    }
+    Ok(passes)
+}
+
+/// Asks the voters first, because an invented token would lock out all real holders.
+async fn raise_fence<H: Host>(host: &H, lock: &HeldLock) -> Result<(), WriteError> {
+    let checked_after = host.read_replica(cleanups);
+    let check = Confirmation { token: lock.token, ..Confirmation::default() };
+    let confirmed = match propose(host, lock, check).await.map_err(|cause| lock.unchecked(cause))? {
+        LockVerdict::NotHolder(_) => return Err(lock.lost(false)),
+        verdict => verdict.lock().confirmed.clone(),
+    };
+    // A holder may write at another node than the one that made its grant. Its write must replace the earlier ones
+    // there too, and not compete with them.
+    let deadline = host.monotonic_now() + handover::WAIT;
+    if !wait_until(host, deadline, || handover::has_confirmed(host, &confirmed)).await {
+        return Err(lock.unchecked(QuorumError::Behind));
+    }
+    host.write_with(|replica| match lock.passes_fence(replica) {
+        Ok(false) => lock.write_fence(Fence { token: lock.token, checked_after }),
+        _ => Vec::new(),
+    })
+}
+
+async fn confirm_under<H: Host>(host: &H, lock: &HeldLock, has_made_op: bool) -> Result<(), WriteError> {
+    if !host.read_replica(are_protected) {
+        return Err(lock.unconfirmed());
+    }
+    let deadline = host.monotonic_now() + CONFIRM_TIME;
+    let mut confirmation = if has_made_op {
+        Confirmation { token: lock.token, seq: Some(host.read_replica(Replica::own_seq)), ..Confirmation::default() }
+    } else {
+        cover_state(host, lock, &ConfirmedWrites::default())?
+    };
+    loop {
+        match propose(host, lock, confirmation.clone()).await {
+            Ok(LockVerdict::NotHolder(_)) if !host.planted(Mutant::HolderNotConfirmed) => return Err(lock.lost(true)),
+            Ok(LockVerdict::Full(_)) | Err(_) if host.monotonic_now() >= deadline => return Err(lock.unconfirmed()),
+            Ok(LockVerdict::Full(full)) => {
+                confirmation = cover_state(host, lock, &full.confirmed)?;
+                if confirmation.replaces.is_empty() {
+                    host.sleep(CONFIRM_PAUSE).await;
+                }
+            }
+            Ok(_) => return Ok(()),
+            Err(QuorumError::Unknown | QuorumError::Busy) => host.sleep(CONFIRM_PAUSE).await,
+            Err(_) => return Err(lock.unconfirmed()),
+        }
+    }
+}
+
+/// Makes an op, which depends on all that this node has. So its confirmation stands for the values on which a write has
+/// relied, and takes the place of those `earlier` writes that have arrived.
+fn cover_state<H: Host>(host: &H, lock: &HeldLock, earlier: &ConfirmedWrites) -> Result<Confirmation, WriteError> {
+    let now = host.now();
+    let missing = host.read_replica(|replica| replica.missing_confirmed(earlier, replica.state().clock(), now));
+    let arrived = earlier.entries().filter(|entry| !missing.contains(&entry.key));
+    let replaces = arrived.map(|entry| (entry.key, entry.seq)).collect();
+    host.write_with(|replica| lock.write_fence(lock.read_fence(replica))).map_err(|_| lock.unconfirmed())?;
+    Ok(Confirmation { token: lock.token, seq: Some(host.read_replica(Replica::own_seq)), replaces })
+}
+
+async fn propose<H: Host>(host: &H, lock: &HeldLock, confirmation: Confirmation) -> Result<LockVerdict, QuorumError> {
+    match host.propose(&lock.name, QuorumRequest::Confirm(confirmation)).await? {
+        QuorumReply::Lock(verdict) => Ok(verdict),
+        _ => Err(QuorumError::Unknown),
+    }
+}
+
+fn cleanups(replica: &Replica) -> u64 {
+    replica.view(CLEANUPS).map_or(0, |view| number(&view.fields, COUNT))
+}
+
+fn number(fields: &Map<String, Json>, field: &str) -> u64 {
+    fields.get(field).and_then(Json::as_u64).unwrap_or_default()
+}
