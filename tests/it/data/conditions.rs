@@ -1,6 +1,6 @@
 //! Each answer gives a document its ETag, and no condition that has lost its value passes for no condition.
 
-use folkmoot_client::{Address, Change, Client, Document, RequestOptions, SessionOptions, WriteOptions};
+use folkmoot_client::{Address, Change, Client, Document, ProblemKind, RequestOptions, SessionOptions, WriteOptions};
 use futures::StreamExt;
 use serde_json::{Map, Value, json};
 
@@ -118,10 +118,11 @@ async fn in_rust_the_etag_of_any_document_guards_a_write() {
     let client = Client::new(&format!("127.0.0.1:{}", cluster[0].ready.api_port())).unwrap();
     let session = client.session(SessionOptions::default());
     let note = Address::new("notes", "a").unwrap();
-    let put = async |read: &Document| {
+    let based_on = |read: &Document| {
         let request = RequestOptions { if_match: read.etag.clone(), ..RequestOptions::default() };
-        client.documents().put(&note, Map::new(), &WriteOptions { request, ..WriteOptions::default() }).await
+        WriteOptions { request, ..WriteOptions::default() }
     };
+    let put = async |read: &Document| session.put(&note, Map::new(), &based_on(read)).unwrap().await;
     let at = http.put("notes/a", json!({ "n": 1 })).await.ok()["dot"].as_str().unwrap().to_owned();
     let mut changes = session.subscribe("notes", None);
     let Some(Ok(Change::Enter(outdated))) = changes.next().await else { panic!("the document does not enter") };
@@ -129,10 +130,14 @@ async fn in_rust_the_etag_of_any_document_guards_a_write() {
     http.put("notes/a", json!({ "n": 2 })).await.ok();
     let Some(Ok(Change::Update(current))) = changes.next().await else { panic!("the update is missing") };
 
-    assert_eq!(put(&outdated).await.unwrap_err().status(), Some(412));
-    put(&client.history().get(&note, &at).await.unwrap()).await.unwrap_err();
-    let from_an_older_node = json!({ "id": "a", "fields": { "n": 1 }, "siblings": {} });
-    put(&serde_json::from_value(from_an_older_node).unwrap()).await.unwrap_err();
+    assert_eq!(put(&outdated).await.unwrap_err().kind(), Some(ProblemKind::PreconditionFailed));
+    let past = client.history().get(&note, &at).await.unwrap();
+    let from_an_older_node = serde_json::from_value(json!({ "id": "a", "fields": {}, "siblings": {} })).unwrap();
+    for read in [past, from_an_older_node] {
+        assert!(put(&read).await.unwrap_err().to_string().contains("`if_match` is empty"));
+        let direct = client.documents().delete(&note, &based_on(&read)).await;
+        assert!(direct.unwrap_err().to_string().contains("`if_match` is empty"));
+    }
     assert_eq!(http.fields("notes/a").await, json!({ "n": 2 }));
     put(&current).await.unwrap();
 }
