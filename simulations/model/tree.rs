@@ -320,7 +320,7 @@ pub(crate) struct Comparison<'a> {
     pub edit: &'a mut Edit,
     /// Equal parts get the same id only if they have the same salt.
     pub salt: u64,
-    /// The salt of the values that a patch names without changing them. No other write has it.
+    /// The salt of the values that a patch names in an object that is there already. No other write has it.
     pub own_salt: u64,
     /// The element that a JSON Patch moves.
     pub moved: Option<&'a Json>,
@@ -336,7 +336,7 @@ impl Comparison<'_> {
     /// Notes the changes from `old` to `new`. `named` has the keys that a patch names. Returns `None` if it is not
     /// clear which elements have moved.
     pub fn compare(&mut self, old: Option<(&Part, &Json)>, new: &Json, named: &Json) -> Option<()> {
-        let Some((part, old)) = old else { return self.fill(ROOT, &[], &Json::Null, &letters(new), named) };
+        let Some((part, old)) = old else { return self.fill(ROOT, &[], &Json::Null, &letters(new), &Json::Null) };
         part.note_orders(&mut self.edit.orders);
         part.note_doubles(&mut self.edit.removed);
         self.fill(ROOT, &part.children, &letters(old), &letters(new), named)
@@ -399,7 +399,8 @@ impl Comparison<'_> {
             Some((part, _)) => self.edit.removed.extend(&part.siblings),
             None => {}
         }
-        let salt = if old.is_some_and(|(_, old)| old == new) { self.own_salt } else { self.salt };
+        let is_named = !named.is_object() && names_a_value(named);
+        let salt = if is_named { self.own_salt } else { self.salt };
         let id = hash((salt, parent, &slot, new));
         self.edit.nodes.push(Node { id, parent, slot, place, value: new.clone() });
         self.fill(id, &[], &Json::Null, new, &Json::Null)

@@ -359,6 +359,7 @@ fn try_put(address: &Address, schema: Schema, write: Write) -> Result<(), PlanEr
         drafts: &EditDrafts::inline(),
         is_size_limited: false,
         may_have_leftovers: true,
+        histories: Default::default(),
     };
     plan(None, planner, &write, &mut Vec::new())
 }

@@ -97,9 +97,10 @@ pub fn check_ledger(replica: &Replica, names: &[std::sync::Arc<str>]) -> Verdict
     for conflict in names.iter().flat_map(|name| replica.conflicts().of(name)) {
         // An edit that lost against a deletion is in the list only.
         let Some(field) = conflict.field.as_deref() else { continue };
-        // Of a `json` field, the ledger has only the versions that have lost a change.
+        // Of a `text` or `json` field, the ledger has only the versions that have lost a change.
         let has_lost = |dot: &String| conflict.overruled.iter().any(|lost| lost.dots.contains(dot));
-        let mut due = conflict.siblings.iter().filter(|it| conflict.resolver != Some("json") || has_lost(&it.dot));
+        let is_merged = matches!(conflict.resolver, Some("json" | "new_history"));
+        let mut due = conflict.siblings.iter().filter(|it| !is_merged || has_lost(&it.dot));
         if let Some(sibling) = due.find(|sibling| !ledger.contains(&sibling.dot, field)) {
             let text = format!("{} {field}: the sibling {} is missing in the ledger", conflict.document, sibling.dot);
             return wrong("ledger", text);

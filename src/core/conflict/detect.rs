@@ -2,7 +2,7 @@
 //!
 //! | class | source |
 //! |---|---|
-//! | concurrent update | a contested register has siblings, or the merge of a `json` field has lost a change |
+//! | concurrent update | a contested register has siblings, or a `text` or `json` field has lost a change |
 //! | deletion | a deleted document or its successor has the [leftovers](crate::document::leftovers) of an edit |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
@@ -25,7 +25,7 @@ use super::case::{Case, Verdict, WaitsFor};
 use super::detector::{ConflictDetector, RegisterResolution, document_variables};
 use super::knowledge;
 use super::variables::StepBudget;
-use crate::crdt::FieldKind;
+use crate::crdt::collaborative::overruling_rule;
 use crate::document::address::collection_of;
 use crate::document::leftovers::LostEdits;
 use crate::document::rule::{self, Severity};
@@ -69,7 +69,7 @@ pub fn conflicts_within(
                 Some(lost) => Conflict {
                     status: Status::Settled,
                     severity: Severity::Info,
-                    resolver: Some(FieldKind::Json.name()),
+                    resolver: Some(overruling_rule(lost)),
                     overruled: lost.clone(),
                     ..conflict
                 },

@@ -9,20 +9,26 @@ mod merge;
 mod part;
 
 use automerge::transaction::Transactable;
-use automerge::{AutoCommit, AutomergeError, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
+use automerge::{AutoCommit, AutomergeError, Change, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
 use serde_json::Value as Json;
 
 use self::part::JsonNode;
 use super::alignment::{ElementSource, IDENTIFYING, align};
 use super::collaborative::{
-    self, AutomergeCells, AutomergeContent, CollaborativeRules, EditDraft, EditError, JsonVersion, KEY,
+    self, AutomergeCells, AutomergeContent, CollaborativeRules, ContentEdit, EditDraft, EditError, FieldVersion,
+    HistoryRules, KEY, Side,
 };
 use super::live::LiveEntry;
 use super::rules::{Family, KindRules, Overruling, Restore};
 use crate::clock::ReplicaId;
 
 pub(super) const JSON: KindRules = KindRules {
-    family: Family::Collaborative(&CollaborativeRules { read, read_overruled: read }),
+    family: Family::Collaborative(&CollaborativeRules {
+        read,
+        siblings,
+        unattached: collaborative::unattached::<JsonContent>,
+        written_by,
+    }),
     fits: |_| true,
     expected: "any JSON",
     overruling: Overruling::Changes,
@@ -47,7 +53,11 @@ struct JsonContent;
 
 impl AutomergeContent for JsonContent {
     const EMPTY: ObjType = ObjType::Map;
-    const IS_ALWAYS_WHOLE: bool = true;
+    const CAN_LOSE_CHANGES: bool = true;
+
+    fn is_stored_whole(_: bool, rules: HistoryRules) -> bool {
+        !rules.is_gate_open
+    }
 
     fn read(document: &AutoCommit) -> Option<Json> {
         JsonNode::at(document, &ROOT, KEY.into()).as_ref().map(JsonNode::to_json)
@@ -64,13 +74,30 @@ impl AutomergeContent for JsonContent {
         if has_parts { "3" } else { "2" }
     }
 
-    fn finish_merge(document: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<JsonVersion>, AutomergeError> {
-        merge::finish_merge(document, snapshots)
+    fn finish_merge(merged: &mut AutoCommit, sides: &[Side]) -> Result<Vec<FieldVersion>, AutomergeError> {
+        merge::finish_merge(merged, sides)
     }
 }
 
-/// The concurrent versions of the value, if their merge has lost a change.
-pub fn siblings<'a>(cells: &AutomergeCells<'a>) -> Vec<(LiveEntry<'a>, JsonVersion)> {
+/// The scalars that the changes write, in their order. That of a key comes as an object with this key, and a removed key
+/// as one with `null`.
+fn written_by(changes: &[Change]) -> Json {
+    let mut written = Vec::new();
+    for op in changes.iter().flat_map(|change| change.decode().operations) {
+        let value = op.primitive_value().as_ref().map(part::from_scalar);
+        match serde_json::to_value(&op.key) {
+            Ok(Json::String(key)) if op.key.is_map_key() => {
+                let value = value.or_else(|| op.obj_type().map(part::empty));
+                written.push(serde_json::json!({ key: value }));
+            }
+            _ => written.extend(value),
+        }
+    }
+    written.into()
+}
+
+/// The concurrent versions of the value, if the shown value lacks a change of one.
+fn siblings<'a>(cells: &AutomergeCells<'a>) -> Vec<(LiveEntry<'a>, FieldVersion)> {
     collaborative::siblings::<JsonContent>(cells)
 }
 
@@ -81,7 +108,7 @@ pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
 
 /// Sets the value to `new`. Writes only the parts that differ.
 pub fn set(cells: &AutomergeCells<'_>, me: ReplicaId, new: &Json) -> Result<EditDraft, EditError> {
-    collaborative::draft_edit::<JsonContent>(cells, me, Some(new), b"", |_| Ok(()))
+    edit(cells, me, Some(new), &[], false)
 }
 
 /// Sets the value to `whole`, if that is given. Then applies the operations in order, each to exactly the element that
@@ -96,10 +123,25 @@ pub fn edit(
     let describe =
         |edit: &JsonEdit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts, edit.begins_move]);
     let what: Json = edits.iter().map(describe).chain([rewrites.into()]).collect();
-    collaborative::draft_edit::<JsonContent>(cells, me, whole, what.to_string().as_bytes(), |document| {
+    let what = what.to_string();
+    // A write of the whole value needs an actor of its own, and most patches can do without it.
+    let set = whole.filter(|whole| edits.is_empty() || with_members(read(cells), edits).as_ref() != Some(*whole));
+    let steps = |document: &mut AutoCommit| {
         let mut editor = JsonEditor { document };
         edits.chunk_by(|edit, _| edit.begins_move).try_for_each(|operation| editor.apply(operation, rewrites))
-    })
+    };
+    collaborative::draft_edit::<JsonContent>(cells, me, ContentEdit { set, steps, what: what.as_bytes(), result: None })
+}
+
+/// The value after the edits. `None` unless each of them sets a member of an object that is there.
+fn with_members(value: Option<Json>, edits: &[JsonEdit]) -> Option<Json> {
+    let mut value = value?;
+    for edit in edits {
+        let (key, parents) = edit.path.split_last()?;
+        let parent = parents.iter().try_fold(&mut value, |parent, name| parent.get_mut(name))?;
+        parent.as_object_mut()?.insert(key.clone(), edit.value.clone()?);
+    }
+    Some(value)
 }
 
 type EditResult = Result<(), EditError>;

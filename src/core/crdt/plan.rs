@@ -5,6 +5,7 @@ use serde_json::Value as Json;
 
 use super::ancestry::Versioning;
 use super::cell::{CellKey, CellLookup, PlannedOp};
+use super::collaborative::HistoryRules;
 use super::counter::{self, CountError};
 use super::field::{TypedCell, can_continue_from_entry, continues_from, live_state_of};
 use super::kind::FieldKind;
@@ -25,6 +26,7 @@ pub struct WriteAuthor<'a> {
     /// If true, the removal of a counter stores no copies of its shares. This is for writes that are too large
     /// otherwise.
     pub is_size_limited: bool,
+    pub histories: HistoryRules,
 }
 
 impl WriteAuthor<'_> {

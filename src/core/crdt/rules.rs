@@ -185,7 +185,7 @@ impl FieldKind {
         self.as_register()?.winner
     }
 
-    /// False if concurrent writes of this type always merge.
+    /// False if concurrent writes of this type merge. Those of a text do so within one history.
     pub(crate) fn can_have_siblings(self) -> bool {
         match self.rules().overruling {
             Overruling::Nothing => false,

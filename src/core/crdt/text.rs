@@ -3,17 +3,23 @@
 //! often.
 
 use automerge::transaction::Transactable;
-use automerge::{AutoCommit, ObjId, ObjType, ROOT, ReadDoc};
+use automerge::{AutoCommit, Change, ObjId, ObjType, ROOT, ReadDoc};
 use serde_json::Value as Json;
 
-use super::collaborative::{self, AutomergeCells, AutomergeContent, CollaborativeRules, EditDraft, EditError, KEY};
-use super::register;
+use super::collaborative::{
+    self, AutomergeCells, AutomergeContent, CollaborativeRules, ContentEdit, EditDraft, EditError, HistoryRules, KEY,
+};
 use super::rules::{Family, KindRules, Overruling, Restore};
 use super::text_diff::diff_splices;
 use crate::clock::ReplicaId;
 
 pub(super) const TEXT: KindRules = KindRules {
-    family: Family::Collaborative(&CollaborativeRules { read, read_overruled }),
+    family: Family::Collaborative(&CollaborativeRules {
+        read,
+        siblings: collaborative::siblings::<TextContent>,
+        unattached: collaborative::unattached::<TextContent>,
+        written_by,
+    }),
     fits: Json::is_string,
     expected: "a string",
     overruling: Overruling::Nothing,
@@ -57,7 +63,11 @@ struct TextContent;
 
 impl AutomergeContent for TextContent {
     const EMPTY: ObjType = ObjType::Text;
-    const IS_ALWAYS_WHOLE: bool = false;
+    const CAN_LOSE_CHANGES: bool = false;
+
+    fn is_stored_whole(is_set: bool, _: HistoryRules) -> bool {
+        is_set
+    }
 
     fn read(document: &AutoCommit) -> Option<Json> {
         document.text(object(document).ok()?).ok().map(Json::from)
@@ -73,17 +83,10 @@ pub fn read(cells: &AutomergeCells<'_>) -> Option<Json> {
     collaborative::read::<TextContent>(cells)
 }
 
-/// The edits of a large text cannot be read without the removed snapshot, so only their inserted parts are left.
-fn read_overruled(cells: &AutomergeCells<'_>) -> Option<Json> {
-    read(cells).or_else(|| Some(inserted_text(cells).into()))
-}
-
-/// The text that the changes insert. This is all that is left of them if the text that they edit was removed.
-fn inserted_text(cells: &AutomergeCells<'_>) -> String {
-    let changes = register::siblings(&cells.changes.live).into_iter().rev();
-    let changes = changes.filter_map(|entry| automerge::Change::try_from(entry.value).ok());
-    let values = changes.flat_map(|change| change.decode().operations).filter_map(|op| op.primitive_value());
-    values.filter_map(|value| value.as_str().map(str::to_owned)).collect()
+/// The text that the changes insert.
+fn written_by(changes: &[Change]) -> Json {
+    let values = changes.iter().flat_map(|change| change.decode().operations).filter_map(|op| op.primitive_value());
+    values.filter_map(|value| value.as_str().map(str::to_owned)).collect::<String>().into()
 }
 
 /// Applies the steps in order.
@@ -109,7 +112,9 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -
             what.update(format!("{at}:{delete}:{}:", insert.len()).as_bytes()).update(insert.as_bytes());
         }
     }
-    collaborative::draft_edit::<TextContent>(cells, me, set.as_ref(), what.finalize().as_bytes(), |document| {
+    let what = what.finalize();
+    let result = after_keystroke(cells, steps)?;
+    let steps = |document: &mut AutoCommit| -> Result<(), EditError> {
         let text = object(document)?;
         let mut len = document.length(&text);
         for step in splices {
@@ -120,7 +125,31 @@ pub fn edit(cells: &AutomergeCells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -
             len = after;
         }
         Ok(())
-    })
+    };
+    collaborative::draft_edit::<TextContent>(
+        cells,
+        me,
+        ContentEdit { set: set.as_ref(), steps, what: what.as_bytes(), result },
+    )
+}
+
+/// The text after a single splice, and `None` after any other edit. Automerge would read it character by character.
+fn after_keystroke(cells: &AutomergeCells<'_>, steps: &[TextEdit<'_>]) -> Result<Option<Json>, EditError> {
+    let [step @ TextEdit::Splice { at, delete, insert }] = *steps else { return Ok(None) };
+    let Some(Json::String(mut text)) = read(cells) else { return Ok(None) };
+    step.check(text.chars().count())?;
+    let start = bytes_of_first(&text, at);
+    let end = start + bytes_of_first(&text[start..], delete);
+    text.replace_range(start..end, insert);
+    Ok(Some(text.into()))
+}
+
+fn bytes_of_first(text: &str, characters: usize) -> usize {
+    let mut rest = text.chars();
+    if let Some(last) = characters.checked_sub(1) {
+        rest.nth(last);
+    }
+    text.len() - rest.as_str().len()
 }
 
 fn set(document: &mut AutoCommit, text: &ObjId, new: &str) -> Result<(), EditError> {

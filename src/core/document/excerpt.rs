@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::decided::OWNERS;
-use super::kinds::kinds_of;
+use super::kinds::{kinds_of, may_have_lost_edits};
 use super::packed::Document;
 use super::path;
 use super::view::{EXISTENCE_KEY, exists};
@@ -44,10 +44,13 @@ pub fn unit_of_reading<'r>(document: &Document, register: &'r str) -> &'r str {
     if is_mixed { path::without_key(register) } else { register }
 }
 
-/// False for a field that has only a set, a counter or a text. They merge without siblings, and can be large.
+/// False for a field that has only a set, a counter or a text with one history. They merge without siblings, and can be
+/// large.
 pub fn can_have_siblings(document: &Document, register: &str) -> bool {
     match kinds_of(document, &path::field(register))[..] {
-        [only] => only.can_have_siblings(),
+        [only] => {
+            only.can_have_siblings() || only.is_collaborative() && may_have_lost_edits(document, &path::field(register))
+        }
         _ => true,
     }
 }

@@ -655,7 +655,7 @@ fn json_request<'r>(value: &'r Json, intent: WriteMode<'r>) -> EditRequest<'r> {
     let WriteMode::Revise(RevisedField { steps, mentioned, .. }) = intent else { return EditRequest::Json(value) };
     let rewrites = !mentioned.parts.is_empty();
     if steps.is_empty() {
-        return EditRequest::JsonEdits { whole: Some(value), edits: &mentioned.unchanged, rewrites };
+        return EditRequest::JsonEdits { whole: Some(value), edits: &mentioned.scalars, rewrites };
     }
     EditRequest::JsonEdits { whole: None, edits: steps, rewrites }
 }

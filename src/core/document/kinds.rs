@@ -11,6 +11,8 @@ use super::packed::Document;
 use super::reading;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::CellKey;
+use crate::crdt::collaborative::{self, CHANGES};
+use crate::crdt::creation::strip_creation_ids;
 use crate::crdt::field::{FieldKinds, TypedCell, continuing_kind};
 use crate::crdt::map::{self, map_cell_key, register_cell_key};
 use crate::crdt::{CellState, FieldKind, object};
@@ -77,8 +79,32 @@ pub fn may_have_edited_siblings(document: &Document, field: &str, key: Option<&s
     !object::is_undisputed(&seen)
 }
 
-/// Finds the registers that may have siblings of different types, or among the edits inside an object, in one pass over
-/// the document. Returns their cell keys. Check each register with [`kind_relation`].
+/// False if the field is no text or JSON value, or if that value certainly has all its edits. It loads nothing. See
+/// [`collaborative::may_have_lost_edits`].
+pub fn may_have_lost_edits(document: &Document, field: &str) -> bool {
+    kinds_of(document, field).into_iter().filter(|kind| kind.is_collaborative()).any(|kind| {
+        let cells = [&b""[..], CHANGES].map(|sub| document.cell(&CellKey { field, tag: kind.tag(), sub }.encode()));
+        // Each entry of a writer builds on its earlier ones.
+        let mut writers = cells.iter().flatten().flat_map(|cell| cell.live_entries()).map(|entry| entry.dot.slot());
+        if writers.next().is_none_or(|first| writers.all(|writer| writer == first)) {
+            return false;
+        }
+        let [snapshots, changes] = cells.map(|cell| {
+            let entries = cell.into_iter().flat_map(|cell| cell.live_entries());
+            Vec::from_iter(entries.filter_map(|entry| entry.value).map(strip_creation_ids))
+        });
+        collaborative::may_have_lost_edits(kind, &snapshots, &changes)
+    })
+}
+
+/// True for a cell of a `text` or `json` field.
+pub fn is_collaborative_cell(key: &[u8]) -> bool {
+    CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_collaborative)
+}
+
+/// Finds the registers that may have siblings in several cells, in one pass over the document: those with several types,
+/// with edits inside an object, or with a text or JSON value.
+/// Returns their cell keys. Check each register with [`kind_relation`].
 pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the
@@ -95,7 +121,11 @@ pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
         let first = if first == 0 || last_tag != *tag { inner } else { first };
         // The keys of a map are sorted by type. So any key that is not of the first type may have appeared before, with
         // another type.
-        if last_tag != *tag || inner != first || [*tag, inner].contains(&FieldKind::Object.tag()) {
+        if last_tag != *tag
+            || inner != first
+            || [*tag, inner].contains(&FieldKind::Object.tag())
+            || sub.is_empty() && is_collaborative_cell(cell.key)
+        {
             found.push(cell.key.to_vec());
         }
         last = Some((field, *tag, first));

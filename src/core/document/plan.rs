@@ -32,6 +32,7 @@ use crate::crdt::plan::WriteAuthor;
 use crate::crdt::{CellState, FieldKind, Value, counter, creation};
 
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
+pub use crate::crdt::collaborative::HistoryRules;
 
 /// Everything besides the document that a replica needs to turn a write into ops: the schema, its own identity, the
 /// facts about the transaction, and some options.
@@ -49,6 +50,7 @@ pub struct Planner<'a> {
     pub is_size_limited: bool,
     /// False if the document is known to have no [`leftovers`]. To look for them takes long in a large one.
     pub may_have_leftovers: bool,
+    pub histories: HistoryRules,
 }
 
 /// Appends the ops of `write` to `out`. A write that changes nothing has no ops. Each cell has at most one op, unless a
@@ -269,7 +271,7 @@ impl<'a> Planner<'a> {
 
     fn writer(self) -> WriteAuthor<'a> {
         let Self { replica_table, me, versioning, is_size_limited, .. } = self;
-        WriteAuthor { replica_table, me, versioning, is_size_limited }
+        WriteAuthor { replica_table, me, versioning, is_size_limited, histories: self.histories }
     }
 }
 

@@ -11,7 +11,7 @@ use super::packed::Document;
 use super::schema::Field;
 use crate::clock::ReplicaTable;
 use crate::crdt::cell::{CellKey, CellRef};
-use crate::crdt::collaborative::{AutomergeCells, generations};
+use crate::crdt::collaborative::{AutomergeCells, FieldVersion, generations};
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::field::{
     FieldKinds, TypedCell, can_continue_from_entry, continues_from, continuing_kind, last_written, live_kinds,
@@ -19,7 +19,7 @@ use crate::crdt::field::{
 };
 use crate::crdt::object::{self, WholeValue};
 use crate::crdt::register::{self, ReadOptions};
-use crate::crdt::{CellState, Family, FieldKind, LiveEntry, Value, json, map, quorum, set};
+use crate::crdt::{CellState, Family, FieldKind, LiveEntry, Value, map, quorum, set};
 
 /// Returns the cells of one field that have a value, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<TypedCell<'a>> {
@@ -219,8 +219,8 @@ fn read_key(seen: &[TypedCell<'_>], map: &Field) -> Option<Json> {
 
 /// Returns the concurrent values of a field, each with its newest entry. The newest value is first, unless it is only
 /// an edit inside an indivisible object. These are the values of several types, of a contested register, the
-/// assignments of a counter, or the versions of an object or a JSON value whose merge has lost a change. They may all
-/// be equal.
+/// assignments of a counter, or the versions of an object, a text or a JSON value whose merge has lost a change.
+/// They may all be equal.
 pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     let kinds = live_kinds(seen);
     if kinds.contains(&FieldKind::Object) {
@@ -231,8 +231,8 @@ pub fn siblings<'a>(seen: &[TypedCell<'a>], used: &Field) -> Vec<(LiveEntry<'a>,
         values_of_each_kind(seen, &kinds, used)
     } else if may_be_contested(used.kind, register) {
         contested_values(seen, &kinds, used)
-    } else if used.kind == FieldKind::Json {
-        json_versions(seen)
+    } else if used.kind.is_collaborative() {
+        version_values(seen, used.kind)
     } else {
         Vec::new()
     };
@@ -316,25 +316,25 @@ fn includes(kind: FieldKind, entry: &LiveEntry<'_>, last: Option<&LiveEntry<'_>>
     can_continue_from_entry(kind, entry) && (kind.is_set() || last == Some(entry))
 }
 
-fn json_versions<'a>(seen: &[TypedCell<'a>]) -> Vec<(LiveEntry<'a>, Json)> {
-    json::siblings(&AutomergeCells::of(seen, FieldKind::Json))
-        .into_iter()
-        .map(|(entry, version)| (entry, version.value))
-        .collect()
+/// The concurrent versions of a `text` or `json` field, if the shown value lacks a change of one.
+pub fn versions<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> Vec<(LiveEntry<'a>, FieldVersion)> {
+    kind.as_collaborative().map(|rules| (rules.siblings)(&AutomergeCells::of(seen, kind))).unwrap_or_default()
 }
 
-/// All written entries of a register, the conflicting versions of a JSON value, or the single value of any other kind.
+fn version_values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> Vec<(LiveEntry<'a>, Json)> {
+    versions(seen, kind).into_iter().map(|(entry, version)| (entry, version.value)).collect()
+}
+
+/// All written entries of a register, the conflicting versions of a text or JSON value, or the single value of any other kind.
 fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     if kind.is_register() {
         let entries = live_state_of(seen, kind).into_iter().flat_map(|state| &state.live);
         let written = entries.filter(|entry| !Value::is_count(entry.value));
         return written.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
     }
-    if kind == FieldKind::Json {
-        let versions = json_versions(seen);
-        if !versions.is_empty() {
-            return versions;
-        }
+    let versions = version_values(seen, kind);
+    if !versions.is_empty() {
+        return versions;
     }
     let field = if kind == used.kind { *used } else { Field::of(kind) };
     let newest = newest_entry(seen.iter().filter(|cell| cell.kind == kind));

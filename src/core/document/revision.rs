@@ -85,8 +85,8 @@ pub(super) struct MentionedParts {
     pub parts: BTreeSet<String>,
     /// The whole paths into the field at which the patch puts a value.
     pub paths: PathSet,
-    /// The values in a merge patch of a `json` field that the field has already.
-    pub unchanged: Vec<JsonEdit>,
+    /// The strings, numbers and booleans that a merge patch of a `json` field puts into objects that are there already.
+    pub scalars: Vec<JsonEdit>,
 }
 
 /// The reason why a patch does not apply. Nothing was changed.
@@ -181,7 +181,7 @@ impl RevisedField {
             let paths = keys.clone().map(|key| vec![key]).collect();
             self.mentioned = MentionedParts { parts: keys.collect(), paths, ..MentionedParts::default() };
         }
-        self.mentioned.unchanged.clear();
+        self.mentioned.scalars.clear();
         self.mentioned.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
         let MentionedParts { parts, paths, .. } = &mut self.mentioned;
         paths.retain(|path| path.first().is_some_and(|key| parts.contains(key)));
@@ -216,7 +216,7 @@ fn merged(mut old: JsonFields, patch: JsonFields, schema: &Schema) -> Vec<Revise
             find_leaves(&patch, &mut Vec::new(), &mut mentioned.paths);
         }
         if let Some(old) = old.as_ref().filter(|_| schema.field(&name).is_some_and(|it| it.kind == FieldKind::Json)) {
-            find_unchanged(old, &patch, &mut Vec::new(), &mut mentioned.unchanged);
+            find_scalars(old, &patch, &mut Vec::new(), &mut mentioned.scalars);
         }
         let new = match patch {
             Json::Null => None,
@@ -251,12 +251,12 @@ fn find_leaves(patch: &Json, path: &mut Vec<String>, found: &mut PathSet) {
     }
 }
 
-fn find_unchanged(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut Vec<JsonEdit>) {
+fn find_scalars(old: &Json, patch: &Json, path: &mut Vec<String>, found: &mut Vec<JsonEdit>) {
     for (key, new) in patch.as_object().into_iter().flatten().filter(|(_, new)| !new.is_null() && !new.is_array()) {
         path.push(key.clone());
         if new.is_object() {
-            find_unchanged(&old[key], new, path, found);
-        } else if old[key] == *new {
+            find_scalars(&old[key], new, path, found);
+        } else if old.is_object() {
             found.push(JsonEdit { path: path.clone(), value: Some(new.clone()), inserts: false, begins_move: false });
         }
         path.pop();

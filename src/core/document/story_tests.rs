@@ -493,6 +493,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         drafts: &EditDrafts::inline(),
         is_size_limited: false,
         may_have_leftovers: true,
+        histories: Default::default(),
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();
     let removed: BTreeMap<_, _> = ops.iter().map(|op| (op.key.clone(), op.value.is_none())).collect();

@@ -17,10 +17,9 @@ use super::reading::{self, effective_field};
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
-use crate::crdt::collaborative::AutomergeCells;
 use crate::crdt::field::{TypedCell, live_kinds, live_state_of};
 use crate::crdt::value::integer_to_json;
-use crate::crdt::{FieldKind, LiveEntry, NoBase, Value, ancestry, counter, json, map};
+use crate::crdt::{FieldKind, LiveEntry, NoBase, Value, ancestry, counter, map};
 
 pub use folkmoot_base::conflict::{Sibling, present};
 
@@ -145,7 +144,7 @@ impl DocumentView {
         self.siblings.contains_key(&*path::join(field, key))
     }
 
-    /// True if this sibling is a version of a `json` field, and readers see all its changes.
+    /// True if this sibling is a version of a `text` or `json` field, and readers see all its changes.
     pub fn has_merged(&self, register: &str, sibling: &Sibling) -> bool {
         self.overruled.get(register).is_some_and(|all| !all.iter().any(|lost| lost.dots.contains(&sibling.dot)))
     }
@@ -189,7 +188,7 @@ impl DocumentView {
         if counter::is_assigned(seen, used.kind) {
             self.assigned.insert(name.to_owned());
         }
-        if live_kinds(seen)[..] == [FieldKind::Json] {
+        if used.kind.is_collaborative() && live_kinds(seen).len() == 1 {
             self.overruled.insert(name.to_owned(), lost_changes(seen, used.kind, replica_table));
         }
         let (base, no_base) = match base {
@@ -244,10 +243,10 @@ fn compete(siblings: &[(LiveEntry<'_>, Json)], base: Option<&Result<Json, NoBase
     }
 }
 
-/// The changes of a `json` field that its merge has lost.
+/// The changes of a `text` or `json` field that its merge has lost.
 fn lost_changes(seen: &[TypedCell<'_>], kind: FieldKind, replica_table: &ReplicaTable) -> Vec<Overruled> {
     let mut changes = Vec::new();
-    for (entry, version) in json::siblings(&AutomergeCells::of(seen, kind)) {
+    for (entry, version) in reading::versions(seen, kind) {
         for lost in version.lost {
             changes.push(Overruled { dots: vec![format_dot(entry.dot, replica_table)], ..lost });
         }

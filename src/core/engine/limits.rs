@@ -4,6 +4,7 @@
 //! A replica gets its [`Limits`] with its configuration. A node uses the defaults. The simulator uses small ones, so
 //! that a state of a few kilobytes already reaches them.
 
+use crate::crdt::value::VALUE_BYTES_MAX;
 use crate::document::batch::OPS_MAX;
 
 /// The interval between two heartbeats on a steady link, ms. If a peer with regular heartbeats becomes silent, it
@@ -106,6 +107,8 @@ pub struct Limits {
     /// The time for which an edit that has lost against a deletion is kept, in ms. The default is a week, so that a
     /// person can see its conflict.
     pub leftovers_ms: u64,
+    /// A `text` or `json` field starts a new history when its snapshot is larger. No stored value can exceed the default.
+    pub history_bytes_max: usize,
     /// The time for which the document of a departed member stays whole, a silent automatic worker stays drained, and a
     /// partition report is kept, in ms. The default is 30 days, which outlasts a long repair.
     pub departed_ms: u64,
@@ -193,6 +196,7 @@ impl Default for Limits {
             collect_ms: 5_000,
             away_ms: HOUR_MS,
             leftovers_ms: 7 * 24 * HOUR_MS,
+            history_bytes_max: VALUE_BYTES_MAX,
             departed_ms: 30 * 24 * HOUR_MS,
             ended_ms: 24 * HOUR_MS,
             whole_clock_rows: 16,

@@ -11,12 +11,14 @@ use rustc_hash::FxHashMap;
 use super::context::DataContext;
 use super::members::Membership;
 use super::members::fence::{Fence, FenceState, Fences};
+use super::members::gate::LEVEL_OF_0_6;
 use super::schemas::Schemas;
 use super::state::State;
-use super::{Incident, Mutant};
+use super::{Incident, Limits, Mutant};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::ancestry::{self, ChainTips, Versioning};
 use crate::crdt::cell::CellKey;
+use crate::crdt::collaborative::HistoryRules;
 use crate::crdt::{counter, register};
 use crate::document::batch::{BATCH_BYTES_MAX, Dots, OPS_MAX, OpRef};
 use crate::document::collections;
@@ -125,6 +127,7 @@ pub struct WriteSnapshot {
     tips: Arc<ChainTips>,
     next_seq: u64,
     may_have_leftovers: bool,
+    histories: HistoryRules,
     /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
 }
@@ -154,6 +157,7 @@ impl WriteSnapshot {
             tips: &self.tips,
             next_seq: self.next_seq,
             may_have_leftovers: self.may_have_leftovers,
+            histories: self.histories,
         };
         let ops = basis.plan_all(writes, &drafts)?;
         Ok(PlannedWrite { snapshot: self, ops, drafts: drafts.into_replay() })
@@ -200,6 +204,7 @@ struct PlanningInputs<'a> {
     tips: &'a ChainTips,
     next_seq: u64,
     may_have_leftovers: bool,
+    histories: HistoryRules,
 }
 
 impl PlanningInputs<'_> {
@@ -225,7 +230,7 @@ impl PlanningInputs<'_> {
         drafts: &EditDrafts,
         is_size_limited: bool,
     ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
-        let Self { replica_table, me, may_have_leftovers, .. } = *self;
+        let Self { replica_table, me, may_have_leftovers, histories, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -235,8 +240,16 @@ impl PlanningInputs<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let (stored, schema) = (self.target)(n);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner =
-                Planner { schema, replica_table, me, versioning, drafts, is_size_limited, may_have_leftovers };
+            let planner = Planner {
+                schema,
+                replica_table,
+                me,
+                versioning,
+                drafts,
+                is_size_limited,
+                may_have_leftovers,
+                histories,
+            };
             let document = ahead.get(address.as_str()).or(stored);
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -259,6 +272,10 @@ impl PlanningInputs<'_> {
         let seen = reading::cells((self.target)(n).0?, CellKey::decode(&op.key)?.field, self.replica_table);
         counter::assignment_as_increment(op, &seen, *self.replica_table.id(self.me), self.next_seq)
     }
+}
+
+fn history_rules(membership: &Membership, limits: &Limits) -> HistoryRules {
+    HistoryRules { is_gate_open: membership.members().is_gate_open(LEVEL_OF_0_6), bytes_max: limits.history_bytes_max }
 }
 
 /// The durability that a writer waits for: none, this node's disk, or also the disks of other members. It decides how
@@ -304,6 +321,7 @@ impl LocalWrites {
         state: &State,
         schemas: &Schemas,
         membership: &Membership,
+        limits: &Limits,
     ) -> WriteSnapshot {
         let target = |address: &Address| {
             (address.clone(), state.document(address.as_str()).cloned(), schemas.of(address.collection()).0.clone())
@@ -317,6 +335,7 @@ impl LocalWrites {
             stable: membership.overview().stable.clone(),
             tips: self.tips.clone(),
             next_seq: state.clock().get(me) + 1,
+            histories: history_rules(membership, limits),
             rule_changes: schemas.rule_changes(),
         }
     }
@@ -336,6 +355,7 @@ impl LocalWrites {
             tips: &self.tips,
             next_seq: cx.state.clock().get(cx.own.slot) + 1,
             may_have_leftovers: writes.iter().any(|(address, _)| cx.state.leftovers().may_be_in(address.as_str())),
+            histories: history_rules(cx.membership, &cx.config.limits),
         };
         let planted = |mutant| cx.config.planted(mutant);
         let mut ops = match planted(Mutant::ShownValueDropped) || planted(Mutant::PutLeavesHalf) {

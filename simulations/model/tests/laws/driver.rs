@@ -101,6 +101,7 @@ impl Replica {
             drafts,
             is_size_limited: false,
             may_have_leftovers: true,
+            histories: Default::default(),
         };
         let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };
         plan(Some(&self.document), planner, &write, &mut ops.ops).map_err(|error| error.to_string())?;

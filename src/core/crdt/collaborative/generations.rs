@@ -108,7 +108,7 @@ pub(super) fn tie_to_generations(
     let me = plan.writer.id();
     let cells = AutomergeCells::of(seen, kind);
     let is_replaced = |entry: &LiveEntry<'_>| changes.iter().any(|(_, change)| change.supersedes.contains(&entry.dot));
-    let left = || cells.snapshots.live.iter().chain(&cells.changes.live).filter(|entry| !is_replaced(entry));
+    let left = || cells.entries().chain(&cells.previous.live).filter(|entry| !is_replaced(entry));
     let generations = state_of(seen, kind, GENERATIONS);
     let ties = state_of(seen, kind, TIES);
     let is_over = |tie: &&LiveEntry<'_>| tie.replica == me || left().all(|entry| entry.replica != tie.replica);
@@ -128,10 +128,10 @@ pub(super) fn tie_to_generations(
 }
 
 /// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
-/// value that it gave. Of a large text, only the inserted parts are left.
+/// value that it gave. Of a large value, only the written parts are left.
 pub fn overruled_edits<'a>(
     seen: &[TypedCell<'a>],
-    is_wanted: impl Fn(&LiveEntry<'_>) -> bool,
+    is_wanted: &dyn Fn(&LiveEntry<'_>) -> bool,
 ) -> Vec<(LiveEntry<'a>, Json)> {
     let mut edits = Vec::new();
     for ties in seen.iter().filter(|cell| has_ties(cell)) {
@@ -144,7 +144,7 @@ pub fn overruled_edits<'a>(
             changes: hidden_state_of(seen, ties.kind, CHANGES),
             ..AutomergeCells::default()
         };
-        let value = ties.kind.as_collaborative().and_then(|rules| (rules.read_overruled)(&cells));
+        let value = ties.kind.as_collaborative().map(|rules| rules.read_overruled(&cells));
         edits.push((*newest, value.unwrap_or_default()));
     }
     edits

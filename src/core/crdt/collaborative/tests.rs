@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::editing::CHANGES_MAX;
 use super::*;
-use crate::clock::{Dot, HybridTime, Incarnation, NodeId, Slot};
+use crate::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
 use crate::crdt::text::{self, TextEdit};
 use crate::crdt::{creation, json};
 
@@ -21,7 +22,11 @@ impl Field {
     pub fn cells(&self) -> AutomergeCells<'_> {
         let mut cells = AutomergeCells::default();
         for (dot, (sub, value)) in &self.entries {
-            let state = if sub.is_empty() { &mut cells.snapshots } else { &mut cells.changes };
+            let state = match *sub {
+                CHANGES => &mut cells.changes,
+                PREVIOUS => &mut cells.previous,
+                _ => &mut cells.snapshots,
+            };
             let replica = replica(dot.slot().0 as u8);
             match value.as_deref().map(creation::strip_creation_ids) {
                 Some(value) => state.live.push(LiveEntry { dot: *dot, replica, at: HybridTime(dot.seq()), value }),
@@ -135,9 +140,7 @@ fn a_change_waits_for_its_dependency_and_survives_a_snapshot() {
         later.entries.iter().filter(|(dot, _)| !needed.entries.contains_key(dot)).map(|(a, b)| (*a, b.clone())),
     );
     assert_eq!(early.text(), first.text());
-    for _ in 0..CHANGES_MAX {
-        early = early.edited(3, insert(20_000, "."));
-    }
+    early = early.edited(3, insert(20_000, "."));
     assert!(early.entries.len() < 5, "no snapshot was made");
     assert!(early.joined(&needed).text().starts_with("needed later "));
 }
@@ -174,4 +177,63 @@ fn a_draft_stays_valid_after_remote_edits_but_not_after_local_edits() {
     let by_me = first.edited(1, insert(0, "first "));
     assert_eq!(draft.to_ops(&by_me.cells(), replica(1)), None);
     assert_eq!(draft.to_ops(&first.removed(2).cells(), replica(1)), None);
+}
+
+#[test]
+fn the_cache_changes_neither_the_value_nor_the_bytes_of_a_snapshot() {
+    let mut field = Field::default().edited(1, TextEdit::Set(&long(6, 10_000)));
+    for n in 0..10 {
+        field = field.edited(1, TextEdit::Splice { at: 3 * n, delete: n, insert: "é😀" });
+    }
+    let cells = AutomergeCells { is_rewritten: true, ..field.cells() };
+    let snapshot = || text::edit(&cells, replica(1), &[insert(1, "x")]).unwrap();
+    // The first draft takes the cached document, so the second one loads the entries.
+    assert_eq!(snapshot(), snapshot());
+    let mut loaded = AutoCommit::load(cells.snapshots.live[0].value).unwrap();
+    for entry in sorted(&cells.changes) {
+        loaded.load_incremental(entry.value).unwrap();
+    }
+    assert_eq!(text_of(&loaded), field.text());
+}
+
+/// Version 0.5 loads all snapshots into one document.
+#[test]
+fn automerge_alone_shows_the_newest_history_too() {
+    let first = Field::default().edited(1, TextEdit::Set("first"));
+    let cells = AutomergeCells { rules: HistoryRules { is_gate_open: false, bytes_max: 0 }, ..first.cells() };
+    let restarted = first.after(1, text::edit(&cells, replica(1), &[insert(0, "new ")]));
+    let both = restarted.joined(&first.edited(2, insert(0, "late ")));
+    let mut loaded = AutoCommit::new();
+    for snapshot in &both.cells().snapshots.live {
+        loaded.load_incremental(snapshot.value).unwrap();
+    }
+    assert_eq!([text_of(&loaded), both.text()], ["new first"; 2]);
+}
+
+fn text_of(document: &AutoCommit) -> String {
+    use automerge::ReadDoc;
+    document.text(document.get(automerge::ROOT, KEY).unwrap().unwrap().1).unwrap()
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_late_edit_writes_about_as_many_bytes_as_an_early_one() {
+    let keystroke = |field: &Field, n: usize| field.edited(1, insert(n, &long(n as u64, 1)));
+    let report = |field: &Field, n: usize| {
+        let progress =
+            json::JsonEdit { path: vec!["progress".into()], value: Some(n.into()), inserts: false, begins_move: false };
+        let whole = serde_json::json!({ "progress": n });
+        field.after(1, json::edit(&field.cells(), replica(1), Some(&whole), &[progress], true))
+    };
+    let edits: [&dyn Fn(&Field, usize) -> Field; 2] = [&keystroke, &report];
+    for edit in edits {
+        let mut field = Field::default();
+        let mut written = [0; 11];
+        for n in 0..11_000 {
+            let next = edit(&field, n);
+            written[n / 1_000] += next.written(&field);
+            field = Field { superseded: BTreeSet::new(), ..next };
+        }
+        assert!(written[10] <= 2 * written[0], "{written:?}");
+    }
 }

@@ -2,7 +2,7 @@
 //! do so, it compares the merged value with the concurrent versions that it was merged from. It also removes the
 //! duplicates that arise if several writers add an element with the same identity to a list.
 //!
-//! Each version is a snapshot with its whole history, so it says which parts its writer knew. If the merged value lacks
+//! Each version is a document with its whole history, so it says which parts its writer knew. If the merged value lacks
 //! a part of a version, then either another writer knew the part and replaced it, or the part is lost.
 
 use std::cell::LazyCell;
@@ -15,7 +15,7 @@ use serde_json::Value as Json;
 use super::list;
 use super::part::JsonNode;
 use crate::crdt::alignment::ElementIdentity;
-use crate::crdt::collaborative::{JsonVersion, KEY, commit, derive_actor_id, hash_entry};
+use crate::crdt::collaborative::{FieldVersion, KEY, Side, commit, derive_actor_id};
 
 type NodesById<'a> = FxHashMap<&'a ObjId, &'a JsonNode>;
 /// For each Automerge op that has overwritten or deleted something, the ids of the values that it has replaced.
@@ -35,20 +35,17 @@ impl MergeSide<'_> {
 }
 
 /// Removes the elements that `merged` has twice. Returns all versions if one of them has lost a change, or else none.
-pub fn finish_merge(merged: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<JsonVersion>, AutomergeError> {
-    let load = |snapshot: &&[u8]| {
-        let mut document = AutoCommit::load(snapshot).ok()?;
-        Some((root(&document)?, document.get_heads(), document, hash_entry(snapshot)))
-    };
-    let loaded = Vec::from_iter(snapshots.iter().filter_map(load));
-    let sides = Vec::from_iter(loaded.iter().map(|(root, _, document, _)| MergeSide { document, shown: by_id(root) }));
+pub(super) fn finish_merge(merged: &mut AutoCommit, sides: &[Side]) -> Result<Vec<FieldVersion>, AutomergeError> {
+    let loaded = Vec::from_iter(sides.iter().filter_map(|side| Some((root(&side.document)?, side))));
+    let sides =
+        Vec::from_iter(loaded.iter().map(|(root, side)| MergeSide { document: &side.document, shown: by_id(root) }));
     let Some(mut result) = root(merged) else { return Ok(Vec::new()) };
     let lists = result.descendants().filter(|part| part.value.is_array());
     let doubled =
         Vec::from_iter(lists.map(|it| (it.id.clone(), doubles(it, &sides))).filter(|(_, all)| !all.is_empty()));
     if !doubled.is_empty() {
         let what: Json = doubled.iter().map(|(list, indexes)| (list.to_string(), indexes.clone())).collect();
-        let actor = derive_actor_id(None, &merged.get_heads(), what.to_string().as_bytes());
+        let actor = derive_actor_id(&merged.get_heads(), what.to_string().as_bytes());
         merged.set_actor(actor);
         doubled.into_iter().try_for_each(|(list, indexes)| list::delete(merged, &list, indexes.into_iter()))?;
         commit(merged);
@@ -56,11 +53,11 @@ pub fn finish_merge(merged: &mut AutoCommit, snapshots: &[&[u8]]) -> Result<Vec<
     }
     let shown = by_id(&result);
     let mut versions = Vec::new();
-    for ((root, heads, _, mark), side) in loaded.iter().zip(&sides) {
+    for ((root, Side { entry_hash, heads, .. }), side) in loaded.iter().zip(&sides) {
         let replaced = replacements(&merged.get_changes(heads));
         let mut search = LostChangeFinder { sides: &sides, side, shown: &shown, replaced, lost: Vec::new() };
         search.compare(root, Some(&result), "");
-        versions.push(JsonVersion { snapshot_hash: *mark, value: root.to_json(), lost: search.lost });
+        versions.push(FieldVersion { entry_hash: *entry_hash, value: root.to_json(), lost: search.lost });
     }
     Ok(if versions.iter().all(|version| version.lost.is_empty()) { Vec::new() } else { versions })
 }

@@ -67,7 +67,12 @@ impl JsonNode {
     }
 }
 
-fn from_scalar(scalar: &ScalarValue) -> Json {
+/// An object or a list without content.
+pub fn empty(kind: ObjType) -> Json {
+    if kind == ObjType::List { Json::Array(Vec::new()) } else { Map::new().into() }
+}
+
+pub fn from_scalar(scalar: &ScalarValue) -> Json {
     match scalar {
         ScalarValue::Boolean(on) => (*on).into(),
         ScalarValue::Str(text) => text.as_str().into(),

@@ -126,6 +126,7 @@ impl ReplicatedDocument {
             drafts: &EditDrafts::inline(),
             is_size_limited: false,
             may_have_leftovers: true,
+            histories: Default::default(),
         };
         let mut ops = Vec::new();
         plan(Some(&replica.document), planner, write, &mut ops)?;

@@ -15,12 +15,13 @@ use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader};
 use crate::clock::{Dot, HybridTime};
 use crate::conflict::Conflict;
 use crate::conflict::knowledge::DISPUTES;
-use crate::crdt::collaborative::generations;
+use crate::crdt::collaborative::{AutomergeCells, NEW_HISTORY, generations, overruling_rule};
+use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
 use crate::document::collections::{MAILBOXES, REPEATS};
 use crate::document::excerpt::RegisterPaths;
-use crate::document::kinds::has_parts;
+use crate::document::kinds::{has_parts, may_have_lost_edits};
 use crate::document::view::format_dot;
 use crate::document::{CellKey, Document, Sibling, leftovers, path, reading};
 use crate::engine::state::{NewSibling, State};
@@ -61,6 +62,25 @@ impl UnrecordedSiblings {
         let from_first = self.siblings.extract_if(first_possible(document, key.unwrap_or_default()).., |_| true);
         from_first.take(count).collect()
     }
+}
+
+/// Finds lost edits in the cells of a field, among the entries that the second argument accepts. Each comes with what is
+/// left of its value.
+type FindEdits = for<'a> fn(&[TypedCell<'a>], &dyn Fn(&LiveEntry<'_>) -> bool) -> Vec<(LiveEntry<'a>, Json)>;
+
+/// The changes of a text or JSON value whose history is gone.
+fn unattached_edits<'a>(
+    seen: &[TypedCell<'a>],
+    is_wanted: &dyn Fn(&LiveEntry<'_>) -> bool,
+) -> Vec<(LiveEntry<'a>, Json)> {
+    let mut edits = Vec::new();
+    for kind in live_kinds(seen) {
+        if let Some(rules) = kind.as_collaborative() {
+            edits.extend(rules.unattached_edits(&AutomergeCells::of(seen, kind)));
+        }
+    }
+    edits.retain(|(entry, _)| is_wanted(entry));
+    edits
 }
 
 /// A bound that sorts before all siblings of this cell.
@@ -137,9 +157,9 @@ impl Conflicts {
     /// Records the new concurrent values that were not deferred.
     pub(super) fn record_siblings(&mut self, cx: &DetectionContext<'_>) {
         if !self.dirty.edited_fields.is_empty() {
-            std::mem::take(&mut self.dirty.edited_fields)
-                .iter()
-                .for_each(|(name, field)| self.enter_edits(name, field, cx));
+            for (name, field) in std::mem::take(&mut self.dirty.edited_fields) {
+                self.enter_edits(&name, &field, REMOVED, generations::overruled_edits, cx);
+            }
         }
         if self.dirty.siblings.is_empty() && self.dirty.mixed.is_empty() {
             return;
@@ -148,6 +168,11 @@ impl Conflicts {
             let Some(still_mixed) = cx.state.mixed_registers(&name) else { continue };
             registers.retain(|register| still_mixed.contains(register));
             self.enter_mixed(&name, &registers, cx);
+            for field in registers.iter().map(|register| path::field(register)) {
+                if cx.state.document(&name).is_some_and(|document| may_have_lost_edits(document, &field)) {
+                    self.enter_edits(&name, &field, NEW_HISTORY, unattached_edits, cx);
+                }
+            }
         }
         for sibling in std::mem::take(&mut self.dirty.siblings) {
             self.enter_sibling(&sibling, cx.state.document(&sibling.document), &[], cx);
@@ -200,8 +225,8 @@ impl Conflicts {
         self.enter_mixed(name, &registers, cx);
     }
 
-    /// Records the edits of a `text` or `json` field that lost against its removal.
-    fn enter_edits(&mut self, name: &str, field: &str, cx: &DetectionContext<'_>) {
+    /// Records the edits of a `text` or `json` field that have lost by this rule, and are no siblings.
+    fn enter_edits(&mut self, name: &str, field: &str, rule: &str, find: FindEdits, cx: &DetectionContext<'_>) {
         let schema = cx.schemas.of(collection_of(name)).0;
         let replica_table = cx.state.replica_table();
         let Some(document) = cx.state.document(name).map(|document| schema.merge_stray_cells(document)) else { return };
@@ -217,10 +242,10 @@ impl Conflicts {
             value: value.to_string(),
             seen_ms: cx.now.wall_ms,
             winner: None,
-            rule: REMOVED.to_owned(),
+            rule: rule.to_owned(),
             policy: None,
         };
-        let entries: Vec<LedgerEntry> = generations::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        let entries: Vec<LedgerEntry> = find(&seen, &is_new).into_iter().map(entry).collect();
         entries.into_iter().for_each(|entry| self.ledger.insert(entry));
     }
 
@@ -235,7 +260,13 @@ impl Conflicts {
             let siblings = view.siblings.get(&**register).map_or(&[][..], Vec::as_slice);
             let conflict = self.of_register(name, register);
             let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
-            let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
+            let mut winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
+            let mut rule = conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested");
+            // Readers of a text or a JSON value see a merge, and none of the siblings.
+            if let Some(lost) = view.overruled.get(&**register) {
+                winner = None;
+                rule = overruling_rule(lost);
+            }
             for sibling in siblings.iter().filter(|sibling| !view.has_merged(register, sibling)) {
                 if self.reader(cx).is_recorded(name, &sibling.dot, register) {
                     continue;
@@ -248,7 +279,7 @@ impl Conflicts {
                     value: sibling.value.to_string(),
                     seen_ms: cx.now.wall_ms,
                     winner: winner.map(|winner| winner.dot.clone()),
-                    rule: conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested").to_owned(),
+                    rule: rule.to_owned(),
                     policy: conflict.as_ref().and_then(|conflict| conflict.policy.clone()),
                 };
                 self.ledger.insert(entry);
@@ -264,9 +295,9 @@ impl<'a> DocumentReader<'a> {
     pub(super) fn has_untracked_siblings(&self, name: &str, found: &[Arc<Conflict>]) -> bool {
         let are_equal = |all: &[Sibling]| all.len() > 1 && all.iter().all(|it| it.value == all[0].value);
         self.has_cells_under_other_names(name)
-            || found
-                .iter()
-                .any(|conflict| are_equal(&conflict.siblings) || conflict.resolver == Some(FieldKind::Json.name()))
+            || found.iter().any(|conflict| {
+                are_equal(&conflict.siblings) || conflict.resolver == Some(overruling_rule(&conflict.overruled))
+            })
             || !found.is_empty() && self.state.had_mixed_types(name)
     }
 

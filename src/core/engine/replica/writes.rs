@@ -108,7 +108,14 @@ impl Replica {
 
     /// Copies the documents at these addresses, so that writes can be planned on the copies.
     pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address>) -> WriteSnapshot {
-        self.writes.snapshot(addresses, self.own.slot, &self.state, &self.schemas, &self.membership)
+        self.writes.snapshot(
+            addresses,
+            self.own.slot,
+            &self.state,
+            &self.schemas,
+            &self.membership,
+            &self.config.limits,
+        )
     }
 
     /// Returns a stamp that separates the earlier writes of this node from its later writes.

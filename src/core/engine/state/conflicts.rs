@@ -11,7 +11,9 @@ use crate::clock::{Dot, HybridTime};
 use crate::crdt::collaborative::generations;
 use crate::crdt::{FieldKind, ancestry, creation, map};
 use crate::document::excerpt::{RegisterPaths, register_of};
-use crate::document::kinds::{KindRelation, has_parts, kind_relation, may_have_edited_siblings};
+use crate::document::kinds::{
+    KindRelation, has_parts, is_collaborative_cell, kind_relation, may_have_edited_siblings, may_have_lost_edits,
+};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document, path};
 
@@ -58,7 +60,8 @@ pub(super) struct ConflictState {
     flags: u8,
 }
 
-/// Some register has had values of several types, or edits inside an object. So each change may add or remove competing values.
+/// Some register has had values of several types, edits inside an object, or concurrent changes of a text or JSON
+/// value. So each change may add or remove competing values.
 const MIXED: u8 = 1;
 /// The result of the document's last check is cached.
 const CHECKED: u8 = 2;
@@ -109,7 +112,10 @@ impl State {
     /// Updates which registers have values of several types. `gained` says that the cell got its first value. A cell
     /// that loses its last value matters only if some register already has several types.
     pub(super) fn track_mixed_types(&mut self, at: u32, key: &[u8], gained: bool) {
-        if (gained || self.stored[at as usize].conflict.is(MIXED))
+        if is_collaborative_cell(key) {
+            let name = self.stored[at as usize].name.clone();
+            self.edited_objects.extend(register_of(key).map(|register| (name, register.into())));
+        } else if (gained || self.stored[at as usize].conflict.is(MIXED))
             && let Some(cell) = CellKey::decode(key)
             && key != EXISTENCE_KEY
         {
@@ -150,12 +156,13 @@ impl State {
         }
         let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
         if stored.conflict.is(MIXED) || kind_relation != KindRelation::None {
-            self.set_mixed(at, field, key, kind_relation == KindRelation::Conflict);
+            let has_lost_edits = key.is_none() && may_have_lost_edits(&stored.document, field);
+            self.set_mixed(at, field, key, kind_relation == KindRelation::Conflict || has_lost_edits);
         }
     }
 
-    /// Finds out which of the changed objects may have siblings. That takes a visit to each edit inside an object, so it
-    /// is done once for all ops of a step.
+    /// Finds out which of the changed objects, texts and JSON values may have siblings. That takes a visit to each of
+    /// their edits, so it is done once for all ops of a step.
     pub(super) fn track_edited_objects(&mut self) {
         while let Some((name, register)) = self.edited_objects.pop_first() {
             let Some(at) = self.find(&name) else { continue };
@@ -164,9 +171,13 @@ impl State {
             if has_parts(document, &field, key) {
                 let has = may_have_edited_siblings(document, &field, key, &self.replica_table);
                 self.set_mixed(at, &field, key, has);
-                self.report_mixed_types(at, || Some(Cow::Borrowed(&register)));
-                self.queue_for_detection(at, || Some(Cow::Borrowed(&register)));
+            } else if key.is_none() && may_have_lost_edits(document, &field) {
+                self.set_mixed(at, &field, key, true);
+            } else {
+                self.track_kind_relation(at, &field, key);
             }
+            self.report_mixed_types(at, || Some(Cow::Borrowed(&register)));
+            self.queue_for_detection(at, || Some(Cow::Borrowed(&register)));
         }
     }
 
