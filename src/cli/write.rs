@@ -195,8 +195,8 @@ impl WriteFlags {
         let request = RequestOptions {
             clock: self.clock,
             if_match: self.if_match,
-            create_only: false,
             idempotency_key: self.key.idempotency_key,
+            ..RequestOptions::default()
         };
         let options = WriteOptions { durability: self.durability, request, ..WriteOptions::default() };
         Ok((self.api.client()?, options))

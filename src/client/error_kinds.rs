@@ -42,9 +42,9 @@ impl Classified for WatchError {
 }
 
 fn kind_of(problem: &Problem) -> ErrorKind {
-    use ProblemKind::{Behind, Held, NoQuorum, NoRoom, NotHolder, NotReplicated, Storage, StorageFull};
+    use ProblemKind::{Behind, Held, NoQuorum, NoRoom, NotHolder, NotReplicated, Storage, StorageFull, Unconfirmed};
     match (problem.applied(), problem.kind()) {
-        (Some(true), Some(NotReplicated | Storage | StorageFull)) => ErrorKind::NotDurable,
+        (Some(true), Some(NotReplicated | Unconfirmed | Storage | StorageFull)) => ErrorKind::NotDurable,
         (Some(true) | None, _) => ErrorKind::OutcomeUnknown,
         (_, Some(Held)) => ErrorKind::Held,
         (_, Some(NotHolder)) => ErrorKind::NotHolder,

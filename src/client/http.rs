@@ -6,7 +6,7 @@ use std::time::Duration;
 use folkmoot_contract::base::address::has_dot_segment;
 use folkmoot_contract::base::edit::Edit;
 use folkmoot_contract::base::json::to_json;
-use folkmoot_contract::{ClientString, IdempotencyKey, Op, ProblemKind, WAIT_MS_MAX, WARNING_HEADER};
+use folkmoot_contract::{ClientString, IdempotencyKey, LOCK_HEADER, Op, ProblemKind, WAIT_MS_MAX, WARNING_HEADER};
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
@@ -149,6 +149,9 @@ pub struct RequestOptions {
     pub create_only: bool,
     /// With a key, you can safely repeat a write: the node applies it once.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// The `mark` of each grant that protects the write, with commas between them. Those of `Lock::run`,
+    /// `LockGuard::protect` and `folkmoot lock run` are added by themselves.
+    pub lock_marks: Option<Arc<str>>,
 }
 
 /// A successful answer.
@@ -410,6 +413,7 @@ impl Client {
     }
 
     fn start(&self, node: usize, request: &Request, clock: Option<&str>, number: Option<&str>) -> RequestBuilder {
+        let marks = request.all_marks();
         let Request { method, path, body, options } = request;
         let mut request = self.connection.request(node, method.clone(), path).timeout(ANSWER_TIMEOUT);
         if self.connection.is_remote(node) {
@@ -420,6 +424,9 @@ impl Client {
         }
         if let Some(number) = number {
             request = request.header("folkmoot-write", number);
+        }
+        if let Some(marks) = marks {
+            request = request.header(LOCK_HEADER, &*marks);
         }
         if let Some(id) = &self.wait_id {
             request = request.header("folkmoot-wait", id);

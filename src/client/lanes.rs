@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{Receipt, SHARED_WRITES_MAX};
+use folkmoot_contract::{ProblemKind, Receipt, SHARED_WRITES_MAX};
 use tokio::runtime::{Handle, Id};
 use tokio::sync::oneshot;
 
@@ -58,7 +58,7 @@ struct Waiting {
 
 /// Sends the write of one document, together with others if there are any.
 pub(super) async fn write(client: &Client, request: Request) -> Result<Receipt, Error> {
-    let request = Arc::new(request);
+    let request = Arc::new(request.marked());
     let lane = enter(client, &request);
     if let Some(lane) = &lane
         && Arc::strong_count(lane) > 1
@@ -146,7 +146,8 @@ async fn send(client: Client, request: Arc<Request>, part: Vec<Waiting>) {
         Ok(outcomes) => outcomes,
         // Nothing was written. Each write gets its own error when it travels alone, or passes a proxy that refused it.
         Err(Error::Refused(problem)) if problem.applied() == Some(false) => {
-            if !Error::Refused(problem).is_temporary() {
+            let has_lost_lock = problem.kind() == Some(ProblemKind::NotHolder);
+            if !has_lost_lock && !Error::Refused(problem).is_temporary() {
                 locked(&client.lanes.0).refused_at = Some(Instant::now());
             }
             Vec::new()

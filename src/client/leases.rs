@@ -51,7 +51,7 @@ impl Failover {
                         length: options.lease,
                         writes_may_be_missing: grant.writes_may_be_missing,
                     };
-                    return lease.into_grant(asked).await;
+                    return lease.into_grant(asked, grant.mark).await;
                 }
                 Err(error) if caller.has_left() || end.has_passed() => return Err(error),
                 Err(error) if error.is_temporary() => {
@@ -97,7 +97,7 @@ impl Failover {
             length: options.lease,
             writes_may_be_missing: claim.writes_may_be_missing,
         };
-        Ok(match lease.into_grant(asked).await {
+        Ok(match lease.into_grant(asked, None).await {
             Ok(grant) => NextTask::Claimed(Box::new(ClaimedTask { task: claim.task, results: claim.results, grant })),
             // The grant has come too late, and the task has moved on.
             Err(error) if matches!(error.status(), Some(404 | 409 | 423)) => NextTask::Nothing,
@@ -123,7 +123,7 @@ impl RemoteLease {
     }
 
     /// If the request has waited since the time `asked`, only a renewal tells when the lease ends.
-    async fn into_grant(self, asked: Duration) -> Result<Grant, Error> {
+    async fn into_grant(self, asked: Duration, mark: Option<String>) -> Result<Grant, Error> {
         let mut holding = self.holding(asked);
         if let Err(error) = holding.refresh().await {
             let _ = backend::Leased::end(&self, End::Unused, false).await;
@@ -131,13 +131,7 @@ impl RemoteLease {
         }
         let expires = holding.keeper().ends_at();
         let token = FencingToken::new(self.token);
-        Ok(Grant {
-            token,
-            expires,
-            writes_may_be_missing: self.writes_may_be_missing,
-            mark: None,
-            leased: Arc::new(self),
-        })
+        Ok(Grant { token, expires, writes_may_be_missing: self.writes_may_be_missing, mark, leased: Arc::new(self) })
     }
 
     async fn end_at(&self, client: Client, end: End) -> Result<(), Error> {

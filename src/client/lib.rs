@@ -26,6 +26,7 @@ mod http;
 mod inbox;
 mod lanes;
 mod leases;
+mod marks;
 mod nodes;
 mod owners;
 mod pools;
@@ -59,6 +60,7 @@ pub use folkmoot_contract::{Document, Event, ProblemKind};
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, RequestOptions};
 pub use inbox::Inbox;
+pub use marks::{HELD_LOCKS, held_locks_with};
 #[doc(no_inline)]
 pub use reqwest::Method;
 pub use resources::{

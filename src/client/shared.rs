@@ -24,6 +24,7 @@ pub(super) type Outcome = Option<Result<Receipt, Error>>;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Terms {
     durability: Durability,
+    lock_marks: Option<Arc<str>>,
 }
 
 /// Returns the request for the first of the `waiting` writes and for as many of the next ones as can share it, and the
@@ -72,7 +73,7 @@ impl Terms {
                 _ => return None,
             }
         }
-        (durability != Durability::Quorum).then_some(Self { durability })
+        (durability != Durability::Quorum).then(|| Self { durability, lock_marks: options.lock_marks.clone() })
     }
 
     fn request(self, lines: String) -> Request {
@@ -80,7 +81,8 @@ impl Terms {
             Durability::Local => PATH.to_owned(),
             durability => format!("{PATH}?durability={durability}"),
         };
-        Request { method: Method::POST, path, body: Some(Body::lines(lines)), options: RequestOptions::default() }
+        let options = RequestOptions { lock_marks: self.lock_marks, ..RequestOptions::default() };
+        Request { method: Method::POST, path, body: Some(Body::lines(lines)), options }
     }
 }
 
@@ -130,6 +132,16 @@ mod tests {
         assert_eq!(pack(std::iter::repeat(&small)).unwrap().1, SHARED_WRITES_MAX);
         let (request, len) = pack(std::iter::repeat(&put("b", SHARED_WRITE_BYTES_MAX - 3))).unwrap();
         assert!(len > 1 && request.body.as_ref().unwrap().size() <= SHARED_BYTES_MAX);
+    }
+
+    #[test]
+    fn only_writes_under_the_same_locks_share_a_request() {
+        let put = |marks| {
+            Arc::new(Request { method: Method::PUT, ..Request::get("/v1/docs/a/b".to_owned()) }.marked_with(marks))
+        };
+        let (request, len) = pack([put(Some("a,b")), put(Some("b, a")), put(Some("a"))].iter()).unwrap();
+        assert_eq!((request.options.lock_marks.as_deref(), len), (Some("a,b"), 2));
+        assert_eq!(pack([put(None), put(Some("a"))].iter()).unwrap().1, 1);
     }
 
     #[test]

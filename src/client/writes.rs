@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
 use folkmoot_contract::{ProblemKind, Receipt, SHARED_WRITES_MAX, WriteTicket};
+use folkmoot_handles::backend::lock_marks;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,6 +19,7 @@ use tokio::time::sleep;
 use super::address::query;
 use super::backlog::{Backlog, UpdateId, WriteResult};
 use super::closing::Losses;
+use super::marks::QuorumWait;
 use super::nodes::{Nodes, Request};
 use super::retry::locked;
 use super::rotation::SILENCE_MAX;
@@ -74,13 +76,21 @@ impl Writes {
         let (wake, woken) = mpsc::channel(1);
         let backlog = watch::Sender::new(Backlog::default());
         let writes = Self { backlog: backlog.clone(), wake, queue_max: nodes.options.queue_max };
-        let sender = Sender { nodes, backlog, ticket: None, number: 0, confirmed: None, sharing: Sharing::default() };
+        let sender = Sender {
+            nodes,
+            backlog,
+            ticket: None,
+            number: 0,
+            confirmed: None,
+            sharing: Sharing::default(),
+            quorum_wait: QuorumWait::default(),
+        };
         spawn_in_background(sender.run(woken));
         writes
     }
 
     pub(super) fn add<T>(&self, request: Request, priority: Priority) -> Result<Pending<T>, SessionError> {
-        let result = self.modify(|backlog| backlog.add(request, priority, None, self.queue_max))?;
+        let result = self.modify(|backlog| backlog.add(request.marked(), priority, None, self.queue_max))?;
         Ok(Pending(result, PhantomData))
     }
 
@@ -88,7 +98,7 @@ impl Writes {
     pub(super) fn begin_update(&self, path: String, priority: Priority) -> Result<UpdatePlace, SessionError> {
         let (id, earlier) =
             self.modify(|backlog| backlog.begin_update(Request::get(path), priority, self.queue_max))?;
-        Ok(UpdatePlace { writes: self.clone(), id, priority, earlier })
+        Ok(UpdatePlace { writes: self.clone(), id, priority, earlier, marks: lock_marks() })
     }
 
     /// Refuses new writes. The queued ones are still sent.
@@ -142,6 +152,8 @@ pub(super) struct UpdatePlace {
     id: UpdateId,
     priority: Priority,
     earlier: Vec<Weak<Request>>,
+    /// Those of the code that has called the update. Another task may poll it.
+    marks: Option<Arc<str>>,
 }
 
 impl UpdatePlace {
@@ -153,6 +165,7 @@ impl UpdatePlace {
     /// Sends a write ahead of those that wait for this update.
     pub(super) async fn write(&self, request: Request) -> Result<Receipt, SessionError> {
         let queue_max = self.writes.queue_max;
+        let request = request.marked().marked_with(self.marks.as_deref());
         let result = self.writes.modify(|backlog| backlog.add(request, self.priority, Some(self.id), queue_max))?;
         Pending::<Receipt>(result, PhantomData).await
     }
@@ -173,6 +186,7 @@ struct Sender {
     /// The node that has confirmed the last write at its first attempt, and the time of that answer.
     confirmed: Option<(usize, Instant)>,
     sharing: Sharing,
+    quorum_wait: QuorumWait,
 }
 
 /// Decides whether the next request is shared.
@@ -244,10 +258,13 @@ impl Sender {
         let mut node = self.nodes.client.node();
         let mut retry = self.nodes.retry();
         let mut renewals = 0;
+        let nodes = self.nodes.client.rotation.len();
         loop {
             let error = match self.send_next(node).await {
                 // A partition can last long, and the later writes need no quorum.
-                Err(error) if error.kind() == Some(ProblemKind::NoQuorum) => return Err(error),
+                Err(error) if error.kind() == Some(ProblemKind::NoQuorum) && self.quorum_wait.gives_up(nodes) => {
+                    return Err(error);
+                }
                 Err(error) if error.is_stale_ticket() => error,
                 Err(error) if error.is_temporary() && !matches!(error, SessionError::OutcomeUnknown(_)) => error,
                 outcome => return outcome,
@@ -279,6 +296,7 @@ impl Sender {
         let may_share = self.sharing.is_offered && self.sharing.alone == 0;
         self.backlog.send_modify(|backlog| next = backlog.send_next(may_share));
         let request = next.expect("only this task can take the last write that is ready");
+        self.quorum_wait.on_send(&request);
         if request.is_decision() {
             return self.nodes.ask(&request).await;
         }
@@ -289,6 +307,9 @@ impl Sender {
         let since = SystemTime::now();
         let outcome = self.nodes.send(node, &request, self.nodes.clock(), Some(&number)).await;
         self.confirmed = outcome.is_ok().then(|| (node, Instant::now()));
+        if outcome.is_ok() {
+            self.quorum_wait.on_success();
+        }
         // A repeat of an applied write would only get the same problem.
         let is_applied = outcome.as_ref().is_err_and(Error::is_applied);
         match outcome.map_err(SessionError::from) {

@@ -8,7 +8,7 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
 
-use folkmoot_client::{Client, Deadline, Failover, Holding};
+use folkmoot_client::{Client, Deadline, Failover, HELD_LOCKS, Holding};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::paxos::lock::LEASE_MS_MAX;
@@ -40,9 +40,10 @@ pub const VM: &str = "FOLKMOOT_VM";
 pub const WORKER: &str = "FOLKMOOT_WORKER";
 const WRITES_MISSING: &str = "FOLKMOOT_WRITES_MAY_BE_MISSING";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 12] = [
+pub const VARIABLES: [&str; 13] = [
     FENCING_TOKEN,
     LOCK,
+    HELD_LOCKS,
     PERIOD,
     QUEUE,
     TASK,

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, Holding, Leased};
+use folkmoot_client::{Client, DECISION_TIME, Deadline, Failover, HELD_LOCKS, Holding, Leased, held_locks_with};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{LockGrant, LockRequest};
 use folkmoot_core::clock::Millis;
@@ -36,8 +36,11 @@ pub const NOT_STARTED: u8 = 125;
 /// $FOLKMOOT_FENCING_TOKEN. If the lease cannot be renewed, all processes of the command get SIGTERM, and then SIGKILL.
 /// This happens before somebody else can get the lock, even if `folkmoot` itself is killed or paused.
 ///
-/// At the same node, the command reads what the earlier holders wrote, unless $FOLKMOOT_WRITES_MAY_BE_MISSING is 1. So
-/// if you use a client string, the command gets only the node that has granted the lock.
+/// Each write of the command waits until the voters have confirmed it, and every later holder sees it. Without a
+/// quorum, or after the loss of the lock, it fails. The commands and the clients find the lock in $FOLKMOOT_HELD_LOCKS.
+/// If $FOLKMOOT_WRITES_MAY_BE_MISSING is 1, an earlier holder may have left writes that were never confirmed.
+///
+/// The command must read at the node that has granted the lock. So if you use a client string, it gets only that node.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -79,6 +82,9 @@ pub struct LockRunArgs {
     /// The holder's name, which is shown to other users [default: the name of this host's node]
     #[arg(long)]
     holder: Option<String>,
+    /// Let the writes of the command succeed without the voters, which is faster. The next holder can then miss them
+    #[arg(long)]
+    no_protect_writes: bool,
     /// The program and its arguments. No shell reads them
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -109,6 +115,7 @@ pub async fn run(args: LockRunArgs, api: &ApiArg, client: &Client, output: Outpu
         once,
         wait_until,
         writes_may_be_missing: false,
+        mark: None,
         output,
     };
     exit_with(runner.run(signals).await)
@@ -138,6 +145,8 @@ struct Runner<'a> {
     wait_until: Deadline,
     /// True if any grant has said so.
     writes_may_be_missing: bool,
+    /// The mark of the present grant, if it protects the writes of the command.
+    mark: Option<String>,
     output: Output,
 }
 
@@ -152,6 +161,7 @@ impl<'a> Runner<'a> {
             let nodes = self.nodes.with_grant_from(&api, &grant.clock);
             warn_of_writes(grant.writes_may_be_missing, self.output);
             self.writes_may_be_missing |= grant.writes_may_be_missing;
+            self.mark = grant.mark.filter(|_| !self.args.no_protect_writes);
             let mut holding = Holding::new(self.nodes, Leased::Lock, &grant.name, grant.token, asked, self.args.lease);
             let code = self.run_with(&mut holding, &api, &mut signals).await;
             if let Some(once) = &mut self.once {
@@ -245,6 +255,7 @@ impl<'a> Runner<'a> {
     async fn run_command(&self, holding: &Holding<'a>, api: &str, signals: &mut Relay) -> Result<JobOutcome, Error> {
         let mut variables = vec![(LOCK, self.args.name.clone()), writes_variable(self.writes_may_be_missing)];
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
+        variables.extend(held_locks_with(self.mark.as_deref()).map(|marks| (HELD_LOCKS, marks.to_string())));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
         let command = self.args.command.as_slice();
         let stdout = Stdio::inherit();
