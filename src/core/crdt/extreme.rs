@@ -67,11 +67,12 @@ impl Extremum {
         Value::compare(a, b) == if self == Extremum::Largest { Ordering::Greater } else { Ordering::Less }
     }
 
-    /// The candidate whose value wins.
-    pub(super) fn best<T>(self, candidates: impl Iterator<Item = (Value, T)>) -> Option<(Value, T)> {
+    /// The entry whose value wins, with that value. Of equal values, the earliest wins on every node.
+    pub(super) fn best<'a>(self, entries: impl Iterator<Item = LiveEntry<'a>>) -> Option<(Value, LiveEntry<'a>)> {
+        let candidates = entries.filter_map(|entry| Some((Value::decode(entry.value).ok()?, entry)));
         match self {
-            Self::Largest => candidates.max_by(|a, b| Value::compare(&a.0, &b.0)),
-            Self::Smallest => candidates.min_by(|a, b| Value::compare(&a.0, &b.0)),
+            Self::Largest => candidates.min_by(|a, b| Value::compare(&b.0, &a.0).then(a.1.rank().cmp(&b.1.rank()))),
+            Self::Smallest => candidates.min_by(|a, b| Value::compare(&a.0, &b.0).then(a.1.rank().cmp(&b.1.rank()))),
         }
     }
 
@@ -86,8 +87,7 @@ impl Extremum {
 }
 
 pub fn read(live: &[LiveEntry<'_>], end: Extremum) -> Option<Value> {
-    let candidates = live.iter().filter_map(|entry| Some((Value::decode(entry.value).ok()?, entry)));
-    end.best(candidates).map(|(value, _)| value)
+    end.best(live.iter().copied()).map(|(value, _)| value)
 }
 
 /// Writes `new`, unless the value `shown` beats it. A put then stores its value beside the better one, so that it is

@@ -120,10 +120,7 @@ impl Winner {
         match self {
             Self::Latest => entries.max_by_key(write_order),
             Self::Earliest => entries.min_by_key(LiveEntry::rank),
-            Self::Extreme(end) => {
-                let candidates = entries.map(|entry| (Value::decode(entry.value).unwrap_or(Value::Null), entry));
-                end.best(candidates).map(|(_, entry)| entry)
-            }
+            Self::Extreme(end) => end.best(entries).map(|(_, entry)| entry),
         }
     }
 }
@@ -366,6 +363,28 @@ mod tests {
         let first = entry(1, 1, 5, b"1");
         let second = entry(1, 2, 5, b"2");
         assert_eq!(latest(&[second, first]), Some(&second));
+    }
+
+    #[test]
+    fn the_winner_of_max_and_min_does_not_depend_on_the_order_of_the_slots() {
+        let [int, float] = [Value::Int(1), Value::Float(1.0)].map(|value| value.encode());
+        for end in [Extremum::Largest, Extremum::Smallest] {
+            for other in [&int, &float] {
+                let [a, b] = [entry(1, 1, 5, &int), entry(2, 1, 6, other)];
+                assert_eq!(crate::crdt::extreme::read(&[a, b], end), crate::crdt::extreme::read(&[b, a], end));
+                assert_eq!(
+                    Winner::Extreme(end).among([a, b].into_iter()),
+                    Winner::Extreme(end).among([b, a].into_iter())
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_value_that_readers_skip_does_not_win() {
+        let value = Value::Int(1).encode();
+        let [readable, damaged] = [entry(1, 1, 5, &value), entry(2, 1, 6, b"")];
+        assert_eq!(Winner::Extreme(Extremum::Smallest).among([readable, damaged].into_iter()), Some(readable));
     }
 
     #[test]

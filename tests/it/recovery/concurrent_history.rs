@@ -84,6 +84,19 @@ async fn concurrent_writes_are_marked_and_no_overruled_value_is_missing() {
 }
 
 #[tokio::test]
+async fn a_put_that_has_seen_a_better_value_is_not_concurrent_with_it() {
+    let cluster = Cluster::start(2).await;
+    let fields = json!({ "peak": { "type": "max" }, "low": { "type": "min" } });
+    cluster[0].http.ask("PUT", "/v1/schemas/apps", &[], json!({ "fields": fields })).await.ok();
+    for (node, fields) in [(0, json!({ "peak": 9, "low": 1, "n": 1 })), (1, json!({ "peak": 5, "low": 5, "n": 2 }))] {
+        next_millisecond().await;
+        cluster[node].http.put("apps/a", fields).await.ok();
+        cluster.agree().await;
+    }
+    assert_eq!(each(&versions(&cluster[1], "apps/a", 2).await, "concurrent_with"), json!([null, null]));
+}
+
+#[tokio::test]
 async fn get_and_restore_take_the_name_of_a_version_and_refuse_a_mistyped_one() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];

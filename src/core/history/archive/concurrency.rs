@@ -12,7 +12,8 @@ use super::segment::PastOp;
 use super::view::{ArchiveView, exact_from};
 use crate::clock::{Dot, HybridTime, Slot};
 use crate::crdt::cell::CellKey;
-use crate::crdt::{FieldKind, Value};
+use crate::crdt::register::Winner;
+use crate::crdt::{FieldKind, Value, map};
 
 /// For the stamp of each concurrent write, the replicas that wrote the same register meanwhile.
 pub type ConcurrentWrites = BTreeMap<HybridTime, BTreeSet<Slot>>;
@@ -49,8 +50,23 @@ fn kind_of(key: &[u8]) -> Option<FieldKind> {
     CellKey::tag_of(key).and_then(FieldKind::from_tag)
 }
 
-fn keeps_first_entry(key: &[u8]) -> bool {
-    kind_of(key).and_then(FieldKind::as_register).is_some_and(|rules| rules.keeps_first_entry)
+/// The type of the values in a cell. That of a map is the type of its entry.
+fn kind_of_values(key: &[u8]) -> Option<FieldKind> {
+    match kind_of(key)? {
+        FieldKind::Map => map::decode_key(CellKey::decode(key)?.sub).map(|(kind, _)| kind),
+        kind => Some(kind),
+    }
+}
+
+/// True if a write of `next` leaves the entry with the value `first` even if it has seen that entry.
+fn would_keep(key: &[u8], first: &[u8], next: &[u8]) -> bool {
+    let Some(kind) = kind_of_values(key) else { return false };
+    // A put stores its value beside a better one of a `max` or `min` field.
+    if let Some(Winner::Extreme(end)) = kind.winner() {
+        return matches!((Value::decode(first), Value::decode(next)), (Ok(first), Ok(next)) if end.beats(&first, &next));
+    }
+    // To repeat the value of an `fww` field leaves the first entry. Only the ids before the values can differ.
+    kind.as_register().is_some_and(|rules| rules.keeps_first_entry) && (first.ends_with(next) || next.ends_with(first))
 }
 
 /// The ops of one cell, linked by the dots that they replaced.
@@ -105,12 +121,12 @@ impl<'a> CellHistory<'a> {
 
 /// True if it is certain that the writer of `later` had not seen `earlier`, which it did not replace.
 fn was_unseen(earlier: &PastOp<'_>, later: &PastOp<'_>) -> bool {
+    let replace_the_same = || earlier.supersedes.iter().any(|dot| later.supersedes.contains(dot));
     match (earlier.entry.value, later.entry.value) {
         (None, None) => false,
         // The writer may have seen and then collected the tombstone, unless it still saw the removed value.
-        (None, Some(_)) => earlier.supersedes.iter().any(|dot| later.supersedes.contains(dot)),
-        // To repeat the value of an `fww` field leaves the first entry. Only the ids before the values can differ.
-        (Some(first), Some(next)) if keeps_first_entry(later.key) => !first.ends_with(next) && !next.ends_with(first),
+        (None, Some(_)) => replace_the_same(),
+        (Some(first), Some(next)) if would_keep(later.key, first, next) => replace_the_same(),
         (Some(_), _) => true,
     }
 }
