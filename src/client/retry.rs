@@ -37,12 +37,14 @@ pub(super) struct Retry {
     warned: Option<Instant>,
     /// The end of the first round in which a node was behind the session. Each round since then has had such a node.
     behind_since: Option<Instant>,
+    /// The session's clock after the last such round.
+    refused_clock: Option<String>,
 }
 
 impl Retry {
     pub(super) fn new(options: SessionOptions, nodes: usize) -> Self {
         let pause = options.backoff.first.min(options.backoff.max);
-        Self { options, nodes, pause, round: Vec::new(), warned: None, behind_since: None }
+        Self { options, nodes, pause, round: Vec::new(), warned: None, behind_since: None, refused_clock: None }
     }
 
     /// Returns the pause before the next attempt, or the error if waiting cannot help.
@@ -82,11 +84,12 @@ impl Retry {
             return Ok(None);
         };
         if self.behind_since.get_or_insert_with(Instant::now).elapsed() < self.options.failover_wait {
+            self.refused_clock.clone_from(&locked(session_clock).clock);
             return Ok(Some(self.pause(error)));
         }
         if let Some(surviving) = round.iter().filter_map(SessionError::as_behind).find_map(surviving_clock) {
             tracing::warn!("a node has lost writes that this session has read or written: continuing without them");
-            locked(session_clock).reset(Some(surviving));
+            locked(session_clock).give_up_lost(self.refused_clock.take(), surviving);
         } else if self.options.stale_reads {
             tracing::warn!("no reachable node has the latest data of this session: continuing with older data");
             locked(session_clock).reset(None);
@@ -155,6 +158,13 @@ impl SessionClock {
         self.advance(sent, answered);
     }
 
+    /// Replaces the clock `refused`, or else the present one, by `surviving`. What other calls have added since stays.
+    fn give_up_lost(&mut self, refused: Option<String>, surviving: &str) {
+        let refused = refused.or_else(|| self.clock.clone());
+        self.advance(refused.as_deref(), Some(surviving));
+        self.gaps += 1;
+    }
+
     /// Forgets all that `surviving` does not cover.
     pub(super) fn reset(&mut self, surviving: Option<&str>) {
         self.clock = surviving.filter(|clock| !is_blank(clock)).map(str::to_owned);
@@ -181,4 +191,21 @@ pub(super) fn merged(earlier: &str, later: &str) -> String {
 /// Ignores poisoning: each change of the value is a single step.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_report_of_lost_writes_keeps_what_another_call_has_written_since() {
+        let [refused, surviving] = [9, 5].map(|seq| SessionToken::of_write(1, seq).to_string());
+        let mut session = SessionClock { clock: Some(refused.clone()), gaps: 0 };
+        session.give_up_lost(Some(refused.clone()), &surviving);
+        session.advance(None, Some(&SessionToken::of_write(2, 1).to_string()));
+        session.give_up_lost(Some(refused), &surviving);
+        let mut writes = Vec::from_iter(parsed(&session.clock.unwrap()).writes().map(|it| (it.key, it.seq)));
+        writes.sort_unstable();
+        assert_eq!(writes, [(1, 5), (2, 1)]);
+    }
 }

@@ -15,6 +15,7 @@ use axum::response::Response;
 use folkmoot_contract::url::decoded;
 use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
+use folkmoot_node::data::read::satisfies;
 use folkmoot_node::handle::{with_requester, with_session};
 use folkmoot_node::runtime::deadline::lazy_timeout;
 use folkmoot_node::{Node, Receipt, SessionToken};
@@ -557,10 +558,7 @@ impl Operation {
         let has_clock = parts.headers.contains_key(CLOCK);
         if self.session && has_clock && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
             let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
-            if let Err(behind) = api.node.wait_for(&clock, Duration::ZERO).await {
-                if wait.is_zero() {
-                    return Err(behind.into());
-                }
+            if !satisfies(api.node.data(), &clock) {
                 turn.enter(&api.pools.long_polls).await?;
                 api.node.wait_for(&clock, wait).await?;
                 turn.leave();

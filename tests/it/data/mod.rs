@@ -5,6 +5,7 @@ pub mod filtered;
 pub mod find;
 pub mod idempotency;
 pub mod json;
+mod lost_writes;
 pub mod mistakes;
 pub mod nearest;
 pub mod schema_changes;

@@ -257,35 +257,6 @@ async fn a_node_that_restarts_while_it_is_cut_off_serves_only_its_own_sessions()
 }
 
 #[tokio::test]
-async fn only_the_writes_that_a_node_has_lost_itself_count_as_lost() {
-    let mut cluster = Cluster::start(2).await;
-    cluster.agree().await;
-    let [own, other] = [0, 1].map(|node| cluster[node].ready.replica.parse::<ReplicaId>().unwrap().key());
-    let wrote = cluster[0].http.put("notes/a", json!({ "n": 1 })).await;
-    let seen: SessionToken = wrote.header("folkmoot-clock").parse().unwrap();
-    cluster[1].kill();
-    cluster[0].kill();
-    cluster.restart(0).await;
-    let http = &cluster[0].http;
-    read_in_session(http, "notes/a?wait_ms=5000", &mut seen.to_string()).await.ok();
-
-    // To the node, a write that it never had looks like one that its crash has taken.
-    let refusal_after = async |writers: &[u64]| {
-        let mut clock = seen.clone();
-        writers.iter().for_each(|writer| clock.merge(&SessionToken::of_write(*writer, 1_000_000)));
-        let refused = read_in_session(http, "notes/a?wait_ms=0", &mut clock.to_string()).await;
-        refused.refused(503, "behind");
-        refused.json()
-    };
-    for writers in [&[other][..], &[own, other]] {
-        assert_eq!(refusal_after(writers).await["surviving_clock"], Value::Null, "the other member may have them");
-    }
-    let mut surviving = refusal_after(&[own]).await["surviving_clock"].as_str().unwrap().to_owned();
-    assert!(surviving.parse::<SessionToken>().unwrap().writes().any(|write| write.key == own), "the saved write stays");
-    assert_eq!(read_in_session(http, "notes/a?wait_ms=0", &mut surviving).await.ok()["fields"], json!({ "n": 1 }));
-}
-
-#[tokio::test]
 async fn a_holder_keeps_and_ends_its_leases_at_a_node_that_is_behind_its_session() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
