@@ -4,7 +4,7 @@ import { Cache, Waiters } from "./cache.js";
 import { limitsOfBrowser } from "./connections.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 import type { BatchWrite, IncrOptions, PatchOptions, PatchStep, UnderLock } from "./documents.js";
-import { checkCondition, pack, pathOf } from "./documents.js";
+import { checkCondition, pack, pathOf, withUnit } from "./documents.js";
 import { OutcomeUnknown, Refused } from "./errors.js";
 import { Tasks, Vms, Workers } from "./fleet.js";
 import { RELEASE_MS_MAX, endsWithin, unlessAborted } from "./holders.js";
@@ -204,7 +204,8 @@ export class Client {
     const { ifMatch, priority, under, signal, ...params } = options;
     const media = !Array.isArray(patch) ? "merge-patch" : "op" in Object(patch[0]) ? "json-patch" : "vnd.folkmoot.ops";
     const headers = { "content-type": `application/${media}+json`, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params, headers, priority, under, signal });
+    const body = Array.isArray(patch) ? patch.map(withUnit) : patch;
+    return this.write("PATCH", pathOf(name), { body, params, headers, priority, under, signal });
   }
 
   /** Adds `by` to a counter. Concurrent increments add up. Creates the document and the counter if needed. */
@@ -252,11 +253,11 @@ export class Client {
     insert = "",
     options: WriteOptions = {},
   ): Promise<Receipt> {
-    checkOptions("splice", options, ["ifMatch", "durability", "priority", "signal"]);
+    checkOptions("splice", options, ["ifMatch", "durability", "priority", "under", "signal"]);
     if (![at, deleteCount].every((it) => Number.isSafeInteger(it) && it >= 0) || typeof insert !== "string") {
       throw new TypeError('`splice` takes a position, a length and a text, as in splice("notes/a", "body", 4, 0, "x")');
     }
-    return this.patch(name, [{ field, splice: { at, delete: deleteCount, insert, unit: "utf-16" } }], options);
+    return this.patch(name, [{ field, splice: { at, delete: deleteCount, insert } }], options);
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
@@ -272,7 +273,8 @@ export class Client {
     if (!Array.isArray(writes)) throw new TypeError('`batch` takes an array of { op: "put", collection, id, fields }');
     for (const write of writes) checkCondition("if_match", write?.if_match);
     const { durability, priority, under, signal } = options;
-    return this.write("POST", "/v1/batch", { body: { writes }, params: { durability }, priority, under, signal });
+    const body = { writes: writes.map((it) => (Array.isArray(it?.ops) ? { ...it, ops: it.ops.map(withUnit) } : it)) };
+    return this.write("POST", "/v1/batch", { body, params: { durability }, priority, under, signal });
   }
 
   /**

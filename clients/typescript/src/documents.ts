@@ -61,8 +61,14 @@ export interface Splice {
   at: number;
   delete?: number;
   insert?: string;
-  /** What `at` and `delete` count. The indexes of a JavaScript string need `utf-16`. The default is `code-points`. */
+  /** What `at` and `delete` count. The default is `utf-16`, as in the indexes of a JavaScript string. */
   unit?: "utf-16" | "code-points" | "utf-8";
+}
+
+/** A node counts code points unless a splice names its unit, which would garble a text after an emoji. */
+export function withUnit<T extends Operation | PatchStep>(step: T): T {
+  const { splice } = Object(step);
+  return splice ? { ...step, splice: { ...splice, unit: splice.unit ?? "utf-16" } } : step;
 }
 
 /** One write of a batch. A patch has either `fields` to merge, or `ops`. */

@@ -54,3 +54,13 @@ test("a splice says that it counts as JavaScript does", async (t) => {
   await assert.rejects(client.splice("a/b", "body", "😀".indexOf("roof"), 4), TypeError);
   assert.deepEqual(bodies, [[{ field: "body", splice: { at: 3, delete: 4, insert: "door", unit: "utf-16" } }]]);
 });
+
+test("an operation that is written by hand counts as JavaScript does, unless it names a unit", async (t) => {
+  const { client, bodies } = withoutEtags(t);
+  const counted = { field: "body", splice: { at: 2, unit: "code-points" } };
+  const ops = [{ field: "body", splice: { at: 3 } }, counted];
+  const sent = [{ field: "body", splice: { at: 3, unit: "utf-16" } }, counted];
+  await client.patch("a/b", ops);
+  await client.batch([{ op: "patch", collection: "a", id: "b", ops }]);
+  assert.deepEqual(bodies, [sent, { writes: [{ op: "patch", collection: "a", id: "b", ops: sent }] }]);
+});
