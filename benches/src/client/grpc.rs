@@ -9,6 +9,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use tokio::net::TcpStream;
 
+use super::locks::HeldLock;
 use super::requests::{ETCD_LEASE, Item, Request};
 
 /// Each message follows a flag for compression, and its length.
@@ -27,7 +28,7 @@ impl Etcd {
     }
 
     /// Fails unless the reply proves the success of the request.
-    pub async fn send(&self, request: Request, Item { n, key, value, .. }: Item<'_>) -> io::Result<()> {
+    pub async fn send(&self, request: Request, Item { n, key, value, lock, .. }: Item<'_>) -> io::Result<()> {
         let succeeded = match request {
             Request::Write | Request::ReplicatedWrite => {
                 let put = Put { key: key.into(), value: value.into(), lease: 0 };
@@ -38,6 +39,15 @@ impl Etcd {
                 self.call::<Found>("http://etcd/etcdserverpb.KV/Range", range).await?.count == 1
             }
             Request::Batch => return Err(io::ErrorKind::Unsupported.into()),
+            Request::WriteUnderLock(_) => {
+                let Some(HeldLock::Etcd { key: lock, create_revision }) = lock else {
+                    return Err(io::ErrorKind::InvalidInput.into());
+                };
+                let compare = Compare { target: CREATE, key: lock.clone(), create_revision: *create_revision };
+                let put = Put { key: key.into(), value: value.into(), lease: 0 };
+                let txn = Txn { compare, success: Operation { put } };
+                self.call::<Compared>("http://etcd/etcdserverpb.KV/Txn", txn).await?.succeeded
+            }
             Request::Lock => {
                 let compare = Compare { target: CREATE, key: format!("l{n}"), create_revision: 0 };
                 let put = Put { key: compare.key.clone(), value: "bench".into(), lease: ETCD_LEASE };

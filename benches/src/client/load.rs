@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use folkmoot_client::{Address, Client, WriteOptions};
+use folkmoot_contract::LOCK_HEADER;
 use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use serde_json::{Map, Value};
@@ -14,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::grpc::Etcd;
+use super::locks::HeldLock;
 use super::requests::{BATCH_CLIENTS, BATCH_LEN, Ids, Item, Request};
 
 pub const KEYS: u64 = 10_000;
@@ -42,6 +44,7 @@ pub struct Server {
     /// The clients stop at this value of `written`.
     written_max: u64,
     pub(super) address: String,
+    pub(super) locks: Vec<HeldLock>,
 }
 
 impl Server {
@@ -59,6 +62,7 @@ impl Server {
             rate: None,
             written_max: u64::MAX,
             address,
+            locks: Vec::new(),
         }
     }
 
@@ -163,8 +167,7 @@ impl Server {
         match connection {
             Connection::Grpc(etcd) => {
                 let (key, value) = self.key_and_value(n);
-                etcd.send(self.request, Item { n, key: &key, value: &value, inbox: 0, keys: (self.keys, self.ids) })
-                    .await
+                etcd.send(self.request, self.item(n, &key, &value, 0)).await
             }
             Connection::Shared(client) => {
                 let (key, value) = self.key_and_value(n);
@@ -186,6 +189,11 @@ impl Server {
         }
     }
 
+    fn item<'a>(&'a self, n: u64, key: &'a str, value: &'a str, inbox: u16) -> Item<'a> {
+        let lock = (n as usize).checked_rem(self.locks.len()).map(|index| &self.locks[index]);
+        Item { n, key, value, inbox, keys: (self.keys, self.ids), lock }
+    }
+
     fn key_and_value(&self, n: u64) -> (String, String) {
         let mut value = format!("{n}-");
         value.push_str(&VALUE[value.len()..]);
@@ -197,12 +205,15 @@ impl Server {
         let (key, value) = self.key_and_value(n);
         body.clear();
         out.clear();
-        let item = Item { n, key: &key, value: &value, inbox, keys: (self.keys, self.ids) };
+        let item = self.item(n, &key, &value, inbox);
         self.request.format(self.protocol, item, body, out)?;
         if matches!(self.protocol, Protocol::Redis | Protocol::Nats) {
             return Ok(());
         }
         write!(out, " HTTP/1.1\r\nhost: {}\r\n", self.address)?;
+        if let Some(HeldLock::Folkmoot { mark }) = item.lock {
+            write!(out, "{LOCK_HEADER}: {mark}\r\n")?;
+        }
         write!(out, "content-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len())?;
         out.extend_from_slice(body);
         Ok(())

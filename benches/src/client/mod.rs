@@ -5,6 +5,7 @@
 
 mod grpc;
 mod load;
+mod locks;
 mod requests;
 mod watch;
 

@@ -7,6 +7,7 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD};
 
 use super::load::Protocol;
+use super::locks::HeldLock;
 
 /// The lease of a lock is longer than a whole run, so that it never expires during a measurement.
 pub const LEASE_S: u64 = 3_600;
@@ -53,6 +54,9 @@ pub enum Request {
     LocalRead,
     /// Acquires a lock that was never used.
     Lock,
+    /// A write that succeeds only while its lock is held. The requests use this many locks in turn. Only Folkmoot and
+    /// etcd have it.
+    WriteUnderLock(usize),
     /// Writes [`BATCH_LEN`] documents at once. Only Folkmoot has it.
     Batch,
 }
@@ -68,6 +72,8 @@ pub(super) struct Item<'a> {
     pub inbox: u16,
     /// A batch makes its own keys. There are this many, and they have these ids.
     pub keys: (u64, Ids),
+    /// Only a write under a lock has one.
+    pub lock: Option<&'a HeldLock>,
 }
 
 impl Request {
@@ -88,8 +94,8 @@ impl Request {
         out: &mut Vec<u8>,
     ) -> io::Result<()> {
         match self {
-            Self::Write | Self::ReplicatedWrite => {
-                let query = if self == Self::Write { "" } else { "?durability=replicas:2" };
+            Self::Write | Self::ReplicatedWrite | Self::WriteUnderLock(_) => {
+                let query = if self == Self::ReplicatedWrite { "?durability=replicas:2" } else { "" };
                 write!(out, "PUT /v1/docs/bench/{key}{query}")?;
                 write!(body, r#"{{"v":"{value}"}}"#)
             }
@@ -126,7 +132,7 @@ impl Request {
             }
             Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len())?,
             Self::Lock => write!(out, "SET l{n} bench NX EX {LEASE_S}\r\n")?,
-            Self::Batch => return Err(io::ErrorKind::Unsupported.into()),
+            Self::Batch | Self::WriteUnderLock(_) => return Err(io::ErrorKind::Unsupported.into()),
         }
         if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
     }
@@ -142,7 +148,7 @@ impl Request {
                 let len = IF_ABSENT.len();
                 write!(out, "HPUB $KV.bench.l{n} in.{inbox} {len} {}\r\n{IF_ABSENT}bench\r\n", len + "bench".len())
             }
-            Self::Batch => Err(io::ErrorKind::Unsupported.into()),
+            Self::Batch | Self::WriteUnderLock(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
@@ -223,7 +229,7 @@ mod tests {
 
     #[test]
     fn the_random_ids_of_a_batch_are_different_and_far_apart() {
-        let item = Item { n: 7, key: "", value: "value", inbox: 0, keys: (u64::MAX, Ids::Random) };
+        let item = Item { n: 7, key: "", value: "value", inbox: 0, keys: (u64::MAX, Ids::Random), lock: None };
         let mut body = Vec::new();
         Request::Batch.format(Protocol::Folkmoot, item, &mut body, &mut Vec::new()).unwrap();
         let batch: serde_json::Value = serde_json::from_slice(&body).unwrap();

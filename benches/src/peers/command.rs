@@ -5,7 +5,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use futures::future::join_all;
 
-use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES};
+use super::comparisons::{Comparison, LOCKS, PROPAGATION, READS, REPLICATED_WRITES, WRITES, WRITES_UNDER_LOCKS};
 use super::report::PeersReport;
 use super::rounds::{self, RoundSizes};
 use crate::client::Protocol;
@@ -32,8 +32,10 @@ pub struct PeersArgs {
 }
 
 /// The name of each part, the number of nodes of each system, and the comparisons on these nodes.
-const PARTS: [(&str, usize, &[Comparison]); 2] =
-    [("one node", 1, &[WRITES]), ("three nodes", 3, &[REPLICATED_WRITES, READS, PROPAGATION, LOCKS])];
+const PARTS: [(&str, usize, &[Comparison]); 2] = [
+    ("one node", 1, &[WRITES]),
+    ("three nodes", 3, &[REPLICATED_WRITES, READS, PROPAGATION, LOCKS, WRITES_UNDER_LOCKS]),
+];
 
 pub async fn peers(args: &PeersArgs, output: Output) -> Result<(), Error> {
     let mut page = Page::new(&args.run.out, "peers", "Folkmoot, etcd, Redis and NATS")?;

@@ -1,7 +1,7 @@
 //! The comparisons, and the promise that each system makes for its figure.
 
 use crate::client::Protocol::{Etcd, Folkmoot, Nats, Redis};
-use crate::client::Request::{LocalRead, Lock, Read, ReplicatedWrite, Write};
+use crate::client::Request::{LocalRead, Lock, Read, ReplicatedWrite, Write, WriteUnderLock};
 use crate::client::{Protocol, Request};
 
 #[derive(Debug)]
@@ -82,6 +82,20 @@ pub const LOCKS: Comparison = Comparison {
         entry(Etcd, Lock, "etcd, synced", "one holder; synced on two nodes; lease and fencing token"),
         entry(Redis, Lock, "Redis, no quorum", "two holders are possible after a failover; lease, no fencing token"),
         entry(Nats, Lock, "NATS, not synced", "a power cut can lose the lock; fencing token, no lease"),
+    ],
+};
+
+pub const WRITES_UNDER_LOCKS: Comparison = Comparison {
+    id: "under-locks",
+    title: "Writes under a lock on three nodes",
+    about: "Each write succeeds only if its lock is still held. In etcd, it is a transaction that compares the revision \
+            of the lock's key. The writes use one lock, as those of a leader do, or 64 locks in turn.",
+    clients: Some(64),
+    entries: &[
+        entry(Folkmoot, WriteUnderLock(1), "Folkmoot, one lock", "synced on two nodes; each later holder sees it"),
+        entry(Etcd, WriteUnderLock(1), "etcd, one lock", "synced on two nodes; linearizable"),
+        entry(Folkmoot, WriteUnderLock(64), "Folkmoot, 64 locks", "synced on two nodes; each later holder sees it"),
+        entry(Etcd, WriteUnderLock(64), "etcd, 64 locks", "synced on two nodes; linearizable"),
     ],
 };
 

@@ -85,6 +85,9 @@ const SYNCS_PER_ROUND: u64 = 100;
 /// Leaves out a system that fails in any round.
 pub async fn compare(run: &Run, comparison: &'static Comparison, running: &[Servers], sizes: RoundSizes) -> Compared {
     let mut players: Vec<Player> = comparison.entries.iter().filter_map(|it| Player::new(it, running, sizes)).collect();
+    for player in &mut players {
+        player.has_failed = run.keep(comparison.title, player.client.acquire_locks().await).is_none();
+    }
     let mut rounds = Rounds::default();
     let count = players.len();
     let length = Duration::from_millis(sizes.turn_ms);

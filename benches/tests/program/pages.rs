@@ -41,12 +41,12 @@ async fn the_comparison_measures_every_system_and_names_a_broken_peer() {
     let list = |value: &Value| value.as_array().unwrap().clone();
     let systems = list(&results["systems"]).len();
     assert_eq!(list(&results["left_out"]).len(), 1, "only Redis may be left out: {}", results["left_out"]);
-    assert_eq!((list(&results["comparisons"]).len(), list(&results["memory"]).len()), (5, systems));
+    assert_eq!((list(&results["comparisons"]).len(), list(&results["memory"]).len()), (6, systems));
     for comparison in list(&results["comparisons"]) {
         let rows = list(&comparison["rows"]);
         assert!(rows.len() >= systems && rows.iter().all(|row| row["one"]["p50_ms"].as_f64() > Some(0.0)), "{rows:?}");
     }
-    assert!(page(dir.path(), "peers", 10).contains("Redis is left out: `redis-server --version` prints no version"));
+    assert!(page(dir.path(), "peers", 12).contains("Redis is left out: `redis-server --version` prints no version"));
 }
 
 #[tokio::test]
