@@ -88,8 +88,8 @@ pub const LOCKS: Comparison = Comparison {
 pub const WRITES_UNDER_LOCKS: Comparison = Comparison {
     id: "under-locks",
     title: "Writes under a lock on three nodes",
-    about: "Each write succeeds only if its lock is still held. In etcd, it is a transaction that compares the revision \
-            of the lock's key. The writes use one lock, as those of a leader do, or 64 locks in turn.",
+    about: "Each write succeeds only if its lock is still held. In etcd, it is a transaction that compares the \
+            revision of the lock's key. The writes use one lock, as those of a leader do, or 64 locks in turn.",
     clients: Some(64),
     entries: &[
         entry(Folkmoot, WriteUnderLock(1), "Folkmoot, one lock", "synced on two nodes; each later holder sees it"),
