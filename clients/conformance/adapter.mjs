@@ -51,6 +51,16 @@ const verbs = {
     client.patch(name, patch, { upsert, ifMatch: if_match, durability }).then(dot),
   count: ({ name }) =>
     client.lock(name).run((_token, _signal, grant) => count(name).then(() => grant.writesMayBeMissing)),
+  stall({ n, name }) {
+    const holder = client;
+    async function handle(token) {
+      const { fields } = await holder.get(`turns/${name}`);
+      say(n, { event: "read", token });
+      while (!(await holder.get(`turns/go-${name}`))) await sleep(20);
+      await holder.put(`turns/${name}`, { n: fields.n + 1 });
+    }
+    return holder.lock(name).run(handle, { leaseMs: 3_600_000 });
+  },
   delete: ({ name }) => client.delete(name).then(dot),
   get: ({ name, at, consistency }) => client.get(name, { at, consistency }),
   write: ({ method, path, body }) => client.write(method, path, { body }),

@@ -83,6 +83,18 @@ async def count(id: str) -> None:
     _ = client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
 
 
+async def stall(n: int, name: str) -> None:
+    """Reads a number under a lock, and writes the next one only when the script has created a document."""
+    holder = client
+    async with holder.lock(name, lease=3_600) as token:
+        document = await holder.get(f"turns/{name}")
+        assert document
+        say(n, event="read", token=token)
+        while not await holder.get(f"turns/go-{name}"):
+            await asyncio.sleep(0.02)
+        await holder.put(f"turns/{name}", {"n": document.fields["n"] + 1})
+
+
 async def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     async def handle(task: fm.AsyncTask) -> Any:
         await task.progress(task.attempt)
@@ -133,6 +145,8 @@ async def run(n: int, do: str, **args: Any) -> Any:
             async with client.lock(args["name"]) as grant:
                 await count(args["name"])
             return grant.writes_may_be_missing
+        case "stall":
+            await stall(n, **args)
         case "get":
             document = await client.get(**args)
             return document and {"fields": document.fields, "etag": document.etag}

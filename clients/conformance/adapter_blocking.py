@@ -35,6 +35,17 @@ def count(id: str) -> None:
     client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
 
 
+def stall(n: int, name: str) -> None:
+    holder = client
+    with holder.lock(name, lease=3_600) as token:
+        document = holder.get(f"turns/{name}")
+        assert document
+        say(n, event="read", token=token)
+        while not holder.get(f"turns/go-{name}"):
+            time.sleep(0.02)
+        holder.put(f"turns/{name}", {"n": document.fields["n"] + 1})
+
+
 def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     def handle(task: fm.Task) -> Any:
         task.progress(task.attempt)
@@ -84,6 +95,8 @@ def run(n: int, do: str, **args: Any) -> Any:
             with client.lock(args["name"]) as grant:
                 count(args["name"])
             return grant.writes_may_be_missing
+        case "stall":
+            stall(n, **args)
         case "get":
             document = client.get(**args)
             return document and {"fields": document.fields, "etag": document.etag}

@@ -15,6 +15,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import events
+import holders
 import manual
 import scenes
 import sessions
@@ -73,6 +74,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])
     await sharing.check(cluster, clients)
+    await holders.check(cluster, clients)
     await events.full_node(cluster, clients)
     await scenes.lagging_node(cluster, clients)
     await sessions.check(cluster, clients)

@@ -115,6 +115,8 @@ class Lease:
         self.stop = Flag[LeaseEnded | None]()
         # Only a lock that protects its writes has a mark.
         self.mark: Mark | None = None
+        # The results of the marked writes that the handler has left behind.
+        self.queued: dict[Flag[Any], None] = {}
         # The further members of a release.
         self.members: dict[str, Any] = {}
         # The process, and the thread or task, that have received the grant.

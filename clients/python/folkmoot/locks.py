@@ -12,7 +12,7 @@ from typing import Any, TypedDict, TypeVar, Unpack
 
 from . import leases, marks
 from .arguments import checked
-from .drivers import Flag
+from .drivers import Flag, watching
 from .errors import FolkmootError, LockLost, OutcomeUnknown, Refused, is_temporary
 from .leases import Holding, Lease
 from .marks import Mark
@@ -132,7 +132,8 @@ class AsyncLock:
             yield
             return
         try:
-            with marks.marking((mark,)):
+            # The end of the handler sets `stop`. A write that is queued then may have failed before the release.
+            with marks.marking((mark,)), watching((lease.stop,), lambda: lease.queued.update(mark.pending.copy())):
                 yield
             mark.has_expired = True
         except GeneratorExit:
@@ -165,8 +166,8 @@ class AsyncLock:
     async def _keep(self, lease: Lease, holding: Holding[Lease]) -> None:
         await lease.keep(holding.ready, holding.left)
         lease.stop.set(None)
-        queued = list(lease.mark.pending.copy()) if lease.mark else []
-        if queued:
+        queued = list(lease.queued.copy())
+        if not all(queued):
             await lease.keep(Flag(), self._driver.spawn(partial(self._await_results, lease, queued)))
         failure = self._failure_of(queued)
         await self._release(lease)

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use folkmoot::FencingToken;
 use folkmoot::quorum::LockOptions;
 use folkmoot::tasks::{AttemptFailed, Claim, WorkOptions};
 use folkmoot_client::address::Address;
@@ -17,7 +18,7 @@ use folkmoot_client::{
 };
 use folkmoot_contract::base::task_state::TaskState;
 use folkmoot_contract::base::tasks::TaskSpec;
-use folkmoot_contract::{Listing, NewMessage, Receipt, Search, TaskProgress};
+use folkmoot_contract::{Listing, NewMessage, ProblemKind, Receipt, Search, TaskProgress};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use serde::de::DeserializeOwned;
@@ -149,6 +150,29 @@ async fn count(session: &Session, id: &str) -> Result<(), SessionError> {
     session.put(&address, fields, &WriteOptions::default()).map(drop)
 }
 
+/// Reads a number under a lock, and writes the next one only when the script has created a document.
+async fn stall(session: &Session, command: &Value) -> Result<Value, SessionError> {
+    let name = text(command, "name");
+    let address = &Address::new("turns", name).unwrap();
+    let go = &Address::new("turns", &format!("go-{name}")).unwrap();
+    let work = |token: FencingToken| async move {
+        let mut fields = session.get(address).await?.unwrap().fields;
+        say(command, json!({ "event": "read", "token": token.get() }));
+        while session.get(go).await?.is_none() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        fields["n"] = json!(fields["n"].as_u64().unwrap() + 1);
+        session.put(address, fields, &WriteOptions::default())?.await
+    };
+    let options = LockOptions { lease: Duration::from_secs(3_600), ..LockOptions::of("rust") };
+    match session.lock(name).run(&options, work).await.unwrap() {
+        Err(error) if matches!(error.kind(), Some(ProblemKind::NotHolder | ProblemKind::NoQuorum)) => {
+            Ok(LOCK_LOST.into())
+        }
+        written => written.map(|_| Value::Null),
+    }
+}
+
 /// Tells the script that the future of a handler was dropped.
 struct Stopped<'c>(&'c Value);
 
@@ -243,11 +267,12 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
         "count" => {
             let name = text(&command, "name");
             let guard = session.lock(name).acquire(&LockOptions::of("rust")).await.unwrap();
-            let counted = count(&session, name).await.map(|()| json!(guard.writes_may_be_missing()));
+            let counted = guard.protect(count(&session, name)).await.map(|()| json!(guard.writes_may_be_missing()));
             // The script may have cut the network, and then the end of the lease frees the lock.
             let _ = guard.release().await;
             return counted;
         }
+        "stall" => return stall(&session, &command).await,
         "update" => {
             let field = text(&command, "field");
             let add = |fields: &mut Map<String, Value>| fields[field] = json!(fields[field].as_u64().unwrap() + 1);
@@ -340,9 +365,11 @@ fn event(change: Change) -> Value {
 
 /// In Rust, a failed task is no error of the call.
 const TASK_FAILED: &str = "task-failed";
+/// Nor is the failed write of a lock's future.
+const LOCK_LOST: &str = "lock-lost";
 
 fn success(value: Value) -> Value {
-    if value == TASK_FAILED { json!({ "error": value }) } else { json!({ "ok": value }) }
+    if value == TASK_FAILED || value == LOCK_LOST { json!({ "error": value }) } else { json!({ "ok": value }) }
 }
 
 fn failure(error: SessionError) -> Value {
