@@ -11,6 +11,7 @@ use crate::engine::incident::Incident;
 use crate::engine::io::Event;
 use crate::engine::paxos::FieldsOutcome;
 use crate::engine::paxos::lock::RequestId;
+use crate::engine::session::SessionToken;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::engine::write::WriteError;
 
@@ -319,4 +320,22 @@ fn a_write_that_depends_on_one_beyond_a_fence_is_not_held_up() {
     assert_eq!((world.n([0]), world.get(0, "docs/effect")), ([1], json!(null)));
     world.run(200);
     assert_eq!((world.n([0]), world.get(0, "docs/effect")), ([2], json!({})));
+}
+
+#[test]
+fn a_session_waits_for_fenced_writes_until_they_are_discarded() {
+    let (mut world, replica) = TestCluster::with_fenced_writer();
+    let token = SessionToken::of_write(replica.key(), world.replica(FENCED).own_seq());
+    let is_lost = |world: &mut TestCluster| {
+        world.settle();
+        world.nodes[1].replica.inquire_about(&token, world.now);
+        world.carry_out(1);
+        world.drain_wires();
+        world.replica(1).sessions().surviving_part(&token).is_some()
+    };
+    assert!(!is_lost(&mut world));
+    world.heal();
+    assert!(!is_lost(&mut world), "an operator may still release them");
+    world.fence(0, &replica, FenceState::Discarded);
+    assert!(is_lost(&mut world), "their node still has them, but gives them to nobody");
 }
