@@ -54,6 +54,8 @@ pub struct Request {
     pub body: Option<Value>,
     /// The node must have these writes before it answers.
     pub clock: SessionToken,
+    /// The marks of the locks that protect the request's writes.
+    pub lock_marks: Vec<String>,
 }
 
 /// A successful answer.
@@ -108,6 +110,8 @@ pub struct Call {
     state: Arc<Mutex<CallState>>,
     /// The leases of the agent, if it has a connection.
     pub(crate) leases: Option<Leases>,
+    /// The marks that the agent has given as an argument. Those of its leases count too.
+    pub(crate) lock_marks: Vec<String>,
 }
 
 /// The clock of all answers so far, and the first warning.
@@ -121,7 +125,7 @@ impl Call {
     /// Prepares a call through this gateway.
     pub fn new(gateway: Arc<dyn Gateway>, memory: &str, clock: SessionToken) -> Self {
         let state = Arc::new(Mutex::new(CallState { clock: clock.clone(), warning: None }));
-        Self { gateway, memory: memory.to_owned(), clock, state, leases: None }
+        Self { gateway, memory: memory.to_owned(), clock, state, leases: None, lock_marks: Vec::new() }
     }
 
     /// Another call of the same client, for work in the background.
@@ -161,7 +165,9 @@ impl Call {
     }
 
     pub(crate) async fn exchange(&self, method: Method, path: String, body: Option<Value>) -> Result<Reply, Failure> {
-        let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone() }).await?;
+        let mut lock_marks = self.lock_marks.clone();
+        lock_marks.extend(self.leases.iter().flat_map(Leases::lock_marks));
+        let reply = self.gateway.send(Request { method, path, body, clock: self.clock.clone(), lock_marks }).await?;
         self.state.lock().clock.merge(&reply.clock);
         reply.warning.iter().for_each(|warning| self.warn(warning.clone()));
         Ok(reply)

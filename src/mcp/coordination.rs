@@ -237,7 +237,14 @@ pub(crate) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult
             granted_ms as f64 / 1e3
         ));
     }
-    let answer = keep(&call, Held::Lock(name), grant.token, grant.expires_in_ms, json!({ "token": grant.token }));
+    let lock = Held::Lock(name);
+    let mut answer = keep(&call, lock.clone(), grant.token, grant.expires_in_ms, json!({ "token": grant.token }));
+    match (grant.mark, &call.leases) {
+        (Some(mark), Some(leases)) => leases.protect_writes(&call, lock, grant.token, mark),
+        // Without a connection, only the agent can say which writes are its own.
+        (Some(mark), None) => answer["mark"] = json!(mark),
+        (None, _) => {}
+    }
     if grant.writes_may_be_missing {
         call.warn(WRITES_MAY_BE_MISSING.to_owned());
     }

@@ -48,9 +48,13 @@ pub(crate) struct Write {
     delete: Option<bool>,
     /// Write only if the document still has this etag
     if_match: Option<String>,
+    /// Each `mark` that acquire_lock gave you for a lock that you still hold
+    marks: Option<Vec<String>>,
 }
 
-pub(crate) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> ToolResult {
+pub(crate) async fn write(mut call: Call, write: Write) -> ToolResult {
+    let Write { document, set, increment, delete, if_match, marks } = write;
+    call.lock_marks.extend(marks.into_iter().flatten());
     let address = Address::parse(&document)?;
     check_writable(&document)?;
     let mut writes = Vec::new();

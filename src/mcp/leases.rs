@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use folkmoot_contract::LOCK_MARKS_MAX;
 use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer, either};
 use folkmoot_contract::base::lock::{Grant, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
@@ -69,6 +70,8 @@ struct Kept {
     /// Why the lease is lost.
     loss: Option<String>,
     is_cancelled: bool,
+    /// Set if this is a lock that protects the agent's writes.
+    mark: Option<String>,
 }
 
 impl Leases {
@@ -79,9 +82,12 @@ impl Leases {
 
     fn keep_for(&self, limit: Duration, call: &Call, key: (Held, u64), length: Duration) -> Duration {
         let mut all = self.0.lock();
+        let mut mark = None;
         for ((_, token), old) in all.extract_if(.., |(held, _), _| *held == key.0) {
             old.keeper.abort();
-            if token != key.1 {
+            if token == key.1 {
+                mark = old.mark;
+            } else {
                 call.warn(format!("your token {token} was lost, and others may have had their turn. Use the new one"));
             }
         }
@@ -92,8 +98,25 @@ impl Leases {
         let renewals = Renewals { leases: self.clone(), call: call.apart(), key: key.clone(), length };
         let stop_at = boot_time() + length;
         let keeper = tokio::spawn(renewals.run(stop_at, boot_time() + limit)).abort_handle();
-        all.insert(key, Kept { keeper, stop_at, loss: None, is_cancelled: false });
+        all.insert(key, Kept { keeper, stop_at, loss: None, is_cancelled: false, mark });
         limit.max(length)
+    }
+
+    /// Lets a lock that is kept protect the agent's writes.
+    pub fn protect_writes(&self, call: &Call, lock: Held, token: u64, mark: String) {
+        let mut all = self.0.lock();
+        if all.values().filter(|kept| kept.mark.is_some()).count() >= LOCK_MARKS_MAX {
+            call.warn(format!(
+                "you hold over {LOCK_MARKS_MAX} locks, so the next holder of this one may miss your writes"
+            ));
+        } else if let Some(kept) = all.get_mut(&(lock, token)) {
+            kept.mark = Some(mark);
+        }
+    }
+
+    /// The marks for the agent's writes. A lost lock counts until the agent has been told, so that its write fails.
+    pub fn lock_marks(&self) -> Vec<String> {
+        self.0.lock().values().filter_map(|kept| kept.mark.clone()).collect()
     }
 
     /// Call this when the agent has ended a lease itself.

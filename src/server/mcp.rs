@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::body::Body;
 use axum::http::{self, HeaderValue, Method, header};
 use axum::response::Response;
-use folkmoot_contract::url::query;
 use folkmoot_contract::{Event, Role};
+use folkmoot_contract::{LOCK_HEADER, url::query};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_mcp::{Events, Failure, Gateway, MEMORY_DEFAULT, Reply, Request, Server, WatchStep};
 use folkmoot_node::SessionToken;
@@ -77,12 +77,23 @@ struct InProcess {
 }
 
 impl InProcess {
-    async fn respond(&self, Request { method, path, body, mut clock }: Request) -> Result<Response, Problem> {
+    async fn respond(
+        &self,
+        Request { method, path, body, mut clock, lock_marks }: Request,
+    ) -> Result<Response, Problem> {
         clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
         request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
         if !clock.is_empty() {
             request = request.header(CLOCK, clock.to_string());
+        }
+        for marks in self.req.headers.get_all(LOCK_HEADER) {
+            request = request.header(LOCK_HEADER, marks);
+        }
+        for mark in lock_marks {
+            let mark = HeaderValue::try_from(mark);
+            request =
+                request.header(LOCK_HEADER, mark.map_err(|_| Problem::new(Kind::BadParameter, "a mark is not valid"))?);
         }
         let request = request.body(body.map_or_else(Body::empty, |body| body.to_string().into()));
         let request = request.map_err(|_| Problem::new(Kind::UrlTooLong, "an argument is too long: shorten it"))?;
@@ -113,8 +124,13 @@ impl Gateway for InProcess {
     fn watch(&self, prefix: String, since: Option<String>) -> BoxFuture<'_, Result<Events, Failure>> {
         Box::pin(async move {
             let path = format!("/v1/watch{}", query(&json!({ "prefix": prefix, "since": since })));
-            let response =
-                self.respond(Request { method: Method::GET, path, body: None, clock: SessionToken::default() });
+            let response = self.respond(Request {
+                method: Method::GET,
+                path,
+                body: None,
+                clock: SessionToken::default(),
+                lock_marks: Vec::new(),
+            });
             Ok(response
                 .await?
                 .into_body()

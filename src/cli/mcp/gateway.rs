@@ -67,8 +67,12 @@ impl OverHttp {
     async fn exchange(&self, request: &Request, seen: &SessionToken) -> Result<Answer, Failure> {
         let mut clock = request.clock.clone();
         clock.merge(seen);
-        let options =
-            &RequestOptions { clock: (!clock.is_empty()).then(|| clock.to_string()), ..RequestOptions::default() };
+        let lock_marks = (!request.lock_marks.is_empty()).then(|| request.lock_marks.join(",").into());
+        let options = &RequestOptions {
+            clock: (!clock.is_empty()).then(|| clock.to_string()),
+            lock_marks,
+            ..RequestOptions::default()
+        };
         let Request { method, path, body, .. } = request;
         let send = |client: Client| async move {
             client.send(method.clone(), path, body.clone().map(Body::json), options).await

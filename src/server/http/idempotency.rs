@@ -122,8 +122,8 @@ impl KeyUse {
 }
 
 impl Operation {
-    /// Honours `Idempotency-Key`. The handler must make all its changes in one `Node::write` on `req.node`, and must
-    /// answer with the receipt.
+    /// Honours `Idempotency-Key` and `Folkmoot-Lock`. The handler must make all its changes in one `Node::write` on
+    /// `req.node`, and must answer with the receipt.
     pub fn honours_key(&mut self) -> &mut Self {
         self.honours_key_with(|req, replay| Box::pin(async move { Ok(Raw(replay.receipt.respond(&req))) }))
     }
@@ -131,7 +131,7 @@ impl Operation {
     /// Like [`Operation::honours_key`], for an operation whose answer is more than a receipt.
     pub fn honours_key_with(&mut self, replay: ReplayFn) -> &mut Self {
         self.key_use = KeyUse::Honoured(replay);
-        self
+        self.honours_locks()
     }
 
     /// Ignores `Idempotency-Key`, because the operation changes nothing, or because a repeat never changes anything.

@@ -126,7 +126,13 @@ fn parameters(operation: &Operation) -> Vec<Value> {
         json!({ "name": parameter.name, "in": "query", "description": parameter.description, "schema": taken(parameter) })
     });
     let clock = ("Folkmoot-Clock", "The `Folkmoot-Clock` of the session's last answer.");
-    let headers = operation.headers.iter().chain([&clock]).map(
+    let locks = (
+        "Folkmoot-Lock",
+        "The `mark` of each lock that the writer holds, separated by commas. The write then succeeds only if these \
+         locks are still held, and every later holder sees it. After `unconfirmed`, a repeat with the same key or \
+         number writes nothing, and asks the voters again.",
+    );
+    let headers = operation.headers.iter().chain([&clock]).chain(operation.honours_locks.then_some(&locks)).map(
         |(name, description)| json!({ "name": name, "in": "header", "description": description, "schema": { "type": "string" } }),
     );
     in_path.chain(in_query).chain(headers).collect()

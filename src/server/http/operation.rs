@@ -13,9 +13,11 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::url::decoded;
-use folkmoot_contract::{Durability, Role, WAIT_MS_MAX};
+use folkmoot_contract::{Durability, LOCK_HEADER, Role, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
 use folkmoot_node::data::read::satisfies;
+use folkmoot_node::data::requester::Requester;
+use folkmoot_node::data::write::RequestLocks;
 use folkmoot_node::handle::{with_requester, with_session};
 use folkmoot_node::runtime::deadline::lazy_timeout;
 use folkmoot_node::{Node, Receipt, SessionToken};
@@ -31,7 +33,7 @@ use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
 use super::permits::{RequestLimits, RequestPermit, SMALL_ANSWER_BYTES, Share, is_small_write, writes_documents};
-use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem, bad_clock};
+use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_LOCKED_WRITES, OF_WRITES, Problem, bad_clock};
 use super::query::{Parameter, Params, Takes};
 use super::serve::Api;
 use super::wire;
@@ -92,6 +94,8 @@ pub(crate) struct Operation {
     hands_over: bool,
     /// True if the request keeps or ends a lease, which a wait for the clock could cost.
     is_urgent: bool,
+    /// True if the request's writes are fenced and confirmed under the locks that it names.
+    pub honours_locks: bool,
     time_max: Duration,
     problems: Vec<Kind>,
     pub key_use: KeyUse,
@@ -143,6 +147,7 @@ impl Operations {
             needs_data: true,
             hands_over: false,
             is_urgent: false,
+            honours_locks: false,
             time_max: REQUEST_TIME_MAX,
             problems: Vec::new(),
             handler,
@@ -225,6 +230,12 @@ impl Operation {
 
     pub fn hands_over(&mut self) -> &mut Self {
         self.hands_over = true;
+        self
+    }
+
+    /// Honours `Folkmoot-Lock`. The handler must make its writes on `req.node`.
+    pub fn honours_locks(&mut self) -> &mut Self {
+        self.honours_locks = true;
         self
     }
 
@@ -499,10 +510,11 @@ impl Operation {
     /// Every kind of problem that the operation may answer with.
     pub fn all_problems(&self) -> BTreeSet<Kind> {
         let durable = self.parameters.iter().any(|parameter| matches!(parameter.takes, Takes::Durability));
-        let implied: [(bool, &[Kind]); 6] = [
+        let implied: [(bool, &[Kind]); 7] = [
             (true, ANY),
             (durable, OF_DURABLE_WRITES),
             (durable, OF_WRITES),
+            (self.honours_locks, OF_LOCKED_WRITES),
             (!self.accepts.is_empty(), OF_BODIES),
             (self.path.contains('{'), &[Kind::BadName]),
             (self.session, &[Kind::Behind]),
@@ -571,10 +583,14 @@ impl Operation {
         };
         let durability = params.durability(&DURABILITY);
         check_replicas(&api.node, durability)?;
+        // A decision has its own token.
+        let takes_locks = self.honours_locks && durability != Some(Durability::Quorum);
+        let locks = if takes_locks { locks_of(&api.node, &parts.headers)? } else { None };
         // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
         match durability {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(_)) => turn.enter(&api.pools.others).await?,
+            _ if locks.is_some() => turn.enter(&api.pools.others).await?,
             _ if self.method == Method::GET => turn.enter(&api.pools.reads).await?,
             _ if is_small => turn.enter_part(&api.pools.work, Some(&api.pools.small_writes)).await?,
             _ if writes_documents(self.path) => turn.enter_part(&api.pools.work, Some(&api.pools.large_writes)).await?,
@@ -582,7 +598,9 @@ impl Operation {
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
-        let node = with_requester(&api.node, caller.requester());
+        let is_under_lock = locks.is_some();
+        let node = with_requester(&api.node, Requester { locks, ..caller.requester() });
+        let confirming = is_under_lock.then(|| Box::new(node.data().clone()));
         let node = if self.hands_over && has_clock { with_session(&node, clock.clone()) } else { node };
         let headers = parts.headers;
         let upgrade = parts.extensions.get().cloned();
@@ -601,10 +619,15 @@ impl Operation {
             upgrade,
             path,
         };
-        let outcome = match idempotency::is_repeatable(&asked.headers) {
+        let mut outcome = match idempotency::is_repeatable(&asked.headers) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,
         };
+        if let Some(node) = confirming.filter(|_| outcome.is_ok())
+            && let Err(error) = Box::pin(node.confirm_writes()).await
+        {
+            outcome = Err(error.into());
+        }
         // Refusals such as "not found" show the state too. The next node must not show an older one.
         outcome.map_err(|problem| {
             if !(self.session && problem.shows_unseen_state()) {
@@ -706,6 +729,16 @@ pub(crate) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
     let text = value.to_str().map_err(|_| refuse("the clock has bytes that are not ASCII"))?;
     // An empty header counts as no header.
     if text.is_empty() { Ok(SessionToken::default()) } else { text.parse().map_err(bad_clock) }
+}
+
+/// Reads the locks under which the request writes.
+fn locks_of(node: &Node, headers: &HeaderMap) -> Result<Option<Arc<RequestLocks>>, Problem> {
+    let values = Vec::from_iter(headers.get_all(LOCK_HEADER).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
+    if values.is_empty() {
+        return Ok(None);
+    }
+    RequestLocks::parse(node.data(), &values.join(","))
+        .map_err(|error| Problem::new(Kind::BadParameter, format!("Folkmoot-Lock: {error}; nothing was written")))
 }
 
 /// Extracts and decodes the path parameters. The router has already checked that `path` matches `template`.

@@ -72,18 +72,21 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NoSuchConflict]);
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)
         .needs(Role::Write, Subject::Handler)
+        .honours_locks()
         .description("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
         .takes(&[&DRY_RUN, &DURABILITY])
         .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/reopen", "reopenConflict", reopen)
         .for_admins()
+        .honours_locks()
         .description("Undoes a decision, so that the conflict is open again with all its siblings.")
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Reopened>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/undo", "undoConflict", undo)
         .for_admins()
+        .honours_locks()
         .description(
             "Restores an overruled value, as a new write. `id` is the conflict's id, or the dot of a value in the \
              ledger. For the class `deletion`, it brings the document back with the edits.",

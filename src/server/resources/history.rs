@@ -66,6 +66,7 @@ pub(crate) fn operations(api: &mut Operations) {
     );
     api.on("POST /v1/restore", "restoreDocuments", restore)
         .needs(Role::Write, Subject::Handler)
+        .honours_locks()
         .description(
             "Writes the past values of documents again, and deletes documents that were created since. The writes are \
              ordinary writes, in batches. The restore continues if the client disconnects. `left_alone` lists \

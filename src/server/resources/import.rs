@@ -24,6 +24,7 @@ pub(crate) const PARTIAL: &str = "partial";
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
         .needs(Role::Write, Subject::Handler)
+        .honours_locks()
         .description(
             "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
              lists the documents that were not written, or only partly (`partial`). The voters decide all quorum \

@@ -30,6 +30,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/partitions/{id}/resolve", "resolvePartition", resolve)
         .for_admins()
+        .honours_locks()
         .description(
             "Resolves the conflicting writes of the sides of a partition by one rule. Writes made \
              after the partition stay. Each request handles one page: repeat it with `after` until `next` is null.",

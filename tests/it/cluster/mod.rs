@@ -8,6 +8,7 @@ pub mod handover;
 mod hosts;
 pub mod join;
 pub mod keys;
+mod locked_writes;
 pub mod locks;
 pub mod nat;
 pub mod operator;

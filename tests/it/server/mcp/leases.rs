@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::agent::{request, succeeded};
+use super::agent::{call, failed, request, succeeded};
 use super::launch::Agent;
 use crate::harness::{Cluster, Http, stays};
 
@@ -47,6 +47,25 @@ async fn an_agent_that_leaves_frees_its_lock_and_uses_up_an_attempt_of_its_task(
         assert_eq!(json!([task["state"], task["attempt"]]), json!([state, attempt]));
         assert!(task["error"].as_str().unwrap().contains("the agent has exited"), "{task}");
     }
+}
+
+#[tokio::test]
+async fn an_agent_that_has_lost_its_lock_writes_nothing() {
+    let cluster = with_task().await;
+    let http = &cluster[0].http;
+    let write = |cents: u64| json!({ "document": "accounts/ada", "set": { "cents": cents } });
+    let mut agent = holder(http, 3_600).await;
+    let token = http.get("/v1/locks/l").await.ok()["token"].clone();
+    succeeded(agent.ask(request("acquire_lock", json!({ "name": "l", "holder": "ada", "token": token }))).await);
+    succeeded(agent.ask(request("write_document", write(1))).await);
+    http.ask("DELETE", "/v1/locks/l", &[], json!({ "token": token })).await.ok();
+
+    // The next holder has no connection, so it names its lock.
+    let grant = call(http, "acquire_lock", json!({ "name": "l", "holder": "bob", "lease_seconds": 3_600 })).await;
+    let marked = |cents| json!({ "document": "accounts/ada", "set": { "cents": cents }, "marks": [grant["mark"]] });
+    call(http, "write_document", marked(2)).await;
+    assert!(failed(agent.ask(request("write_document", write(3))).await).contains("the lock `l` is not held"));
+    assert_eq!(http.fields("accounts/ada").await["cents"], 2);
 }
 
 #[tokio::test]
