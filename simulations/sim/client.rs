@@ -111,6 +111,7 @@ impl Clients {
         let mut request = None;
         match kind {
             Kind::Lock => request = programs.locks.act(world, home, client),
+            Kind::Deposit => programs.deposits.act(world, home),
             Kind::Task => programs.tasks.act(world, home, client, transaction),
             Kind::Fence => request = programs.fences.act(world, home, transaction),
             Kind::Place => programs.placements.act(world, home, transaction),

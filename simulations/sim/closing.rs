@@ -40,8 +40,9 @@ const HOUR_MS: i64 = 3_600_000;
 const REPLICAS_MAX: usize = 10_000;
 
 /// The workload does not delete from these collections, because the upkeep must.
-const LEFT_TO_UPKEEP: [&str; 9] = [
+const LEFT_TO_UPKEEP: [&str; 10] = [
     SESSIONS,
+    "lock_fences",
     "idempotency",
     "mailboxes",
     "cache",

@@ -85,6 +85,7 @@
 //! | `knowledge` | clients that share statements, and decide their conflicts |
 //! | `laws` | clients that make the writes of the reference model |
 //! | `messages` | senders and receivers of messages |
+//! | `deposits` | clients that read, change and write under locks |
 //! | `repeats` | clients that number their writes, and repeat them |
 //! | `services`, `instances` | mock services and instances that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
@@ -112,6 +113,7 @@ mod conflicting_writes;
 #[doc(hidden)]
 pub mod decisions;
 mod deletion;
+mod deposits;
 mod disk;
 mod driver;
 mod events;

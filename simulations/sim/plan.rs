@@ -90,7 +90,7 @@ limits!(
     chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
     mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
     flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
-    leftovers_ms departed_ms ended_ms visited_at_once frontier_dots
+    leftovers_ms departed_ms ended_ms visited_at_once frontier_dots lock_fence_ms
 );
 
 /// Sets a limit by its name. Returns `None` if there is no such limit.

@@ -209,6 +209,11 @@ probes! {
     DisputeDeleted, "a needless conflict between two statements is deleted";
     ReplacementWithdrawn, "a replacement is deleted after its decision was taken back";
     VectorDeleted, "the vector of a deleted observation is deleted";
+    LockedWriteConfirmed, "the voters confirm a write under a lock";
+    LateWriteFenced, "a node refuses the write of a holder that has lost its lock";
+    LateWriteUnconfirmed, "a node applies the write of a holder that has lost its lock, and the voters refuse it";
+    GrantRefused, "a node makes no grant, because it lacks confirmed writes";
+    LockFenceDeleted, "the fence of a lock is deleted";
     NothingLeft, "a run ends with nothing left over";
 }
 

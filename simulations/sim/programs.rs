@@ -12,6 +12,7 @@ use folkmoot_fleet::{capacity, tasks, vms};
 use super::acting::Acting;
 use super::cache::Caches;
 use super::decisions::Decisions;
+use super::deposits::Deposits;
 use super::evictions::Evictions;
 use super::fences::Fences;
 use super::instances::Instances;
@@ -32,6 +33,7 @@ pub(super) struct Programs {
     pub acting: Acting,
     pub caches: Caches,
     pub decisions: Decisions,
+    pub deposits: Deposits,
     pub evictions: Evictions,
     pub fences: Fences,
     pub instances: Instances,
@@ -50,6 +52,7 @@ impl Programs {
             acting: Acting::default(),
             caches: Caches::new(seed),
             decisions: Decisions::new(seed),
+            deposits: Deposits::new(seed),
             evictions: Evictions::new(seed),
             fences: Fences::new(seed),
             instances: Instances::new(seed),

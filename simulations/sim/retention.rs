@@ -222,6 +222,7 @@ impl Retention {
                 ("cleanup", _) => Probe::ExpiredFreed,
                 (_, IDEMPOTENCY) => Probe::KeyForgotten,
                 (_, MAILBOXES) => Probe::MessageExpired,
+                ("lock fences", _) => Probe::LockFenceDeleted,
                 ("records", _) => Probe::RecordDeleted,
                 ("workers", _) => Probe::SilentWorkerRemoved,
                 _ => Probe::DepartedRemoved,

@@ -36,6 +36,8 @@ pub enum Kind {
     Decide,
     /// Deletes a document.
     Delete,
+    /// Reads, changes and writes a balance under one or two locks.
+    Deposit,
     /// Writes a register in the collection for conflict tests. This collection uses every resolver.
     Dispute,
     /// Fences a replica, releases it, or discards its writes beyond the fence.
@@ -329,7 +331,7 @@ impl WorkloadGenerator {
             }
             Kind::Cache | Kind::Metric | Kind::Service | Kind::Instance => return transaction.asks = Some(kind),
             Kind::Key | Kind::Knowledge | Kind::Ttl | Kind::Worker => return transaction.asks = Some(kind),
-            Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
+            Kind::Deposit | Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
             Kind::Lock | Kind::Decide | Kind::Task | Kind::Place | Kind::Fence | Kind::Vm => {

@@ -159,8 +159,9 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
     scenario.workload.mix.keys().filter(|kind| has_kind(scenario, **kind)).find_map(|kind| match kind {
         Add | Batch | Contested | Count | Decide | Delete | Dispute | First | Flag | Heartbeat | Incr | Json | Load
         | Lock | MapIncr | MapSet | MapUnset | Max | Min | Put | Remove | Set | Shape | Text | Unset => None,
-        Advise | Cache | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen | Repeat
-        | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl | Worker => {
+        Advise | Cache | Deposit | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen
+        | Repeat | Schema | Service | Instance | Settle | Task | Trace | Vm | Key | Knowledge | Tally | Ttl
+        | Worker => {
             let cause = only_simulated(&format!("`{kind}` in `mix`"), "only simulated clients make these writes");
             Some((format!("workload.mix.{kind}"), cause))
         }

@@ -71,7 +71,7 @@ fn documents_with_register(replica: &Replica) -> impl Iterator<Item = &str> {
 
 pub fn is_kept(name: &str) -> bool {
     let is_counter = name.strip_prefix(messages::COLLECTION).is_some_and(|id| id == format!("/{}", messages::COUNTER));
-    is_counter || BOUNDED.contains(&collection_of(name))
+    is_counter || name == folkmoot_fleet::locked_writes::CLEANUPS || BOUNDED.contains(&collection_of(name))
 }
 
 /// `warning` has the [`warning_locks`] of all nodes. Adds the exemptions that it has needed to `used`.

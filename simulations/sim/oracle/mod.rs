@@ -19,6 +19,7 @@
 //! | the audit on a disk matches its signed heads | [`audit`] |
 //! | one holder for each token, one set of voters for each version, one value for each ballot | [`locks`] |
 //! | the holder of a lock has the writes of the earlier holders, or is told that it may not | [`handover`] |
+//! | the holder of a lock has each write that was confirmed under an earlier token | [`locked_writes`] |
 //! | the decisions of a quorum form one history, and nodes read only decided values | [`decisions`] |
 //! | only one host runs a VM: the one that a quorum chose | [`vms`] |
 //! | only a quorum evicts members | [`evictions`] |
@@ -65,6 +66,7 @@ pub mod laws;
 pub mod ledger;
 pub mod leftovers;
 pub mod liveness;
+pub mod locked_writes;
 pub mod locks;
 pub mod lost_writes;
 pub mod members;

@@ -101,6 +101,9 @@ pub struct Limits {
     pub self_check_ms: u64,
     /// The interval between two clean-ups, in ms. A clean-up drops the tombstones that the members have.
     pub collect_ms: u64,
+    /// The interval at which the fences of locks are deleted, in ms. After that, each holder asks the voters once more
+    /// before it writes.
+    pub lock_fence_ms: u64,
     /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
     /// next catch-up compares the whole state. The default is longer than a reboot.
     pub away_ms: u64,
@@ -194,6 +197,7 @@ impl Default for Limits {
             group_members: 28,
             self_check_ms: 30_000,
             collect_ms: 5_000,
+            lock_fence_ms: 600_000,
             away_ms: HOUR_MS,
             leftovers_ms: 7 * 24 * HOUR_MS,
             history_bytes_max: VALUE_BYTES_MAX,

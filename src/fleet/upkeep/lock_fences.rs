@@ -16,10 +16,14 @@ use super::waiting::{tick, until_voter_with};
 use crate::locked_writes::{CLEANUPS, count_cleanup};
 
 pub(super) async fn delete_all<H: UpkeepHost>(host: H) {
-    let period = Duration::from_millis(host.read_replica(|replica| replica.config().limits.collect_ms * 120));
+    let period = Duration::from_millis(host.read_replica(|replica| replica.config().limits.lock_fence_ms));
     loop {
         until_voter_with(&host, &[LOCK_FENCES]).await;
         tick(&host, period).await;
+        // A sweep removes nothing after a start or a freeze, until the node has caught up.
+        while host.read_replica(|replica| replica.membership().synced_with_all_until(host.now()).is_none()) {
+            tick(&host, Duration::from_secs(1)).await;
+        }
         if !host.read_replica(|replica| is_first_voter(replica) && has_fences(replica)) {
             continue;
         }

@@ -19,7 +19,7 @@ use crate::crdt::collaborative::{AutomergeCells, NEW_HISTORY, generations, overr
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
-use crate::document::collections::{MAILBOXES, REPEATS};
+use crate::document::collections::{LOCK_FENCES, MAILBOXES, REPEATS};
 use crate::document::excerpt::RegisterPaths;
 use crate::document::kinds::{has_parts, may_have_lost_edits};
 use crate::document::view::format_dot;
@@ -95,7 +95,7 @@ impl Conflicts {
             let name = &sibling.document;
             // Readers of these collections use all concurrent values. So no value is overruled. Listing them would
             // flood the ledger.
-            if [MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(name)) {
+            if [MAILBOXES, REPEATS, DISPUTES, LOCK_FENCES].contains(&collection_of(name)) {
                 continue;
             }
             let will_be_checked = (due.contains(name) || self.waiting.contains(name)) && state.is_visible(name);
