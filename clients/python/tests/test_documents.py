@@ -61,7 +61,8 @@ def test_the_next_holder_gets_the_queued_writes_or_is_told(
         async with folkmoot.connect(nodes[0]) as first, folkmoot.connect(nodes[1]) as second:
             if is_stuck:
                 monkeypatch.setattr(first._writes, "_prepare", lambda _: freed.wait())
-            async with first.lock(name):
+            # A block that protects its writes would fail if they are stuck.
+            async with first.lock(name, protect_writes=not is_stuck):
                 for n in range(20):
                     first.put(name, {"n": n})
             async with second.lock(name) as grant:

@@ -120,6 +120,22 @@ def test_a_block_fails_if_a_write_that_nobody_awaits_is_not_confirmed(nodes):
     asyncio.run(main())
 
 
+def test_a_block_fails_if_a_queued_write_never_gets_its_result(nodes, monkeypatch):
+    async def main():
+        async with AsyncClient(nodes[0]) as client:
+            is_free = asyncio.Event()
+            with pytest.raises(LockLost, match="queued writes"):
+                async with client.lock("stuck", lease=LONG):
+                    await client.put("marked/stuck", {})
+                    monkeypatch.setattr(client._nodes, "timeout", 0.5)
+                    stuck = client.update("marked/stuck", lambda _: is_free.wait())
+            monkeypatch.undo()
+            is_free.set()
+            await stuck
+
+    asyncio.run(main())
+
+
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_task_that_outlives_its_block_may_write_only_if_the_block_has_run_to_its_end(nodes, fails):
     name = f"outlived-{fails}"
