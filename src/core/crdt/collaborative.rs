@@ -18,7 +18,7 @@
 
 use std::collections::BTreeSet;
 
-use automerge::{AutoCommit, AutomergeError, Change, ObjType};
+use automerge::{AutoCommit, AutomergeError, Change, ChangeHash, ObjType};
 use folkmoot_base::conflict::Overruled;
 use serde_json::Value as Json;
 
@@ -77,8 +77,6 @@ impl From<AutomergeError> for EditError {
 /// is created, read, overwritten and merged.
 pub(super) trait AutomergeContent {
     const EMPTY: ObjType;
-    /// False if the merge within one history has all changes of all sides.
-    const CAN_LOSE_CHANGES: bool;
 
     /// True if an edit must write a snapshot. `is_set` is true if it replaces the whole value.
     fn is_stored_whole(is_set: bool, rules: HistoryRules) -> bool;
@@ -91,6 +89,12 @@ pub(super) trait AutomergeContent {
     /// Differs between versions of [`AutomergeContent::set`] that make different changes, so that their actors differ.
     fn diff_algorithm_version(_document: &AutoCommit) -> &'static str {
         ""
+    }
+
+    /// False if the merge of the sides with these heads certainly has all their changes, and needs no correction. The
+    /// sides are of one history.
+    fn may_have_lost_changes(_merged: &mut AutoCommit, _sides: &[&[ChangeHash]]) -> bool {
+        false
     }
 
     /// Corrects the merge of several sides, by a change that is the same on all nodes. If the merged value lacks a

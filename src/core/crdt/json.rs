@@ -9,7 +9,7 @@ mod merge;
 mod part;
 
 use automerge::transaction::Transactable;
-use automerge::{AutoCommit, AutomergeError, Change, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
+use automerge::{AutoCommit, AutomergeError, Change, ChangeHash, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue};
 use serde_json::Value as Json;
 
 use self::part::JsonNode;
@@ -53,7 +53,6 @@ struct JsonContent;
 
 impl AutomergeContent for JsonContent {
     const EMPTY: ObjType = ObjType::Map;
-    const CAN_LOSE_CHANGES: bool = true;
 
     fn is_stored_whole(_: bool, rules: HistoryRules) -> bool {
         !rules.is_gate_open
@@ -72,6 +71,10 @@ impl AutomergeContent for JsonContent {
         // The versions differ only in how they change a list. So a default has the same first change in both.
         let has_parts = matches!(document.get(ROOT, KEY), Ok(Some((_, id))) if document.length(&id) > 0);
         if has_parts { "3" } else { "2" }
+    }
+
+    fn may_have_lost_changes(merged: &mut AutoCommit, sides: &[&[ChangeHash]]) -> bool {
+        !merge::has_only_separate_scalars(merged, sides)
     }
 
     fn finish_merge(merged: &mut AutoCommit, sides: &[Side]) -> Result<Vec<FieldVersion>, AutomergeError> {

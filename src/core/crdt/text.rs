@@ -63,7 +63,6 @@ struct TextContent;
 
 impl AutomergeContent for TextContent {
     const EMPTY: ObjType = ObjType::Text;
-    const CAN_LOSE_CHANGES: bool = false;
 
     fn is_stored_whole(is_set: bool, _: HistoryRules) -> bool {
         is_set

@@ -128,8 +128,9 @@ fn read<C: AutomergeContent>(
 
     // To fork a side takes as long as to load it, so do that only if something can be lost.
     let are_concurrent = tips.iter().any(|(_, heads)| *heads != tips[0].1);
+    let tip_heads = Vec::from_iter(tips.iter().map(|(_, heads)| heads.as_slice()));
     let mut sides = Vec::new();
-    if has_previous || are_concurrent && (C::CAN_LOSE_CHANGES || histories.len() > 1) {
+    if has_previous || are_concurrent && (histories.len() > 1 || C::may_have_lost_changes(&mut document, &tip_heads)) {
         for (entry_hash, heads) in tips {
             sides.extend(document.fork_at(&heads).ok().map(|document| Side { entry_hash, heads, document }));
         }

@@ -7,14 +7,14 @@
 
 use std::cell::LazyCell;
 
-use automerge::{AutoCommit, AutomergeError, ObjId, Prop, ROOT};
+use automerge::{AutoCommit, AutomergeError, Change, ChangeHash, ObjId, Prop, ROOT};
 use folkmoot_base::conflict::Overruled;
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde_json::Value as Json;
 
 use super::list;
 use super::part::JsonNode;
-use crate::crdt::alignment::ElementIdentity;
+use crate::crdt::alignment::{ElementIdentity, IDENTIFYING};
 use crate::crdt::collaborative::{FieldVersion, KEY, Side, commit, derive_actor_id};
 
 type NodesById<'a> = FxHashMap<&'a ObjId, &'a JsonNode>;
@@ -32,6 +32,27 @@ impl MergeSide<'_> {
     fn knows(&self, id: &ObjId) -> bool {
         self.document.hash_for_opid(id).is_some()
     }
+}
+
+/// True if the sides with these heads have only given scalars to different keys, as workers do that report to one field.
+/// Such a merge loses nothing and doubles nothing, and this check is much faster than [`finish_merge`].
+pub fn has_only_separate_scalars(merged: &mut AutoCommit, sides: &[&[ChangeHash]]) -> bool {
+    let Some(result) = root(merged) else { return false };
+    let shown = by_id(&result);
+    let concurrent = Vec::from_iter(sides.iter().flat_map(|heads| merged.get_changes(heads)));
+    let replaced = FxHashSet::from_iter(replacements(&concurrent).into_values().flatten());
+    for change in concurrent.iter().map(Change::decode) {
+        for (op, counter) in change.operations.iter().zip(change.start_op.get()..) {
+            let id = ObjId::Id(counter, change.actor_id.clone(), 0);
+            let is_member = op.key.is_map_key() && op.primitive_value().is_some();
+            // A new name can make an element the double of another.
+            let is_kept = shown.get(&id).is_some_and(|part| part.key().is_some_and(|key| !IDENTIFYING.contains(&key)));
+            if !is_member || !is_kept && !replaced.contains(&id) {
+                return false;
+            }
+        }
+    }
+    true
 }
 
 /// Removes the elements that `merged` has twice. Returns all versions if one of them has lost a change, or else none.
@@ -89,9 +110,9 @@ fn repeats(list: &JsonNode) -> impl Iterator<Item = (ElementIdentity<'_>, usize)
     })
 }
 
-fn replacements(changes: &[automerge::Change]) -> Replacements {
+fn replacements(changes: &[Change]) -> Replacements {
     let mut replaced = FxHashMap::default();
-    for change in changes.iter().map(automerge::Change::decode) {
+    for change in changes.iter().map(Change::decode) {
         for (op, counter) in change.operations.iter().zip(change.start_op.get()..).filter(|(op, _)| !op.pred.is_empty())
         {
             let earlier = op.pred.iter().map(|id| ObjId::Id(id.counter(), id.actor().clone(), 0));

@@ -81,6 +81,7 @@ fn exactly_the_lost_changes_are_listed() {
         json!([{"a": 1, "b": 1}, {"a": 2, "b": 2}, {"a": 3, "b": 1}, ["a"]]),
         json!([{"o": {"a": 1, "b": 1}}, {}, {"o": {"a": 1, "b": 2}}, ["o.b"]]),
         json!([{"a": 1}, {}, {"a": 2}, ["a"]]),
+        json!([{"o": {"a": 1}}, {"o": 0}, {"o": {"a": 2}}, ["o.a"]]),
         json!([[1, 2], [1], [1, 3], ["[1]"]]),
         json!([[0, 5, 7], [5, 5, 7], [7, 5, 7], ["[0]"]]),
         json!([[], [{"id": 1, "v": 1}], [{"id": 1, "v": 2}], ["[id=1].v"]]),
@@ -96,6 +97,15 @@ fn an_element_with_a_name_exists_once_unless_a_writer_repeats_it() {
     let b = json!({"name": "b"});
     assert_eq!(merged(json!([1]), json!([1, a]), json!([b, 1, a])), (json!([b, 1, a]), vec![]));
     assert_eq!(merged(json!([1]), json!([1, a, a]), json!([b, 1])), (json!([b, 1, a, a]), vec![]));
+    let first = edited(&Field::default(), 1, &json!([a, b]));
+    let renamed = |n: u8| {
+        let path = vec![n.to_string(), "name".to_owned()];
+        first.after(
+            n,
+            edit(&first.cells(), replica(n), None, &[JsonEdit { path, ..step(0, Some(json!("c")), false) }], false),
+        )
+    };
+    assert_eq!(read(&renamed(0).joined(&renamed(1)).cells()), Some(json!([{"name": "c"}])));
 }
 
 #[test]
