@@ -21,6 +21,8 @@ mod across;
 mod detection;
 mod dirty_set;
 pub mod escalation;
+#[cfg(test)]
+mod history_tests;
 mod list;
 mod packed;
 mod reading;
