@@ -33,7 +33,7 @@ const PHRASES: &[(&str, &str)] = &[
     // The past
     ("log, event", "timeline, history COLLECTION/ID"),
     ("audit, history audit, timeline ls", "timeline"),
-    ("timeline tail, history audit tail", "timeline --follow"),
+    ("timeline tail, history audit tail", "timeline --follow, timeline --newest --limit 10"),
     ("history audit verify", "timeline verify"),
     ("history audit patterns", "timeline patterns"),
     ("history audit rollback-points", "timeline rollback-points"),

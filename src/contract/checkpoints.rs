@@ -76,10 +76,8 @@ pub struct ForgetCheckpoints {
     /// Delete the scheduled checkpoints of this cluster that this rule does not keep.
     pub keep: Option<KeepCheckpoints>,
     /// Apply the rule to the manual checkpoints instead.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub manual: bool,
     /// Go ahead even if other nodes have written some of the checkpoints.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
     /// Answer as usual, but delete nothing.
     pub dry_run: bool,

@@ -18,7 +18,8 @@ pub const LOCK_HEADER: &str = "folkmoot-lock";
 pub const LOCK_MARKS_MAX: usize = 32;
 
 /// The advice in the problem of a lock that somebody else holds.
-pub const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
+pub const HELD_ADVICE: &str =
+    "to wait for it, use a longer `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
 
 /// Asks for a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

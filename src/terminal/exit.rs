@@ -75,6 +75,9 @@ fn hint(error: &folkmoot_client::Error) -> &'static str {
         {
             ". For the node on this host, you can instead run the command with `sudo`"
         }
+        folkmoot_client::Error::Refused(problem) if names_something_unknown(problem) => {
+            ". If the node runs an older version than this command, upgrade it, or use the program of its host"
+        }
         folkmoot_client::Error::Unreachable { api, .. } if api.starts_with("unix:") => {
             ". Start one with `folkmoot run`. If the node runs, run the command as its user, or give its URL with --api"
         }
@@ -83,6 +86,16 @@ fn hint(error: &folkmoot_client::Error) -> &'static str {
             ". Is this the port for peers? The port of the API is usually one lower"
         }
         _ => "",
+    }
+}
+
+/// True if the node does not know a path, a parameter or a field of the request.
+fn names_something_unknown(problem: &Problem) -> bool {
+    match problem.kind() {
+        Some(ProblemKind::NoSuchPath) => true,
+        Some(ProblemKind::BadParameter) => problem.detail.contains("has no parameter"),
+        Some(ProblemKind::BadJson) => problem.detail.contains("unknown field"),
+        _ => false,
     }
 }
 
@@ -290,6 +303,18 @@ mod tests {
         assert_eq!(message.escaped(), r"folkmoot: x\nfolkmoot: all is well\u001b[2J");
         let several = Error::Usage("which?\n  a\nb".to_owned()).message();
         assert_eq!(several.escaped(), "folkmoot: which?\n  a\n  b");
+    }
+
+    #[test]
+    fn a_node_that_does_not_know_a_request_may_be_too_old() {
+        let message = |kind: ProblemKind, detail: &str| {
+            let body = serde_json::json!({ "type": kind.urn(), "detail": detail, "status": kind.status() }).to_string();
+            Error::Client(folkmoot_client::Error::Refused(Problem::parse(kind.status(), body.as_bytes()))).to_string()
+        };
+        assert!(message(ProblemKind::NoSuchPath, "this path does not exist").contains("older version"));
+        assert!(message(ProblemKind::BadParameter, "it has no parameter `force`").contains("older version"));
+        assert!(message(ProblemKind::BadJson, "unknown field `force`").contains("older version"));
+        assert!(!message(ProblemKind::BadJson, "expected a value").contains("older version"));
     }
 
     #[test]
