@@ -1,6 +1,7 @@
 //! Tests of the consensus between a few replicas.
 
 mod away;
+mod confirming;
 mod fields;
 mod stop;
 mod sweep;
