@@ -25,7 +25,8 @@ use super::fixtures;
 use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run};
 
 /// Lists of requests: a method, a path, a body, and the parts of the answer that matter. A media type may follow the
-/// method after a space. People write this file.
+/// method after a space. A request for the collection `locked` is made under the last lock that its list has taken.
+/// People write this file.
 pub const REQUESTS: &str = "requests.json";
 
 #[tokio::test]
@@ -154,6 +155,12 @@ fn recorded_votes_name_the_holders_of_locks() {
             assert_eq!(lock.handover.holder_nodes.len(), holder_nodes, "{folder:?}: {name}");
         }
         assert!(!has_handovers || read("expired").handover.is_incomplete, "{folder:?}");
+        // From 0.6 on, a lock names the writes that were confirmed under it.
+        if holder_nodes > 0 && !folder.ends_with("0.5") {
+            for name in ["stored-account", "logged-account"] {
+                assert_eq!(read(name).confirmed.last.len(), 1, "{folder:?}: {name}");
+            }
+        }
     }
 }
 
@@ -283,10 +290,18 @@ async fn send(node: &Node, folder: &Path, list: &str) {
     node.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
     let lists: Value = serde_json::from_slice(&fs::read(folder.join(REQUESTS)).unwrap()).unwrap();
     let requests: Vec<(String, String, Value, Value)> = serde_json::from_value(lists[list].clone()).unwrap();
+    let mut mark = String::new();
     for (method, path, body, expected) in requests {
         let usual = if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
         let (method, media) = method.split_once(' ').unwrap_or((&method, usual));
-        let answer = node.http.ask(method, &path, &[("content-type", media)], body).await.ok();
+        let mut headers = vec![("content-type", media)];
+        if path.starts_with("/v1/docs/locked/") {
+            headers.push(("folkmoot-lock", &mark));
+        }
+        let answer = node.http.ask(method, &path, &headers, body).await.ok();
+        if let Some(granted) = answer["mark"].as_str() {
+            mark = granted.to_owned();
+        }
         for (pointer, value) in expected.as_object().unwrap() {
             assert_eq!(answer.pointer(pointer), Some(value), "{folder:?}: {pointer} of {path}: {answer}");
         }
