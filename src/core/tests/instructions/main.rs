@@ -1,6 +1,7 @@
-//! Counts the instructions and the allocations of the core's hot paths. See [`counts`] and [`growth`].
+//! Counts the instructions and the allocations of the core's hot paths. See [`counts`], [`growth`] and [`edits`].
 
 mod cases;
 mod counts;
+mod edits;
 mod fixture;
 mod growth;
