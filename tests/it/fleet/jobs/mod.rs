@@ -8,6 +8,8 @@ mod qemu;
 mod queue;
 mod tools;
 mod vm;
+mod writes;
+mod writes_under_faults;
 
 use std::env;
 use std::fs::{self, File};
