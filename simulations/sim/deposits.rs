@@ -8,7 +8,7 @@ use std::time::Duration;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::lock::{LockChange, LockVerdict, Waiter};
-use folkmoot_fleet::leases::{propose_lock_change, renew};
+use folkmoot_fleet::leases::{Grant, propose_lock_change, renew};
 use folkmoot_fleet::locked_writes::{self, HeldLock};
 use folkmoot_fleet::write::WriteError;
 use folkmoot_fleet::{Host, handover};
@@ -93,7 +93,8 @@ async fn take_turn(host: SimHost, mut rng: Rng, left: Duration) {
 
 fn write_in_parallel(host: &SimHost, grants: &Grants) {
     for _ in 0..3 {
-        let (index, grants) = (host.index(), grants.clone());
+        let index = host.index();
+        let grants = grants.clone();
         host.report(move |_, world| {
             world.begin_flow(index, None, |host| async move { deposit(&host, &grants, 1).await })
         });
@@ -109,7 +110,8 @@ async fn acquire(host: &SimHost, name: &str, lease_ms: u64) -> Option<u64> {
         host.reached(Probe::GrantRefused);
         return None;
     };
-    let (index, name, token) = (host.index(), grant.name, grant.token);
+    let index = host.index();
+    let Grant { name, token, .. } = grant;
     host.report(move |programs, world| {
         world.note(index, None, What::Read, || format!("a teller gets {name} under the token {token}"));
         let verdict = programs.deposits.history.granted(world, index, &name, token);
@@ -139,7 +141,9 @@ async fn deposit(host: &SimHost, grants: &Grants, cents: i64) {
     }
     let (writer, seq) = host.read_replica(|replica| (replica.id(), replica.own_seq()));
     let has_made_op = seq > before;
-    let (index, id, named) = (host.index(), host.new_request_id(), grants.clone());
+    let index = host.index();
+    let id = host.new_request_id();
+    let named = grants.clone();
     host.report(move |programs, world| {
         world.note(index, None, What::Write, || format!("a teller adds {cents} under {named:?}"));
         let verdict = programs.deposits.history.applied(world, index, id, named, has_made_op.then_some((writer, seq)));

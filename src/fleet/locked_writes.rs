@@ -91,6 +91,17 @@ impl HeldLock {
         Ok(fence.token == self.token && fence.token > 0 && fence.checked_after == cleanups(replica))
     }
 
+    /// True if this node has last seen the lock under this token, and has not seen its lease run out.
+    fn looks_held(&self, replica: &Replica, now_us: u64) -> bool {
+        let hooks = &replica.config().hooks;
+        if hooks.planted(Mutant::WriteNotFenced) || hooks.planted(Mutant::SweptFenceTrusted) {
+            return true;
+        }
+        let timers = replica.consensus().lease_timers();
+        let last_seen = timers.expired(&self.name, u64::MAX);
+        last_seen.is_some_and(|grant| grant.token == self.token) && timers.expired(&self.name, now_us).is_none()
+    }
+
     fn lost(&self, is_applied: bool) -> WriteError {
         WriteError::LockLost { lock: self.name.clone(), token: self.token, is_applied }
     }
@@ -112,8 +123,12 @@ pub fn are_protected(replica: &Replica) -> bool {
 /// Prepares a write under these locks. If this fails, the write must not be applied.
 pub async fn admit<H: Host>(host: &H, locks: &[HeldLock]) -> Result<(), WriteError> {
     for lock in locks {
-        while !host.read_replica(|replica| is_admitted(replica, lock))? {
+        // The next holder may not have written yet. A late write that the voters will refuse is better not applied.
+        let now_us = host.now().mono_us;
+        let mut looks_held = host.read_replica(|replica| lock.looks_held(replica, now_us));
+        while !host.read_replica(|replica| is_admitted(replica, lock))? || !looks_held {
             raise_fence(host, lock).await?;
+            looks_held = true;
         }
     }
     Ok(())

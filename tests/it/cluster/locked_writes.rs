@@ -101,7 +101,10 @@ async fn a_repeat_and_a_write_that_changes_nothing_are_confirmed_too() {
     assert_eq!(unchanged().await.ok()["dot"], Value::Null);
     release(http, "l", token).await;
     assert_refused(&deposit().await, 409, "not-holder", true);
-    unchanged().await.refused(409, "not-holder");
+    assert_refused(&unchanged().await, 409, "not-holder", false);
+    // No later holder has raised the fence, but the node knows of the release.
+    assert_refused(&put(http, &mark, 2).await, 409, "not-holder", false);
+    assert_eq!(http.fields("accounts/ada").await["cents"], 1);
 }
 
 #[tokio::test]
