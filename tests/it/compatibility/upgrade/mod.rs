@@ -204,6 +204,33 @@ async fn the_previous_version_reads_all_edits_while_the_gate_is_closed() {
 
 #[tokio::test]
 #[ignore = "needs the previous version: run `just deep compatibility`"]
+async fn a_lock_protects_writes_once_the_gate_is_open() {
+    let mut cluster = upgraded_beside_previous().await;
+    // The command of this version, at a node of either version.
+    let deposit = async |node: &Node| {
+        let incr = format!("'{}' incr accounts/ada cents --api {}", program_path().display(), node.http.base);
+        node.cli(&["lock", "run", "ledger", "--wait", "60s", "--", "sh", "-c", &incr]).await.ok();
+    };
+    let mark = async |node: &Node, lock: &str| {
+        let request = json!({ "holder": "ada", "lease_ms": 60_000 });
+        node.http.post(&format!("/v1/locks/{lock}"), request).await.ok()["mark"].take()
+    };
+    for host in [0, 1, 0] {
+        deposit(&cluster[host]).await;
+    }
+    assert_eq!(mark(&cluster[0], "before").await, Value::Null);
+
+    restart_with(&mut cluster, 1, program_path()).await;
+    for node in cluster.running() {
+        node.http.shows("/v1/cluster", |view| view["gate"]["open"] == true).await;
+        deposit(node).await;
+    }
+    assert!(mark(&cluster[1], "after").await.is_string());
+    assert_eq!(cluster[1].http.fields("accounts/ada").await, json!({ "cents": 5 }));
+}
+
+#[tokio::test]
+#[ignore = "needs the previous version: run `just deep compatibility`"]
 async fn the_previous_version_never_hands_out_a_blocked_task() {
     let cluster = upgraded_beside_previous().await;
     cluster[0].http.post("/v1/tasks/a", json!({ "queue": "other" })).await.ok();
