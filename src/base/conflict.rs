@@ -7,6 +7,9 @@ use crate::named::named;
 use crate::policy::{Escalate, To};
 use crate::resolver::Resolver;
 
+/// The rule under which the conflicts and the ledger list an edit that has lost against a new history of its field.
+pub const NEW_HISTORY: &str = "new_history";
+
 /// A value of a conflict: it was written concurrently with other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Sibling {

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value as Json};
 
-use crate::conflict::{Class, Conflict, Status};
+use crate::conflict::{Class, Conflict, NEW_HISTORY, Status};
 use crate::resolver::Resolver;
 
 /// People expect a vote to count the writers of each value, so this says that it does not.
@@ -24,6 +24,9 @@ pub fn of_current(conflict: &Conflict) -> String {
     let resolver = conflict.resolver.and_then(|name| name.parse().ok());
     let outcome = match (conflict.status, resolver) {
         (Status::Settled, Some(resolver)) => settled_by(resolver, conflict),
+        (Status::Settled, None) if conflict.resolver == Some(NEW_HISTORY) => {
+            "Nothing was merged, because one side had started a new history: repeat the edits of the other side"
+        }
         (Status::Settled, None) => "The changes were merged, except where they touched the same part",
         (Status::NoQuorum, _) => "Waits for a majority of the voters to confirm the choice of the fallback resolver",
         (Status::Unresolved, _) => "Waits for a person, because the resolver cannot decide",

@@ -17,6 +17,7 @@ pub(crate) mod cross_document;
 use std::mem::discriminant;
 
 pub use self::cross_document::{BrokenRules, CrossDocumentCheck};
+use folkmoot_base::conflict::NEW_HISTORY;
 pub use folkmoot_base::conflict::{Class, Conflict, Status};
 use serde_json::Value as Json;
 use smallvec::SmallVec;
@@ -68,7 +69,8 @@ pub fn conflicts_within(
             found.push(match view.overruled.get(&settlement.field) {
                 Some(lost) => Conflict {
                     status: Status::Settled,
-                    severity: Severity::Info,
+                    // A new history overrules all edits of the other side, and not only those that collide.
+                    severity: if overruling_rule(lost) == NEW_HISTORY { Severity::Warning } else { Severity::Info },
                     resolver: Some(overruling_rule(lost)),
                     overruled: lost.clone(),
                     ..conflict

@@ -19,7 +19,7 @@
 use std::collections::BTreeSet;
 
 use automerge::{AutoCommit, AutomergeError, Change, ChangeHash, ObjType};
-use folkmoot_base::conflict::Overruled;
+use folkmoot_base::conflict::{NEW_HISTORY, Overruled};
 use serde_json::Value as Json;
 
 pub use self::chunks::may_have_lost_edits;
@@ -49,9 +49,6 @@ pub const CHANGES: &[u8] = b"+";
 pub const PREVIOUS: &[u8] = b"!";
 /// That snapshot is left out if it is larger. It has just passed the limit of a history, and includes the last edit.
 const PREVIOUS_BYTES_MAX: usize = 3 * VALUE_BYTES_MAX;
-
-/// The rule under which the conflicts and the ledger list an edit that has lost against a new history.
-pub const NEW_HISTORY: &str = "new_history";
 
 /// If a document is not larger than this, every edit writes a snapshot. Such a snapshot takes no more than one page of
 /// the store.

@@ -232,6 +232,10 @@ fn a_change_of_the_previous_history_is_a_sibling_with_its_whole_value_also_after
         assert_eq!(editors.world.get(node, NAME), newest);
         let conflicts = editors.world.replica(node).conflicts().of(NAME);
         assert_eq!(Vec::from_iter(conflicts.iter().map(|it| it.resolver)), [Some("new_history"); 2]);
+        for conflict in conflicts {
+            assert!(folkmoot_base::conflict_reason::of_current(&conflict).starts_with("Nothing was merged"));
+            assert_eq!(conflict.severity, crate::document::rule::Severity::Warning);
+        }
         for (field, _) in FIELDS {
             let both = BTreeSet::from([newest[field].to_string(), late[field].to_string()]);
             assert_eq!(BTreeSet::from_iter(editors.siblings(node, field)), both);

@@ -9,13 +9,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use folkmoot_base::conflict::NEW_HISTORY;
 use serde_json::Value as Json;
 
 use super::{Conflicts, DetectionContext, DetectionFinding, DocumentReader};
 use crate::clock::{Dot, HybridTime};
 use crate::conflict::Conflict;
 use crate::conflict::knowledge::DISPUTES;
-use crate::crdt::collaborative::{AutomergeCells, NEW_HISTORY, generations, overruling_rule};
+use crate::crdt::collaborative::{AutomergeCells, generations, overruling_rule};
 use crate::crdt::field::{TypedCell, live_kinds};
 use crate::crdt::{FieldKind, LiveEntry, Value, map};
 use crate::document::address::collection_of;
