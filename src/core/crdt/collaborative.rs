@@ -3,10 +3,10 @@
 //! *changes* that were made after the snapshots.
 //!
 //! An edit adds one entry to the changes cell. This entry contains only the Automerge change and supersedes nothing.
-//! Reading loads the snapshots and applies the changes. Sometimes an edit writes a new snapshot instead, and a plain put
-//! and every edit of a small document always do. A snapshot supersedes every entry that its writer saw. Two replicas may
-//! write snapshots concurrently. In that case, both snapshots stay, and loading merges them. A change waits inside the
-//! document until its dependencies arrive. Reading ignores it, and a snapshot keeps it.
+//! Reading loads the snapshots and applies the changes. Sometimes an edit writes a new snapshot instead, and a plain
+//! put and every edit of a small document always do. A snapshot supersedes every entry that its writer saw. Two
+//! replicas may write snapshots concurrently. In that case, both snapshots stay, and loading merges them. A change
+//! waits inside the document until its dependencies arrive. Reading ignores it, and a snapshot keeps it.
 //!
 //! | module | job |
 //! |---|---|

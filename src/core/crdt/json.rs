@@ -82,8 +82,8 @@ impl AutomergeContent for JsonContent {
     }
 }
 
-/// The scalars that the changes write, in their order. That of a key comes as an object with this key, and a removed key
-/// as one with `null`.
+/// The scalars that the changes write, in their order. That of a key comes as an object with this key, and a removed
+/// key as one with `null`.
 fn written_by(changes: &[Change]) -> Json {
     let mut written = Vec::new();
     for op in changes.iter().flat_map(|change| change.decode().operations) {

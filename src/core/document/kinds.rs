@@ -102,9 +102,9 @@ pub fn is_collaborative_cell(key: &[u8]) -> bool {
     CellKey::tag_of(key).and_then(FieldKind::from_tag).is_some_and(FieldKind::is_collaborative)
 }
 
-/// Finds the registers that may have siblings in several cells, in one pass over the document: those with several types,
-/// with edits inside an object, or with a text or JSON value.
-/// Returns their cell keys. Check each register with [`kind_relation`].
+/// Finds the registers that may have siblings in several cells, in one pass over the document: those with several
+/// types, with edits inside an object, or with a text or JSON value. Returns their cell keys. Check each register with
+/// [`kind_relation`].
 pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the

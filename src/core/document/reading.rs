@@ -325,7 +325,8 @@ fn version_values<'a>(seen: &[TypedCell<'a>], kind: FieldKind) -> Vec<(LiveEntry
     versions(seen, kind).into_iter().map(|(entry, version)| (entry, version.value)).collect()
 }
 
-/// All written entries of a register, the conflicting versions of a text or JSON value, or the single value of any other kind.
+/// All written entries of a register, the conflicting versions of a text or JSON value, or the single value of any
+/// other kind.
 fn values_of<'a>(seen: &[TypedCell<'a>], kind: FieldKind, used: &Field) -> Vec<(LiveEntry<'a>, Json)> {
     if kind.is_register() {
         let entries = live_state_of(seen, kind).into_iter().flat_map(|state| &state.live);

@@ -110,7 +110,8 @@ pub struct Limits {
     /// The time for which an edit that has lost against a deletion is kept, in ms. The default is a week, so that a
     /// person can see its conflict.
     pub leftovers_ms: u64,
-    /// A `text` or `json` field starts a new history when its snapshot is larger. No stored value can exceed the default.
+    /// A `text` or `json` field starts a new history when its snapshot is larger. No stored value can exceed the
+    /// default.
     pub history_bytes_max: usize,
     /// The time for which the document of a departed member stays whole, a silent automatic worker stays drained, and a
     /// partition report is kept, in ms. The default is 30 days, which outlasts a long repair.

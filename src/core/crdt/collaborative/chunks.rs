@@ -1,9 +1,9 @@
-//! Reads the headers of stored Automerge snapshots and changes, which takes microseconds, whereas loading a document can
-//! take a second.
+//! Reads the headers of stored Automerge snapshots and changes, which takes microseconds, whereas loading a document
+//! can take a second.
 //!
 //! ```text
 //! chunk      magic 4 | checksum 4 | type 1 | length | body            numbers are LEB128
-//! snapshot   number of actors | (length | actor)… | number of heads | hash 32… | columns…       the body of type 0
+//! snapshot   number of actors | (length | actor)… | number of heads | hash 32… | columns…    as body of type 0
 //! ```
 
 use std::collections::BTreeSet;

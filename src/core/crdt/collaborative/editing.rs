@@ -4,8 +4,8 @@
 //! Automerge numbers the changes of each *actor*, and two different changes must never get the same number. So an actor
 //! is no fixed name of a writer, who could remove the field and create it again:
 //!
-//! - A write of the whole value has an actor of its own, a hash of the content before and after it. So two replicas that
-//!   write the same value at the same time make the same change, and merging them does not double the text.
+//! - A write of the whole value has an actor of its own, a hash of the content before and after it. So two replicas
+//!   that write the same value at the same time make the same change, and merging them does not double the text.
 //! - Any other edit continues with the actor of its writer's last change, while that change is a live entry. Otherwise
 //!   it takes a new actor. Automerge is slow with thousands of actors, and each takes more space than a keystroke.
 

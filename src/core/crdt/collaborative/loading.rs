@@ -69,8 +69,8 @@ pub(super) fn load<C: AutomergeContent>(cells: &AutomergeCells<'_>) -> Result<(A
     Ok((document, reading))
 }
 
-/// Like [`load`], but starts from a document that has the snapshots and the `known` changes. `None` if the other changes
-/// do not simply fit in.
+/// Like [`load`], but starts from a document that has the snapshots and the `known` changes. `None` if the other
+/// changes do not simply fit in.
 pub(super) fn extend<C: AutomergeContent>(
     mut document: AutoCommit,
     known: &BTreeSet<EntryHash>,

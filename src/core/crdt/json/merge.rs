@@ -34,8 +34,8 @@ impl MergeSide<'_> {
     }
 }
 
-/// True if the sides with these heads have only given scalars to different keys, as workers do that report to one field.
-/// Such a merge loses nothing and doubles nothing, and this check is much faster than [`finish_merge`].
+/// True if the sides with these heads have only given scalars to different keys, as workers do that report to one
+/// field. Such a merge loses nothing and doubles nothing, and this check is much faster than [`finish_merge`].
 pub fn has_only_separate_scalars(merged: &mut AutoCommit, sides: &[&[ChangeHash]]) -> bool {
     let Some(result) = root(merged) else { return false };
     let shown = by_id(&result);

@@ -65,8 +65,8 @@ impl UnrecordedSiblings {
     }
 }
 
-/// Finds lost edits in the cells of a field, among the entries that the second argument accepts. Each comes with what is
-/// left of its value.
+/// Finds lost edits in the cells of a field, among the entries that the second argument accepts. Each comes with what
+/// is left of its value.
 type FindEdits = for<'a> fn(&[TypedCell<'a>], &dyn Fn(&LiveEntry<'_>) -> bool) -> Vec<(LiveEntry<'a>, Json)>;
 
 /// The changes of a text or JSON value whose history is gone.

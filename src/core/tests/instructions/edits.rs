@@ -1,5 +1,5 @@
-//! Counts the instructions of the first edits of a `text` and a `json` field, and of those after 10,000 others. The test
-//! compares two counts of the same run, so it needs no baseline.
+//! Counts the instructions of the first edits of a `text` and a `json` field, and of those after 10,000 others. The
+//! test compares two counts of the same run, so it needs no baseline.
 
 use std::fs;
 use std::hint::black_box;
