@@ -23,10 +23,10 @@ use crate::harness::{Cluster, program_path, run_with_input, until};
 const NODES: usize = 4;
 const LEASE_MS: u64 = 2_000;
 const PATIENCE: Duration = Duration::from_secs(180);
-const FAULTS: [Fault; 4] = [Fault::Partition, Fault::Kill, Fault::Pause, Fault::ReplaceVoter];
+const FAULTS: [Fault; 5] = [Fault::Partition, Fault::Kill, Fault::Partition, Fault::Pause, Fault::ReplaceVoter];
 
 /// Prints the token and the document. Exits with 0 only if the write was acknowledged.
-const SCRIPT: &str = r#"echo $FOLKMOOT_FENCING_TOKEN; "$0" --json get turns/all > "$1" || exit; cat "$1"
+const SCRIPT: &str = r#"echo $FOLKMOOT_FENCING_TOKEN; "$0" --json get turns/all > "$1" || exit; cat "$1"; sleep 0.3
     lists="[.fields.tokens, .siblings.tokens[]?.value, [$FOLKMOOT_FENCING_TOKEN]]"
     "$0" put turns/all "$(jq -c "{tokens: ($lists | add | unique)}" "$1")" >&2"#;
 
@@ -71,7 +71,7 @@ async fn each_holder_sees_every_acknowledged_write_of_the_earlier_ones() {
     let sleepers = join_all(apis.iter().zip(seed..).map(|(api, seed)| hold_and_oversleep(api, seed, history)));
     let faults = async {
         let mut rng = StdRng::seed_from_u64(seed);
-        for fault in FAULTS.into_iter().cycle().take(number("FOLKMOOT_FAULTS", 8) as usize) {
+        for fault in FAULTS.into_iter().cycle().take(number("FOLKMOOT_FAULTS", 10) as usize) {
             history.advances().await;
             cause(fault, &mut cluster, &mut rng, history).await;
         }
@@ -108,9 +108,9 @@ impl History {
     }
 }
 
-/// Hurts one node until the others have made progress, and then repairs it.
+/// Hurts the node of the present holder, or a voter, until the others have made progress. Then it repairs that node.
 async fn cause(fault: Fault, cluster: &mut Cluster, rng: &mut StdRng, history: &History) {
-    let mut victim = rng.random_range(0..NODES);
+    let mut victim = node_of_holder(cluster).await;
     match fault {
         Fault::Partition => {
             let others = Vec::from_iter((0..NODES).filter(|node| *node != victim));
@@ -149,12 +149,21 @@ async fn cause(fault: Fault, cluster: &mut Cluster, rng: &mut StdRng, history: &
     cluster.all_joined().await;
 }
 
+/// Each holder has the name of its node's API.
+async fn node_of_holder(cluster: &Cluster) -> usize {
+    let find = async || {
+        let lock = cluster[0].http.get("/v1/locks/l").await.json();
+        cluster.nodes.iter().position(|node| lock["holder"] == node.http.base).ok_or_else(|| lock.to_string())
+    };
+    until("a holder", PATIENCE, find).await
+}
+
 async fn hold_with_commands(api: &str, history: &History) {
     let program = program_path();
     let file = tempfile::NamedTempFile::new().unwrap();
     let lease = format!("--lease={LEASE_MS}ms");
     let command = ["sh", "-c", SCRIPT, program.to_str().unwrap(), file.path().to_str().unwrap()];
-    let args = [&["lock", "run", "l", "--holder=command", "--wait=5s", &lease, "--"], &command[..]].concat();
+    let args = [&["lock", "run", "l", "--holder", api, "--wait=5s", &lease, "--"], &command[..]].concat();
     while !history.is_over.get() {
         let ended = run_with_input(&args, &[("FOLKMOOT_API", api)], "", 5 * PATIENCE).await;
         let mut values = serde_json::Deserializer::from_str(&ended.stdout).into_iter::<Value>();
@@ -172,7 +181,7 @@ async fn hold_and_oversleep(api: &str, seed: u64, history: &History) {
     let client = Client::new(api).unwrap();
     let address = Address::new("turns", "all").unwrap();
     let mut rng = StdRng::seed_from_u64(seed);
-    let request = LockRequest { holder: "sleeper".to_owned(), lease_ms: LEASE_MS, wait_ms: 5_000, request: None };
+    let request = LockRequest { holder: api.to_owned(), lease_ms: LEASE_MS, wait_ms: 5_000, request: None };
     while !history.is_over.get() {
         sleep(Duration::from_millis(100)).await;
         let Ok(grant) = client.locks().acquire("l", &request).await else { continue };
