@@ -27,7 +27,7 @@ Examples:
   folkmoot lock run backup -- ./backup.sh   # holds the lock while the command runs
   folkmoot lock acquire backup --lease 30s  # prints the token; exit code 6: somebody else holds it
   folkmoot lock acquire backup --wait 10m   # waits up to 10 minutes if somebody else holds it
-  folkmoot --json lock acquire backup       # also prints the mark, which protects writes as $FOLKMOOT_HELD_LOCKS
+  folkmoot --json lock acquire backup       # also prints the mark, for $FOLKMOOT_HELD_LOCKS
   folkmoot lock renew backup --token 5
   folkmoot lock release backup --token 5
   folkmoot lock show backup
