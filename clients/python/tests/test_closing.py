@@ -69,7 +69,8 @@ def test_close_tells_of_a_write_that_a_node_may_have() -> None:
 
         received = asyncio.Event()
         async with await asyncio.start_server(serve, "127.0.0.1") as server:
-            client = AsyncClient(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", timeout=2)
+            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            client = AsyncClient(url, timeout=2, failover_wait=3_600)
             writes = [client.put("a/1", {}), client.put("a/2", {})]
             await received.wait()
             with pytest.raises(OutcomeUnknown, match="1 not sent, 1 with an unknown outcome"):

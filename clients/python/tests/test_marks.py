@@ -21,13 +21,14 @@ LONG = 3_600
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The marks of each request that writes documents."""
+    """The marks of each request that has written documents. A busy node can make a client repeat an attempt."""
     found, send = [], Nodes.send
 
     async def noting(nodes, node, request, *arguments, **options):
+        answer = await send(nodes, node, request, *arguments, **options)
         if request.method != "GET" and not request.path.startswith("/v1/locks/"):
             found.append(set(filter(None, request.headers.get("folkmoot-lock", "").split(","))))
-        return await send(nodes, node, request, *arguments, **options)
+        return answer
 
     monkeypatch.setattr(Nodes, "send", noting)
     return found
@@ -123,12 +124,19 @@ def test_a_block_fails_if_a_write_that_nobody_awaits_is_not_confirmed(nodes):
 def test_a_block_fails_if_a_queued_write_never_gets_its_result(nodes, monkeypatch):
     async def main():
         async with AsyncClient(nodes[0]) as client:
-            is_free = asyncio.Event()
+            has_read, is_free = asyncio.Event(), asyncio.Event()
+
+            async def hang(_):
+                has_read.set()
+                await is_free.wait()
+
             with pytest.raises(LockLost, match="queued writes"):
                 async with client.lock("stuck", lease=LONG):
                     await client.put("marked/stuck", {})
+                    stuck = client.update("marked/stuck", hang)
+                    # The short timeout must not apply to the read of the update.
+                    await has_read.wait()
                     monkeypatch.setattr(client._nodes, "timeout", 0.5)
-                    stuck = client.update("marked/stuck", lambda _: is_free.wait())
             monkeypatch.undo()
             is_free.set()
             await stuck
@@ -198,11 +206,11 @@ def test_a_block_can_write_to_another_cluster_and_hold_a_lock_of_the_same_name_t
 
 
 def test_without_a_quorum_a_write_under_a_lock_fails_and_the_others_go_on(monkeypatch):
-    monkeypatch.setattr(writes, "QUORUM_WAIT", 0.1)
     with Cluster(3) as cluster, folkmoot.connect(cluster.nodes[0].api) as client:
-        until(lambda: len(client.request("GET", "/v1/voters")["voters"]) == 3)
+        until(lambda: len((view := client.request("GET", "/v1/voters"))["voters"]) == 3 and not view["changing"])
         with pytest.raises(LockLost, match="no-quorum"), client.lock("cut", lease=LONG):
             client.put("marked/cut", {"by": "connected"})
+            monkeypatch.setattr(writes, "QUORUM_WAIT", 0.1)
             with cluster.partition(cluster.nodes[0]):
                 until(lambda: not client.request("GET", "/v1/voters")["quorum"])
                 with ThreadPoolExecutor() as pool:

@@ -38,9 +38,11 @@ function connect(t) {
 /** Returns a client that knows no context, and the marks of each request with which it has written documents. */
 function connectBrowser(t) {
   const sent = [];
-  function noting(url, init) {
-    if (init.method !== "GET" && !url.includes("/v1/locks/")) sent.push(init.headers["folkmoot-lock"]);
-    return fetch(url, init);
+  async function noting(url, init) {
+    const answer = await fetch(url, init);
+    // A busy node can make the client repeat an attempt.
+    if (answer.ok && init.method !== "GET" && !url.includes("/v1/locks/")) sent.push(init.headers["folkmoot-lock"]);
+    return answer;
   }
   const client = new BrowserClient({ nodes }, { fetch: noting, unsent: () => undefined });
   t.after(() => client.close());
