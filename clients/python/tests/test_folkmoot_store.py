@@ -184,7 +184,11 @@ def test_a_wrong_put_writes_nothing_of_its_batch(nodes: list[str], collection: s
         read(store, NOTES, "good")
 
 
-def test_the_end_of_the_block_waits_for_the_puts_that_are_under_way(nodes: list[str]) -> None:
+def test_the_end_of_the_block_waits_for_the_puts_that_are_under_way(
+    nodes: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("folkmoot.langgraph.connection.RELEASE_MAX", 3_600)
+
     async def main() -> None:
         async with FolkmootStore(nodes[0], collection="ending") as store:
             puts = [asyncio.create_task(store.aput(("a",), str(n), {"n": n})) for n in range(50)]
