@@ -37,13 +37,15 @@ async function count(id) {
   void client.put(`turns/${id}`, { n: fields.n + 1 });
 }
 
+function open({ nodes, token, ca_file, queue_max, failover_wait_ms, stale_reads, timeout_ms, first_ms, max_ms }) {
+  const backoff = { firstMs: first_ms, maxMs: max_ms };
+  const times = { failoverWaitMs: failover_wait_ms, staleReads: stale_reads, timeoutMs: timeout_ms, backoff };
+  const onWarning = (text) => reportWarning(text);
+  return new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning, ...times });
+}
+
 const verbs = {
-  open({ nodes, token, ca_file, queue_max, failover_wait_ms, stale_reads, timeout_ms, first_ms, max_ms }) {
-    const backoff = { firstMs: first_ms, maxMs: max_ms };
-    const times = { failoverWaitMs: failover_wait_ms, staleReads: stale_reads, timeoutMs: timeout_ms, backoff };
-    const onWarning = (text) => reportWarning(text);
-    client = new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning, ...times });
-  },
+  open: (options) => void (client = open(options)),
   put: ({ name, fields, priority }) => client.put(name, fields, { priority }).then(dot),
   create: ({ name, fields }) => client.create(name, fields).then(dot),
   update: ({ name, field }) => client.update(name, (fields) => fields[field]++),
@@ -51,6 +53,15 @@ const verbs = {
     client.patch(name, patch, { upsert, ifMatch: if_match, durability }).then(dot),
   count: ({ name }) =>
     client.lock(name).run((_token, _signal, grant) => count(name).then(() => grant.writesMayBeMissing)),
+  count_elsewhere({ name, options }) {
+    const other = open(options);
+    async function handle() {
+      const { fields } = await other.get(`turns/${name}`);
+      await other.put(`turns/${name}`, { n: fields.n + 1 });
+    }
+    const counted = client.lock(name).run(handle);
+    return counted.finally(() => other.close());
+  },
   stall({ n, name }) {
     const holder = client;
     async function handle(token) {

@@ -83,6 +83,14 @@ async def count(id: str) -> None:
     _ = client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
 
 
+async def count_elsewhere(name: str, options: dict[str, Any]) -> None:
+    """Takes a lock, and counts through another client."""
+    async with fm.AsyncClient(**options_of(options)) as other, client.lock(name):
+        document = await other.get(f"turns/{name}")
+        assert document
+        await other.put(f"turns/{name}", {"n": document.fields["n"] + 1})
+
+
 async def stall(n: int, name: str) -> None:
     """Reads a number under a lock, and writes the next one only when the script has created a document."""
     holder = client
@@ -145,6 +153,8 @@ async def run(n: int, do: str, **args: Any) -> Any:
             async with client.lock(args["name"]) as grant:
                 await count(args["name"])
             return grant.writes_may_be_missing
+        case "count_elsewhere":
+            await count_elsewhere(**args)
         case "stall":
             await stall(n, **args)
         case "get":

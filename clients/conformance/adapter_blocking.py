@@ -35,6 +35,11 @@ def count(id: str) -> None:
     client.put(f"turns/{id}", {"n": document.fields["n"] + 1})
 
 
+def count_elsewhere(name: str, options: dict[str, Any]) -> None:
+    with fm.connect(**options_of(options), write_wait=math.inf) as other, client.lock(name):
+        other.update(f"turns/{name}", lambda it: it.update(n=it["n"] + 1))
+
+
 def stall(n: int, name: str) -> None:
     holder = client
     with holder.lock(name, lease=3_600) as token:
@@ -95,6 +100,8 @@ def run(n: int, do: str, **args: Any) -> Any:
             with client.lock(args["name"]) as grant:
                 count(args["name"])
             return grant.writes_may_be_missing
+        case "count_elsewhere":
+            count_elsewhere(**args)
         case "stall":
             stall(n, **args)
         case "get":

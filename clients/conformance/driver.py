@@ -98,10 +98,14 @@ class Driver:
         expect(result.get("code", result.get("error")), error, f"{self.name}: the error in {result}")
         return result
 
-    async def open(self, **options: Any) -> None:
+    def options(self, **given: Any) -> Message:
+        """The options of a client."""
         usual = {"nodes": self.network.urls, "token": None, "ca_file": None, "queue_max": 1000, "timeout_ms": 45_000}
         waits = {"failover_wait_ms": 10 * LIMIT * 1000, "first_ms": 40, "max_ms": 400}
-        await self.ok("open", **(usual | waits | options))
+        return usual | waits | given
+
+    async def open(self, **options: Any) -> None:
+        await self.ok("open", **self.options(**options))
 
     async def _read(self) -> None:
         assert self._process.stdout

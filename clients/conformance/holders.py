@@ -1,4 +1,4 @@
-"""Scenes in which the holder of a lock reads a number, loses the lock, and then writes the next number."""
+"""Scenes in which the holder of a lock reads a number and writes the next one, after a loss or at another node."""
 
 import asyncio
 from dataclasses import dataclass
@@ -44,8 +44,38 @@ async def check(cluster: Cluster, clients: list[Driver]) -> None:
     for holder in paused + cut_off:
         expect(turns[holder.name], {"n": 2}, f"the turns of the successors under {holder.name}")
     await cluster.share(ash, oak)
+    await _count_at_other_nodes(cluster, clients)
     for client in clients:
         await client.open()
+
+
+async def _count_at_other_nodes(cluster: Cluster, clients: list[Driver]) -> None:
+    """A holder reads through another client, whose first node lacks the write of the last holder."""
+    oak, ash, elm = cluster.nodes
+    for client in clients:
+        await oak.ask("PUT", f"/v1/docs/turns/elsewhere-{client.name}", {"n": 0})
+    await cluster.share(oak, elm)
+    await cluster.isolate(elm)
+    for node in oak, ash:
+        await until("a quorum", node.has_quorum)
+
+    async def count(client: Driver) -> None:
+        name, urls = f"elsewhere-{client.name}", client.network.urls
+        await client.open(nodes=urls[:1])
+        await client.ok("count", name=name)
+        careless = client.options(nodes=urls[2:], stale_reads=True, failover_wait_ms=0)
+        result = await client.result(client.send("count_elsewhere", name=name, options=careless))
+        expect(result.get("error"), "session-behind", f"{client.name}: a read under a lock at a cut node, {result}")
+        await client.ok("count_elsewhere", name=name, options=client.options(nodes=[urls[2], urls[1]]))
+
+    await asyncio.gather(*map(count, clients))
+    await cluster.heal()
+    await cluster.share(ash, oak)
+    await cluster.share(oak, elm)
+    await until("a quorum", elm.has_quorum)
+    turns = await elm.documents("turns")
+    for client in clients:
+        expect(turns[f"elsewhere-{client.name}"], {"n": 2}, f"{client.name}: the turns at two nodes")
 
 
 async def _stall(node: Node, client: Driver, scene: str) -> Stalled:
@@ -59,7 +89,12 @@ async def _stall(node: Node, client: Driver, scene: str) -> Stalled:
 
 async def _take_over(cluster: Cluster, holder: Stalled, node: int) -> None:
     """Two successors count at this node."""
-    await cluster.nodes[node].ask("DELETE", f"/v1/locks/{holder.name}", {"token": holder.token})
+
+    async def is_released() -> bool:
+        answer = await cluster.nodes[node].ask("DELETE", f"/v1/locks/{holder.name}", {"token": holder.token})
+        return answer.get("released") or answer["type"].endswith(":not-holder")
+
+    await until(f"the release of {holder.name}", is_released)
     await holder.client.open(nodes=[holder.client.network.urls[node]])
     for _ in range(2):
         await holder.client.ok("count", name=holder.name)

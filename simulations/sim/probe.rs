@@ -213,6 +213,7 @@ probes! {
     LateWriteFenced, "a node refuses the write of a holder that has lost its lock";
     LateWriteUnconfirmed, "a node applies the write of a holder that has lost its lock, and the voters refuse it";
     GrantRefused, "a node makes no grant, because it lacks confirmed writes";
+    LockedReadRefused, "a node refuses a read under a lock, because it lacks confirmed writes";
     LockFenceDeleted, "the fence of a lock is deleted";
     NothingLeft, "a run ends with nothing left over";
 }

@@ -52,6 +52,9 @@ pub struct Grant<T> {
     pub expires: T,
     /// The writes of the earlier holders. Wait for them before you read at another node.
     pub clock: SessionToken,
+    /// Covers the writes that were acknowledged under the earlier grants. It is short, and goes into the grant's mark.
+    #[doc(hidden)]
+    pub confirmed: SessionToken,
     /// False if this node has all that the earlier holders wrote. Only `acquire` and `claim` wait for these
     /// writes, so it is always true in a renewal, for a VM, and for a lock that a decision takes.
     pub writes_may_be_missing: bool,
@@ -62,7 +65,8 @@ impl<T> Grant<T> {
     pub fn new(name: &str, holder: &str, token: u64, expires: T) -> Self {
         let name = name.to_owned();
         let holder = holder.to_owned();
-        Self { name, holder, token, expires, clock: SessionToken::default(), writes_may_be_missing: true }
+        let (clock, confirmed) = Default::default();
+        Self { name, holder, token, expires, clock, confirmed, writes_may_be_missing: true }
     }
 
     /// The token, in the type that the handles take.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_client::{Client, RequestOptions, WatchError, WatchOptions};
 use folkmoot_contract::{
-    ConflictNote, Consistency, DocumentDeleted, DocumentLeft, DocumentPut, Event, ProblemKind, Time,
+    ConflictNote, Consistency, DocumentDeleted, DocumentLeft, DocumentPut, Event, ProblemKind, Time, UNDER_LOCK,
 };
 use folkmoot_node::data::watch::Position;
 use folkmoot_terminal::api::ApiArg;
@@ -140,6 +140,9 @@ fn obstacle(error: &folkmoot_client::Error) -> String {
     match error {
         folkmoot_client::Error::Refused(problem) if problem.extensions.contains_key("surviving_clock") => {
             "warning: a node has lost changes that this watch has shown, so older data may follow".to_owned()
+        }
+        folkmoot_client::Error::Refused(problem) if problem.extensions.contains_key(UNDER_LOCK) => {
+            "a node lacks writes of earlier holders of the lock".to_owned()
         }
         _ if error.kind() == Some(ProblemKind::Behind) => "a node lacks changes that this watch has shown".to_owned(),
         _ => error.to_string(),

@@ -20,6 +20,7 @@ use super::error::{Error, Problem};
 use super::failover::{Deadline, unless_frozen};
 use super::handles::DirectWrite;
 use super::lanes::Lanes;
+use super::marks::{held_locks_with, is_behind_lock};
 use super::nodes::Request;
 use super::retry::{SessionClock, locked};
 use super::rotation::{Rotation, Verdict};
@@ -149,7 +150,7 @@ pub struct RequestOptions {
     pub create_only: bool,
     /// With a key, you can safely repeat a write: the node applies it once.
     pub idempotency_key: Option<IdempotencyKey>,
-    /// The `mark` of each grant that protects the write, with commas between them. Those of `Lock::run`,
+    /// The `mark` of each grant under which you read or write, with commas between them. Those of `Lock::run`,
     /// `LockGuard::protect` and `folkmoot lock run` are added by themselves.
     pub lock_marks: Option<Arc<str>>,
 }
@@ -378,6 +379,9 @@ impl Client {
                 self.rotation.leave(self.node());
                 attempts_left -= 1;
                 if attempts_left == 0 {
+                    if matches!(&outcome, Err(Error::Refused(problem)) if is_behind_lock(problem)) {
+                        return outcome;
+                    }
                     (self.on_warning)(OLDER_DATA);
                     locked(seen).reset(None);
                 }
@@ -448,13 +452,21 @@ impl Client {
         request
     }
 
+    fn start_stream(&self, node: usize, path: &str) -> RequestBuilder {
+        let request = self.connection.request(node, Method::GET, path);
+        match held_locks_with(None) {
+            Some(marks) => request.header(LOCK_HEADER, &*marks),
+            None => request,
+        }
+    }
+
     /// Reads an answer of any size. There is no total timeout, but it fails if the node is silent for too long.
     pub(super) async fn download<E: From<Error>>(
         &self,
         path: &str,
         mut write: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let start = |node| self.connection.request(node, Method::GET, path).timeout(STREAM_SILENCE_MAX);
+        let start = |node| self.start_stream(node, path).timeout(STREAM_SILENCE_MAX);
         let (node, mut response) = self.open(path, start).await?;
         let api = self.connection.api(node);
         while let Some(chunk) = unless_silent(api, STREAM_SILENCE_MAX, response.chunk()).await? {
@@ -466,7 +478,7 @@ impl Client {
     /// Opens a WebSocket, and also returns its node.
     pub(super) async fn upgrade(&self, path: &str) -> Result<(usize, reqwest::Upgraded), Error> {
         let start = |node| {
-            let request = self.connection.request(node, Method::GET, path);
+            let request = self.start_stream(node, path);
             let request = request.header("connection", "upgrade").header("upgrade", "websocket");
             request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key())
         };

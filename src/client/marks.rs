@@ -1,14 +1,17 @@
-//! Marks each write with the locks under which it was made, so that the nodes protect it.
+//! Marks each request with the locks under which it was made. The nodes then protect a write, and let a read wait for
+//! the writes of the earlier holders.
 //!
-//! The marks come from the options of the write, from `Lock::run` and `LockGuard::protect` around it, and from each
+//! The marks come from the options of the request, from `Lock::run` and `LockGuard::protect` around it, and from each
 //! `folkmoot lock run` around the program.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
+use folkmoot_contract::UNDER_LOCK;
 use folkmoot_handles::backend::lock_marks;
 
+use super::Problem;
 use super::nodes::Request;
 
 /// The variable in which a program inherits the marks of its locks.
@@ -38,11 +41,13 @@ impl Request {
 
     /// The value of the header, if the running task sends the request.
     pub(super) fn all_marks(&self) -> Option<Arc<str>> {
-        if self.is_read() {
-            return None;
-        }
         held_locks_with(self.options.lock_marks.as_deref())
     }
+}
+
+/// True if a node has refused a read because it lacks writes of earlier holders. A new session does not help then.
+pub(super) fn is_behind_lock(problem: &Problem) -> bool {
+    problem.extensions.contains_key(UNDER_LOCK)
 }
 
 /// The wait of a session for a quorum. All writes under the same locks share it.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::base::session::SessionToken;
 
+use super::marks::is_behind_lock;
 use super::{Answer, Error, Problem, SessionError, SessionOptions};
 
 /// One operation warns at most this often.
@@ -90,7 +91,7 @@ impl Retry {
         if let Some(surviving) = round.iter().filter_map(SessionError::as_behind).find_map(surviving_clock) {
             tracing::warn!("a node has lost writes that this session has read or written: continuing without them");
             locked(session_clock).give_up_lost(self.refused_clock.take(), surviving);
-        } else if self.options.stale_reads {
+        } else if self.options.stale_reads && !round.iter().filter_map(SessionError::as_behind).all(is_behind_lock) {
             tracing::warn!("no reachable node has the latest data of this session: continuing with older data");
             locked(session_clock).reset(None);
         } else {

@@ -45,7 +45,7 @@ pub(super) async fn apply<E: From<SessionError>>(
     place.wait_for_earlier().await;
     let mut attempt = 1;
     loop {
-        let answer = nodes.read_through_outage(Request::get(path(address))).await?;
+        let answer = nodes.read_through_outage(place.marked(Request::get(path(address)))).await?;
         let before: Document = parse(&answer)?;
         let (steps, indivisible) = plan(&before.fields)?;
         if steps.is_empty() {

@@ -162,10 +162,15 @@ impl UpdatePlace {
         self.writes.until_ended(&self.earlier).await;
     }
 
+    /// Adds the marks of the code that has called the update.
+    pub(super) fn marked(&self, request: Request) -> Request {
+        request.marked().marked_with(self.marks.as_deref())
+    }
+
     /// Sends a write ahead of those that wait for this update.
     pub(super) async fn write(&self, request: Request) -> Result<Receipt, SessionError> {
         let queue_max = self.writes.queue_max;
-        let request = request.marked().marked_with(self.marks.as_deref());
+        let request = self.marked(request);
         let result = self.writes.modify(|backlog| backlog.add(request, self.priority, Some(self.id), queue_max))?;
         Pending::<Receipt>(result, PhantomData).await
     }

@@ -6,16 +6,19 @@ use std::str::FromStr;
 
 use folkmoot_base::ParseError;
 use folkmoot_base::lease::LeaseState;
+use folkmoot_base::session::SessionToken;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::url::{decoded, encode};
 
-/// The header in which a write names the locks that its writer holds: the [marks](LockGrant::mark) of their grants,
+/// The header in which a request names the locks that its sender holds: the [marks](LockGrant::mark) of their grants,
 /// separated by commas.
 pub const LOCK_HEADER: &str = "folkmoot-lock";
 /// A write can name at most this many locks. Each costs a decision of the voters.
 pub const LOCK_MARKS_MAX: usize = 32;
+/// The member of the problem `behind` that is true if a node lacks writes that a mark names.
+pub const UNDER_LOCK: &str = "under_lock";
 
 /// The advice in the problem of a lock that somebody else holds.
 pub const HELD_ADVICE: &str =
@@ -56,14 +59,16 @@ pub struct LockGrant {
     /// True if this node may lack writes of earlier holders, for example after an expiry. Never set in a renewal.
     #[serde(default)]
     pub writes_may_be_missing: bool,
-    /// Send this in the header `Folkmoot-Lock` of your writes, and every later holder sees each write that succeeds.
+    /// Send this in the header `Folkmoot-Lock` of your reads and writes. You then see each write that has succeeded
+    /// under an earlier grant, at any node, and every later holder sees yours.
     /// Absent in a renewal, for a VM, and while an upgrade of the cluster is not complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mark: Option<String>,
 }
 
-/// Names a grant in the header of a write. Its text is `TOKEN:NAME@CLUSTER`, which clients pass on without reading it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// Names a grant in the header of a request. Its text is `TOKEN:NAME@VOTERS_VERSION.CONFIRMED@CLUSTER`, or without
+/// confirmed writes `TOKEN:NAME@CLUSTER`. Clients pass it on without reading it.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockMark {
     /// The name of the lock.
     pub name: String,
@@ -71,11 +76,19 @@ pub struct LockMark {
     pub token: u64,
     /// The id of the cluster. A program under a lock may write to other clusters too, and these ignore the mark.
     pub cluster: String,
+    /// Covers the writes that were acknowledged under the earlier grants. A read waits for them.
+    pub confirmed: SessionToken,
+    /// The version of the voters at the time of the grant. A later recovery of the majority gives those writes up.
+    pub voters_version: u64,
 }
 
 impl fmt::Display for LockMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}@{}", self.token, encode(&self.name, false), self.cluster)
+        write!(f, "{}:{}@", self.token, encode(&self.name, false))?;
+        if !self.confirmed.is_empty() {
+            write!(f, "{}.{}@", self.voters_version, self.confirmed)?;
+        }
+        f.write_str(&self.cluster)
     }
 }
 
@@ -85,11 +98,19 @@ impl FromStr for LockMark {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = || {
             let (token, rest) = text.split_once(':')?;
-            let (name, cluster) = rest.split_once('@')?;
+            let (name, rest) = rest.split_once('@')?;
+            let (earlier, cluster) = rest.split_once('@').unwrap_or(("0.", rest));
+            let (voters_version, confirmed) = earlier.split_once('.')?;
             // A mark that was cut short must not pass for one of another cluster.
             let is_id = cluster.len() == 32 && cluster.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             let cluster = is_id.then(|| cluster.to_owned())?;
-            Some(Self { name: decoded(name, false)?, token: token.parse().ok()?, cluster })
+            Some(Self {
+                name: decoded(name, false)?,
+                token: token.parse().ok()?,
+                cluster,
+                confirmed: confirmed.parse().ok()?,
+                voters_version: voters_version.parse().ok()?,
+            })
         };
         parse().ok_or_else(|| {
             ParseError::new(format!("`{text:.80}` is not the mark of a lock: send the `mark` of its grant unchanged"))

@@ -23,7 +23,7 @@ use folkmoot_core::engine::{Now, Replica};
 
 use crate::host::{Host, timeout_at};
 use crate::leases::{Grant, propose_lock_change, renew};
-use crate::vms;
+use crate::{locked_writes, vms};
 
 /// The longest wait for earlier writes. It covers a catch-up through a third node, and ends before the 6 s that the
 /// clients allow for a decision.
@@ -144,6 +144,7 @@ pub async fn complete_grant<H: Host>(
     }
     let confirmed = SessionToken { entries: lock.confirmed.entries().collect(), dropped: None };
     grant.clock = host.read_replica(|replica| replica.sessions().present_part(&confirmed));
+    grant.confirmed = locked_writes::writes_for_mark(host, name, &grant.clock);
     if lock.handover.is_incomplete {
         grant.clock.merge(&SessionToken::INCOMPLETE);
     }

@@ -8,7 +8,8 @@
 //!    never overwrites its successor, not even at a node that does not vote.
 //! 3. [`confirm`] lets a majority of the voters store the write, and decide that the lock is still held.
 //!
-//! The next holder waits for the confirmed writes in [`handover`](crate::handover).
+//! The next holder waits for the confirmed writes in [`handover`](crate::handover). It may read at any node, so the
+//! mark of its grant names these writes too, and a node answers only if it [has them](may_read).
 //!
 //! The upkeep deletes the fences from time to time, and counts these clean-ups. A fence is valid only until the next
 //! one, because that may have deleted the fence of a later holder. No clock takes part.
@@ -21,7 +22,10 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::members::gate::LEVEL_OF_0_6;
 use folkmoot_core::engine::paxos::lock::LockVerdict;
-use folkmoot_core::engine::paxos::{Confirmation, ConfirmedWrites, QuorumError, QuorumReply, QuorumRequest};
+use folkmoot_core::engine::paxos::{
+    Confirmation, ConfirmedWrite, ConfirmedWrites, QuorumError, QuorumReply, QuorumRequest,
+};
+use folkmoot_core::engine::session::SessionToken;
 use futures::future::try_join_all;
 use serde_json::{Map, Value as Json};
 
@@ -38,6 +42,8 @@ const CHECKED_AFTER: &str = "checked_after";
 /// A confirmation that fails is repeated for this long.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);
 const CONFIRM_PAUSE: Duration = Duration::from_millis(20);
+/// A mark names the writes of at most as many replicas as a register. That takes about 200 characters.
+const MARK_REPLICAS_MAX: usize = 16;
 
 /// A lock that a writer says it holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +124,43 @@ impl HeldLock {
 /// True if the grants of locks protect writes. Version 0.5 could not read their registers.
 pub fn are_protected(replica: &Replica) -> bool {
     replica.members().is_gate_open(LEVEL_OF_0_6)
+}
+
+/// The writes that the mark of a new grant names. Call this when the node has the `confirmed` ones of the register.
+pub(crate) fn writes_for_mark<H: Host>(host: &H, name: &str, confirmed: &SessionToken) -> SessionToken {
+    if !confirmed.is_empty() || !host.read_replica(are_protected) {
+        return confirmed.clone();
+    }
+    // The voters may have freed the register while a member was away, and that member knows nothing of it.
+    let (freed, is_long) = host.read_replica(|replica| {
+        let stable = replica.membership().recent_stable_clock();
+        let token = replica.sessions().token_of_clock(replica.consensus().freed_clock(), stable);
+        let freed = SessionToken { entries: token.writes().copied().collect(), dropped: None };
+        let is_rare = !freed.is_empty() && replica.config().hooks.takes_rare_path();
+        let is_long = freed.entries.len() > MARK_REPLICAS_MAX || is_rare;
+        (freed, is_long)
+    });
+    // A new op depends on all that this node has, so it can stand for a long list.
+    let cover = || cover_state(host, &HeldLock::new(name, 0), &ConfirmedWrites::default());
+    if is_long && cover().is_ok() {
+        return host.read_replica(|replica| SessionToken::of_write(replica.id().key(), replica.own_seq()));
+    }
+    freed
+}
+
+/// The version of the voters for the mark of a new grant.
+pub fn voters_version(replica: &Replica) -> u64 {
+    replica.consensus().voters().map_or(0, |voters| voters.version)
+}
+
+/// True if this node has the writes that a mark names, or if an operator has given them up. It asks nobody, so a holder
+/// can read in a partition, and an invented mark delays only its sender.
+pub fn may_read<H: Host>(host: &H, confirmed: &SessionToken, voters_version: u64) -> bool {
+    let last = confirmed.writes().map(|entry| (entry.key, ConfirmedWrite { seq: entry.seq, voters_version }));
+    let confirmed = ConfirmedWrites { last: last.collect(), ..ConfirmedWrites::default() };
+    let now = host.now();
+    host.read_replica(|replica| replica.missing_confirmed(&confirmed, replica.state().clock(), now).is_empty())
+        || host.planted(Mutant::ReadNotHeldBack)
 }
 
 /// Prepares a write under these locks. If this fails, the write must not be applied.

@@ -164,7 +164,8 @@ impl LockGuard {
     }
 
     /// Runs `work`, and protects its writes: every later holder of the lock sees each one that succeeds. For that, a
-    /// write waits for a majority of the voters, and fails with [`ErrorKind::NotHolder`] if the lock is lost.
+    /// write waits for a majority of the voters, and fails with [`ErrorKind::NotHolder`] if the lock is lost. A read
+    /// of a collection waits until its node has the earlier holders' writes, or fails with [`ErrorKind::Behind`].
     ///
     /// The locks that protect the caller protect `work` too. A task that you spawn needs its own call, as in
     /// `tokio::spawn(guard.protect(work))`.

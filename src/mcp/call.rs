@@ -54,7 +54,7 @@ pub struct Request {
     pub body: Option<Value>,
     /// The node must have these writes before it answers.
     pub clock: SessionToken,
-    /// The marks of the locks that protect the request's writes.
+    /// The marks of the locks under which the request reads or writes.
     pub lock_marks: Vec<String>,
 }
 

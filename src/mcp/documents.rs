@@ -25,9 +25,12 @@ pub(crate) struct Read {
     document: String,
     /// A past time: ISO, or an age such as -2h
     at: Option<String>,
+    /// As in write_document
+    marks: Option<Vec<String>>,
 }
 
-pub(crate) async fn read(call: Call, Read { document, at }: Read) -> ToolResult {
+pub(crate) async fn read(mut call: Call, Read { document, at, marks }: Read) -> ToolResult {
+    call.lock_marks.extend(marks.into_iter().flatten());
     let path = document_path("/v1/docs", &Address::parse(&document)?) + &query(&json!({ "at": at }));
     let reply = call.exchange(Method::GET, path, None).await?;
     let document: Document = reply.parse()?;
@@ -99,6 +102,8 @@ pub(crate) struct Find {
     /// The `next` of the last page
     after: Option<String>,
     limit: Option<usize>,
+    /// As in write_document
+    marks: Option<Vec<String>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -108,8 +113,9 @@ enum Near {
     Vector(Vec<f64>),
 }
 
-pub(crate) async fn find(call: Call, find: Find) -> ToolResult {
-    let Find { collection, filter, prefix, sort, select, near, after, limit } = find;
+pub(crate) async fn find(mut call: Call, find: Find) -> ToolResult {
+    let Find { collection, filter, prefix, sort, select, near, after, limit, marks } = find;
+    call.lock_marks.extend(marks.into_iter().flatten());
     check_collection(&collection)?;
     let limit = page_len(limit);
     if let Some(near) = near {

@@ -13,6 +13,7 @@ use folkmoot_core::query::Filter;
 use folkmoot_fleet::capacity;
 use folkmoot_fleet::repeats::Ticket;
 use folkmoot_handles::Handle;
+use folkmoot_handles::backend::lock_marks;
 use futures::stream::BoxStream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -216,7 +217,8 @@ impl Node {
         self.handle().collection(name)
     }
 
-    /// Reads a document as this node knows it. No other node is asked.
+    /// Reads a document as this node knows it. No other node is asked. It never waits, so under a lock of another node,
+    /// read through [`Node::collection`].
     pub fn read(&self, address: &Address) -> Result<Read, Broken> {
         self.data().read(address)
     }
@@ -307,6 +309,7 @@ impl Node {
     /// The result is the same as that of a comparison with every document. It includes all writes that this node had
     /// before the call. Each score belongs to the returned state of its document.
     pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, Error> {
+        self.data().prepare_read(lock_marks()).await?;
         Ok(self.knowledge().nearest(collection, query).await?)
     }
 

@@ -3,7 +3,7 @@
 use std::io;
 
 use folkmoot_client::Problem;
-use folkmoot_contract::{ProblemKind, redact};
+use folkmoot_contract::{ProblemKind, UNDER_LOCK, redact};
 use folkmoot_node::CheckpointsError;
 use folkmoot_node::runtime::startup::RunError;
 use serde_json::{Value, json};
@@ -235,6 +235,10 @@ impl Error {
             // The node points at the error with a caret, on a line of its own.
             Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::BadQuery) => {
                 text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")
+            }
+            Self::Client(folkmoot_client::Error::Refused(problem)) if problem.extensions.contains_key(UNDER_LOCK) => {
+                let reason = text.rsplit_once("; ").map_or(&*text, |(reason, _)| reason);
+                format!("{reason}; try again, or name another node with `--api`").escaped().into_owned()
             }
             Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::Behind) => {
                 let surviving = problem.extensions.get("surviving_clock").and_then(|clock| clock.as_str());

@@ -1,4 +1,5 @@
-"""Marks each write with the locks under which it was queued, so that the nodes protect it.
+"""Marks each write with the locks under which it was queued, so that the nodes protect it. A read carries marks too,
+so that a node answers it only with the writes of the earlier holders.
 
 The marks are in a context variable, which the tasks of a block inherit, and such a task can outlive the block. If the
 block has run to its end, the task was meant to go on, and its later writes are ordinary ones. If the block was cut
@@ -59,7 +60,7 @@ def inherited() -> Marks:
 
 @contextmanager
 def marking(added: Marks) -> Iterator[None]:
-    """Adds marks to the writes of a block. Each replaces an older mark of its lock, so that a task can try again."""
+    """Adds marks to the requests of a block. Each replaces an older mark of its lock, so a task can try again."""
     locks = {it.lock for it in added}
     replaced = tuple(it for it in current() if it.lock in locks)
     try:

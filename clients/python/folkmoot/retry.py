@@ -68,6 +68,9 @@ class Retry:
             return True
         # If the writes that a node lacks are lost, it names the clock with which the session can continue.
         surviving = next(filter(None, (it.problem.get("surviving_clock") for it in behind)), None)
+        # A new session does not help at a node that lacks the writes of a lock's earlier holders.
+        if all(it.problem.get("under_lock") for it in behind):
+            raise Behind(f"no reachable node can read under the lock now. A node says: {behind[0].detail}")
         if surviving:
             log.warning("a node has lost writes that this client has read or written: continuing without them")
             self._session.give_up_lost(self._refused_clock, surviving)

@@ -16,6 +16,7 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
+from . import marks
 from .documents import Document
 from .drivers import Driver, Flag
 from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal
@@ -138,6 +139,8 @@ async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGe
     url, texts, pieces = base_of(nodes.urls[node]), dict[str, bytes](), list[Frame]()
     socket = ClientProtocol(parse_uri(f"ws{url.removeprefix('http')}/v1/ws"), max_size=EVENT_BYTES_MAX)
     (request := socket.connect()).headers.update(secret_headers(secret_file(url)) | nodes.headers)
+    if locks := marks.header_of(marks.inherited() + marks.current()):
+        request.headers[marks.HEADER] = locks
     socket.send_request(request)
     heartbeat = _Heartbeat(nodes.driver, connection, socket)
     try:

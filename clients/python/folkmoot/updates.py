@@ -35,7 +35,7 @@ class Updater:
         await self.writes.flush_or_raise()
         attempts = 0
         while True:
-            read = await nodes.ask(Request.of("GET", self.path))
+            read = await nodes.ask(self.writes.marked(Request.of("GET", self.path), call.marks))
             fields = read.body["fields"]
             before = _as_json(fields)
             parts = _dicts_in(fields)

@@ -107,7 +107,7 @@ class Writes:
             detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
             raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
         held = marks.current()
-        write = Write(marks.marked(request, self._inherited + held), priority)
+        write = Write(self.marked(request, held), priority)
         if type(self._driver) is not AsyncioDriver:
             # A caller that blocks only awaits the result.
             block = self._block_in_order if self.wait == inf else self._block_in_time
@@ -166,10 +166,12 @@ class Writes:
         drain_at_end(self)
         return task
 
+    def marked(self, request: Request, held: marks.Marks) -> Request:
+        return marks.marked(request, self._inherited + held)
+
     async def ask(self, request: Request) -> Answer:
         """Sends a request that is not queued itself, after the writes that can change its answer."""
-        if not is_read(request):
-            request = marks.marked(request, self._inherited + marks.current())
+        request = self.marked(request, marks.current())
         await self.await_earlier(request)
         return await self.nodes.ask(request)
 

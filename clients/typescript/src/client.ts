@@ -12,7 +12,7 @@ import { Lock } from "./locks.js";
 import { track } from "./marks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
 import type { Answer, CallOptions, Platform, Request, RequestOptions } from "./nodes.js";
-import { Nodes, isRead, request, segment, socketUrl } from "./nodes.js";
+import { Nodes, request, segment, socketUrl } from "./nodes.js";
 import { checkNoMore, checkOptions, signalOf, splitSignal } from "./options.js";
 import { Conflicts, History, Knowledge, Schemas, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
@@ -109,13 +109,13 @@ export class Client {
    */
   async get<F = Fields>(
     name: string,
-    options: CallOptions & { at?: string; consistency?: "session" | "local" | "quorum" } = {},
+    options: CallOptions & UnderLock & { at?: string; consistency?: "session" | "local" | "quorum" } = {},
   ): Promise<Document<F> | undefined> {
-    checkOptions("get", options, ["at", "consistency", "signal"]);
-    const { signal, ...params } = options;
+    checkOptions("get", options, ["at", "consistency", "under", "signal"]);
+    const { signal, under, ...params } = options;
     try {
       const read = request("GET", pathOf(name), { params });
-      const { body, headers } = await this.#ask(read, signal, params.consistency !== "local");
+      const { body, headers } = await this.#ask(read, { signal, under }, params.consistency !== "local");
       checkCoverage(body.coverage, this.#nodes.warn);
       return { ...body, etag: headers.get("etag") ?? body.etag ?? "" };
     } catch (error) {
@@ -130,9 +130,9 @@ export class Client {
    */
   async *find<F = Fields>(
     collection: string,
-    options: CallOptions & { where?: string; prefix?: string; sort?: string } = {},
+    options: CallOptions & UnderLock & { where?: string; prefix?: string; sort?: string } = {},
   ): AsyncGenerator<Document<F>, void> {
-    checkOptions("find", options, ["where", "prefix", "sort", "signal"]);
+    checkOptions("find", options, ["where", "prefix", "sort", "under", "signal"]);
     const items = pages(this, `/v1/docs/${segment(collection)}`, options, "after", this.#nodes.warn);
     for await (const item of items) yield { ...item, collection };
   }
@@ -146,11 +146,12 @@ export class Client {
     vector: Iterable<number> | string | { text: string },
     options: NearestOptions = {},
   ): Promise<Neighbour<F>[]> {
-    checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select", "signal"]);
+    checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select", "under", "signal"]);
     const wanted = typeof vector === "string" ? { vector } : "text" in vector ? vector : { vector: pack(vector) };
-    const { signal, ...query } = options;
+    const { signal, under, ...query } = options;
     const body = { ...query, ...wanted };
-    const { items, warning } = await this.request("POST", `/v1/nearest/${segment(collection)}`, { body, signal });
+    const path = `/v1/nearest/${segment(collection)}`;
+    const { items, warning } = await this.request("POST", path, { body, signal, under });
     if (warning) this.#nodes.warn(warning);
     return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));
   }
@@ -339,9 +340,7 @@ export class Client {
    */
   async request<T = any>(method: string, path: string, options: RequestOptions & UnderLock = {}): Promise<T> {
     checkOptions("request", options, ["body", "params", "headers", "under", "signal"]);
-    let call = request(method, path, options);
-    if (!isRead(call)) call = this.#writes.marked(call, this.#writes.marks(options.under));
-    return (await this.#ask(call, options.signal)).body;
+    return (await this.#ask(request(method, path, options), options)).body;
   }
 
   /** Queues any request that takes an idempotency key. */
@@ -355,7 +354,8 @@ export class Client {
     return this.#writes.add(request(method, path, options), options.priority, options.signal, marks) as Promise<T>;
   }
 
-  async #ask(call: Request, signal?: AbortSignal, followsWrites = true): Promise<Answer> {
+  async #ask(unmarked: Request, { signal, under }: CallOptions & UnderLock, followsWrites = true): Promise<Answer> {
+    const call = this.#writes.marked(unmarked, this.#writes.marks(under));
     if (followsWrites) await this.#writes.awaitEarlier(call, signal);
     return this.#nodes.ask(call, this.#session, false, signal);
   }

@@ -27,7 +27,7 @@ export interface Neighbour<F = Fields> {
   document: Document<F>;
 }
 
-export interface NearestOptions extends CallOptions {
+export interface NearestOptions extends CallOptions, UnderLock {
   /** The default is `embedding`. */
   field?: string;
   /** The default is 10. */
@@ -102,7 +102,7 @@ export interface PatchOptions extends Omit<WriteOptions, "durability"> {
 }
 
 export interface UnderLock {
-  /** The grants of the locks that protect this write. A browser needs it, whereas Node knows which handlers run. */
+  /** The grants of the locks that protect this call. A browser needs it, whereas Node knows which handlers run. */
   under?: LockGrant | LockGrant[];
 }
 

@@ -1,4 +1,5 @@
-// Marks each write with the locks under which it was queued, so that the nodes protect it.
+// Marks each write with the locks under which it was queued, so that the nodes protect it. A read carries marks too, so
+// that a node answers it only with the writes of the earlier holders.
 //
 // In Node, the code that a handler starts inherits its marks, and can outlive it. If the handler has run to its end,
 // that code was meant to go on, and its later writes are ordinary ones. If the handler was cut short, the code may be

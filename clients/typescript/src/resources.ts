@@ -162,9 +162,10 @@ export async function* pages(
   cursor = "after",
   warn?: Warn,
 ): AsyncGenerator<any, void> {
-  const { signal, rest: params } = splitSignal<ApiObject>("find", options);
+  const { signal, rest } = splitSignal<ApiObject>("find", options);
+  const { under, ...params } = rest;
   do {
-    const page = await client.request<Page>("GET", path, { params, signal });
+    const page = await client.request<Page>("GET", path, { params, signal, under });
     if (page.warning) warn?.(page.warning);
     for (const item of page.items) {
       signal?.throwIfAborted();

@@ -65,6 +65,10 @@ export class Retry {
       await this.pause(behind[0]);
       return true;
     }
+    // A new session does not help at a node that lacks the writes of a lock's earlier holders.
+    if (behind.every((it) => it.problem.under_lock)) {
+      throw new Behind(`no reachable node can read under the lock now. A node says: ${behind[0].detail}`);
+    }
     // If the writes that a node lacks are lost, it names the clock with which the session can continue.
     const surviving = behind.map((it) => it.problem.surviving_clock as string | undefined).find(Boolean);
     if (surviving) {

@@ -4,6 +4,7 @@ import type { Places } from "./connections.js";
 import type { Document, Fields } from "./documents.js";
 import { Refused, Unavailable, Untrusted, refusal, temporary } from "./errors.js";
 import { parse, stringify } from "./json.js";
+import { LOCK_HEADER, currentMarks, headerOf } from "./marks.js";
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
 import { type Session, onAbort, scope } from "./retry.js";
 
@@ -139,7 +140,8 @@ class Socket {
   private wake = () => {};
 
   constructor(nodes: Nodes, url: string, signal: AbortSignal) {
-    this.socket = nodes.platform.socket(url, nodes.headers);
+    const locks = headerOf(currentMarks(nodes.platform.marks), nodes.platform.heldLocks);
+    this.socket = nodes.platform.socket(url, { ...nodes.headers, ...(locks && { [LOCK_HEADER]: locks }) });
     this.socket.binaryType = "arraybuffer";
     this.life = scope([signal]);
     this.socket.onclose = this.socket.onerror = () => this.life.abort();

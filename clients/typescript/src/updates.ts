@@ -31,7 +31,8 @@ export class Updater<F extends object> {
     const { signal } = this.options;
     await unlessAborted(this.writes.flushBacklog(), signal);
     for (let attempt = 1; ; attempt++) {
-      const { body, headers } = await this.nodes.ask(request("GET", this.path), this.writes.session, false, signal);
+      const read = this.writes.marked(request("GET", this.path), this.marks);
+      const { body, headers } = await this.nodes.ask(read, this.writes.session, false, signal);
       const before = asJson(body.fields);
       const parts = objectsIn(body.fields);
       call.isChanging = true;

@@ -42,6 +42,10 @@ impl LockedWrite {
         self.grants.iter().find(|(name, _)| name == lock).map(|(_, token)| *token)
     }
 
+    fn is_before(&self, lock: &str, token: u64) -> bool {
+        self.token_of(lock).is_some_and(|own| own < token)
+    }
+
     fn check_seen(&self) -> Verdict {
         match &self.missed_by {
             Some((lock, token)) if self.is_acknowledged => {
@@ -72,19 +76,24 @@ impl LockedWrite {
 }
 
 impl LockedWrites {
-    /// Call this when the holder begins to read at `host`.
+    /// Call this when `host` has made a grant.
     pub(crate) fn granted(&mut self, world: &World, host: usize, lock: &str, token: u64) -> Verdict {
         let highest = self.granted.entry(lock.to_owned()).or_default();
         *highest = token.max(*highest);
+        self.read(world, host, lock, token)?;
         let Some(replica) = world.hosts[host].replica() else { return Ok(()) };
-        for write in self.writes.values_mut().filter(|write| write.token_of(lock).is_some_and(|own| own < token)) {
+        let acknowledged = self.writes.values().filter(|write| write.is_acknowledged);
+        acknowledged.filter(|write| write.is_before(lock, token)).try_for_each(|it| it.check_stored(world, replica))
+    }
+
+    /// Call this in the step in which a holder reads at `host`.
+    pub(crate) fn read(&mut self, world: &World, host: usize, lock: &str, token: u64) -> Verdict {
+        let Some(replica) = world.hosts[host].replica() else { return Ok(()) };
+        for write in self.writes.values_mut().filter(|write| write.is_before(lock, token)) {
             if !write.ops.iter().all(|(writer, seq)| has_op(replica, writer, *seq)) {
                 write.missed_by = Some((lock.to_owned(), token));
             }
             write.check_seen()?;
-            if write.is_acknowledged {
-                write.check_stored(world, replica)?;
-            }
         }
         Ok(())
     }

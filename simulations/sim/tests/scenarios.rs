@@ -232,6 +232,7 @@ fn planted_bugs_are_found() {
         ("locks-lose-no-write", Mutant::HolderNotConfirmed, "locked-writes"),
         ("locks-lose-no-write", Mutant::ConfirmedUnstored, "locked-writes"),
         ("locked-writes-are-slow", Mutant::ConfirmedNotAwaited, "locked-writes"),
+        ("locked-writes-are-slow", Mutant::ReadNotHeldBack, "locked-writes"),
         ("warnings-outlast-holders", Mutant::ExpiryNotTold, "handover"),
         ("warnings-outlast-holders", Mutant::ReleaseEndsWarning, "handover"),
         ("clocks-go-wrong", Mutant::RoundsByWallClock, "leftovers"),

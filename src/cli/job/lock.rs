@@ -40,7 +40,8 @@ pub const NOT_STARTED: u8 = 125;
 /// quorum, or after the loss of the lock, it fails. The commands and the clients find the lock in $FOLKMOOT_HELD_LOCKS.
 /// If $FOLKMOOT_WRITES_MAY_BE_MISSING is 1, an earlier holder may have left writes that were never confirmed.
 ///
-/// The command must read at the node that has granted the lock. So if you use a client string, it gets only that node.
+/// At any node, a read waits for the confirmed writes of the earlier holders. If you use a client string, the command
+/// still gets only the node that has granted the lock, so that each of its programs reads what the last one wrote.
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:

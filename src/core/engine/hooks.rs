@@ -261,6 +261,7 @@ mutants! {
     HolderNotConfirmed, "holder-not-confirmed", "a write under a lock is acknowledged although the lock has passed on";
     ConfirmedUnstored, "confirmed-unstored", "a voter confirms a write under a lock that it does not have";
     ConfirmedNotAwaited, "confirmed-not-awaited", "a lock is granted although its node lacks a confirmed write";
+    ReadNotHeldBack, "read-not-held-back", "a node answers a read under a lock although it lacks a confirmed write";
     ExpiryNotTold, "expiry-not-told", "the grant after an expiry does not say that writes may be missing";
     ReleaseEndsWarning, "release-ends-warning", "a holder that was warned of missing writes ends the warning by its release";
     RoundsByWallClock, "rounds-by-wall-clock", "the clean-up waits until the wall clock of each member has reached its own";

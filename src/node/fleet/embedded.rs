@@ -16,7 +16,7 @@ use folkmoot_fleet::leases::{HostRenewer, NotRenewed, Renewer};
 use folkmoot_fleet::tasks::{self, Ended, TaskSpec, TaskState, check_worker};
 use folkmoot_fleet::workers::automatic::ImplicitHeartbeat;
 use folkmoot_handles::backend::{
-    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write,
+    self, Backend, ClaimedTask, End, Fields, Leased, NextTask, PlanUpdate, Reply, SearchPage, Stored, Write, lock_marks,
 };
 use folkmoot_handles::background::{Caller, InFlight, Operation, is_temporary, pause};
 use folkmoot_handles::{CollectionEvent, Handle, LockOptions, Query, WorkOptions, Written};
@@ -73,6 +73,7 @@ impl Backend for Embedded {
 
     fn read(&self, address: Address) -> Reply<'_, Option<Stored>> {
         Box::pin(async move {
+            self.0.prepare_read(lock_marks()).await?;
             let document = self.0.read(&address)?.document;
             // A read never waits, so a loop of reads would keep the node's own tasks from running.
             tokio::task::coop::consume_budget().await;
@@ -114,6 +115,7 @@ impl Backend for Embedded {
         Box::pin(async move {
             self.0.check_replicas(durability)?;
             let _pending = self.0.state.pending_writes.begin();
+            self.0.prepare_read(lock_marks()).await?;
             let change = |resolved: Option<ResolvedDocument>| {
                 let missing = || Error::new(ErrorKind::NotFound, format!("{address} does not exist"));
                 let stored = resolved.ok_or_else(missing)?.view.fields;
@@ -127,6 +129,7 @@ impl Backend for Embedded {
 
     fn search<'a>(&'a self, collection: &'a str, query: &'a Query, after: Option<String>) -> Reply<'a, SearchPage> {
         Box::pin(async move {
+            self.0.prepare_read(lock_marks()).await?;
             let found = self.0.find(collection, query, Paging { after, ..Paging::default() }).await?;
             let items = found.items.into_iter().map(|(id, resolved)| (id, resolved.view.fields)).collect();
             Ok(SearchPage { items, next: found.next, groups: found.groups, coverage: found.coverage })
@@ -136,6 +139,7 @@ impl Backend for Embedded {
     /// Unlike the pages of a search, this shows one state.
     fn list<'a>(&'a self, collection: &'a str) -> Reply<'a, Vec<(String, Fields)>> {
         Box::pin(async move {
+            self.0.prepare_read(lock_marks()).await?;
             let read = || self.0.documents(collection, None).map(|(id, resolved)| (id, resolved.view.fields)).collect();
             let documents = self.0.if_intact(read)?;
             tokio::task::coop::consume_budget().await;
@@ -148,6 +152,7 @@ impl Backend for Embedded {
         let collection = collection.to_owned();
         let filter = Filter::parse(filter);
         Box::pin(async_stream::try_stream! {
+            node.prepare_read(lock_marks()).await?;
             let mut events = node.watch_where(&collection, filter?, None)?;
             while let Some(event) = events.next().await {
                 yield match event?.1 {
@@ -258,7 +263,7 @@ fn granted(node: &DataNode, grant: Grant, task: Option<String>) -> backend::Gran
         token: grant.fencing_token(),
         expires: boot_time() + grant.expires.saturating_duration_since(Instant::now()),
         writes_may_be_missing: grant.writes_may_be_missing,
-        mark: if task.is_some() { None } else { node.lock_mark(&grant.name, grant.token) },
+        mark: if task.is_some() { None } else { node.lock_mark(&grant) },
         leased: Arc::new(EmbeddedLease { node: node.clone(), grant, task }),
     }
 }

@@ -132,7 +132,13 @@ fn parameters(operation: &Operation) -> Vec<Value> {
          locks are still held, and every later holder sees it. After `unconfirmed`, a repeat with the same key or \
          number writes nothing, and asks the voters again.",
     );
-    let headers = operation.headers.iter().chain([&clock]).chain(operation.honours_locks.then_some(&locks)).map(
+    let locks_of_read = (
+        "Folkmoot-Lock",
+        "The `mark` of each lock that the reader holds, separated by commas. The node waits for the writes that were \
+         acknowledged under the earlier grants. If it still lacks them, it answers `behind` with `under_lock: true`.",
+    );
+    let locks = operation.honours_locks.then_some(&locks).or(operation.reads_under_locks().then_some(&locks_of_read));
+    let headers = operation.headers.iter().chain([&clock]).chain(locks).map(
         |(name, description)| json!({ "name": name, "in": "header", "description": description, "schema": { "type": "string" } }),
     );
     in_path.chain(in_query).chain(headers).collect()

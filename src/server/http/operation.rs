@@ -6,14 +6,14 @@ use std::fmt;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
 use folkmoot_contract::url::decoded;
-use folkmoot_contract::{Durability, LOCK_HEADER, Role, WAIT_MS_MAX};
+use folkmoot_contract::{Durability, LOCK_HEADER, ParseError, Role, UNDER_LOCK, WAIT_MS_MAX};
 use folkmoot_core::document::Address;
 use folkmoot_node::data::read::satisfies;
 use folkmoot_node::data::requester::Requester;
@@ -58,8 +58,8 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(100);
 pub(crate) static CONSISTENCY: Parameter = Parameter::one_of(
     "consistency",
     &["session", "local"],
-    "`session` (default): wait until this node has everything that the request's Folkmoot-Clock covers. `local`: \
-     answer at once with this node's state.",
+    "`session` (default): wait until this node has everything that the request's Folkmoot-Clock covers, and \
+     the writes that its Folkmoot-Lock names. `local`: answer at once with this node's state.",
 );
 pub(crate) static WAIT_MS: Parameter = Parameter {
     name: "wait_ms",
@@ -460,6 +460,11 @@ impl ParsedRequest {
         Ok(Duration::from_millis(wait_ms))
     }
 
+    /// For a read that has no session. Other reads under a lock wait before their handler runs.
+    pub async fn wait_for_earlier_holders(&self) -> Result<(), Problem> {
+        wait_for_earlier_holders(&self.api, &self.turn, &self.headers, Duration::from_millis(WAIT_MS_DEFAULT)).await
+    }
+
     /// True if the client has closed its connection.
     pub async fn client_left(&self) -> bool {
         self.turn.client_left().await
@@ -482,9 +487,7 @@ impl ParsedRequest {
     pub fn clock_now(&self) -> SessionToken {
         let mut seen = self.node.token();
         // An action, such as the claim of a task, has no receipt that names its writes.
-        if self.operation.method != Method::GET
-            && !matches!(self.operation.permission, Permission::Needs(Role::Read, _))
-        {
+        if !self.operation.is_read() {
             seen.merge(&self.node.written_token());
         }
         self.clock_with(&seen)
@@ -500,6 +503,15 @@ impl ParsedRequest {
 }
 
 impl Operation {
+    fn is_read(&self) -> bool {
+        self.method == Method::GET || matches!(self.permission, Permission::Needs(Role::Read, _))
+    }
+
+    /// True if the operation waits for the writes that the marks in `Folkmoot-Lock` name.
+    pub fn reads_under_locks(&self) -> bool {
+        self.session && self.needs_data && self.is_read()
+    }
+
     pub fn all_parameters(&self) -> Vec<&'static Parameter> {
         let session: &[&'static Parameter] = if self.session { &[&CONSISTENCY, &WAIT_MS] } else { &[] };
         // An operation may have its own version of a parameter.
@@ -568,9 +580,15 @@ impl Operation {
             turn.leave();
         }
         let has_clock = parts.headers.contains_key(CLOCK);
-        if self.session && has_clock && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
-            let wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
-            if !satisfies(api.node.data(), &clock) {
+        if self.session && !self.is_urgent && params.text(&CONSISTENCY) != Some("local") {
+            let mut wait = Duration::from_millis(params.integer(&WAIT_MS).unwrap_or(WAIT_MS_DEFAULT));
+            // The locks come first, so that a client does not give up its session in vain.
+            if parts.headers.contains_key(LOCK_HEADER) && self.reads_under_locks() {
+                let start = Instant::now();
+                Box::pin(wait_for_earlier_holders(api, &turn, &parts.headers, wait)).await?;
+                wait = wait.saturating_sub(start.elapsed());
+            }
+            if has_clock && !satisfies(api.node.data(), &clock) {
                 turn.enter(&api.pools.long_polls).await?;
                 api.node.wait_for(&clock, wait).await?;
                 turn.leave();
@@ -733,12 +751,35 @@ pub(crate) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
 
 /// Reads the locks under which the request writes.
 fn locks_of(node: &Node, headers: &HeaderMap) -> Result<Option<Arc<RequestLocks>>, Problem> {
-    let values = Vec::from_iter(headers.get_all(LOCK_HEADER).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
-    if values.is_empty() {
-        return Ok(None);
+    marks_of(headers).map_or(Ok(None), |marks| RequestLocks::parse(node.data(), &marks).map_err(bad_marks))
+}
+
+/// Refuses a read if this node lacks writes of the earlier holders of its locks, even after `wait`.
+async fn wait_for_earlier_holders(
+    api: &Api,
+    turn: &RequestPermit,
+    headers: &HeaderMap,
+    wait: Duration,
+) -> Result<(), Problem> {
+    let Some(marks) = marks_of(headers) else { return Ok(()) };
+    let node = api.node.data();
+    let marks = node.parse_marks(&marks).map_err(bad_marks)?;
+    if node.first_unreadable(&marks).is_some() {
+        turn.enter(&api.pools.long_polls).await?;
+        let waited = node.wait_for_earlier_holders(&marks, wait).await;
+        waited.map_err(|behind| Problem::from(behind).with(UNDER_LOCK, true))?;
+        turn.leave();
     }
-    RequestLocks::parse(node.data(), &values.join(","))
-        .map_err(|error| Problem::new(Kind::BadParameter, format!("Folkmoot-Lock: {error}; nothing was written")))
+    Ok(())
+}
+
+fn marks_of(headers: &HeaderMap) -> Option<String> {
+    let values = Vec::from_iter(headers.get_all(LOCK_HEADER).iter().map(|it| String::from_utf8_lossy(it.as_bytes())));
+    (!values.is_empty()).then(|| values.join(","))
+}
+
+fn bad_marks(error: ParseError) -> Problem {
+    Problem::new(Kind::BadParameter, format!("Folkmoot-Lock: {error}; nothing was written"))
 }
 
 /// Extracts and decodes the path parameters. The router has already checked that `path` matches `template`.

@@ -29,7 +29,8 @@ pub(crate) fn operations(api: &mut Operations) {
             "Acquires a lock for a lease. If another holder has it, the request waits in the queue, for at most \
              `wait_ms`. Pass the token to the resource that the lock protects. The resource must reject any token \
              lower than the highest one it has seen: the lease alone does not prevent two writers. \
-             Send the grant's `mark` with your writes, and every later holder sees them. The node answers once it \
+             Send the grant's `mark` with your reads and writes: you then see the marked writes of the earlier \
+             holders at any node, and every later holder sees yours. The node answers once it \
              has the writes of the earlier holders, and waits up to 4 s for them. If it then lacks marked ones, it \
              passes the lock on, and answers `behind`. If it lacks others, or if the last lease ran out, \
              `writes_may_be_missing` is true. Later holders are warned too, until these writes have arrived or a \
@@ -93,7 +94,7 @@ async fn acquire(req: ApiRequest, LockRequest { holder, lease_ms, wait_ms, reque
     }
     let clock = grant.clock.to_string();
     let writes_may_be_missing = grant.writes_may_be_missing;
-    let mark = req.node.data().lock_mark(&grant.name, grant.token);
+    let mark = req.node.data().lock_mark(&grant);
     Ok(answer(&req.clock_with(&grant.clock), &LockGrant { clock, mark, writes_may_be_missing, ..granted(grant) }))
 }
 

@@ -33,7 +33,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .description(
             "Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/data/websocket.md.",
         )
-        .takes(&[&TIMEOUT_MS]);
+        .takes(&[&TIMEOUT_MS])
+        .problems(&[Kind::Behind]);
     api.on("GET /v1/ws/connections", "summarizeSockets", summary).for_admins().without_data().description(
         "Lists the WebSocket connections of this node with their backlogs, and counts them for each token.",
     );
@@ -51,6 +52,7 @@ async fn open(req: ApiRequest) -> HandlerResult {
     request.headers_mut().clone_from(&req.headers);
     let response = create_response(&request).map_err(|error| refuse(error.to_string()))?;
     let upgrade = req.upgrade.clone().ok_or_else(|| refuse("the request is not HTTP/1.1".to_owned()))?;
+    req.wait_for_earlier_holders().await?;
     // Release the permit before waiting for a socket permit, because writes need it.
     req.turn.leave();
     let permit = req.api.sockets.connections.enter_as(req.caller.token().map(|token| token.id.as_str())).await?;

@@ -150,6 +150,14 @@ async fn count(session: &Session, id: &str) -> Result<(), SessionError> {
     session.put(&address, fields, &WriteOptions::default()).map(drop)
 }
 
+/// Counts through a new session.
+async fn count_elsewhere(id: &str, options: &Value) -> Result<(), SessionError> {
+    let (other, _) = open(options);
+    count(&other, id).await?;
+    other.flush().await;
+    Ok(())
+}
+
 /// Reads a number under a lock, and writes the next one only when the script has created a document.
 async fn stall(session: &Session, command: &Value) -> Result<Value, SessionError> {
     let name = text(command, "name");
@@ -271,6 +279,13 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
             // The script may have cut the network, and then the end of the lease frees the lock.
             let _ = guard.release().await;
             return counted;
+        }
+        "count_elsewhere" => {
+            let name = text(&command, "name");
+            let guard = session.lock(name).acquire(&LockOptions::of("rust")).await.unwrap();
+            let counted = guard.protect(count_elsewhere(name, &command["options"])).await;
+            guard.release().await.unwrap();
+            return counted.map(|()| Value::Null);
         }
         "stall" => return stall(&session, &command).await,
         "update" => {

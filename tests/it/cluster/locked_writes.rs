@@ -1,4 +1,4 @@
-//! A node fences and confirms the writes that name a lock, over HTTP and when it is embedded.
+//! A node protects the reads and writes that name a lock, over HTTP and when it is embedded.
 
 use std::time::{Duration, Instant};
 
@@ -120,6 +120,47 @@ async fn a_node_without_a_quorum_refuses_a_write_under_a_lock() {
     cluster[1].http.shows("/v1/docs/accounts/ada", |account| account["fields"]["cents"] == 1).await;
 }
 
+#[tokio::test]
+async fn a_node_that_lacks_a_write_of_an_earlier_holder_answers_no_read_under_the_lock() {
+    let cluster = Cluster::voting(3).await;
+    let (granting, lagging) = (&cluster[0].http, &cluster[2].http);
+    granting.ask("PUT", "/v1/docs/accounts/ada", &[], json!({ "cents": 0 })).await.ok();
+    lagging.shows("/v1/docs/accounts/ada", |account| account["fields"]["cents"] == 0).await;
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    let (token, first) = acquire(granting, "l").await;
+    put(granting, &first, 1).await.ok();
+    release(granting, "l", token).await;
+    let (_, mark) = acquire(granting, "l").await;
+    let (_, other) = acquire(granting, "other").await;
+    let marks = format!("{other},{mark}");
+    let marked = [("folkmoot-lock", marks.as_str())];
+
+    for (method, path, body) in [
+        ("GET", "/v1/docs/accounts/ada", Value::Null),
+        ("GET", "/v1/docs/accounts/missing", Value::Null),
+        ("GET", "/v1/docs/accounts", Value::Null),
+        ("GET", "/v1/export", Value::Null),
+        ("GET", "/v1/watch", Value::Null),
+        ("POST", "/v1/nearest/accounts", json!({ "vector": [1.0] })),
+    ] {
+        let reply = lagging.ask(method, &format!("{path}?wait_ms=0"), &marked, body).await;
+        reply.refused(503, "behind");
+        assert_eq!(reply.json()["under_lock"], true, "{path}");
+    }
+    let cents = async |http: &Http, query: &str, marks: &str| {
+        let path = format!("/v1/docs/accounts/ada?{query}");
+        http.ask("GET", &path, &[("folkmoot-lock", marks)], Value::Null).await.ok()["fields"]["cents"].clone()
+    };
+    assert_eq!(cents(lagging, "consistency=local", &marks).await, 0);
+    let foreign = format!("{}{:032}", &mark[..mark.len() - 32], 0);
+    assert_eq!(cents(lagging, "wait_ms=0", &foreign).await, 0);
+
+    cluster.partition(&[&[0], &[1, 2]]).await;
+    assert_eq!(cents(granting, "wait_ms=0", &marks).await, 1, "a read needs no quorum");
+    cluster.heal().await;
+    assert_eq!(cents(lagging, "wait_ms=30000", &marks).await, 1);
+}
+
 /// Writes a balance, and repeats that after the errors that a slow host can cause.
 async fn deposit(node: &Node, cents: u64) -> Result<(), ErrorKind> {
     let accounts = node.collection::<Value>("accounts").unwrap();
@@ -160,5 +201,29 @@ async fn the_guard_of_an_embedded_node_protects_writes_also_in_another_task() {
     let late = unprotected.protect(deposit(one, 5));
     unprotected.release().await.unwrap();
     assert_eq!(late.await, Ok(()));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_of_an_embedded_node_waits_for_the_earlier_holders_at_another_node() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let [one, two, three] = cluster.nodes() else { panic!("three nodes") };
+    let options = LockOptions { lease: Duration::from_millis(LEASE_MS), wait: LIMIT, ..LockOptions::of("ada") };
+    let partition = cluster.partition(&[&[one, two], &[three]]);
+    assert_eq!(one.lock("l").run(&options, |_| deposit(one, 1)).await.unwrap(), Ok(()));
+    let guard = one.lock("l").acquire(&options).await.unwrap();
+    let accounts = three.collection::<Value>("accounts").unwrap();
+    let read = guard.protect(async {
+        loop {
+            match accounts.get("ada").await {
+                Err(error) if error.kind() == ErrorKind::Behind => {}
+                outcome => return outcome.unwrap(),
+            }
+        }
+    });
+    // The read begins before the partition ends.
+    let (account, ()) = tokio::join!(biased; read, async { drop(partition) });
+    assert_eq!(account, Some(json!({ "cents": 1 })));
+    guard.release().await.unwrap();
     cluster.shutdown().await;
 }

@@ -117,7 +117,7 @@ impl<'a> MembershipView<'a> {
     }
 
     /// A result of [`Self::stable_clock`] from the last few seconds.
-    pub(in crate::engine) fn recent_stable_clock(&self) -> &'a Clock {
+    pub fn recent_stable_clock(&self) -> &'a Clock {
         &self.membership.overviews.own.stable
     }
 

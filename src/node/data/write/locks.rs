@@ -1,23 +1,31 @@
-//! Connects the writes of a request to the locks that it names. [`folkmoot_fleet::locked_writes`] has the rules.
+//! Connects a request to the locks that it names. [`folkmoot_fleet::locked_writes`] has the rules.
 //!
 //! A request gets its locks from its header, or in an embedded node from the guards around its caller. Each of its
-//! transactions passes the fences, and one confirmation at its end covers them all.
+//! transactions passes the fences, and one confirmation at its end covers them all. A read waits for the writes
+//! of the earlier holders.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
+use folkmoot_contract::base::error::{Error, ErrorKind};
 use folkmoot_contract::{LOCK_MARKS_MAX, LockMark, ParseError};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::paxos::decision::check_lock;
 use folkmoot_fleet::Host;
+use folkmoot_fleet::leases::Grant;
 use folkmoot_fleet::locked_writes::{self, HeldLock};
 use folkmoot_handles::backend::lock_marks;
 
 use super::{Durability, WriteError, wait_seq_on_disk};
+use crate::data::read::Behind;
 use crate::data::requester::Requester;
 use crate::data::{DataNode, reserved};
+
+/// A read of an embedding program waits this long for the writes of earlier holders. It has no other node to ask.
+const EMBEDDED_READ_WAIT: Duration = Duration::from_secs(10);
 
 /// The locks under which one request writes.
 #[derive(Debug)]
@@ -30,17 +38,16 @@ pub struct RequestLocks {
 impl RequestLocks {
     /// Reads a list of marks. Returns `None` if it names no lock of this cluster.
     pub fn parse(node: &DataNode, marks: &str) -> Result<Option<Arc<Self>>, ParseError> {
-        let marks = marks.split(',').map(str::trim).filter(|mark| !mark.is_empty());
-        let marks = marks.map(str::parse).collect::<Result<BTreeSet<LockMark>, _>>()?;
-        if marks.len() > LOCK_MARKS_MAX {
+        let marks = node.parse_marks(marks)?;
+        let grants = BTreeSet::from_iter(marks.iter().map(|mark| (&mark.name, mark.token)));
+        if grants.len() > LOCK_MARKS_MAX {
             return Err(ParseError::new(format!("a write can be under at most {LOCK_MARKS_MAX} locks")));
         }
-        let cluster = node.read_replica(Replica::cluster).map(|cluster| cluster.to_string());
         let mut locks = Vec::new();
-        for mark in marks.iter().filter(|mark| cluster.as_ref().is_none_or(|cluster| *cluster == mark.cluster)) {
-            check_lock(&mark.name).map_err(|error| ParseError::new(error.to_string()))?;
-            reserved::check_lock(&mark.name).map_err(|error| ParseError::new(error.to_string()))?;
-            locks.push(HeldLock::new(&mark.name, mark.token));
+        for (name, token) in grants {
+            check_lock(name).map_err(|error| ParseError::new(error.to_string()))?;
+            reserved::check_lock(name).map_err(|error| ParseError::new(error.to_string()))?;
+            locks.push(HeldLock::new(name, token));
         }
         Ok((!locks.is_empty()).then(|| Arc::new(Self { locks, has_made_op: AtomicBool::new(false) })))
     }
@@ -57,10 +64,50 @@ impl RequestLocks {
 
 impl DataNode {
     /// The mark of a grant, if it protects writes.
-    pub fn lock_mark(&self, name: &str, token: u64) -> Option<String> {
-        let cluster =
-            self.read_replica(|replica| replica.cluster().filter(|_| locked_writes::are_protected(replica)))?;
-        Some(LockMark { name: name.to_owned(), token, cluster: cluster.to_string() }.to_string())
+    pub fn lock_mark(&self, grant: &Grant<Instant>) -> Option<String> {
+        self.read_replica(|replica| {
+            let cluster = replica.cluster().filter(|_| locked_writes::are_protected(replica))?.to_string();
+            let (name, token, confirmed) = (grant.name.clone(), grant.token, grant.confirmed.clone());
+            let voters_version = locked_writes::voters_version(replica);
+            Some(LockMark { name, token, cluster, confirmed, voters_version }.to_string())
+        })
+    }
+
+    /// Reads a list of marks, and leaves out those of other clusters.
+    pub fn parse_marks(&self, marks: &str) -> Result<Vec<LockMark>, ParseError> {
+        let marks = marks.split(',').map(str::trim).filter(|mark| !mark.is_empty());
+        let mut marks = marks.map(str::parse).collect::<Result<Vec<LockMark>, _>>()?;
+        if let Some(cluster) = self.read_replica(Replica::cluster).map(|cluster| cluster.to_string()) {
+            marks.retain(|mark| mark.cluster == cluster);
+        }
+        Ok(marks)
+    }
+
+    /// The first of these marks that names a write which this node lacks.
+    pub fn first_unreadable<'m>(&self, marks: &'m [LockMark]) -> Option<&'m LockMark> {
+        marks.iter().find(|mark| !locked_writes::may_read(self, &mark.confirmed, mark.voters_version))
+    }
+
+    /// Waits up to `wait` until this node has the writes that were acknowledged before these grants.
+    pub async fn wait_for_earlier_holders(&self, marks: &[LockMark], wait: Duration) -> Result<(), Behind> {
+        if self.first_unreadable(marks).is_none() {
+            return Ok(());
+        }
+        self.inner.wait_until(wait, || self.first_unreadable(marks).is_none()).await;
+        let Some(LockMark { name, .. }) = self.first_unreadable(marks) else { return Ok(()) };
+        let wait_ms = wait.as_millis();
+        let reason = format!("after {wait_ms} ms, this node still lacks writes of earlier holders of the lock {name}");
+        Err(Behind { reason, surviving: None })
+    }
+
+    /// Call this before a read of an embedding program, with the marks of the guards around it.
+    pub(crate) async fn prepare_read(&self, marks: Option<Arc<str>>) -> Result<(), Error> {
+        let Some(marks) = marks else { return Ok(()) };
+        let marks = self.parse_marks(&marks).map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+        // Without the box, the future of every read would be as large as this one.
+        let waited = Box::pin(self.wait_for_earlier_holders(&marks, EMBEDDED_READ_WAIT)).await;
+        self.check_intact()?;
+        Ok(waited?)
     }
 
     /// Waits until the later holders of the request's locks are sure to see its writes, and this node's disk has them.

@@ -50,6 +50,25 @@ async fn a_command_that_is_cut_off_gets_no_receipt_and_its_successor_sees_its_ea
 }
 
 #[tokio::test]
+async fn no_command_under_a_lock_reads_at_a_node_that_lacks_the_write_of_the_last_holder() {
+    let cluster = Cluster::voting(3).await;
+    let program = program_path();
+    let run = ["lock", "run", "l", "--lease", "1h", "--wait", "1m", "--"];
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    let put = [program.to_str().unwrap(), "put", "accounts/ada", r#"{"cents":1}"#];
+    cluster[0].cli(&[&run[..], &put].concat()).await.ok();
+
+    let script = format!(
+        "for read in 'get accounts/ada' 'ls accounts' export; do '{}' $read --api {} 2>&1 & done; wait",
+        program.display(),
+        cluster[2].http.base
+    );
+    let said = cluster[0].cli(&[&run[..], &["sh", "-c", &script]].concat()).await.ok().to_owned();
+    let refusal = "lacks writes of earlier holders of the lock l; try again, or name another node";
+    assert_eq!(said.matches(refusal).count(), 3, "{said}");
+}
+
+#[tokio::test]
 async fn the_commands_of_a_former_holder_are_refused_unless_they_are_outside_its_lock() {
     let cluster = Cluster::start(1).await;
     let other = Cluster::start(1).await;
