@@ -208,11 +208,23 @@ fn open() -> io::Result<OwnedFd> {
 mod tests {
     use std::io::Read;
     use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::time::{Duration, Instant};
 
     use super::*;
 
     fn own() -> Option<u32> {
         (!IS_PORTABLE).then(|| geteuid().as_raw())
+    }
+
+    /// A process that another test starts holds a copy of each socket until its `exec`, so a close can take effect
+    /// late. The limit is below the 60 s for which Linux lists a closed socket.
+    #[track_caller]
+    fn wait_until_peer_has_no_user(connection: &TcpStream) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while let Some(user) = of_peer(connection).unwrap() {
+            assert!(Instant::now() < deadline, "the closed end has the user {user}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 
     #[test]
@@ -240,7 +252,7 @@ mod tests {
         assert_eq!(server.read(&mut [0]).unwrap(), 0);
         assert_eq!(of_peer(&server).unwrap(), own());
         drop(client);
-        assert_eq!(of_peer(&server).unwrap(), None);
+        wait_until_peer_has_no_user(&server);
     }
 
     #[test]
@@ -248,7 +260,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         drop(listener.accept().unwrap());
-        assert_eq!(of_peer(&client).unwrap(), None);
+        wait_until_peer_has_no_user(&client);
     }
 
     #[test]

@@ -104,7 +104,10 @@ async fn a_deleted_full_checkpoint_is_replaced_after_the_next_change() {
     scheduled(&node).await;
     let incremental = scheduled(&node).await;
     let listed = node.checkpoints().list(None, 9).await.unwrap().items;
+    // The schedule writes its first checkpoint about now. That must not hide the change by building on the lost file.
+    let series = node.checkpoints().writer().unwrap().series.clone().lock_owned().await;
     std::fs::remove_file(&listed.last().unwrap().file).unwrap();
+    drop(series);
     node.collection::<Json>("notes").unwrap().put("a", &json!({})).await.unwrap();
     let is_replaced = || {
         node.checkpoints().status().unwrap().last.is_some_and(|last| last.id > incremental.id && last.parent.is_none())
