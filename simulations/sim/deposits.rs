@@ -168,11 +168,17 @@ async fn deposit(host: &SimHost, marks: &[Mark], cents: i64) {
     }
     let (writer, seq) = host.read_replica(|replica| (replica.id(), replica.own_seq()));
     let has_made_op = seq > before;
+    // The report arrives only after the confirmations have made their ops, and each lock answers only for its own.
+    let ops = host.read_replica(|replica| {
+        let state = replica.state();
+        Vec::from_iter(state.clock().iter().map(|(slot, seq)| (*state.replica_table().id(slot), seq)))
+    });
     let index = host.index();
     let id = host.new_request_id();
     host.report(move |programs, world| {
         world.note(index, None, What::Write, || format!("a teller adds {cents} under {grants:?}"));
-        let verdict = programs.deposits.history.applied(world, index, id, grants, has_made_op.then_some((writer, seq)));
+        let verdict =
+            programs.deposits.history.applied(world, index, id, grants, ops, has_made_op.then_some((writer, seq)));
         world.record_verdict(index, verdict);
     });
     match locked_writes::confirm(host, &locks, has_made_op).await {

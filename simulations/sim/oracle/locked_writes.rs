@@ -98,13 +98,14 @@ impl LockedWrites {
         Ok(())
     }
 
-    /// Call this in the step in which `host` has applied a write.
+    /// Call this in the step in which `host` has applied a write. `ops` is its clock right after the write.
     pub(crate) fn applied(
         &mut self,
         world: &World,
         host: usize,
         id: RequestId,
         grants: Grants,
+        ops: Vec<(ReplicaId, u64)>,
         own: Option<(ReplicaId, u64)>,
     ) -> Verdict {
         let Some(replica) = world.hosts[host].replica() else { return Ok(()) };
@@ -118,8 +119,6 @@ impl LockedWrites {
             let successor = self.granted.get(lock).filter(|granted| *granted > token);
             missed_by = missed_by.or(successor.map(|granted| (lock.clone(), *granted)));
         }
-        let state = replica.state();
-        let ops = state.clock().iter().map(|(slot, seq)| (*state.replica_table().id(slot), seq)).collect();
         self.writes.insert(id, LockedWrite { grants, ops, own, is_acknowledged: false, missed_by });
         Ok(())
     }
