@@ -125,10 +125,11 @@ impl ParkedBatches {
         self.batches.iter().map(|(first, parked)| parked.batch(*first))
     }
 
-    /// True if a parked batch of this replica has the op `seq` or a later one.
-    pub(in crate::engine) fn has_batch_from(&self, slot: Slot, seq: u64) -> bool {
-        let last = self.batches.range(Dot::new(slot, 0)..=Dot::new(slot, Dot::SEQ_MAX)).next_back();
-        last.is_some_and(|(first, parked)| parked.batch(*first).last() >= seq)
+    /// The sender of the first parked batch that has the op `seq` or a later one, and the op that this batch waits for.
+    pub(in crate::engine) fn first_from(&self, slot: Slot, seq: u64) -> Option<(NodeId, Dot)> {
+        let mut batches = self.batches.range(Dot::new(slot, 0)..=Dot::new(slot, Dot::SEQ_MAX));
+        let (_, parked) = batches.find(|(first, parked)| parked.batch(**first).last() >= seq)?;
+        Some((parked.from, parked.awaited))
     }
 
     /// True if a parked batch ends with this op.

@@ -105,9 +105,10 @@ impl Sessions<'_> {
         question.beyond.iter().any(|&(key, seq)| self.may_get_op(key, seq.saturating_add(1)))
     }
 
+    /// The reported clocks of the peers do not count. They never go down, and each peer answers for itself.
     fn may_get_op(&self, key: u64, seq: u64) -> bool {
-        let linked = || self.membership.peers.values().filter(|peer| can_answer(peer));
-        let is_running = linked().any(|peer| peer.replica.is_some_and(|replica| replica.key() == key));
+        let mut linked = self.membership.peers.values().filter(|peer| can_answer(peer));
+        let is_running = linked.any(|peer| peer.replica.is_some_and(|replica| replica.key() == key));
         let Some(slot) = self.state.replica_table().slot_of_key(key) else { return is_running };
         let is_own = self.state.replica_table().id(slot).node == self.membership.own.id.node;
         let has_op = self.state.clock().get(slot) >= seq;
@@ -121,9 +122,18 @@ impl Sessions<'_> {
         }
         has_op
             || is_running
-            || linked().any(|peer| peer.durable.get(slot) >= seq)
-            || self.parked.has_batch_from(slot, seq)
-            || self.fences.has_quarantined(slot)
+            || self.may_apply_parked(slot, seq)
+            || self.fences.barring_state(slot, seq).is_some() && self.fences.has_quarantined(slot)
+    }
+
+    /// The batch of a peer expires if its dependencies are lost. One from this node's disk stays parked for ever, so it
+    /// counts only while somebody has the op that it waits for.
+    fn may_apply_parked(&self, slot: Slot, seq: u64) -> bool {
+        let Some((sender, awaited)) = self.parked.first_from(slot, seq) else { return false };
+        let mut linked = self.membership.peers.values().filter(|peer| can_answer(peer));
+        sender != self.membership.own.id.node
+            || self.state.clock().covers(awaited)
+            || linked.any(|peer| peer.durable.covers(awaited))
     }
 
     /// True if every node that the cluster reaches now has said that it lacks the ops.
