@@ -50,8 +50,10 @@ fn describe(event: &Event) -> String {
         Event::ConflictEscalated(conflict) => of(conflict, "is escalated"),
         Event::ConflictOverdue(conflict) => of(conflict, "is overdue"),
         Event::ConflictEnded(conflict) => of(conflict, "has ended"),
-        Event::Answered { id, outcome: Err(error) } => format!("request {} to the voters failed: {error}", id.0),
-        Event::Answered { id, .. } => format!("the voters answered request {}", id.0),
+        Event::Answered { id, outcome } => match outcome.as_ref() {
+            Ok(_) => format!("the voters answered request {}", id.0),
+            Err(error) => format!("request {} to the voters failed: {error}", id.0),
+        },
         Event::LockPassed(_) => "a lock passes to a waiting request".to_owned(),
         Event::VotersChanged(voters) => format!("the voters changed to version {}", voters.version),
     }
@@ -123,7 +125,9 @@ impl Driver {
         let probes = &mut world.probes;
         match event {
             Event::Durable { .. } => probes.reached_if(Probe::WroteInJoin, is_joining),
-            Event::Answered { outcome: Ok(_), .. } => probes.reached_if(Probe::DecidedInJoin, is_joining),
+            Event::Answered { ref outcome, .. } if outcome.is_ok() => {
+                probes.reached_if(Probe::DecidedInJoin, is_joining)
+            }
             Event::Incident(Incident::Fenced { .. }) => probes.reached_if(Probe::FencedInJoin, is_joining),
             _ => {}
         }
@@ -185,7 +189,7 @@ impl Driver {
             Event::ConflictChanged(_) => probes.reached(Probe::ConflictTurned),
             Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),
             Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
-            Event::Answered { id, outcome } => self.on_answer(host, id, outcome),
+            Event::Answered { id, outcome } => self.on_answer(host, id, *outcome),
             Event::VotersChanged(voters) => {
                 probes.reached_if(Probe::VotersChanged, voters.next.is_none());
                 if self.programs.locks.history.voters_since(voters.version).next().is_none() {

@@ -94,10 +94,10 @@ fn acquire(replica: &mut Replica, lock: &str, now: Now) -> Option<u64> {
         for output in Some(replica.drain().collect::<Vec<Output>>()).filter(|outputs| !outputs.is_empty())? {
             match output {
                 Output::Persist { ticket, .. } => replica.handle(Input::Persisted { ticket }, now),
-                Output::Emit(Event::Answered {
-                    outcome: Ok(QuorumReply::Lock(LockVerdict::Granted(lock))), ..
-                }) => {
-                    return Some(lock.token);
+                Output::Emit(Event::Answered { outcome, .. }) => {
+                    if let Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) = *outcome {
+                        return Some(lock.token);
+                    }
                 }
                 _ => {}
             }

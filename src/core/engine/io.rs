@@ -263,8 +263,8 @@ pub enum Event {
     Answered {
         /// Identifies the request.
         id: QuorumRequestId,
-        /// The decision, or why there is none.
-        outcome: QuorumResult,
+        /// The decision, or why there is none. A register is large, and would widen every other output.
+        outcome: Box<QuorumResult>,
     },
     /// A lock was handed over to this request. The client that waits for the request must claim the lock.
     LockPassed(RequestId),

@@ -331,7 +331,7 @@ impl Runtime {
             }
             Event::ConflictOverdue(conflict) => self.announce_conflict(ConflictEvent::Overdue, &conflict, replica),
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
-            Event::Answered { id, outcome } => self.quorum_requests.on_answer(id, outcome),
+            Event::Answered { id, outcome } => self.quorum_requests.on_answer(id, *outcome),
             Event::LockPassed(request) => self.quorum_requests.on_lock_passed(request),
             Event::VotersChanged(voters) => {
                 let changing = voters.next.is_some();

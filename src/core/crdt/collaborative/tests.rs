@@ -225,8 +225,7 @@ fn a_late_edit_writes_about_as_many_bytes_as_an_early_one() {
         let whole = serde_json::json!({ "progress": n });
         field.after(1, json::edit(&field.cells(), replica(1), Some(&whole), &[progress], true))
     };
-    let edits: [&dyn Fn(&Field, usize) -> Field; 2] = [&keystroke, &report];
-    for edit in edits {
+    for edit in [&keystroke as &dyn Fn(&Field, usize) -> Field, &report] {
         let mut field = Field::default();
         let mut written = [0; 11];
         for n in 0..11_000 {

@@ -51,7 +51,7 @@ fn survey(net: &mut TestCluster, node: usize) -> Option<Arc<Registers>> {
     net.carry_out(node);
     net.run(3_000);
     let answer = net.nodes[node].events.iter().find_map(|event| match event {
-        Event::Answered { id, outcome } if *id == asked => Some(outcome.clone()),
+        Event::Answered { id, outcome } if *id == asked => Some(outcome.as_ref().clone()),
         _ => None,
     });
     if let Ok(QuorumReply::Registers(registers)) = answer.expect("every survey ends") { Some(registers) } else { None }
@@ -145,7 +145,10 @@ fn voters_send_only_the_registers_that_differ() {
         net.carry_out(0);
         net.drain_wires();
         let registers = net.nodes[0].events.iter().find_map(|event| match event {
-            Event::Answered { id, outcome: Ok(QuorumReply::Registers(registers)) } if *id == asked => Some(registers),
+            Event::Answered { id, outcome } if *id == asked => match outcome.as_ref() {
+                Ok(QuorumReply::Registers(registers)) => Some(registers),
+                _ => None,
+            },
             _ => None,
         });
         assert_eq!(registers.unwrap().keys().filter(|name| name.starts_with("guard/vms/")).count(), LISTED_MAX);

@@ -466,7 +466,7 @@ impl Consensus {
             Err(_) => self.statistics.refused += 1,
         }
         if !self.on_transfer_result(id, &outcome, cx) {
-            self.actions.push(Action::Answered { register: register.clone(), id, outcome });
+            self.actions.push(Action::Answered { register: register.clone(), id, outcome: Box::new(outcome) });
         }
     }
 

@@ -82,7 +82,7 @@ pub(in crate::engine) enum Action {
     Answered {
         register: Arc<str>,
         id: QuorumRequestId,
-        outcome: QuorumResult,
+        outcome: Box<QuorumResult>,
     },
     /// This node resigned as a voter. The incident gives the reason. Tell the peers the new store id.
     Resigned(Incident),

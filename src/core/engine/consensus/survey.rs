@@ -200,6 +200,6 @@ impl Consensus {
 
     fn end_survey(&mut self, id: QuorumRequestId, outcome: QuorumResult) {
         self.surveys.remove(&id);
-        self.actions.push(Action::Emit(Event::Answered { id, outcome }));
+        self.actions.push(Action::Emit(Event::Answered { id, outcome: Box::new(outcome) }));
     }
 }

@@ -40,7 +40,7 @@ impl TestCluster {
 
     fn answer(&self, node: usize, asked: QuorumRequestId) -> Option<QuorumResult> {
         self.nodes[node].events.iter().find_map(|event| match event {
-            Event::Answered { id, outcome } if *id == asked => Some(outcome.clone()),
+            Event::Answered { id, outcome } if *id == asked => Some(outcome.as_ref().clone()),
             _ => None,
         })
     }

@@ -107,7 +107,7 @@ impl Replica {
             Action::PersistBy { at_us } => self.out.commit.request_by(at_us),
             Action::Answered { register, id, outcome } => {
                 if let (Some(name), Ok(QuorumReply::Fields(verdict))) =
-                    (register.strip_prefix(DOCUMENT_REGISTER_PREFIX), &outcome)
+                    (register.strip_prefix(DOCUMENT_REGISTER_PREFIX), &*outcome)
                 {
                     self.publish_decided(name, &verdict.register.fields, now);
                 }

@@ -166,8 +166,8 @@ fn a_voter_answers_in_both_stages_and_a_crash_loses_only_the_join() {
         world.carry_out(0);
         world.drain_but(&[2]);
         let is_done = |event: &Event| match event {
-            Event::Answered { id, outcome: Ok(QuorumReply::Fields(verdict)) } => {
-                *id == asked && verdict.outcome == FieldsOutcome::Done
+            Event::Answered { id, outcome } if *id == asked => {
+                matches!(outcome.as_ref(), Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done)
             }
             _ => false,
         };
