@@ -35,6 +35,8 @@ use crate::write::WriteError;
 
 /// The document that counts the clean-ups. The ids of the fences are hashes, so none has this name.
 pub const CLEANUPS: &str = "lock_fences/cleanups";
+/// The number of hex digits in the id of a fence.
+const ID_DIGITS: usize = 32;
 const COUNT: &str = "count";
 const TOKEN: &str = "token";
 const CHECKED_AFTER: &str = "checked_after";
@@ -66,7 +68,7 @@ impl HeldLock {
     pub fn new(name: &str, token: u64) -> Self {
         // The name of a lock can be longer than an id.
         let id = blake3::hash(name.as_bytes()).to_hex();
-        let fence = Address::new(LOCK_FENCES, &id[..32]).expect("hex digits are a valid id");
+        let fence = Address::new(LOCK_FENCES, &id[..ID_DIGITS]).expect("hex digits are a valid id");
         Self { name: name.to_owned(), token, fence }
     }
 
@@ -119,6 +121,12 @@ impl HeldLock {
     fn unconfirmed(&self) -> WriteError {
         WriteError::Unconfirmed { lock: self.name.clone() }
     }
+}
+
+/// False for the other documents of the collection, which a user may have stored before it was reserved.
+pub(crate) fn is_fence(name: &str) -> bool {
+    let id = name.strip_prefix(LOCK_FENCES).and_then(|rest| rest.strip_prefix('/'));
+    id.is_some_and(|id| id.len() == ID_DIGITS && id.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
 /// True if the grants of locks protect writes. Version 0.5 could not read their registers.
@@ -281,4 +289,15 @@ fn cleanups(replica: &Replica) -> u64 {
 
 fn number(fields: &Map<String, Json>, field: &str) -> u64 {
     fields.get(field).and_then(Json::as_u64).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_documents_of_locks_are_fences() {
+        assert!(is_fence(HeldLock::new("backup", 1).fence.as_str()));
+        assert!(!is_fence(CLEANUPS) && !is_fence("lock_fences/backup"));
+    }
 }

@@ -13,7 +13,7 @@ use folkmoot_core::engine::{Now, Replica};
 use super::UpkeepHost;
 use super::sweep::{SweepStep, delete, is_first_voter, sweep};
 use super::waiting::{tick, until_voter_with};
-use crate::locked_writes::{CLEANUPS, count_cleanup};
+use crate::locked_writes::{count_cleanup, is_fence};
 
 pub(super) async fn delete_all<H: UpkeepHost>(host: H) {
     let period = Duration::from_millis(host.read_replica(|replica| replica.config().limits.lock_fence_ms));
@@ -31,7 +31,7 @@ pub(super) async fn delete_all<H: UpkeepHost>(host: H) {
         if host.write_with(|_| count_cleanup()).is_err() {
             continue;
         }
-        let is_old = |name: &str, fence: &Document| name != CLEANUPS && covers(&before, fence);
+        let is_old = |name: &str, fence: &Document| is_fence(name) && covers(&before, fence);
         let select = |replica: &Replica, after: Option<&str>, _: Now| {
             SweepStep::in_collection(replica, LOCK_FENCES, after, is_old)
         };
@@ -40,7 +40,7 @@ pub(super) async fn delete_all<H: UpkeepHost>(host: H) {
 }
 
 fn has_fences(replica: &Replica) -> bool {
-    replica.state().visible_in(LOCK_FENCES).any(|(name, _)| &**name != CLEANUPS)
+    replica.state().visible_in(LOCK_FENCES).any(|(name, _)| is_fence(name))
 }
 
 fn covers(clock: &Clock, document: &Document) -> bool {
