@@ -42,7 +42,8 @@ exemptions! {
         "A write that a node has recovered from its damaged store waits only for the values that it replaces, and for \
          the creation of its document.";
     WarnedHolder, "the holder of a lock lacks earlier writes, and was warned", "fleet/locks.md",
-        "You hold the lock, but may read an old value, and the missing write may turn up later as a conflict.";
+        "These are the writes that named no lock, or had an unknown outcome. You hold the lock, but such a write may \
+         turn up later as a conflict.";
     LateHolder, "a holder goes on after its lock has passed to the next one", "fleet/locks.md",
         "If your program is suspended for longer than its lease, somebody else gets the lock, and your program later \
          continues as if it still held it.";
@@ -100,12 +101,12 @@ exemptions! {
     ReclaimedPlacement, "a placement is void, because another node took back its right", "fleet/capacity.md",
         "Do so on the worker's own node, because only the reservations known there stay valid";
     MessageCopied, "a message that was sent at two nodes is shown again", "fleet/messages.md",
-        "A repeat across a partition can arrive twice, with the same `id`.";
+        "If you repeat a send on the other side of a partition, the receiver may get both copies";
     LateMessage, "a message with a time to live comes after a later one", "fleet/messages.md",
-        "Each node counts the time to live itself, so if you move between nodes, you can get an old message after a \
-         later one.";
+        "So a message that has expired at one node may still be alive at another, and if you move there, you can get \
+         it after a later one.";
     ExpiredMessage, "a message with a time to live never arrives, however young it was", "fleet/messages.md",
-        "After a restart or a catch-up, a clock that is ahead can expire messages early.";
+        "If that clock is ahead, messages expire early.";
     LockKeptForWarning, "an unused lock stays, because its next holder must be warned", "limits.md",
         "The voters keep an unused lock while its next holder must be told that writes may be missing.";
     RegistersKept, "unused registers stay, because a voter is missing", "fleet/locks.md",

@@ -224,6 +224,7 @@ mod tests {
         assert_eq!(line_of(deleted), "vms/a\tdeleted");
         let put = json!({
             "event": "put", "collection": "vms", "id": "a", "fields": { "n": 1 }, "siblings": {}, "position": "2",
+            "etag": "\"7\"",
         });
         assert_eq!(line_of(put.clone()), "vms/a\t{\"n\":1}");
         let event: Event = serde_json::from_value(put.clone()).unwrap();

@@ -141,7 +141,7 @@ mod tests {
         let sibling = |replica| json!({ "value": 0, "dot": format!("{replica}:7"), "replica": replica, "at": 0 });
         let conflict = json!({
             "id": "0", "document": "c/1", "field": "f", "class": "", "severity": "", "status": "", "score": 0,
-            "siblings": (["a/1", "b/1", "a/2", "c/1", "gone/1"].map(sibling)),
+            "siblings": (["a/1", "b/1", "a/2", "c/1", "gone/1"].map(sibling)), "why": "",
         });
         let conflict: Conflict = serde_json::from_value(conflict).unwrap();
         let choose = |typed| hosts.choose(&conflict, typed).map_err(|error| error.to_string());

@@ -47,7 +47,7 @@ fn split(name: &str) -> Snapshot {
     ]);
     let conflict = json!({
         "id": "c1", "document": format!("vms/{name}"), "field": "host", "class": "semantic", "severity": "warning",
-        "status": "open", "score": 1,
+        "status": "open", "score": 1, "why": "",
     });
     snapshot(members, json!({ "health": { "score": 90 }, "alerts": alerts }), json!([conflict]))
 }
