@@ -343,7 +343,9 @@ async fn a_dropped_guard_releases_after_its_pending_writes_or_else_with_a_warnin
     for (way, handle) in both(a).await {
         for heals in [true, false] {
             let name = format!("{way}-{heals}");
-            let guard = handle.lock(&name).acquire(&lock_options("ada")).await.unwrap();
+            // A lock that protects writes would wait for their result instead of giving up.
+            let unprotected = LockOptions { protect_writes: false, ..lock_options("ada") };
+            let guard = handle.lock(&name).acquire(&unprotected).await.unwrap();
             let cut = cluster.partition(&[&[a, b], &[c]]);
             let pairs = handle.collection::<Pair>(way).unwrap().durability(Durability::Replicas(3));
             let mut write = pin!(pairs.incr(&name, "left", 1));
